@@ -8,10 +8,16 @@ from collections.abc import Callable, Iterator
 
 #: The name of the node agent's socket, in the folder RAYLAUNCH_AGENT.
 AGENT_SOCKET = "agent.sock"
-#: What a rank can send to the agent. IS_CURRENT asks whether the generation with this number is the live one. HEARTBEAT
-#: says that the worker with this number is alive. The agent answers when the coordinator has confirmed it. TOLD is
-#: followed by values for the driver (`board.py`), NOTICE by a message for the user.
-IS_CURRENT, HEARTBEAT, TOLD, NOTICE = "is_current", "heartbeat", "told", "notice"
+#: Asks whether the generation with this number is the live one.
+IS_CURRENT = "is_current"
+#: Says that the worker with this number is alive. The agent answers when the coordinator has confirmed it.
+HEARTBEAT = "heartbeat"
+#: Asks for a Ray actor, with the worker's number and address (`rank/worker_actor.py`).
+ACTOR = "actor"
+#: Carries values for the driver (`board.py`).
+TOLD = "told"
+#: Carries a message for the user.
+NOTICE = "notice"
 
 
 @contextlib.contextmanager

@@ -87,7 +87,7 @@ def run(
             ranks' output; default: Ray's session log folder. The driver's console also shows the output of rank 0.
         run_id: the run's id; default: a random one.
         virtual_local_rank: each worker sees only its own GPU, as number 0, and LOCAL_RANK is 0.
-        isolation: "actor": `train_fn` can use Ray. "process": it isn't connected to Ray.
+        isolation: "actor": a rank is a Ray actor once it has imported Ray. "process": it isn't connected to Ray.
 
     Returns:
         The return values by rank, and information about the run.

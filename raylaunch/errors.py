@@ -47,7 +47,7 @@ class EndKind(str, enum.Enum):
     RAISED = "raised"  # train_fn raised
     EXITED = "exited"  # the process ended with an exit code: sys.exit(3), os._exit(7)
     SIGNALED = "signaled"  # a signal ended the process, and it is known which
-    OUT_OF_MEMORY = "out_of_memory"  # Ray's memory monitor killed its node's agent (`node/ray_errors.py`)
+    OUT_OF_MEMORY = "out_of_memory"  # Ray's memory monitor killed it or its node's agent (`node/ray_errors.py`)
     KILLED = "killed"  # the process is gone, and it is not known how it ended
     LEFT = "left"  # train_fn destroyed the process group and continued
     UNREACHABLE = "unreachable"  # Ray lost contact; the process may still be alive

@@ -6,13 +6,19 @@ each function separately: run it first with a new release of Ray.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import json
 import os
+import re
+import runpy
 import signal
 import subprocess
+import sys
+import threading
 import time
+from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -90,18 +96,6 @@ def free_resources() -> dict[str, dict[str, float]]:
     """
     free: dict[str, dict[str, float]] = ray._private.state.state.available_resources_per_node()
     return free
-
-
-def driver_env() -> dict[str, str]:
-    """Return variables with which `ray.init` connects a child process to this cluster, with this runtime_env. Ray 2.60.
-
-    `ray job submit` sets them for a job's program.
-    """
-    context = ray.get_runtime_context()
-    access = ("RAY_AUTH_", "RAY_TLS_", "RAY_USE_TLS")
-    given = {name: value for name, value in os.environ.items() if name.startswith(access)}
-    job = json.dumps({"runtime_env": json.loads(context.runtime_env.serialize())})
-    return {**given, "RAY_ADDRESS": context.gcs_address, RAY_JOB_CONFIG_JSON_ENV_VAR: job}
 
 
 def unpin(references: Sequence[Any]) -> None:
@@ -191,6 +185,90 @@ def no_notices() -> Iterator[None]:
     """In the block, Ray prints no notices of dead workers, which `log_to_driver=False` doesn't suppress. Ray 2.61."""
     with _replaced(ray._private.worker, "_worker_logs_enabled", value=False):  # Ray's debugger uses this switch
         yield
+
+
+@functools.cache
+def hidden_workers() -> deque[tuple[str, int]]:
+    """Return a list of hosts and pids. Ray prints no notices about the deaths of these workers. Ray 2.61.
+
+    raylaunch reports them itself. It ends workers by SIGKILL, for which Ray's notices suggest wrong reasons. They may
+    arrive after the end of a run, so the list lives as long as the process.
+    """
+    hidden: deque[tuple[str, int]] = deque(maxlen=50_000)
+    shown = ray._private.worker.print_to_stdstream
+
+    def show(data: dict[str, Any], ignore_prefix: bool) -> None:
+        about = re.search(r"Worker IP address: (\S+) .*Worker PID: (\d+)", data["lines"][0] if data["lines"] else "")
+        if data["pid"] != "raylet" or about is None or (about[1], int(about[2])) not in hidden:
+            shown(data, ignore_prefix)
+
+    ray._private.worker.print_to_stdstream = show
+    return hidden
+
+
+# -- for workers that use Ray (rank/worker_actor.py) -----------------------------------------------------------------
+
+#: The releases with which `start_worker` is tested. With others, workers use `connect_as_driver`.
+HANDOVER_RELEASES = ("2.60.", "2.61.")
+_WORKER_PROGRAM = "ray._private.workers.default_worker"
+
+
+def child_env() -> dict[str, str]:
+    """Return the variables with which a child of this process can connect to Ray, as a worker or a driver. Ray 2.61.
+
+    A driver gets this process's runtime_env in the same way as the program of `ray job submit`.
+    """
+    context = ray.get_runtime_context()
+    given = {name: value for name, value in os.environ.items() if name.startswith("RAY_")}
+    runtime_env = json.loads(context.runtime_env.serialize())
+    if runtime_env.pop("worker_process_setup_hook", None):  # only this job can load it
+        runtime_env.get("env_vars", {}).pop(ray._private.ray_constants.WORKER_PROCESS_SETUP_HOOK_ENV_VAR, None)
+    job = json.dumps({"runtime_env": runtime_env})
+    return {**given, "RAY_ADDRESS": context.gcs_address, RAY_JOB_CONFIG_JSON_ENV_VAR: job}
+
+
+@functools.cache
+def import_worker_modules() -> None:
+    """Import what `start_worker` needs. Ray 2.61."""
+    runpy.run_module(_WORKER_PROGRAM)
+
+
+def start_worker(arguments: list[str]) -> None:
+    """Register this process as the worker that Ray has started with this command line. Ray 2.61.
+
+    A thread then executes Ray's calls. The process keeps its signal handlers and its niceness.
+    """
+    worker = ray._private.worker.global_worker
+    os.environ[ray._private.ray_constants.RAY_WORKER_NICENESS] = "0"  # it has inherited that of a worker
+    with _signals_kept(), _replaced(sys, "argv", arguments), _replaced(worker, "main_loop", lambda: None):
+        runpy.run_module(_WORKER_PROGRAM, run_name="__main__")
+    atexit.unregister(ray.shutdown)  # Ray would kill the process during the user's exit handlers
+
+    def serve() -> None:
+        try:
+            worker.core_worker.run_task_loop()
+        finally:
+            os._exit(1)
+
+    threading.Thread(target=serve, name="raylaunch-actor", daemon=True).start()
+
+
+def connect_as_driver(namespace: str) -> None:
+    """Connect this process to the cluster in RAY_ADDRESS as a job of its own. Ray 2.61."""
+    with _signals_kept():
+        ray.init(namespace=namespace, logging_level="warning", ignore_reinit_error=True)
+
+
+@contextlib.contextmanager
+def _signals_kept() -> Iterator[None]:
+    """In the block, Ray installs no signal handlers. That for SIGTERM would abort the process after 3 s."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    with (
+        _replaced(ray._private.ray_constants, "RAY_DISABLE_FAILURE_SIGNAL_HANDLER", value=True),
+        _replaced(ray._private.utils, "set_sigterm_handler", lambda _: None),
+    ):
+        yield
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 # -- for raylaunch.testing -------------------------------------------------------------------------------------------

@@ -45,7 +45,9 @@ def test_the_driver_hears_its_ranks(rank_file: Path):
     driver = Board()
 
     async def agent() -> None:
-        requests = RankRequests(None, 1.0, str(rank_file.parent), lambda news: driver.take(news.values), None)
+        requests = RankRequests(
+            None, 1.0, str(rank_file.parent), lambda news: driver.take(news.values), heartbeat=None, create_actor=None
+        )
         await requests.serve()
         rank = Board(rank_file)
         await asyncio.to_thread(Events(rank).progress, 3, 10)

@@ -18,6 +18,7 @@ from typing import Any
 import ray.exceptions
 from ray.util.placement_group import PlacementGroup, remove_placement_group
 
+from raylaunch import ray_private
 from raylaunch.board import Board
 from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
@@ -244,6 +245,8 @@ class Executor:
             return logger.warning("%s", news.text)
         if isinstance(news, BoardNews):
             return self._board.take(news.values)
+        if isinstance(news, e.WorkerStarted) and self._config.uses_ray:
+            ray_private.hidden_workers().append((news.host, news.pid))
         if isinstance(news, e.WorkerLost) and news.certain and self._workers.pop(news.worker, None) in self._released:
             self._leave_unused()
         if isinstance(news, (e.WorkerLost, e.WorkerFailed)) and news.ending.kind is EndKind.CANNOT_WORK:

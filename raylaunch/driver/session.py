@@ -172,6 +172,7 @@ class Session:
         if in_ray_worker:
             environ.pop("OMP_NUM_THREADS", None)  # set by Ray for this task or actor only
         unforked = _why_not_forked(setup, command)
+        uses_ray = setup.isolation == "actor" and command is None
         log_dir = "" if setup.log_dir is None else os.path.abspath(os.path.expanduser(setup.log_dir))
         coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not in_ray_worker)
         config = WorkerConfig(
@@ -185,7 +186,7 @@ class Session:
             home_env={} if _OWN_PYTHON & set(setup.runtime_env or {}) else machine_env(environ, tuple(setup.copy_env)),
             home=here(),
             env=dict(setup.env or {}),
-            preload=tuple(setup.preload),
+            preload=(*setup.preload, "ray") if uses_ray and _has_setup_hook(setup) else tuple(setup.preload),
             cpus_per_worker=spec.resources_per_worker.get("CPU", 1.0),
             use_gpu=bool(spec.gpus_per_worker),
             gpus_per_bundle=spec.bundle_resources.get("GPU", 0.0),
@@ -202,7 +203,8 @@ class Session:
             logs=logs or Logs(),
             command=command,
             fresh_interpreter=bool(unforked),
-            uses_ray=setup.isolation == "actor",
+            uses_ray=uses_ray,
+            worker_actors=ray.__version__.startswith(ray_private.HANDOVER_RELEASES),
             exclude_nodes=spec.exclude_nodes,
             health_check=pack_check(setup.health_check, ray.cloudpickle.dumps),
         )
@@ -213,7 +215,9 @@ class Session:
         logger.info("%s %s: uses the Ray cluster at %s; journal %s", kind, spec.run_id, cluster, journal.path)
         if unforked:
             journal.note(f"each worker starts a new interpreter: {unforked}")
-        self._uses_ray = config.uses_ray
+        if uses_ray and not config.worker_actors:
+            journal.note(f"workers use Ray as jobs of their own: actors aren't tested with Ray {ray.__version__}")
+        self._uses_ray = uses_ray
         self._journal = journal.path
         self._loop = DriverLoop(spec, journal, coordinator, config, held=held, board=board or Board())
         self._loop.start()
@@ -303,6 +307,11 @@ def _why_not_forked(setup: Setup, command: RankCommand | None) -> str:
         if "nsight" in runtime_env or "_nsight" in runtime_env:  # it follows only new programs
             return "runtime_env has nsight"
     return ""
+
+
+def _has_setup_hook(setup: Setup) -> bool:
+    """Return whether Ray has to call a hook in each worker, before the user's code."""
+    return "worker_process_setup_hook" in {**ray.get_runtime_context().runtime_env, **(setup.runtime_env or {})}
 
 
 def _ends(run: Run, seconds: float) -> bool:

@@ -86,7 +86,12 @@ class NodeAgent:
             try:
                 self._forkserver = _start_forkserver(config, self._directory, raylet)
                 self._requests = RankRequests(
-                    config.coordinator, config.lease, self._directory, self._say, self._heartbeat
+                    config.coordinator,
+                    config.lease,
+                    self._directory,
+                    self._say,
+                    heartbeat=self._heartbeat,
+                    create_actor=self._create_actor,
                 )
                 reaper.result()
             finally:
@@ -186,12 +191,15 @@ class NodeAgent:
 
     def _start(self, command: do.StartWorker, orders: Orders) -> None:
         worker: NodeWorker
+        group = orders.groups[command.group]
         if self._config.calls_function:
-            worker = FunctionWorker(command.worker, self._config, self._directory, self._forkserver, self._requests)
+            worker = FunctionWorker(
+                command, group, self._config, self._directory, forkserver=self._forkserver, requests=self._requests
+            )
         else:
             worker = CommandWorker(command.worker, self._config, self._directory)
         self._workers[command.worker] = worker
-        self._background.start(self._prepare(command, worker, orders.groups[command.group]))
+        self._background.start(self._prepare(command, worker, group))
 
     async def _prepare(self, command: do.StartWorker, worker: NodeWorker, group: Any) -> None:
         number = command.worker
@@ -362,6 +370,27 @@ class NodeAgent:
         self._hangs.forget(number)
         if worker is not None:
             worker.close()
+
+    # -- actors ------------------------------------------------------------------------------------------------------
+
+    async def _create_actor(self, number: int, address: str) -> bool:
+        """Create the actor of a worker that has imported Ray. Returns False if workers can't be actors.
+
+        The next generation will need Ray too, so from now on spares import it.
+        """
+        workers = {key: worker for key, worker in self._workers.items() if isinstance(worker, FunctionWorker)}
+        if "ray" not in self._config.preload:
+            self._config = replace(self._config, preload=(*self._config.preload, "ray"))
+            for worker in workers.values():
+                worker.preload_ray()
+        if self._config.worker_actors:
+            self._background.start(self._watch_actor(number, workers[number], address))
+        return self._config.worker_actors
+
+    async def _watch_actor(self, number: int, worker: FunctionWorker, address: str) -> None:
+        ending = await worker.run_actor(address)
+        if ending.kind is EndKind.OUT_OF_MEMORY:  # the kernel only reports SIGKILL
+            self._say(e.WorkerLost(0.0, number, ending, certain=False))
 
     # -- heartbeats --------------------------------------------------------------------------------------------------
 

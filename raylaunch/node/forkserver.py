@@ -11,6 +11,7 @@ agent connects to its socket in the run's folder (`forkserver_client.py`). Messa
     {"do": "stop", "seconds": ...}   ends the rank's session: SIGTERM now, SIGKILL after this time
     {"do": "worker", "order": {...}} a fork that runs a function. It takes over the connection, whose format is that of
                                      `rank/function_rank.py`. If the fork fails, the forkserver answers in that format.
+                                     With "ray": true, the forkserver first imports Ray.
 
 A request that fails is answered with {"failed": ...}. When a connection ends, its rank's session is ended: SIGTERM,
 then SIGKILL after the run's `timeouts.stop`. Processes that have left the session are ended by the agent.
@@ -202,7 +203,10 @@ class Forkserver:
         if message["do"] == "stop":
             self._stop(client, message["seconds"])
         elif message["do"] == "worker":
-            self._start_worker(client, Order.parse(message["order"]))
+            order = Order.parse(message["order"])
+            if message.get("ray") and not order.fresh_interpreter:
+                _import_ray()
+            self._start_worker(client, order)
         elif self._failed:
             self._tell(client, {"failed": self._failed})
         elif message["do"] == "store":
@@ -417,6 +421,13 @@ class Forkserver:
         for client in list(self._clients):
             self._drop(client, 0.0)
         self._sessions.end_all(0.0)
+
+
+def _import_ray() -> None:
+    """Import Ray once for all later forks. If that fails, each of them reports the error."""
+    with contextlib.suppress(Exception):
+        importlib.import_module("raylaunch.ray_private").import_worker_modules()
+    gc.freeze()
 
 
 def _problem_in_forks() -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import mmap
 import os
@@ -14,9 +15,11 @@ from dataclasses import asdict
 from typing import Any
 
 import ray
+from ray.util.placement_group import PlacementGroup
+from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from raylaunch.command import Entry
-from raylaunch.coordinator.commands import Assignment, Process
+from raylaunch.coordinator.commands import Assignment, Process, StartWorker
 from raylaunch.errors import UNFIT, Ending, EndKind
 from raylaunch.node.background import Background
 from raylaunch.node.forkserver_client import ForkserverError, connect
@@ -25,12 +28,14 @@ from raylaunch.node.helper_process import log_path, printed, worker_log
 from raylaunch.node.numa import binding
 from raylaunch.node.processes import Watch
 from raylaunch.node.rank_requests import RankRequests
+from raylaunch.node.ray_errors import ending_from
 from raylaunch.node.worker import Hello, WorkerGoneError
 from raylaunch.rank.env import import_env
 from raylaunch.rank.fork import Order
 from raylaunch.rank.function_rank import SIZE_BYTES, RankSettings, WorkerSettings, cannot_send, frame
 from raylaunch.rank.paths import log_root
 from raylaunch.rank.versions import versions
+from raylaunch.rank.worker_actor import WorkerActor, handover_env, report_outcome
 from raylaunch.rank.worker_config import RunConfig, WorkerConfig
 
 
@@ -39,19 +44,24 @@ class FunctionWorker:
 
     def __init__(
         self,
-        worker: int,
+        command: StartWorker,
+        group: PlacementGroup,
         config: WorkerConfig,
         directory: str,
+        *,
         forkserver: ForkserverSupervisor,
         requests: RankRequests,
     ) -> None:
-        self._worker = worker
+        self._worker = command.worker
+        self._bundle = PlacementGroupSchedulingStrategy(group, command.bundle)
+        self._preload = config.preload
+        self._is_spare = False
         self._forkserver = forkserver
         self._config = config
         self._directory = directory
         self._requests = requests
         #: The name of the log for what the process prints before it becomes a rank.
-        self._log = worker_log(worker)
+        self._log = worker_log(command.worker)
         self._process = Process(0, 0)
         self._writer: asyncio.StreamWriter | None = None
         self._answers: deque[asyncio.Future[Any]] = deque()
@@ -90,7 +100,7 @@ class FunctionWorker:
         if self._closed:  # `close` was called meanwhile
             self._writer.close()
             raise WorkerGoneError
-        request = {"do": "worker", "order": asdict(self._order(fresh=fresh))}
+        request = {"do": "worker", "order": asdict(self._order(fresh=fresh)), "ray": "ray" in self._preload}
         self._writer.write(json.dumps(request).encode() + b"\n")
         answer: Process | str = await _receive(reader)
         if isinstance(answer, str):
@@ -128,7 +138,7 @@ class FunctionWorker:
                 host=ray.util.get_node_ip_address(),
                 log_root=config.log_dir or log_root(),
                 code_path=config.code_path,
-                preload=config.preload,
+                preload=self._preload,
                 backend=config.backend,
                 use_gpu=config.use_gpu,
                 virtual_local_rank=config.virtual_local_rank,
@@ -137,8 +147,28 @@ class FunctionWorker:
                 namespace=ray.get_runtime_context().namespace if config.uses_ray else None,
             )
         )
+        self._is_spare = True
         port: int | Ending = await self._call("prepare")
         return port
+
+    def preload_ray(self) -> None:
+        """Let the process import Ray before it becomes a rank. Does nothing if it is a rank already."""
+        self._preload += ("ray",)
+        if self._is_spare and not self._closed:
+            self._call("import_ray")
+
+    async def run_actor(self, address: str) -> Ending:
+        """Create the actor for which the process waits at this address. Returns how the actor ended."""
+        inherited = ray.get_runtime_context().runtime_env.get("env_vars", {})
+        runtime_env = {"env_vars": handover_env(address, inherited)}
+        try:
+            actor = _actor_class().options(scheduling_strategy=self._bundle, runtime_env=runtime_env).remote()
+            await actor.hold.remote(address, self._process.pid)
+        except Exception as error:
+            report_outcome(address, repr(error))
+            return ending_from(error)
+        report_outcome(address, "Ray's workers ignore PYTHONPATH, or find another sitecustomize.py first")
+        return Ending(EndKind.RETURNED)
 
     async def answer(self) -> None:
         """See `NodeWorker`."""
@@ -146,6 +176,7 @@ class FunctionWorker:
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """See `NodeWorker`. Also calls `run`, so that train_fn starts right after joining."""
+        self._is_spare = False
         cpus, note = binding(self._config.command, assignment, use_gpu=self._config.use_gpu)
         try:
             function = await self._requests.function_file(run)
@@ -253,6 +284,12 @@ class Value:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return pickle.loads, (pickle.PickleBuffer(self._pickled),)
+
+
+@functools.cache
+def _actor_class() -> Any:
+    """Return the class of the actors. They need no resources: a rank and its spare share their bundle's."""
+    return ray.remote(num_cpus=0, max_restarts=0)(WorkerActor)
 
 
 def _store(path: str) -> Any:

@@ -51,11 +51,11 @@ UNANSWERED = 3
 SHORTEST_SECONDS = 1.0
 #: Maximum length of the stack in a report, in characters.
 STACK_LIMIT = 2000
-#: A main thread with one of these frames waits on purpose: for a debugger, for other Ray tasks, or in a pause of
-#: `ElasticLauncher`.
+#: A main thread with one of these frames waits on purpose: for a debugger, for Ray, or in a pause of `ElasticLauncher`.
 _PACKAGE = re.escape(str(Path(__file__).parents[1]))
 _ON_PURPOSE = re.compile(
     rf'[/_r][pb]db\.py"|/pydevd|/ray/_private/worker\.py", line \d+ in (get|wait)|{_PACKAGE}/board\.py", .* in wait'
+    rf'|{_PACKAGE}/rank/worker_actor\.py", .* in _received'
 )
 #: Fields of /proc/PID/stat, counted as in `linux.py`: user and system time of the process, and of its ended children.
 _TIMES = slice(11, 15)

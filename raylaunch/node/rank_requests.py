@@ -1,7 +1,6 @@
 """Answers requests of ranks, over a socket in the run's folder, and stores the run's function there.
 
-A rank asks whether its generation is current, and sends heartbeats, messages for the user, and in an ElasticLauncher
-values for the driver. See `agent_socket.py`.
+`agent_socket.py` lists the requests.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import ray.cloudpickle
 import ray.exceptions
 
 from raylaunch import ray_private
-from raylaunch.agent_socket import AGENT_SOCKET, HEARTBEAT, IS_CURRENT, NOTICE, TOLD
+from raylaunch.agent_socket import ACTOR, AGENT_SOCKET, HEARTBEAT, IS_CURRENT, NOTICE, TOLD
 from raylaunch.linux import is_own_user
 from raylaunch.node.background import Background
 from raylaunch.node.protocol import BoardNews, News, UserMessage
@@ -39,7 +38,9 @@ class RankRequests:
         lease: float,
         directory: str,
         say: Callable[[News], None],
+        *,
         heartbeat: Callable[[int], Awaitable[bool]],
+        create_actor: Callable[[int, str], Awaitable[bool]],
     ) -> None:
         self._coordinator = coordinator
         self._lease = lease
@@ -48,6 +49,7 @@ class RankRequests:
         self._answers: dict[str, Callable[[Any], Awaitable[bool]]] = {
             IS_CURRENT: self._is_current,
             HEARTBEAT: heartbeat,
+            ACTOR: lambda about: create_actor(*about),
             TOLD: self._pass_on,
             NOTICE: self._show,
         }

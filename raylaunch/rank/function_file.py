@@ -1,7 +1,6 @@
 """The file through which the ranks of a node get their function: the agent writes it, and each rank reads it.
 
-A rank doesn't import Ray for that, which would take 0.3 s of CPU time (Ray 2.60). When the function, its arguments or
-its modules import Ray, the rank connects to the run's cluster.
+A rank doesn't import Ray for that, which would take 0.3 s of CPU time (Ray 2.60).
 """
 
 from __future__ import annotations
@@ -9,12 +8,9 @@ from __future__ import annotations
 import importlib.util
 import os
 import pickle
-import signal
 import sys
-import threading
 import types
 from collections.abc import Callable
-from importlib.machinery import ModuleSpec, PathFinder
 from typing import IO, Any
 
 from raylaunch.rank.train_function import NoRetry, load
@@ -29,16 +25,8 @@ def write_function(path: str, function: bytes, references: bytes) -> None:
         file.write(function)
 
 
-def read_function(path: str, namespace: str | None) -> tuple[Callable[[], Any], NoRetry]:
-    """Return the call in the file, and its `no_retry` types. Raises `PayloadError`.
-
-    `namespace`: that of the driver's Ray session. None: this process must not connect to Ray.
-    """
-    if namespace is not None:
-        if "ray" in sys.modules:  # imported by a preloaded module
-            _connect_to_ray(namespace)
-        else:
-            sys.meta_path.insert(0, _RayFinder(namespace))
+def read_function(path: str) -> tuple[Callable[[], Any], NoRetry]:
+    """Return the call in the file, and its `no_retry` types. Raises `PayloadError`."""
     with open(path, "rb") as file:
         references = pickle.load(file)  # noqa: S301 - by `write_function`
         return load(_CallUnpickler(file, references).load)
@@ -59,38 +47,6 @@ class _CallUnpickler(pickle.Unpickler):
         if not self._references:
             self._references = pickle.loads(self._pickled_references)  # noqa: S301 - by the node's agent
         return self._references[number]
-
-
-class _RayFinder:
-    """Connects this process to the cluster when it imports Ray, so that Ray works as in its own workers."""
-
-    def __init__(self, namespace: str) -> None:
-        self._namespace = namespace
-
-    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path, target) if name == "ray" else None
-        if spec is None or spec.loader is None:
-            return None
-        execute = spec.loader.exec_module
-
-        def execute_and_connect(module: types.ModuleType) -> None:
-            execute(module)
-            spec._initializing = False  # type: ignore[attr-defined]  # noqa: SLF001 - Ray's threads would wait for it
-            _connect_to_ray(self._namespace)
-
-        spec.loader.exec_module = execute_and_connect  # type: ignore[method-assign]
-        return spec
-
-
-def _connect_to_ray(namespace: str) -> None:
-    """Connect this process to the cluster in RAY_ADDRESS as a driver of its own, unless it is connected."""
-    import ray
-
-    if not ray.is_initialized():
-        handler = signal.getsignal(signal.SIGTERM)
-        ray.init(namespace=namespace, logging_level="warning")
-        if threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGTERM, handler)  # Ray's own (2.60) aborts the process after 3 s
 
 
 def cloudpickle() -> types.ModuleType:

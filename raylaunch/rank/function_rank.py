@@ -2,10 +2,10 @@
 
 The node's agent (`node/function_worker.py`) calls the methods of `FunctionRank` over a socket, one after the other:
 
-    prepare -> (answer ...) -> join -> run -> collect -> finish
+    prepare -> (answer, import_ray) -> join -> run -> collect -> finish
 
 They run on the main thread, so that signal handlers and asyncio.run work in train_fn. Ray is imported only if the
-function uses it.
+function uses it (`worker_actor.py`).
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from raylaunch.rank.network_interface import gloo_interface
 from raylaunch.rank.paths import RankFiles, make_rank_folder, no_logs
 from raylaunch.rank.progress import show_progress
 from raylaunch.rank.train_function import NoRetry, ending_before_call, function_name, run_function
+from raylaunch.rank.worker_actor import after_ray_import, connect_to_ray
 
 #: How long train_fn's threads may continue after its return before the user is told, in seconds.
 NOTICE_SECONDS = 10.0
@@ -101,6 +102,7 @@ class FunctionRank:
         self._value: Any = None
         self._pickled: IO[bytes] | None = None
         self._training = False
+        self._ray_import: threading.Thread | None = None
         #: The default process group, if train_fn has made a step.
         self._group: Any = None
 
@@ -116,6 +118,8 @@ class FunctionRank:
             trace = "".join(traceback.format_exception(error))
             return Ending(EndKind.CANNOT_WORK, message=text, traceback=trace, fatal=True)
         gc.enable()
+        if (namespace := self._settings.namespace) is not None:
+            after_ray_import(lambda: connect_to_ray(self._settings.worker, self._settings.directory, namespace))
         self._store, port = process_group.open_store(self._settings.host)  # imports torch, if `preload` doesn't
         show_progress(self._last_words.path)
         process_group.after_each_step(self._keep_group)
@@ -124,9 +128,23 @@ class FunctionRank:
     def answer(self) -> None:
         """Answer a ping."""
 
+    def import_ray(self) -> None:
+        """Import Ray, which makes this spare an actor. A thread does it, so that the spare still answers pings."""
+
+        def work() -> None:
+            try:
+                importlib.import_module("ray")
+            except Exception as error:
+                self._last_words.exit(1, f"it can't connect to Ray: {error}")
+
+        self._ray_import = threading.Thread(target=work, name="raylaunch-import", daemon=True)
+        self._ray_import.start()
+
     def join(self, rank: RankSettings) -> Ending | None:
         """Set environment, device and function, and join the process group. Returns why that failed, or None."""
         settings, assignment = self._settings, rank.assignment
+        if self._ray_import is not None:
+            self._ray_import.join()
         try:
             files = make_rank_folder(settings.log_root, rank.run_id, assignment.generation, assignment.rank)
             _redirect(files)
@@ -153,7 +171,7 @@ class FunctionRank:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", gloo_interface(settings.host, nodes=assignment.num_nodes))
         enter_context(context_in(os.environ))
         try:
-            call, self._no_retry = read_function(rank.function, settings.namespace)
+            call, self._no_retry = read_function(rank.function)
             process_group.join(
                 assignment,
                 backend=settings.backend,

@@ -67,6 +67,8 @@ class WorkerConfig:
     fresh_interpreter: bool
     #: Whether functions can use Ray.
     uses_ray: bool
+    #: Whether a worker that imports Ray becomes an actor. Otherwise it connects as a driver of its own.
+    worker_actors: bool
     #: The run's `exclude_nodes`.
     exclude_nodes: tuple[str, ...] = ()
     #: The user's health check: a command, or a pickled function.
@@ -98,8 +100,8 @@ class WorkerConfig:
             use_gpu=self.use_gpu,
             cwd=cwd if os.path.isdir(cwd) else os.getcwd(),
         )
-        if self.calls_function and self.uses_ray:
-            env.update(ray_private.driver_env())
+        if self.uses_ray:
+            env = {**ray_private.child_env(), **env}
         return env
 
 

@@ -13,7 +13,7 @@ from raylaunch.node.rank_requests import RankRequests
 
 def test_systemd_does_not_delete_the_folder(tmp_path: Path):
     """systemd-tmpfiles skips a folder that it can't lock."""
-    requests = RankRequests(None, 1.0, str(tmp_path), lambda _: None, lambda _: None)
+    requests = RankRequests(None, 1.0, str(tmp_path), None, heartbeat=None, create_actor=None)
     folder = os.open(tmp_path, os.O_RDONLY)
     with pytest.raises(BlockingIOError):
         fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)

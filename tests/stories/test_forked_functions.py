@@ -58,23 +58,6 @@ def test_values_and_context_belong_to_each_rank(launcher):
     assert len({forkserver for *_, forkserver, _ in result}) == 1  # one import for both
 
 
-def test_importing_ray_connects(launcher):
-    """SIGTERM still raises SystemExit, and has time to save."""
-
-    def train():
-        import ray
-
-        try:
-            os.kill(os.getpid(), signal.SIGTERM)
-            signal.pause()
-        except SystemExit:
-            return ray.get_runtime_context().namespace, len(ray.nodes())
-
-    import ray
-
-    assert list(launcher.run(train)) == [(ray.get_runtime_context().namespace, 1)] * 2
-
-
 @pytest.mark.skipif(os.getuid() != 0, reason="becomes another user")
 def test_other_users_cannot_interfere(launcher):
     def train():

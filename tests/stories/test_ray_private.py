@@ -153,6 +153,6 @@ def test_pickled_references_can_be_unpinned(one_node):
 def test_a_child_process_can_connect_as_a_driver(one_node):
     program = "import ray; ray.init(); print(ray.get_runtime_context().gcs_address)"
     env = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
-    env |= ray_private.driver_env()
+    env |= ray_private.child_env()
     out = subprocess.run([sys.executable, "-c", program], env=env, capture_output=True, check=True, text=True).stdout
     assert out.strip() == ray.get_runtime_context().gcs_address

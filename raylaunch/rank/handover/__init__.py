@@ -1,0 +1,1 @@
+"""A folder for PYTHONPATH. It contains nothing but `sitecustomize.py`, so that it hides no other module."""

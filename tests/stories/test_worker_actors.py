@@ -1,0 +1,142 @@
+"""A worker that imports Ray becomes an actor in its bundle. Its process stays what it was."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import psutil
+import pytest
+import ray
+import torch.distributed as dist
+from harness import journal_lines
+
+import raylaunch
+from raylaunch import ray_private
+
+
+def test_a_rank_that_imports_ray_is_an_actor(one_node, start):
+    """Rank 0 imports it on the main thread, rank 1 on another one."""
+
+    def process():
+        status = Path("/proc/self/status").read_text().splitlines()
+        signals = [line for line in status if line.startswith(("SigBlk", "SigCgt"))]
+        files = [os.readlink(f"/proc/self/fd/{number}") for number in (1, 2)]
+        variables = [os.environ[name] for name in ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")]
+        return signals, files, variables, psutil.Process().cmdline(), os.nice(0), sys.stdout, sys.argv
+
+    def train():
+        assert "ray" not in sys.modules
+        before = process()
+        if dist.get_rank() == 1:
+            with ThreadPoolExecutor() as pool:
+                pool.submit(__import__, "ray").result()
+        import ray
+
+        assert process() == before
+        context = ray.get_runtime_context()
+        assert ray.util.get_current_placement_group().bundle_count == 2
+        try:
+            os.kill(os.getpid(), signal.SIGTERM)
+            signal.pause()
+        except SystemExit:
+            assert signal.alarm(0) == 0, "Ray's handler would abort the process while it saves"
+            return context.get_job_id(), context.get_actor_id(), os.environ["RAY_DATA_SETTING"]
+
+    options = {"num_workers": 2, "spares": 0, "max_restarts": 0}
+    result = start(train, runtime_env={"env_vars": {"RAY_DATA_SETTING": "on"}}, **options).result()
+    jobs, actors, settings = zip(*result, strict=True)
+    assert set(jobs) == {ray.get_runtime_context().get_job_id()}
+    assert len(set(actors) - {None}) == 2
+    assert settings == ("on", "on")
+
+
+def test_spares_become_actors_before_they_are_needed(one_node, start, gate, capfd):
+    """Generation 2 has a spare from before the first import of Ray, generation 3 one from after it."""
+    go, imported = gate("go"), gate("imported")
+
+    def train():
+        generation = raylaunch.get_context().generation
+        assert ("ray" in sys.modules) == (generation > 1)
+        while not go.exists():
+            time.sleep(0.01)
+        import ray
+
+        assert ray.get_runtime_context().get_actor_id()
+        imported.touch()
+        while generation < 3:
+            time.sleep(1)
+
+    run = start(train, num_workers=1, spares=1, no_retry=(AssertionError,))
+    run.running(1, spares=1)
+    go.touch()
+    run.wait_until(imported.exists, "the import")
+    for generation in (1, 2):
+        run.running(generation, spares=1)
+        one_node.kill_worker(run, 0)
+    assert ["SIGKILL" in one.cause for one in run.result().recoveries] == [True, True]
+    assert "Worker PID" not in "".join(capfd.readouterr()), "Ray's notices suggest wrong causes"
+
+
+@pytest.mark.slow
+def test_the_setup_hook_runs_before_the_function(one_node, start, tmp_path):
+    """Also if the function doesn't use Ray."""
+    (tmp_path / "hooks.py").write_text("import os\ndef setup(): os.environ['HOOKED'] = str(os.getpid())")
+    runtime_env = {"worker_process_setup_hook": "hooks.setup", "env_vars": {"PYTHONPATH": str(tmp_path)}}
+    runtime_env["env_vars"][ray._private.ray_constants.WORKER_PROCESS_SETUP_HOOK_ENV_VAR] = "hooks.setup"  # as ray.init
+    assert all(start(lambda: os.environ["HOOKED"] == str(os.getpid()), runtime_env=runtime_env).result())
+
+
+@pytest.mark.slow
+def test_tasks_keep_the_users_path_and_sitecustomize(one_node, start, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.customized = True")
+
+    def train():
+        assert ray.get_runtime_context().get_actor_id()
+        return ray.get(ray.remote(lambda: sys.customized).options(num_cpus=0).remote())
+
+    assert all(start(train, runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}}, max_restarts=0).result())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("why", ["untested release", "no handover"])
+def test_otherwise_a_rank_connects_as_a_driver(one_node, start, monkeypatch, caplog, why):
+    def train(data):
+        return ray.get(data), ray.get_runtime_context().get_actor_id()
+
+    runtime_env = {}
+    if why == "untested release":
+        monkeypatch.setattr(ray_private, "HANDOVER_RELEASES", ())
+    else:
+        runtime_env["py_executable"] = f"{sys.executable} -E"  # ignores PYTHONPATH
+    run = start(train, args=(ray.put(7),), runtime_env=runtime_env, spares=0, max_restarts=0)
+    assert list(run.result()) == [(7, None)]
+    notes = "".join(line.get("note", "") for line in journal_lines(run.journal))
+    assert ray.__version__ in notes if why == "untested release" else "actor" in caplog.text
+
+
+@pytest.mark.proof
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Ray Data 2.60 warns about its own defaults
+def test_ray_data_feeds_every_generation(one_node, start):
+    """Rank 0 splits the data, so the number of parts follows the world size."""
+    import ray.data
+
+    def train(dataset):
+        parts = [dataset.streaming_split(dist.get_world_size(), equal=True) if dist.get_rank() == 0 else None]
+        pickled = [ray.cloudpickle.dumps(parts[0])]
+        dist.broadcast_object_list(pickled)
+        rows = []
+        for batch in ray.cloudpickle.loads(pickled[0])[dist.get_rank()].iter_torch_batches(batch_size=10):
+            rows += batch["id"].tolist()
+            if raylaunch.get_context().generation == 1 and dist.get_rank() == 1:
+                os.kill(os.getpid(), signal.SIGKILL)
+        dist.barrier()
+        return rows
+
+    result = start(train, args=(ray.data.range(100),), num_workers=2, max_restarts=1).result()
+    assert result.restarts == 1
+    assert sorted(result[0] + result[1]) == list(range(100))
