@@ -31,7 +31,7 @@ ARMED_SECONDS = 60.0
 RESTARTS_PER_KILL = 3
 RANKS = 4
 EIGHT = 8
-HELD_RUNS = 4
+HELD_RUNS = 8
 IMPORTS = 5
 #: The time between a recovery and the next kill, in seconds.
 SOON_SECONDS = 3.0
@@ -49,6 +49,7 @@ class Peer:
 
 
 COLD = f"{OURS}/no-spares"
+WITH_RAY = f"{OURS}/actors"
 COMMAND = f"{OURS}/command"
 TORCHRUN, UNSHARED = "torchrun", "torchrun/own-store"
 RAY_TRAIN = "ray-train"
@@ -59,6 +60,7 @@ PEERS = {
     for peer in (
         Peer(OURS, "benchmarks.peers.with_raylaunch", {"spares": "auto"}, kills=6),
         Peer(COLD, "benchmarks.peers.with_raylaunch", {"spares": 0}, kills=3),
+        Peer(WITH_RAY, "benchmarks.peers.with_raylaunch", {"spares": "auto", "uses_ray": True}, kills=3),
         Peer(COMMAND, "benchmarks.peers.with_raylaunch_command", kills=6),
         Peer(TORCHRUN, "benchmarks.peers.with_torchrun"),
         Peer(UNSHARED, "benchmarks.peers.with_torchrun", environ={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}),
@@ -91,6 +93,8 @@ def start_and_kill(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
                 session.wait_until_armed(group, ARMED_SECONDS)
                 time.sleep(SOON_SECONDS)  # raylaunch makes pauses between groups that fail within 2 s
                 wait_until_quiet()
+                if count == peer.kills - 1:
+                    yield from (Sample("spare", peer.name, number, size) for size in spare_memory(session))
                 at = kill([group[(number + count) % RANKS].pid])
                 group = session.wait_for_group("the first all-reduce after a kill", RANKS, RECOVERY_SECONDS, at)
                 recovered.append(max(note.at for note in group) - at)
@@ -164,6 +168,21 @@ def lose_node(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
             yield Sample("node", peer.name, number, None, str(failed))
 
 
+def grow(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
+    """Train with DDP on one node, and free a second node with as many CPUs."""
+    order = Order(folder, "ddp_and_idle", workers=(RANKS, EIGHT), nodes=2, options={**peer.options, "grow": True})
+    with Session(peer.module, order, peer.environ) as session:
+        try:
+            session.wait_until_armed(session.wait_for_group("the first step", RANKS, START_SECONDS), ARMED_SECONDS)
+            wait_until_quiet()
+            session.say("go")
+            group = session.wait_for_group("the first step on both nodes", EIGHT, START_SECONDS)
+            session.end(END_SECONDS)
+            yield Sample("grow", peer.name, number, max(note.at for note in group) - session.read("freed"))
+        except Failed as failed:
+            yield Sample("grow", peer.name, number, None, str(failed))
+
+
 def _check_spread(group: list[Note], doomed: list[int]) -> None:
     there = sum(note.pid in doomed for note in group)
     if there != RANKS // 2:
@@ -225,6 +244,14 @@ def coordinator_memory(session: Session) -> Iterator[float]:
                 yield int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
+def spare_memory(session: Session) -> Iterator[float]:
+    """Yield the private memory of the spares of a function, in bytes."""
+    for pid, command in session.processes().items():
+        if command.startswith("raylaunch spare"):
+            with open(f"/proc/{pid}/smaps_rollup", encoding="ascii") as lines:
+                yield 1024 * sum(int(line.split()[1]) for line in lines if line.startswith("Private_"))
+
+
 @dataclass(frozen=True)
 class Scenario:
     """A measurement and its peers. `rounds`: the largest number of rounds. `what`: the table rows that it fills."""
@@ -238,14 +265,15 @@ class Scenario:
 ALL = tuple(PEERS)
 SCENARIOS = {
     "import": Scenario(import_it, (OURS,), ("import",)),
-    "kill": Scenario(start_and_kill, ALL, ("start", "kill", "memory")),
+    "kill": Scenario(start_and_kill, ALL, ("start", "kill", "memory", "spare")),
     "held": Scenario(held, (OURS,), ("held",)),
     "digits": Scenario(train_digits, (OURS, TORCHRUN), ("digits",)),
-    "again": Scenario(kill_again, (OURS, UNSHARED), ("again",)),
+    "again": Scenario(kill_again, (OURS, WITH_RAY, UNSHARED), ("again",)),
     "ddp": Scenario(partial(start_once, what="ddp", task="ddp", ranks=RANKS), (OURS, COMMAND, TORCHRUN), ("ddp",)),
     "eight": Scenario(
         partial(start_once, what="eight", task="once", ranks=EIGHT), (OURS, COMMAND, TORCHRUN), ("eight",)
     ),
+    "grow": Scenario(grow, (OURS,), ("grow",)),
     "true": Scenario(end_at_once, (COMMAND, TORCHRUN), ("true",), rounds=2),
     "node": Scenario(lose_node, (OURS, TORCHRUN, UNSHARED, RAY_TRAIN), ("node",), rounds=2),
 }
@@ -256,14 +284,14 @@ ROWS = (
         "SIGKILL of a rank -> first all-reduce of the new group",
         "s",
         ALL,
-        {OURS: (Goal(0.15),), COLD: (Goal(0.25, of=UNSHARED),), COMMAND: (Goal(0.2),)},
+        {OURS: (Goal(0.15),), WITH_RAY: (Goal(0.15),), COLD: (Goal(0.25, of=UNSHARED),), COMMAND: (Goal(0.2),)},
     ),
     Row(
         "again",
         "another SIGKILL 3 s after a recovery -> first all-reduce",
         "s",
-        (OURS, UNSHARED),
-        {OURS: (Goal(0.1, of=UNSHARED),)},
+        (OURS, WITH_RAY, UNSHARED),
+        dict.fromkeys((OURS, WITH_RAY), (Goal(0.1, of=UNSHARED),)),
     ),
     Row(
         "node",
@@ -279,7 +307,7 @@ ROWS = (
         ALL,
         {
             OURS: (Goal(0.6, of=TORCHRUN), Goal(1 / 3, of=RAY_TRAIN)),
-            COMMAND: (Goal(1.0, of=TORCHRUN),),
+            COMMAND: (Goal(0.68, of=TORCHRUN),),
         },
     ),
     Row(
@@ -287,7 +315,7 @@ ROWS = (
         "the same with 8 ranks",
         "s",
         (OURS, COMMAND, TORCHRUN),
-        {OURS: (Goal(0.45, of=TORCHRUN),), COMMAND: (Goal(1 / 1.5, of=TORCHRUN),)},
+        {OURS: (Goal(0.45, of=TORCHRUN),), COMMAND: (Goal(0.4, of=TORCHRUN),)},
     ),
     Row(
         "ddp",
@@ -303,6 +331,7 @@ ROWS = (
         (COMMAND, TORCHRUN),
         {COMMAND: (Goal(5.0),)},
     ),
+    Row("grow", "a second node with 4 CPUs is free -> first step of all 8 ranks with DDP", "s", (OURS,), {}),
     Row("held", "second run of a held launcher -> first all-reduce", "s", (OURS,), {OURS: (Goal(0.15),)}),
     Row(
         "digits",
@@ -312,6 +341,15 @@ ROWS = (
         {OURS: (Goal(0.98, of=TORCHRUN, least=True),)},
         digits=1,
         more_is_better=True,
+    ),
+    Row(
+        "spare",
+        "private memory of a spare",
+        "MB",
+        (OURS, WITH_RAY),
+        dict.fromkeys((OURS, WITH_RAY), (Goal(40),)),
+        digits=0,
+        factor=1e-6,
     ),
     Row("memory", "the coordinator's memory", "MB", (OURS,), {OURS: (Goal(150),)}, digits=0, factor=1e-6),
     Row(

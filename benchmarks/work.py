@@ -54,6 +54,13 @@ def ddp(folder: str) -> None:
     note(folder, entered)
 
 
+def ddp_and_idle(folder: str) -> None:
+    """Take one step with DDP, record it, and repeat all-reduces until the file `folder`/stop exists."""
+    ddp(folder)
+    while not _agreed(folder, "stop"):
+        time.sleep(IDLE_SECONDS)
+
+
 def digits(folder: str) -> None:
     """Train on the handwritten digits with DDP. Once the file `folder`/go exists, time some windows of steps."""
     from sklearn.datasets import load_digits
@@ -95,7 +102,7 @@ def digits(folder: str) -> None:
         time.sleep(IDLE_SECONDS)
 
 
-TASKS = {task.__name__: task for task in (idle, once, ddp, digits)}
+TASKS = {task.__name__: task for task in (idle, once, ddp, ddp_and_idle, digits)}
 
 
 def note(folder: str, entered: float) -> None:

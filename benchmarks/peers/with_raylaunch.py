@@ -1,4 +1,4 @@
-"""raylaunch: `raylaunch.run`, or runs of a held `raylaunch.Launcher`. Options: `spares`, `held`."""
+"""raylaunch: `raylaunch.run`, or runs of a held `raylaunch.Launcher`. Options: `spares`, `held`, `uses_ray`, `grow`."""
 
 from __future__ import annotations
 
@@ -31,16 +31,35 @@ def main(folder: str) -> Any:
     with cluster_for(order) as victim:
         watch = threading.Thread(target=tell_when_armed, args=(order, spares != 0, victim), daemon=True)
         watch.start()
+        if "grow" in order.options:
+            occupy_a_node(order)
+        task = TASKS[order.task]
+        uses_ray = "uses_ray" in order.options
         order.tell("called", time.monotonic())
         return raylaunch.run(
-            TASKS[order.task],
-            args=(folder,),
+            (lambda reference: task(ray.get(reference))) if uses_ray else task,
+            args=(ray.put(folder) if uses_ray else folder,),
             num_workers=order.workers if order.workers[0] < order.workers[1] else order.workers[1],
             max_restarts=order.restarts,
             spares=spares,
+            timeouts=raylaunch.Timeouts(min_generation_age=0),
             run_id=RUN_ID,
             log_dir=folder,
         )
+
+
+def occupy_a_node(order: Order) -> None:
+    """Reserve all CPUs of one node, as another job would, until the file `go` exists."""
+    group = ray.util.placement_group([{"CPU": order.per_node}])
+    ray.get(group.ready())
+
+    def free() -> None:
+        while not os.path.exists(os.path.join(order.folder, "go")):
+            time.sleep(LOOK_SECONDS)
+        order.tell("freed", time.monotonic())
+        ray.util.remove_placement_group(group)
+
+    threading.Thread(target=free, daemon=True).start()
 
 
 def held(order: Order) -> None:

@@ -447,8 +447,8 @@ def _start_forkserver(config: WorkerConfig, directory: str, raylet: do.Process) 
     environ.update(import_env(use_gpu=config.use_gpu))  # a fork can't use CUDA if this process has initialised it
     preload: tuple[str, ...] = ()
     if not (config.calls_function and config.fresh_interpreter):
-        # The stores need torch.distributed, even if the commands don't. Each rank uses step_loop.
-        preload = tuple(dict.fromkeys((*config.preload, "torch.distributed", "raylaunch.step_loop")))
+        # The stores need torch.distributed and idna, even if the commands don't. Each rank uses step_loop.
+        preload = tuple(dict.fromkeys((*config.preload, "torch.distributed", "raylaunch.step_loop", "encodings.idna")))
     settings = ForkserverSettings(
         directory,
         raylet,

@@ -22,6 +22,7 @@ commands have ended, and functions end with it. When the raylet ends, the forkse
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import errno
@@ -474,8 +475,10 @@ def main() -> None:
     forkserver.preload()
     job = forkserver.serve()
     del forkserver
-    if job is not None:
-        job()
+    if job is None:
+        atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
+        os._exit(0)  # Python would take up to a second to unload torch, and the run's end waits for this process
+    job()
 
 
 def _listen(directory: str) -> socket.socket:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 from importlib import metadata
 
 from raylaunch.version import __version__
 
 
+@functools.cache  # it takes 15 ms, and the agent reports it for each worker
 def versions() -> dict[str, str]:
     """Return the versions in this process, by package. Doesn't import torch."""
     found = {"python": f"{sys.version_info.major}.{sys.version_info.minor}"}
