@@ -194,7 +194,7 @@ def hidden_workers() -> deque[tuple[str, int]]:
     raylaunch reports them itself. It ends workers by SIGKILL, for which Ray's notices suggest wrong reasons. They may
     arrive after the end of a run, so the list lives as long as the process.
     """
-    hidden: deque[tuple[str, int]] = deque(maxlen=50_000)
+    hidden: deque[tuple[str, int]] = deque(maxlen=20_000)
     shown = ray._private.worker.print_to_stdstream
 
     def show(data: dict[str, Any], ignore_prefix: bool) -> None:

@@ -3,7 +3,7 @@
     group 1──n bundle 1──unit slot 1──1 spare   (a worker without a rank)
                                   1──1 member  (the worker that is a rank of the live generation)
 
-`ClusterState` only stores facts; `transitions.py` decides what follows from them. A bundle's state (`standing`) is
+`ClusterState` only stores facts; `transitions.py` decides what follows from them. A bundle's state is
 recomputed and counted when something in the bundle changes, so the cost per event doesn't depend on the number of
 slots.
 """
@@ -107,7 +107,7 @@ class Bundle:
     node: str = ""
     devices: tuple[str, ...] = ()
     slots: list[Slot] = field(default_factory=list)
-    standing: BundleState = BundleState.PENDING
+    state: BundleState = BundleState.PENDING
 
     @property
     def occupied(self) -> bool:
@@ -194,8 +194,8 @@ class ClusterState:
             for slot in bundle.slots:
                 slot.due_at = None
             key = (group.id, bundle.index)
-            standing, occupied = self._counted.pop(key)
-            self._count(bundle, standing, occupied, -1)
+            state, occupied = self._counted.pop(key)
+            self._count(bundle, state, occupied, -1)
             self.usable.pop(key, None)
         del self.groups[group.id]
 
@@ -224,28 +224,28 @@ class ClusterState:
         """Recompute a bundle's state after something in it has changed."""
         key = (bundle.group.id, bundle.index)
         old = self._counted.get(key)
-        standing = self._standing(bundle)
+        state = self._state_of(bundle)
         occupied = bundle.occupied
-        bundle.standing = standing
-        if old == (standing, occupied):
+        bundle.state = state
+        if old == (state, occupied):
             return
         if old is not None:
             self._count(bundle, *old, -1)
-        self._count(bundle, standing, occupied, 1)
-        self._counted[key] = (standing, occupied)
-        if standing is BundleState.USABLE:
+        self._count(bundle, state, occupied, 1)
+        self._counted[key] = (state, occupied)
+        if state is BundleState.USABLE:
             self.usable[key] = bundle
         else:
             self.usable.pop(key, None)
 
-    def _count(self, bundle: Bundle, standing: BundleState, occupied: bool, change: int) -> None:
-        self.bundle_states[standing] += change
-        if standing is BundleState.PENDING and bundle.group.minimum:
+    def _count(self, bundle: Bundle, state: BundleState, occupied: bool, change: int) -> None:
+        self.bundle_states[state] += change
+        if state is BundleState.PENDING and bundle.group.minimum:
             self.minimum_pending += change
         if not occupied:
-            self.unoccupied[standing] += change
+            self.unoccupied[state] += change
 
-    def _standing(self, bundle: Bundle) -> BundleState:
+    def _state_of(self, bundle: Bundle) -> BundleState:
         if not bundle.placed:
             return BundleState.PENDING
         node = self.nodes.get(bundle.node)

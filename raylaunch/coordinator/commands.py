@@ -96,7 +96,7 @@ class Assignment(Message):
 
 @dataclass(frozen=True, slots=True)
 class Promote(Command):
-    """Make spares of one node ranks of the new generation.
+    """Promote the spares of one node to ranks.
 
     Answers for each: `WorkerJoined` and `WorkerReturned`, or a failure.
     """

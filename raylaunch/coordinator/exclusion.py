@@ -96,7 +96,7 @@ def review(c: RunState) -> None:
 
 
 def _is_ready(bundle: Bundle) -> bool:
-    return bundle.standing is BundleState.USABLE and not bundle.occupied
+    return bundle.state is BundleState.USABLE and not bundle.occupied
 
 
 def replaceable(c: RunState) -> int:

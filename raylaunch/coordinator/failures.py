@@ -301,7 +301,7 @@ def member_ended(c: RunState, worker: Worker, ending: Ending) -> None:
 
 
 def learnt(c: RunState, worker: int, ending: Ending) -> None:
-    """Add to the incident how a worker ended by itself, if that is reported after it was killed or forgotten."""
+    """Add a late report of a worker's own failure to the incident."""
     incident = next((one for one in c.open_incidents if worker in one.failures or worker in one.members), None)
     if incident is None:
         return c.ignore("the cause is settled, or the worker had no rank in a generation that failed")

@@ -124,7 +124,7 @@ def decide(c: RunState) -> GiveUp | None:
         return None
     g.min_since = None
     if g.ask_at is not None:  # no group is requested, so time without room doesn't count
-        _account(c, "")
+        _record_shortage(c, "")
         return None
     return _wait(c)
 
@@ -132,7 +132,7 @@ def decide(c: RunState) -> GiveUp | None:
 def _last_call(c: RunState, usable: int) -> None:
     g, last_call = c.gathering, c.spec.timeouts.last_call
     if g.min_since is None:
-        _account(c, "")
+        _record_shortage(c, "")
         g.min_since = c.now
     until = c.now
     if c.cluster.bundle_states[BundleState.COMING]:
@@ -147,7 +147,7 @@ def _last_call(c: RunState, usable: int) -> None:
         form(c)
 
 
-def _account(c: RunState, short_of: str) -> float:
+def _record_shortage(c: RunState, short_of: str) -> float:
     """Record what the rendezvous is short of. Return the total time of this shortage, in seconds."""
     g = c.gathering
     if short_of != g.short_of:
@@ -161,10 +161,10 @@ def _wait(c: RunState) -> GiveUp | None:
     g, limits, bundle_states = c.gathering, c.spec.timeouts, c.cluster.bundle_states
     room = bundle_states[BundleState.USABLE] + bundle_states[BundleState.COMING]
     if room >= c.spec.bounds.min_units:
-        spent, limit = _account(c, "ready workers"), limits.start
+        spent, limit = _record_shortage(c, "ready workers"), limits.start
         g.spent["room"], g.renewed = 0.0, False  # a later lack of room counts from zero
     else:
-        spent = _account(c, "room")
+        spent = _record_shortage(c, "room")
         limit = _room_limit(c, spent)
         if exclusion.left_out(c):
             c.wake(g.short_since + exclusion.REPLACED_SECONDS)
@@ -233,7 +233,7 @@ def _give_up(c: RunState, spent: float, room: int) -> GiveUp:
         if g.refusal:
             text += f"; Ray: {g.refusal}"
         return GiveUp(Outcome.NO_ROOM, text)
-    slow = sorted({_where(bundle) for bundle in c.cluster.bundles() if bundle.standing is BundleState.COMING})
+    slow = sorted({_where(bundle) for bundle in c.cluster.bundles() if bundle.state is BundleState.COMING})
     g.spent["ready workers"], g.short_since = 0.0, c.now
     return GiveUp(Outcome.FAILED, f"not ready after {spent:.0f} s (timeouts.start): {'; '.join(slow[:SHOWN_NODES])}")
 
@@ -242,7 +242,7 @@ def _renew(c: RunState, why: str) -> None:
     """Release all groups and request them again, once per lack of room."""
     g = c.gathering
     g.renewed = True
-    _account(c, "")  # time without requested groups doesn't count
+    _record_shortage(c, "")  # time without requested groups doesn't count
     low, high = RENEWAL_PAUSE_SECONDS
     g.ask_at = c.now + low + (high - low) * _share(c.spec.run_id)
     c.wake(g.ask_at)

@@ -98,8 +98,8 @@ class Incident:
     def cause(self) -> tuple[int, Failure]:
         """Return the root cause that is known so far: (worker id, failure). Of equal ones, the first to arrive."""
         lost = self._all_lost_nodes()
-        accounts = [(worker, _account(failure, lost)) for worker, failure in self.failures.items()]
-        return min(accounts, key=lambda account: self._strength(account[1]))
+        candidates = [(worker, _with_node_loss(failure, lost)) for worker, failure in self.failures.items()]
+        return min(candidates, key=lambda candidate: self._strength(candidate[1]))
 
     def blamed_node(self) -> str:
         """Return the root cause's node, or "" if it isn't known, or if several nodes have failed by themselves."""
@@ -162,7 +162,7 @@ class Recovered:
         self.cause, self.incident = self.describe(), None
 
 
-def _account(failure: Failure, lost: set[str]) -> Failure:
+def _with_node_loss(failure: Failure, lost: set[str]) -> Failure:
     """Return the failure, with the ending NODE_LOST if its node is lost and nothing else explains it."""
     if failure.node not in lost or failure.ending.fatal or is_cause(failure.ending):
         return failure

@@ -200,7 +200,7 @@ def _next_size(c: RunState) -> int:
     staying = sum(
         bundle.occupied
         and _stays(c, bundle)
-        and (bundle.standing is BundleState.USABLE or not c.cluster.nodes[bundle.node].suspect)
+        and (bundle.state is BundleState.USABLE or not c.cluster.nodes[bundle.node].suspect)
         for bundle in c.cluster.bundles()
     )
     return min(staying + c.cluster.unoccupied[BundleState.USABLE], c.spec.bounds.max_units)

@@ -23,7 +23,7 @@ RETRY_SECONDS = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)
 
 def starts_timed_out(c: RunState, reason: str) -> None:
     """Replace all workers that take too long to start. Together with the failed starts they count as one failure."""
-    slots = [slot for bundle in c.cluster.bundles() if bundle.standing is BundleState.COMING for slot in bundle.slots]
+    slots = [slot for bundle in c.cluster.bundles() if bundle.state is BundleState.COMING for slot in bundle.slots]
     late = [slot.spare for slot in slots if slot.spare is not None and slot.spare.state is not WorkerState.READY]
     ending = Ending(EndKind.TIMED_OUT, message=reason)
     failed = {worker.slot: (worker, failures.failure_of(c, worker, ending)) for worker in late}

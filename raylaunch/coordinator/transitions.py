@@ -140,7 +140,7 @@ def start_due_workers(c: RunState) -> None:
         waits_here = c.phase in (Phase.RUNNING, Phase.HELD) and c.plan is None  # otherwise another limit applies
         if slot.spare is None:
             c.start_worker(slot)
-        elif waits_here and slot.bundle.standing is BundleState.COMING:
+        elif waits_here and slot.bundle.state is BundleState.COMING:
             starts.spare_failed(c, slot.spare, Ending(EndKind.TIMED_OUT, message=f"not ready after {limit:.0f} s"))
         else:
             c.cluster.set_due(slot, c.now + limit)

@@ -141,8 +141,8 @@ def _refusal(spec: RunSpec, indices: tuple[int, ...], claims: list[Claim]) -> st
             which, there = ", ".join(map(str, missing)), ", ".join(map(str, free.get(node, []))) or "none"
             lines.append(f"node {short_id(node)}: in use by others: GPU {which}; free: {there}")
     nodes = spec.bounds.min_units
-    wish = f"devices='cuda:{','.join(map(str, indices))}': not free on {nodes} node{'s' * (nodes != 1)}. "
-    return wish + "; ".join(lines[:10])
+    problem = f"devices='cuda:{','.join(map(str, indices))}': not free on {nodes} node{'s' * (nodes != 1)}. "
+    return problem + "; ".join(lines[:10])
 
 
 def _release_when_placed(claims: list[Claim], run_id: str, over: threading.Event) -> None:

@@ -67,7 +67,7 @@ class Setup:
     copy_env: Sequence[str]
     runtime_env: Mapping[str, Any] | None
     log_dir: str | os.PathLike[str] | None
-    #: "actor": train_fn can use Ray. "process": it can't.
+    #: "actor": a rank is a Ray actor once it has imported Ray. "process": it isn't connected to Ray.
     isolation: str = "actor"
     #: A function without arguments, or a command.
     health_check: Callable[[], Any] | Sequence[str] | None = None

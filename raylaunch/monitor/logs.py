@@ -105,7 +105,7 @@ def show_logs(
         lines = wanted.lines
         if lines is None:
             lines = TAIL if len(ranks) == 1 else TAIL_OF_SEVERAL
-        nodes = _Nodes(status, wanted.pattern, say)
+        nodes = _LogReaders(status, wanted.pattern, say)
         while True:
             say(f"run {status.run}, generation {generation}, {ranges(ranks)}:")
             missing = set(ranks)
@@ -148,7 +148,7 @@ def ends_of(run: str, generation: int, rank: int, lines: int) -> dict[str, bytes
     return ends
 
 
-class _Nodes:
+class _LogReaders:
     """The readers on all nodes of the cluster."""
 
     def __init__(self, status: RunStatus, pattern: str, say: Callable[[str], None]) -> None:

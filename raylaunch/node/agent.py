@@ -127,7 +127,7 @@ class NodeAgent:
     # -- called by the driver ----------------------------------------------------------------------------------------
 
     async def obey(self, orders: bytes, run: RunConfig | None) -> None:
-        """Carry pickled orders out when it is their turn. `run`: the current run, if it is new."""
+        """Carry out pickled orders in sequence. `run`: the current run, if it is new."""
         self._driver.obey(pickle.loads(orders), run)  # noqa: S301 - the driver's
 
     async def obeyed(self) -> int:
@@ -340,7 +340,8 @@ class NodeAgent:
         for number in command.workers:
             if number in self._workers and number not in self._deaths:  # its process may not have started yet
                 self._workers[number].close()
-            elif number in self._workers and not self._config.calls_function:  # sooner than by the end of its store
+            elif number in self._workers and not self._config.calls_function:
+                # Don't wait until the forkserver notices the end of the worker's store.
                 self._workers[number].stop(self._config.stop_seconds)
         self._background.start(self._deaths.kill(command.workers, ask=command.ask))
 

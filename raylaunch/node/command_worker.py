@@ -25,8 +25,8 @@ from raylaunch.node.helper_process import printed
 from raylaunch.node.numa import binding
 from raylaunch.node.worker import Hello, WorkerGoneError
 from raylaunch.rank import env as rank_env
-from raylaunch.rank.failure_report import account_of
-from raylaunch.rank.fork import Order
+from raylaunch.rank.failure_report import explain_ending
+from raylaunch.rank.fork import ForkOrder
 from raylaunch.rank.last_words import last_words_path, token_of
 from raylaunch.rank.network_interface import gloo_interface
 from raylaunch.rank.paths import log_root, make_rank_folder, no_logs
@@ -55,7 +55,7 @@ class CommandWorker:
         self._pid = 0
         self._process = Process(0, 0)
         self._port = 0
-        self._order: Order | None = None
+        self._order: ForkOrder | None = None
         self._error_file = ""
 
     async def start(self) -> Hello | Ending:
@@ -159,7 +159,7 @@ class CommandWorker:
         if note:
             with contextlib.suppress(OSError), open(files.stderr, "a", encoding="utf-8") as file:  # the disk is full
                 file.write(f"{note}\n")
-        self._order = Order(
+        self._order = ForkOrder(
             generation=assignment.generation,
             entry=command.entry,
             target=command.target,
@@ -194,7 +194,7 @@ class CommandWorker:
             raise WorkerGoneError(str(error)) from None
         except ForkserverError as error:
             return Ending(EndKind.CANNOT_WORK, message=self._with_host(str(error)))
-        return account_of(ending, self._error_file, self._order.stderr)
+        return explain_ending(ending, self._error_file, self._order.stderr)
 
     def _clean_up(self) -> None:
         for client in (self._client, self._master):

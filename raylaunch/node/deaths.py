@@ -20,7 +20,7 @@ from raylaunch.node.background import Background
 from raylaunch.node.forkserver_supervisor import ForkserverSupervisor
 from raylaunch.node.helper_process import printed, worker_log
 from raylaunch.node.processes import Watch, end_process, ending_from_status, strays
-from raylaunch.rank.failure_report import watchdog_account
+from raylaunch.rank.failure_report import watchdog_ending
 from raylaunch.rank.last_words import (
     REPLACED,
     ask_for_last_words,
@@ -161,11 +161,11 @@ class Deaths:
         if ending is not None:
             stderr, loop = noted_stderr(self._directory, process), asyncio.get_running_loop()
             with contextlib.suppress(asyncio.TimeoutError):  # the file system of the logs hangs
-                reading = loop.run_in_executor(self._logs, watchdog_account, ending, stderr)
+                reading = loop.run_in_executor(self._logs, watchdog_ending, ending, stderr)
                 ending = await asyncio.wait_for(reading, EXPLAIN_SECONDS) or ending
         status = watch.exit_status()
         if ending is None and not self._forkserver.lives():
-            message = "the process that forks its node's ranks is gone"
+            message = "its node's forkserver has ended"
             ending = Ending(EndKind.KILLED, message=message, traceback=self._forkserver.printed())
         if ending is None and status is None:
             self._say(worker, Ending(EndKind.KILLED))

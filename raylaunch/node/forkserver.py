@@ -1,6 +1,6 @@
 """The forkserver: a plain process on each node that imports torch once and forks the node's workers.
 
-It has no CUDA and no threads when it forks. The agent starts it (`forkserver_supervisor.py`). For each worker the
+It uses neither CUDA nor Python threads. The agent starts it (`forkserver_supervisor.py`). For each worker the
 agent connects to its socket in the run's folder (`forkserver_client.py`). Messages are JSON, one per line:
 
     {"do": "store", "host": ..., "port": 0}  -> {"port": ..., "pid": ..., "started": ...}: a fork that holds a TCPStore
@@ -45,11 +45,11 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from raylaunch.linux import is_own_user, open_pidfd, set_title, start_time
-from raylaunch.node.forkserver_supervisor import SOCKET, UNFIT, ForkserverSettings
+from raylaunch.node.forkserver_supervisor import SOCKET, UNFIT_FILE, ForkserverSettings
 from raylaunch.node.helper_process import detach, say_started
 from raylaunch.node.process_sessions import RankSession, RankSessions
 from raylaunch.node.processes import Watch, sign_in
-from raylaunch.rank.fork import Order, become, become_when_ordered
+from raylaunch.rank.fork import ForkOrder, become, become_when_ordered
 from raylaunch.rank.function_file import cloudpickle
 from raylaunch.rank.function_rank import frame
 from raylaunch.rank.process_group import import_ddp_module, open_store
@@ -91,7 +91,7 @@ class Client:
     received: bytearray = field(default_factory=bytearray)
     store: Store | None = None
     spare: Spare | None = None
-    waiting: Order | None = None
+    waiting: ForkOrder | None = None
     session: RankSession | None = None
 
 
@@ -116,7 +116,7 @@ class Forkserver:
         self._raylet = Watch(settings.raylet)
         self._listener = listener
         self._failed = ""
-        #: The pids of the processes that run functions by their pidfds, and when they ended.
+        #: By pidfd: the pid of each function's worker, and the time of its end.
         self._workers: dict[int, int] = {}
         self._ended_workers: dict[int, float] = {}
         self._selector.register(listener, selectors.EVENT_READ, self._accept)
@@ -137,7 +137,7 @@ class Forkserver:
             for name in self._settings.preload:
                 importlib.import_module(name)
                 if problem := _problem_in_forks():
-                    Path(self._settings.directory, UNFIT).write_text(json.dumps([name, problem]))
+                    Path(self._settings.directory, UNFIT_FILE).write_text(json.dumps([name, problem]))
                     os._exit(0)
             if self._settings.calls_function:
                 cloudpickle()
@@ -204,7 +204,7 @@ class Forkserver:
         if message["do"] == "stop":
             self._stop(client, message["seconds"])
         elif message["do"] == "worker":
-            order = Order.parse(message["order"])
+            order = ForkOrder.parse(message["order"])
             if message.get("ray") and not order.fresh_interpreter:
                 _import_ray()
             self._start_worker(client, order)
@@ -216,7 +216,7 @@ class Forkserver:
             self._prepare(client)
             self._tell(client, {})
         else:
-            client.waiting = Order.parse(message["order"])
+            client.waiting = ForkOrder.parse(message["order"])
             self._start_waiting()
 
     def _stop(self, client: Client, seconds: float) -> None:
@@ -320,7 +320,7 @@ class Forkserver:
         spare.orders.close()
         return spare.pid
 
-    def _start(self, client: Client, order: Order) -> None:
+    def _start(self, client: Client, order: ForkOrder) -> None:
         if client.spare is None:
             self._prepare(client)
         assert client.spare is not None
@@ -333,7 +333,7 @@ class Forkserver:
 
     # -- processes that run functions --------------------------------------------------------------------------------
 
-    def _start_worker(self, client: Client, order: Order) -> None:
+    def _start_worker(self, client: Client, order: ForkOrder) -> None:
         """Start a process that the agent watches and ends. If a preloaded module fails, close the connection."""
         if order.fresh_interpreter or not self._failed:
             try:

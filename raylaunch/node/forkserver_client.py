@@ -20,7 +20,7 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, RaylaunchError
 from raylaunch.node.forkserver_supervisor import SOCKET
 from raylaunch.node.processes import ending_from_status
-from raylaunch.rank.fork import Order
+from raylaunch.rank.fork import ForkOrder
 
 #: How long to wait for the forkserver's socket, in seconds. The forkserver listens before it imports, but may be
 #: restarting.
@@ -60,7 +60,7 @@ class ForkserverClient:
         """Start the process that `start` turns into the rank. Raises `ForkserverError`."""
         self._ask({"do": "prepare"})
 
-    def start(self, order: Order) -> int:
+    def start(self, order: ForkOrder) -> int:
         """Turn the prepared process into the rank, and return its pid, or 0 if it was stopped before. Call it once.
 
         Older ranks of the node must end first. Raises `ForkserverError`.
@@ -114,7 +114,7 @@ class ForkserverClient:
         with contextlib.suppress(OSError), self._connection.makefile("rb") as lines:
             for line in lines:
                 self._answers.put(json.loads(line))
-        self._answers.put({"gone": "the connection to the process that forks this node's ranks has ended"})
+        self._answers.put({"gone": "the connection to the node's forkserver has ended"})
 
 
 def connect(directory: str) -> socket.socket:
@@ -131,5 +131,5 @@ def connect(directory: str) -> socket.socket:
             return connection
         if time.monotonic() > until:
             connection.close()
-            raise ForkserverGoneError(f"the process that forks a node's ranks didn't start in {CONNECT_SECONDS:g} s")
+            raise ForkserverGoneError(f"the node's forkserver didn't start in {CONNECT_SECONDS:g} s")
         time.sleep(_LOOK_SECONDS)

@@ -22,7 +22,7 @@ logger = logging.getLogger("raylaunch")
 #: The name of the forkserver's socket in the run's folder.
 SOCKET = "forkserver.sock"
 #: The file in which a forkserver names a preloaded module that forks can't use, and why.
-UNFIT = "unfit-preload.json"
+UNFIT_FILE = "unfit-preload.json"
 #: How long to wait before a dead forkserver is restarted, in seconds.
 RESTART_SECONDS = 0.5
 #: How long a forkserver may take to exit after its last rank has ended, in seconds.
@@ -133,14 +133,14 @@ class ForkserverSupervisor:
                 try:
                     self._forkserver, self._pipe = start_forkserver(self._settings, self._environ)
                 except (OSError, HelperError):
-                    logger.exception("the process that forks this node's ranks can't be restarted")
+                    logger.exception("the node's forkserver can't be restarted")
                     self._give_up()
                     return
 
     def _drop_unfit_module(self) -> bool:
         """Stop preloading the module that the last forkserver has reported. Returns whether there was one."""
         try:
-            file = Path(self._settings.directory, UNFIT)
+            file = Path(self._settings.directory, UNFIT_FILE)
             name, problem = json.loads(file.read_text())
             file.unlink()
         except (OSError, ValueError):

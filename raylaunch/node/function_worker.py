@@ -31,7 +31,7 @@ from raylaunch.node.rank_requests import RankRequests
 from raylaunch.node.ray_errors import ending_from
 from raylaunch.node.worker import Hello, WorkerGoneError
 from raylaunch.rank.env import import_env
-from raylaunch.rank.fork import Order
+from raylaunch.rank.fork import ForkOrder
 from raylaunch.rank.function_rank import SIZE_BYTES, RankSettings, WorkerSettings, cannot_send, frame
 from raylaunch.rank.paths import log_root
 from raylaunch.rank.versions import versions
@@ -108,12 +108,12 @@ class FunctionWorker:
         self._process = answer
         return reader
 
-    def _order(self, *, fresh: bool) -> Order:
+    def _order(self, *, fresh: bool) -> ForkOrder:
         config, command = self._config, self._config.command
         cwd = command.cwd if command is not None and os.path.isdir(command.cwd) else os.getcwd()
         env = {"RAYLAUNCH_AGENT": self._directory, "RAYLAUNCH_LEASE": str(config.lease)}
         log = str(log_path(self._directory, self._log))
-        return Order(
+        return ForkOrder(
             generation=0,
             entry=Entry.FUNCTION,
             target="",

@@ -51,7 +51,7 @@ class AgentReport(Message):
     """An agent's news, and the number of the last orders that it has carried out."""
 
     obeyed: int
-    #: The number of the first of the news.
+    #: The sequence number of the first item.
     first: int
     news: tuple[News, ...]
 

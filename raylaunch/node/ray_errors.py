@@ -1,4 +1,4 @@
-"""Converts Ray's exceptions into `Ending`s. No other module interprets them. All of this applies to Ray 2.60.
+"""Converts Ray's exceptions into `Ending`s. All of this applies to Ray 2.60.
 
 `ActorUnavailableError` does not mean that the process has ended. `ActorDiedError` means that Ray has given up the
 actor, but its process may still run. Neither says how a process ended, unless Ray killed it itself.
@@ -38,7 +38,7 @@ _NO_MODULE = re.compile(r"No module named '?([\w.]+)'?")
 
 
 def ending_from(error: BaseException) -> Ending:
-    """Return how a worker ended, from the exception of a call to it."""
+    """Return how a worker ended, from the exception of a call to it, its actor or its agent."""
     text = _first_lines(error)
     if isinstance(error, RefusedError):
         return Ending(EndKind.CANNOT_WORK, message=text, fatal=True)

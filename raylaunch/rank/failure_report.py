@@ -57,15 +57,15 @@ def record(error: BaseException, path: str, *, skip_frames: int) -> None:
         return
 
 
-def account_of(ending: Ending, error_file: str, stderr: str) -> Ending:
+def explain_ending(ending: Ending, error_file: str, stderr: str) -> Ending:
     """Add the command's own error report to `ending`, if the command failed by itself. Never raises."""
     by_itself = ending.kind is EndKind.SIGNALED and ending.signal not in (signal.SIGKILL, signal.SIGTERM)
     if ending.kind is not EndKind.EXITED and not by_itself:
         return ending
-    return watchdog_account(ending, stderr) or _recorded(ending, error_file) or _printed(ending, stderr)
+    return watchdog_ending(ending, stderr) or _recorded(ending, error_file) or _printed(ending, stderr)
 
 
-def watchdog_account(ending: Ending, stderr: str) -> Ending | None:
+def watchdog_ending(ending: Ending, stderr: str) -> Ending | None:
     """Return `ending` with the reason of torch's watchdog, which prints it to stderr and raises SIGABRT, or None."""
     if signal_name(ending.signal) != "SIGABRT":
         return None

@@ -40,7 +40,7 @@ _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 
 
 @dataclass(frozen=True)
-class Order:
+class ForkOrder:
     """What the forkserver needs to start a rank's process. Sent as JSON."""
 
     generation: int
@@ -62,7 +62,7 @@ class Order:
     title: str = ""
 
     @classmethod
-    def parse(cls, parts: dict[str, Any]) -> Order:
+    def parse(cls, parts: dict[str, Any]) -> ForkOrder:
         """Create the order from parsed JSON. Raises ValueError, TypeError, KeyError."""
         return cls(**{**parts, "entry": Entry(parts["entry"]), "args": tuple(parts["args"])})
 
@@ -74,10 +74,10 @@ def become_when_ordered(orders: socket.socket) -> None:
         text = file.read()
     if not text:
         os._exit(0)
-    become(Order.parse(json.loads(text)))
+    become(ForkOrder.parse(json.loads(text)))
 
 
-def become(order: Order, connection: socket.socket | None = None) -> None:
+def become(order: ForkOrder, connection: socket.socket | None = None) -> None:
     """Set up this process as ordered, in a session of its own, and run its program.
 
     `connection`: to the agent, which says what function to run.
@@ -129,7 +129,7 @@ def become(order: Order, connection: socket.socket | None = None) -> None:
         raise
 
 
-def _redirect(order: Order) -> None:
+def _redirect(order: ForkOrder) -> None:
     for path, flags, number in (
         (os.devnull, os.O_RDONLY, 0),
         (order.stdout, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 1),

@@ -52,7 +52,7 @@ class WorkerSettings:
     """What a worker needs before it has a rank."""
 
     worker: int
-    #: The run's folder and token on this node.
+    #: The agent's folder and token.
     directory: str
     token: str
     lease: float
@@ -195,7 +195,7 @@ class FunctionRank:
         self._training = False
         if ending.traceback:
             _print(ending.traceback)
-        if os.getpid() != rank:  # a fork that train_fn has made has returned from it too
+        if os.getpid() != rank:  # this is a child that train_fn has forked
             os._exit(0 if ending.kind is EndKind.RETURNED else ending.exit_code or 1)
         return ending, pickled
 
@@ -275,7 +275,7 @@ def serve(connection: socket.socket) -> None:
 
 
 def frame(message: Any) -> bytes:
-    """Return a pickled message after its size."""
+    """Return the pickled message with a length prefix."""
     data = pickle.dumps(message)
     return len(data).to_bytes(SIZE_BYTES, "big") + data
 

@@ -5,7 +5,7 @@
 3. The worker registers with Ray by that command line, and the other process exits.
 4. Ray calls `WorkerActor.hold` in a thread of the worker. The main thread stays free for train_fn.
 
-If no command line arrives, the worker connects to the cluster as a driver of its own.
+If no command line arrives, the worker connects to the cluster as a job of its own.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def handover_env(address: str, env_vars: Mapping[str, str]) -> dict[str, str]:
 
 
 def report_outcome(address: str, problem: str) -> None:
-    """Tell the worker at this address, if it still waits, why it gets no actor. "": it is an actor."""
+    """Send the outcome to the worker that waits at this address: an error, or "" for success."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
         connection.setblocking(False)
         connection.connect(f"\0{address}")

@@ -67,7 +67,7 @@ class WorkerConfig:
     fresh_interpreter: bool
     #: Whether functions can use Ray.
     uses_ray: bool
-    #: Whether a worker that imports Ray becomes an actor. Otherwise it connects as a driver of its own.
+    #: Whether a worker that imports Ray becomes an actor. Otherwise it connects as a job of its own.
     worker_actors: bool
     #: The run's `exclude_nodes`.
     exclude_nodes: tuple[str, ...] = ()
@@ -81,7 +81,7 @@ class WorkerConfig:
 
     @property
     def slot_seconds(self) -> float:
-        """How long a rank waits for earlier ranks that don't end. Then it fails, before its peers give up."""
+        """How long a rank waits until its slot is free. It is shorter than the time its peers wait for it."""
         return min(self.start_seconds, self.process_group_seconds / 2)
 
     def copied_here(self) -> dict[str, str]:

@@ -12,7 +12,7 @@ from raylaunch.torchrun.options import GROUPS, PROGRAM, RAY, TORCH_OPTIONS, USE_
 from raylaunch.version import __version__
 
 
-class _Refusal(argparse.Action):
+class _RefusedOption(argparse.Action):
     """An option of the installed torchrun that raylaunch doesn't support, with or without a value."""
 
     def __call__(self, parser: argparse.ArgumentParser, _chosen: Any, _value: Any, name: str | None = None) -> None:
@@ -85,7 +85,7 @@ class _Parser(argparse.ArgumentParser):
     def _refuse(self, names: frozenset[str]) -> None:
         """Refuse these options, and their environment variables, with an error message."""
         if names:
-            self.add_argument(*names, action=_Refusal, nargs="?", dest=argparse.SUPPRESS, help=argparse.SUPPRESS)
+            self.add_argument(*names, action=_RefusedOption, nargs="?", dest=argparse.SUPPRESS, help=argparse.SUPPRESS)
         for variable in (f"PET_{name.strip('-').replace('-', '_').upper()}" for name in names):
             if variable in os.environ:
                 self.error(_unknown(variable))

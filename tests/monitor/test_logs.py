@@ -89,7 +89,7 @@ def test_the_end_of_a_run_is_shown(monkeypatch):
     monkeypatch.setattr(logs, "connected", contextlib.nullcontext)
     monkeypatch.setattr(logs, "find", lambda run, ended: status)
     silent = SimpleNamespace(open=lambda *_, **options: set(), read=lambda ended: [])
-    monkeypatch.setattr(logs, "_Nodes", lambda *_: silent)
+    monkeypatch.setattr(logs, "_LogReaders", lambda *_: silent)
     said: list[str] = []
     for reason in ("no such column", "driver has died"):
         logs.show_logs("run", Wanted(), follow=False, show=lambda *_: None, say=said.append)

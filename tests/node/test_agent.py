@@ -33,6 +33,8 @@ def agent(tmp_path):
 
 
 def test_a_spare_may_die_before_its_promotion(agent, caplog):
+    """Worker 6 has died before the order arrives, worker 7 dies right after that."""
+
     async def join(*_):
         raise WorkerGoneError
 
@@ -40,7 +42,7 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
         agent._background, agent._run, agent._failed = Background(), SimpleNamespace(run_id="run"), {}
         agent._deaths = NoDeaths()
         agent._workers = {7: SimpleNamespace(join=join)}
-        agent._promote(Promote((7,), Assignment(1, 0, 0, 0, 1, 1, 1, "", 0, 0), ((),), ((),)), None)
+        agent._promote(Promote((6, 7), Assignment(1, 0, 0, 0, 2, 2, 1, "", 0, 0), ((), ()), ((), ())), None)
         del agent._workers[7]  # which was reported
         await agent._background.finish(60)
 
@@ -58,9 +60,8 @@ def test_a_hung_earlier_process_is_named(agent, monkeypatch):
     monkeypatch.setattr(module, "ended_within", hangs)
     ending = asyncio.run(agent._free_slot([Process(4321, 1)], "rank 3 on host"))
     (message,) = agent.said
-    assert message.text.startswith("rank 3 on host waits until process 4321 has ended")
+    assert all(fact in text for fact in ("rank 3 on host", "4321") for text in (message.text, ending.message))
     assert ending.kind is EndKind.CANNOT_WORK
-    assert ending.message.startswith("rank 3 on host can't start: process 4321")
 
 
 def test_deaths_at_once_need_one_search(tmp_path, monkeypatch):

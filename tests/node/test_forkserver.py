@@ -27,7 +27,7 @@ from raylaunch.node.forkserver_supervisor import ForkserverSettings, ForkserverS
 from raylaunch.node.helper_process import HelperError, printed
 from raylaunch.node.process_sessions import is_in_session_of
 from raylaunch.node.processes import Watch, end_process, strays
-from raylaunch.rank.fork import Order
+from raylaunch.rank.fork import ForkOrder
 from raylaunch.rank.last_words import last_words_path
 from raylaunch.rank.process_group import DDP_MODULE
 
@@ -72,7 +72,7 @@ class Node:
         script.write_text(textwrap.dedent(text))
         out, err = (self.folder / f"{self.orders}.{name}" for name in ("out", "err"))
         out.touch()
-        return Order(
+        return ForkOrder(
             generation=generation,
             entry=entry,
             target=target or script.name,
@@ -192,7 +192,7 @@ ABOUT = """{
 def test_a_fork_is_like_a_fresh_interpreter(node, entry):
     order = node.order(says(ABOUT), "a", "--b=c d", entry=entry, env={"PYTHONPATH": os.environ.get("PYTHONPATH", "")})
     if entry is Entry.MODULE:
-        order = Order(**{**vars(order), "target": "script1"})
+        order = ForkOrder(**{**vars(order), "target": "script1"})
     client = node.client()
     client.start(order)
     client.wait()
@@ -214,7 +214,7 @@ def test_folders_and_zips_run_as_in_python(node, kind):
         with zipfile.ZipFile(node.folder / "app", "w") as file:
             file.writestr("__main__.py", text)
     order = node.order("", "a", env={"PYTHONPATH": os.environ.get("PYTHONPATH", "")})
-    order = Order(**{**vars(order), "target": "app"})
+    order = ForkOrder(**{**vars(order), "target": "app"})
     client = node.client()
     client.start(order)
     client.wait()
@@ -247,7 +247,7 @@ def test_the_environment_is_the_given_one(node):
     order = node.order(says("dict(os.environ)"))
     given = {"A": "1", "B": "zwei\udcff", "PATH": "/bin"}
     client = node.client()
-    client.start(Order(**{**vars(order), "env": given}))
+    client.start(ForkOrder(**{**vars(order), "env": given}))
     client.wait()
     assert {**json.loads(Path(order.stdout).read_text()), "LC_CTYPE": ""} == {**given, "LC_CTYPE": ""}
 
@@ -447,10 +447,10 @@ def test_a_killed_worker_ends_its_rank(node, python):
     worker = python(
         f"""
 import json
-from raylaunch.rank.fork import Order
+from raylaunch.rank.fork import ForkOrder
 from raylaunch.node.forkserver_client import ForkserverClient
 client = ForkserverClient({str(node.directory)!r})
-print(client.start(Order.parse(json.loads(input()))), flush=True)
+print(client.start(ForkOrder.parse(json.loads(input()))), flush=True)
 input()
 """
     )
@@ -472,7 +472,7 @@ def test_a_process_that_left_the_session_is_found(node, python):
     mark = worker.stdout.readline().strip()
     order = node.order(CHILDREN, "leaves")
     client = node.client()
-    client.start(Order(**{**vars(order), "mark": mark}))
+    client.start(ForkOrder(**{**vars(order), "mark": mark}))
     eventually(lambda: "up" in Path(order.stdout).read_text(), "it is up", SECONDS)
     rank, left, _ = pids_of(order)
     owned = {process.pid: process for process, owner in strays("token", str(node.directory)) if owner.pid == worker.pid}
@@ -487,22 +487,22 @@ def test_a_process_that_left_the_session_is_found(node, python):
 def test_a_supervisor_restarts_a_dead_forkserver(tmp_path, python):
     node = Node(tmp_path, python)
     node.close()
-    keeper = ForkserverSupervisor(node.settings, os.environ, pytest.fail)
-    eventually(keeper.lives, "there is a forkserver", SECONDS)
+    supervisor = ForkserverSupervisor(node.settings, os.environ, pytest.fail)
+    eventually(supervisor.lives, "there is a forkserver", SECONDS)
     first = node.client()
     assert first.start(node.order("")) > 0
-    died = keeper._forkserver
+    died = supervisor._forkserver
     os.kill(died.pid, signal.SIGKILL)
     with pytest.raises(ForkserverError, match="has ended"):
         first.wait(), first.wait()  # the rank's end may have been reported before
-    eventually(lambda: keeper._forkserver != died and keeper.lives(), "there is another", SECONDS)
+    eventually(lambda: supervisor._forkserver != died and supervisor.lives(), "there is another", SECONDS)
     second = node.client()
     assert second.start(node.order("")) > 0
     second.wait()
     for client in (first, second):
         client.close()
-    keeper.end(at_once=False)
-    assert not keeper.lives()
+    supervisor.end(at_once=False)
+    assert not supervisor.lives()
 
 
 @pytest.mark.parametrize(
@@ -530,22 +530,22 @@ def test_a_supervisor_gives_up_when_no_forkserver_starts(tmp_path, python, monke
     node = Node(tmp_path, python)
     node.close()
     given_up = threading.Event()
-    keeper = ForkserverSupervisor(node.settings, os.environ, given_up.set)
+    supervisor = ForkserverSupervisor(node.settings, os.environ, given_up.set)
     monkeypatch.setattr(sys, "executable", "/no/such/python")
-    os.kill(keeper._forkserver.pid, signal.SIGKILL)
+    os.kill(supervisor._forkserver.pid, signal.SIGKILL)
     assert given_up.wait(SECONDS)
-    keeper.end(at_once=False)
+    supervisor.end(at_once=False)
 
 
 def test_a_supervisor_ends_a_stopped_forkserver(tmp_path, python):
     node = Node(tmp_path, python, lease=1.0)
     node.close()
-    keeper = ForkserverSupervisor(node.settings, os.environ, pytest.fail)
-    eventually(keeper.lives, "there is one", SECONDS)
-    first = keeper._forkserver
+    supervisor = ForkserverSupervisor(node.settings, os.environ, pytest.fail)
+    eventually(supervisor.lives, "there is one", SECONDS)
+    first = supervisor._forkserver
     os.kill(first.pid, signal.SIGSTOP)
-    eventually(lambda: keeper._forkserver != first and keeper.lives(), "there is another", SECONDS)
-    keeper.end(at_once=False)
+    eventually(lambda: supervisor._forkserver != first and supervisor.lives(), "there is another", SECONDS)
+    supervisor.end(at_once=False)
 
 
 def test_sigterm_does_not_end_the_forkserver(node):
@@ -590,16 +590,16 @@ def test_a_module_unfit_for_forks_is_left_out(node, tmp_path, text):
     settings = replace(
         node.settings, directory=str(tmp_path / "other"), preload=("unfit", "json"), code_path=[str(tmp_path)]
     )
-    keeper = ForkserverSupervisor(settings, os.environ, lambda: None)
+    supervisor = ForkserverSupervisor(settings, os.environ, lambda: None)
     try:
-        (warning,) = eventually(lambda: keeper.warnings, "the module is named", SECONDS)
+        (warning,) = eventually(lambda: supervisor.warnings, "the module is named", SECONDS)
         assert "unfit" in warning
         client = ForkserverClient(settings.directory)
         assert client.start(node.order("import sys; assert 'unfit' not in sys.modules")) > 0
         assert client.wait() == Ending(EndKind.RETURNED)
         client.close()
     finally:
-        keeper.end(at_once=True)
+        supervisor.end(at_once=True)
 
 
 def test_ranks_share_one_import_of_torch(tmp_path, python):

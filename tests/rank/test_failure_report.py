@@ -11,7 +11,7 @@ import pytest
 
 from raylaunch.errors import Ending, EndKind
 from raylaunch.rank import failure_report
-from raylaunch.rank.failure_report import account_of
+from raylaunch.rank.failure_report import explain_ending
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
 GLOO = "RuntimeError: [/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:553] Connection closed by peer [10.0.0.1]:1"
@@ -26,7 +26,7 @@ def told(tmp_path):
             (tmp_path / "error.json").write_text(recorded if isinstance(recorded, str) else json.dumps(recorded))
         if printed is not None:
             (tmp_path / "stderr.log").write_bytes(printed.encode() if isinstance(printed, str) else printed)
-        return account_of(ending, str(tmp_path / "error.json"), str(tmp_path / "stderr.log"))
+        return explain_ending(ending, str(tmp_path / "error.json"), str(tmp_path / "stderr.log"))
 
     return tell
 

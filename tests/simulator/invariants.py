@@ -52,14 +52,14 @@ def _check_bundles(cluster: ClusterState) -> None:
     for number, group in cluster.groups.items():
         for bundle in group.bundles:
             key = (number, bundle.index)
-            standing = cluster._standing(bundle)
-            assert bundle.standing is standing, f"bundle {key} counts as {bundle.standing}, and is {standing}"
-            bundle_states[standing] += 1
+            state = cluster._state_of(bundle)
+            assert bundle.state is state, f"bundle {key} counts as {bundle.state}, and is {state}"
+            bundle_states[state] += 1
             if not bundle.occupied:
-                unoccupied[standing] += 1
-            if standing is BundleState.USABLE:
+                unoccupied[state] += 1
+            if state is BundleState.USABLE:
                 usable.add(key)
-            if standing is BundleState.PENDING and group.minimum:
+            if state is BundleState.PENDING and group.minimum:
                 minimum_pending += 1
             assert bundle.placed == bool(bundle.node), f"bundle {key} is placed nowhere, or not placed somewhere"
             assert not bundle.node or cluster.nodes[bundle.node].bundles.get(key) is bundle, f"bundle {key} is misfiled"

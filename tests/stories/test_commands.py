@@ -181,7 +181,7 @@ open(f"{sys.argv[1]}/child-{child.pid}", "w").close()
     (tmp_path / "enough").touch()
     result = run.result()
     assert result.restarts == 1
-    assert "the process that forks its node's ranks is gone" in result.recoveries[0].cause
+    assert "forkserver" in result.recoveries[0].cause
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ import os
 import signal
 import sys
 import time
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -19,7 +20,8 @@ import raylaunch
 from raylaunch import ray_private
 
 
-def test_a_rank_that_imports_ray_is_an_actor(one_node, start):
+@pytest.mark.matrix
+def test_importing_ray_makes_a_rank_an_actor(one_node, start):
     """Rank 0 imports it on the main thread, rank 1 on another one."""
 
     def process():
@@ -55,6 +57,7 @@ def test_a_rank_that_imports_ray_is_an_actor(one_node, start):
     assert settings == ("on", "on")
 
 
+@pytest.mark.matrix
 def test_spares_become_actors_before_they_are_needed(one_node, start, gate, capfd):
     """Generation 2 has a spare from before the first import of Ray, generation 3 one from after it."""
     go, imported = gate("go"), gate("imported")
@@ -117,6 +120,23 @@ def test_otherwise_a_rank_connects_as_a_driver(one_node, start, monkeypatch, cap
     assert list(run.result()) == [(7, None)]
     notes = "".join(line.get("note", "") for line in journal_lines(run.journal))
     assert ray.__version__ in notes if why == "untested release" else "actor" in caplog.text
+
+
+@pytest.mark.slow
+def test_ranks_with_pip_packages_are_forked_actors(one_node, start, tmp_path):
+    wheel = tmp_path / "extra-1-py3-none-any.whl"
+    with zipfile.ZipFile(wheel, "w") as files:
+        files.writestr("extra.py", "")
+        files.writestr("extra-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: extra\nVersion: 1\n")
+        files.writestr("extra-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        files.writestr("extra-1.dist-info/RECORD", "")
+
+    def train():
+        task = ray.remote(lambda: __import__("extra").__file__).options(num_cpus=0)
+        assert ray.get(task.remote()) == __import__("extra").__file__
+        return ray.get_runtime_context().get_actor_id()
+
+    assert all(start(train, runtime_env={"pip": [str(wheel)]}, spares=0, max_restarts=0).result(400))
 
 
 @pytest.mark.proof

@@ -63,7 +63,7 @@ def in_step(step: int, folder: str) -> None:
         raise AssertionError(f"rank {rank} has not been killed within {PATIENCE_SECONDS:g} s")
 
 
-def account(world_size: int, resumed_from: int, steps: int, model: torch.nn.Module, data: Samples) -> dict[str, Any]:
+def summary(world_size: int, resumed_from: int, steps: int, model: torch.nn.Module, data: Samples) -> dict[str, Any]:
     """Return a rank's report. The first three values are the library's; the weights are this rank's own."""
     state = model.state_dict().items()
     whole = {name: one.full_tensor() if isinstance(one, DTensor) else one for name, one in state}  # sharded: gathered

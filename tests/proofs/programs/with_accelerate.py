@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from accelerate import Accelerator
 from accelerate.utils import broadcast_object_list, set_seed
-from training import BATCH, SAVE_EVERY, Samples, account, as_script, in_step
+from training import BATCH, SAVE_EVERY, Samples, as_script, in_step, summary
 
 import raylaunch
 
@@ -39,7 +39,7 @@ def train(folder: str) -> dict[str, Any]:
         if step % SAVE_EVERY == 0:
             save(accelerator, folder, step)
     accelerator.end_training()
-    return account(accelerator.num_processes, resumed_from, step, accelerator.unwrap_model(model), data)
+    return summary(accelerator.num_processes, resumed_from, step, accelerator.unwrap_model(model), data)
 
 
 def resume(accelerator: Accelerator, folder: str) -> int:

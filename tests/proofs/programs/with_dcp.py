@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from dcp_state import Training, resume, save
 from torch.nn.parallel import DistributedDataParallel
-from training import BATCH, SAVE_EVERY, STEPS, Samples, account, as_script, in_step
+from training import BATCH, SAVE_EVERY, STEPS, Samples, as_script, in_step, summary
 
 
 def train(folder: str) -> dict[str, Any]:
@@ -32,7 +32,7 @@ def train(folder: str) -> dict[str, Any]:
         training.step += 1
         if training.step % SAVE_EVERY == 0:
             save(folder, training)
-    return account(dist.get_world_size(), resumed_from, training.step, model.module, data)
+    return summary(dist.get_world_size(), resumed_from, training.step, model.module, data)
 
 
 if __name__ == "__main__":

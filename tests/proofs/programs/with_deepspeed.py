@@ -6,7 +6,7 @@ from typing import Any
 
 import deepspeed
 import torch
-from training import BATCH, SAVE_EVERY, Samples, account, as_script, in_step
+from training import BATCH, SAVE_EVERY, Samples, as_script, in_step, summary
 
 CONFIG = {
     "train_micro_batch_size_per_gpu": BATCH,
@@ -34,7 +34,7 @@ def train(folder: str) -> dict[str, Any]:
         engine.step()
         if engine.global_steps % SAVE_EVERY == 0:
             engine.save_checkpoint(f"{folder}/checkpoints")
-    return account(engine.world_size, resumed_from, engine.global_steps, engine.module, data)
+    return summary(engine.world_size, resumed_from, engine.global_steps, engine.module, data)
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from dcp_state import Training, resume, save
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from training import BATCH, SAVE_EVERY, STEPS, Samples, account, as_script, in_step
+from training import BATCH, SAVE_EVERY, STEPS, Samples, as_script, in_step, summary
 
 
 def train(folder: str) -> dict[str, Any]:
@@ -37,7 +37,7 @@ def train(folder: str) -> dict[str, Any]:
         training.step += 1
         if training.step % SAVE_EVERY == 0:
             save(folder, training)
-    return account(mesh.size(), resumed_from, training.step, model, data)
+    return summary(mesh.size(), resumed_from, training.step, model, data)
 
 
 if __name__ == "__main__":

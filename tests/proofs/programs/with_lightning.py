@@ -8,7 +8,7 @@ from typing import Any
 import lightning
 import torch
 from lightning.pytorch.callbacks import ModelCheckpoint
-from training import BATCH, SAVE_EVERY, Samples, account, as_script, in_step
+from training import BATCH, SAVE_EVERY, Samples, as_script, in_step, summary
 
 from raylaunch.integrations.lightning import LightningSteps
 
@@ -54,7 +54,7 @@ def train(folder: str) -> dict[str, Any]:
     trainer.fit(model, torch.utils.data.DataLoader(data, batch_size=BATCH, shuffle=True), ckpt_path="last")
     if steps.left:  # for a planned change: the run continues in new processes
         return {}
-    return account(trainer.world_size, model.resumed_from, trainer.global_step, model, data)
+    return summary(trainer.world_size, model.resumed_from, trainer.global_step, model, data)
 
 
 def evaluate(folder: str) -> None:

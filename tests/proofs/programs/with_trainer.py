@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from training import BATCH, SAVE_EVERY, Samples, account, as_script, in_step
+from training import BATCH, SAVE_EVERY, Samples, as_script, in_step, summary
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from raylaunch.integrations.transformers import TrainerSteps
@@ -56,7 +56,7 @@ def train(folder: str) -> dict[str, Any]:
     trainer.train(resume_from_checkpoint=newest(folder))
     if steps.left:  # for a planned change: the run continues in new processes
         return {}
-    return account(arguments.world_size, watch.resumed_from, trainer.state.global_step, trainer.model, data)
+    return summary(arguments.world_size, watch.resumed_from, trainer.state.global_step, trainer.model, data)
 
 
 def evaluate(folder: str) -> None:

@@ -1,0 +1,48 @@
+"""What a run costs its driver grows neither with the ranks of a node nor with the generations."""
+
+from __future__ import annotations
+
+import gc
+import time
+
+import pytest
+import torch.distributed as dist
+
+import raylaunch
+from raylaunch.coordinator.commands import Promote, StartWorker
+from raylaunch.driver import coordinator_link
+from raylaunch.driver.nodes import Nodes
+
+
+def test_a_node_gets_one_message_per_step(one_node, start, monkeypatch):
+    messages, send = [], Nodes.send
+
+    def record(nodes, node, commands, *rest):
+        messages.append([type(command) for command in commands])
+        send(nodes, node, commands, *rest)
+
+    monkeypatch.setattr(Nodes, "send", record)
+    start(dist.barrier, num_workers=4, spares=0).result()
+    assert [one for one in messages if {StartWorker, Promote} & set(one)] == [[StartWorker] * 4, [Promote]]
+
+
+@pytest.mark.slow
+def test_the_driver_keeps_nothing_of_old_generations(one_node, start, monkeypatch):
+    def train():
+        context = raylaunch.get_context()
+        context.progress(context.generation)
+        if context.generation in (10, 110):
+            time.sleep(600)
+        assert context.generation > 110
+
+    monkeypatch.setattr(coordinator_link, "SNAPSHOT_EVENTS", 10)
+    run = start(train, max_restarts=-1, no_progress=None)
+    counts = []
+    for generation in (10, 110):
+        run.running(generation, seconds=300)
+        gc.collect()
+        modules = [str(type(one).__module__) for one in gc.get_objects()]
+        counts.append(sum(module.startswith(("raylaunch", "asyncio", "_asyncio", "concurrent")) for module in modules))
+        one_node.kill_worker(run, 0)
+    run.result()
+    assert counts[1] < counts[0] + 80, "less than one object for each generation"
