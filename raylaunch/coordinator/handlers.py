@@ -193,13 +193,16 @@ def worker_failed(c: RunState, event: e.WorkerFailed) -> None:
 
 def worker_lost(c: RunState, event: e.WorkerLost) -> None:
     worker = c.cluster.workers.get(event.worker)
-    if worker is not None and event.ending.kind in (EndKind.UNREACHABLE, EndKind.NODE_LOST):
+    silent = event.ending.kind in (EndKind.UNREACHABLE, EndKind.NODE_LOST)
+    if worker is not None and silent:
         c.cluster.suspect(worker.node or worker.slot.bundle.node, suspect=True)
     if worker is None or worker.state is WorkerState.DYING:
         if event.killed or (event.killed is None and event.ending.kind is EndKind.KILLED):
             c.nothing_new = True  # the run has killed it
         else:
             failures.learnt(c, event.worker, event.ending)
+        if worker is not None and silent:
+            c.nothing_new = False  # the run may be waiting for workers on that node
     elif worker.state in MEMBER_STATES:
         failures.member_ended(c, worker, event.ending)
     else:

@@ -215,6 +215,19 @@ def test_no_schedule_breaks_the_coordinator(chunks: dict[int, Future[list[str]]]
         (1798150125048901, draw(1798150125048901).faults),
         # the simulator expected a run to avoid a node that had died silently 5 s before
         (1798150675293487, draw(1798150675293487).faults),
+        # a late report made a node suspect, but the run went on waiting for that node
+        (
+            1798156513215971,
+            (
+                Fault(3.056, "add_node", 26, 2.33),
+                Fault(3.073, "start_fails", 32, 2.49),
+                Fault(3.765, "add_node", 44, 3.51),
+                Fault(3.948, "lose_node", 40, 8.95, "FORMING"),
+                Fault(5.425, "kill_starting", 21, 0.0, "RUNNING"),
+                Fault(6.276, "start_fails", 4, 4.26),
+                Fault(11.197, "add_node", 12, 2.78),
+            ),
+        ),
     ],
 )
 def test_schedules_that_once_broke_it(seed: int, faults: tuple[Fault, ...]):
