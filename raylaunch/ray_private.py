@@ -16,7 +16,6 @@ import runpy
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -31,6 +30,7 @@ import ray._private.utils
 import ray._private.worker
 from ray._private.runtime_env.constants import RAY_JOB_CONFIG_JSON_ENV_VAR
 from ray.experimental import internal_kv
+from ray.remote_function import RemoteFunction
 
 #: How long the key-value store may take to write a value, in seconds. It may be restarting.
 STORE_SECONDS = 10.0
@@ -208,7 +208,7 @@ def hidden_workers() -> deque[tuple[str, int]]:
 
 # -- for workers that use Ray (rank/worker_actor.py) -----------------------------------------------------------------
 
-#: The releases with which `start_worker` is tested. With others, workers use `connect_as_driver`.
+#: The releases with which `register_worker` is tested. With others, workers use `connect_as_driver`.
 HANDOVER_RELEASES = ("2.60.", "2.61.")
 _WORKER_PROGRAM = "ray._private.workers.default_worker"
 
@@ -219,7 +219,7 @@ def child_env() -> dict[str, str]:
     A driver gets this process's runtime_env in the same way as the program of `ray job submit`.
     """
     context = ray.get_runtime_context()
-    given = {name: value for name, value in os.environ.items() if name.startswith("RAY_")}
+    given = {name: value for name, value in os.environ.items() if name.startswith(("RAY_", "PYTHONBREAKPOINT"))}
     runtime_env = json.loads(context.runtime_env.serialize())
     if runtime_env.pop("worker_process_setup_hook", None):  # only this job can load it
         runtime_env.get("env_vars", {}).pop(ray._private.ray_constants.WORKER_PROCESS_SETUP_HOOK_ENV_VAR, None)
@@ -229,14 +229,14 @@ def child_env() -> dict[str, str]:
 
 @functools.cache
 def import_worker_modules() -> None:
-    """Import what `start_worker` needs. Ray 2.61."""
+    """Import what `register_worker` needs. Ray 2.61."""
     runpy.run_module(_WORKER_PROGRAM)
 
 
-def start_worker(arguments: list[str]) -> None:
+def register_worker(arguments: list[str]) -> None:
     """Register this process as the worker that Ray has started with this command line. Ray 2.61.
 
-    A thread then executes Ray's calls. The process keeps its signal handlers and its niceness.
+    The process keeps its signal handlers and its niceness.
     """
     worker = ray._private.worker.global_worker
     os.environ[ray._private.ray_constants.RAY_WORKER_NICENESS] = "0"  # it has inherited that of a worker
@@ -244,13 +244,32 @@ def start_worker(arguments: list[str]) -> None:
         runpy.run_module(_WORKER_PROGRAM, run_name="__main__")
     atexit.unregister(ray.shutdown)  # Ray would kill the process during the user's exit handlers
 
-    def serve() -> None:
-        try:
-            worker.core_worker.run_task_loop()
-        finally:
-            os._exit(1)
 
-    threading.Thread(target=serve, name="raylaunch-actor", daemon=True).start()
+def execute_calls() -> None:
+    """Execute Ray's calls to this worker. End the process when Ray ends the worker. Ray 2.61."""
+    try:
+        ray._private.worker.global_worker.core_worker.run_task_loop()
+    finally:
+        os._exit(1)
+
+
+def clear_in_tasks(variable: str) -> None:
+    """Give this variable of the runtime_env an empty value in all tasks that this process submits. Ray 2.61."""
+    submit = RemoteFunction._remote
+
+    def submit_without(*args: Any, serialized_runtime_env_info: str | None = None, **options: Any) -> Any:
+        info = json.loads(serialized_runtime_env_info or "{}")
+        runtime_env = json.loads(info.get("serializedRuntimeEnv", "{}"))
+        runtime_env.setdefault("env_vars", {})[variable] = ""
+        info["serializedRuntimeEnv"] = json.dumps(runtime_env)
+        return submit(*args, serialized_runtime_env_info=json.dumps(info), **options)
+
+    RemoteFunction._remote = submit_without
+
+
+def has_logging_config() -> bool:
+    """Return whether the job was started with `ray.init(logging_config=...)`. Ray 2.61."""
+    return ray._private.worker.global_worker.job_logging_config is not None
 
 
 def connect_as_driver(namespace: str) -> None:

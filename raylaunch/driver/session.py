@@ -186,7 +186,7 @@ class Session:
             home_env={} if _OWN_PYTHON & set(setup.runtime_env or {}) else machine_env(environ, tuple(setup.copy_env)),
             home=here(),
             env=dict(setup.env or {}),
-            preload=(*setup.preload, "ray") if uses_ray and _has_setup_hook(setup) else tuple(setup.preload),
+            preload=(*setup.preload, "ray") if uses_ray and _ray_sets_up(setup) else tuple(setup.preload),
             cpus_per_worker=spec.resources_per_worker.get("CPU", 1.0),
             use_gpu=bool(spec.gpus_per_worker),
             gpus_per_bundle=spec.bundle_resources.get("GPU", 0.0),
@@ -309,9 +309,10 @@ def _why_not_forked(setup: Setup, command: RankCommand | None) -> str:
     return ""
 
 
-def _has_setup_hook(setup: Setup) -> bool:
-    """Return whether Ray has to call a hook in each worker, before the user's code."""
-    return "worker_process_setup_hook" in {**ray.get_runtime_context().runtime_env, **(setup.runtime_env or {})}
+def _ray_sets_up(setup: Setup) -> bool:
+    """Return whether Ray has to call a hook or to configure logging in each worker, before the user's code."""
+    runtime_env = {**ray.get_runtime_context().runtime_env, **(setup.runtime_env or {})}
+    return "worker_process_setup_hook" in runtime_env or ray_private.has_logging_config()
 
 
 def _ends(run: Run, seconds: float) -> bool:

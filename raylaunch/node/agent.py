@@ -21,7 +21,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from raylaunch import tcp
+from raylaunch import ray_private, tcp
 from raylaunch.context import step_path
 from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
@@ -79,6 +79,7 @@ class NodeAgent:
         claim_folder(self._directory, own)
         self._driver = DriverLink(node, incarnation, driver, self._obey)
         self._say = self._driver.say
+        self._node = node
         with ThreadPoolExecutor(1) as beside:  # each start takes 0.1 s of CPU time, and ranks wait for the forkserver
             reaper = beside.submit(
                 start_reaper, config.token, self._directory, raylet=raylet, agent=own, lease=config.lease
@@ -384,9 +385,11 @@ class NodeAgent:
             self._config = replace(self._config, preload=(*self._config.preload, "ray"))
             for worker in workers.values():
                 worker.preload_ray()
-        if self._config.worker_actors:
-            self._background.start(self._watch_actor(number, workers[number], address))
-        return self._config.worker_actors
+        draining = await asyncio.get_running_loop().run_in_executor(None, ray_private.draining_nodes)
+        if not self._config.worker_actors or self._node in draining:  # Ray 2.60 starts no actor on a draining node
+            return False
+        self._background.start(self._watch_actor(number, workers[number], address))
+        return True
 
     async def _watch_actor(self, number: int, worker: FunctionWorker, address: str) -> None:
         ending = await worker.run_actor(address)

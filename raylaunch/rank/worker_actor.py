@@ -27,6 +27,10 @@ from raylaunch.linux import is_own_user, set_title
 
 #: How long Ray may take to start a process for the actor, and then to create the actor, in seconds.
 ACTOR_SECONDS = 30.0
+#: The variable with the address at which the worker waits.
+_ADDRESS = "RAYLAUNCH_HANDOVER"
+#: The name of the thread that executes Ray's calls.
+_THREAD = "raylaunch-actor"
 
 
 class WorkerActor:
@@ -47,7 +51,7 @@ def handover_env(address: str, env_vars: Mapping[str, str]) -> dict[str, str]:
     paths = [str(Path(__file__).with_name("handover"))]
     if os.environ.get("PYTHONPATH"):
         paths.append(env_vars.get("PYTHONPATH", "${PYTHONPATH}"))
-    return {"PYTHONPATH": os.pathsep.join(paths), "RAYLAUNCH_HANDOVER": address}
+    return {"PYTHONPATH": os.pathsep.join(paths), _ADDRESS: address}
 
 
 def report_outcome(address: str, problem: str) -> None:
@@ -92,7 +96,9 @@ def _become_actor(listener: socket.socket) -> str:
         with _received(listener) as arguments:
             if isinstance(arguments, str):
                 return arguments
-            ray_private.start_worker(arguments)
+            ray_private.register_worker(arguments)
+        ray_private.clear_in_tasks(_ADDRESS)  # only tasks with equal variables share Ray's processes
+        threading.Thread(target=ray_private.execute_calls, name=_THREAD, daemon=True).start()
         with _received(listener) as problem:
             if problem:
                 raise ConnectionError(f"this worker can't become a Ray actor: {problem}")
@@ -119,12 +125,14 @@ def _received(listener: socket.socket) -> Iterator[list[str] | str]:
 
 @contextlib.contextmanager
 def _process_kept() -> Iterator[None]:
-    """Restore what Ray (2.60) changes in a new actor: its output files, its title and its visible GPUs."""
+    """Restore what Ray (2.60) changes in a new actor: its output files, title, visible GPUs and import order."""
     files = {number: os.dup(number) for number in (1, 2)}
     title = os.fsdecode(Path("/proc/self/cmdline").read_bytes().partition(b"\0")[0])
     devices = {name: value for name, value in os.environ.items() if name.endswith("_VISIBLE_DEVICES")}
+    paths = list(sys.path)
+    stdout, stderr = (os.fdopen(number, "w", buffering=1, closefd=False) for number in files)  # Ray needs real files
     try:
-        with contextlib.redirect_stdout(sys.__stdout__), contextlib.redirect_stderr(sys.__stderr__):
+        with contextlib.redirect_stdout(stdout), contextlib.redirect_stderr(stderr):
             yield
     finally:
         for number, saved in files.items():
@@ -132,6 +140,14 @@ def _process_kept() -> Iterator[None]:
             os.close(saved)
         set_title(title)
         os.environ.update(devices)
+        sys.path[:] = dict.fromkeys(paths + sys.path)
+
+
+class _InOtherThreads:
+    """True, except in the actor's thread. As a module's `_initializing`, it makes all other imports of it wait."""
+
+    def __bool__(self) -> bool:
+        return threading.current_thread().name != _THREAD
 
 
 class _RayFinder:
@@ -153,7 +169,7 @@ class _RayFinder:
         def execute_and_connect(module: types.ModuleType) -> None:
             execute(module)
             sys.meta_path.remove(self)
-            spec._initializing = False  # type: ignore[attr-defined]  # noqa: SLF001 - Ray's threads would wait for it
+            spec._initializing = _InOtherThreads()  # type: ignore[attr-defined]  # noqa: SLF001 - Python 3.10 to 3.13
             self._connect()
 
         spec.loader.exec_module = execute_and_connect  # type: ignore[method-assign]

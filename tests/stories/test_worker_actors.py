@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import os
 import signal
+import subprocess
 import sys
 import time
 import zipfile
@@ -22,22 +24,31 @@ from raylaunch import ray_private
 
 @pytest.mark.matrix
 def test_importing_ray_makes_a_rank_an_actor(one_node, start):
-    """Rank 0 imports it on the main thread, rank 1 on another one."""
+    """Rank 0 imports it on the main thread, rank 1 on many other threads at once."""
 
     def process():
         status = Path("/proc/self/status").read_text().splitlines()
         signals = [line for line in status if line.startswith(("SigBlk", "SigCgt"))]
         files = [os.readlink(f"/proc/self/fd/{number}") for number in (1, 2)]
         variables = [os.environ[name] for name in ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")]
-        return signals, files, variables, psutil.Process().cmdline(), os.nice(0), sys.stdout, sys.argv
+        paths = [path for path in sys.path if "thirdparty_files" not in path]  # which any import of Ray adds
+        return signals, files, variables, psutil.Process().cmdline(), os.nice(0), sys.stdout, sys.argv, paths[:2]
+
+    def use_ray(seconds):
+        time.sleep(seconds)  # so that some imports begin during the handover
+        import ray
+
+        return ray.get(ray.put(True))
 
     def train():
         assert "ray" not in sys.modules
+        sys.path.insert(0, "vendor")
+        sys.stdout = io.TextIOWrapper(sys.stdout.detach())
         before = process()
         if dist.get_rank() == 1:
-            with ThreadPoolExecutor() as pool:
-                pool.submit(__import__, "ray").result()
-        import ray
+            with ThreadPoolExecutor(15) as pool:
+                assert all(pool.map(use_ray, [tenths / 10 for tenths in range(15)]))
+        import ray.dag
 
         assert process() == before
         context = ray.get_runtime_context()
@@ -86,23 +97,34 @@ def test_spares_become_actors_before_they_are_needed(one_node, start, gate, capf
 
 
 @pytest.mark.slow
-def test_the_setup_hook_runs_before_the_function(one_node, start, tmp_path):
+@pytest.mark.parametrize(
+    "option", ["runtime_env={'worker_process_setup_hook': hook}", "logging_config=ray.LoggingConfig(log_level='ERROR')"]
+)
+def test_the_jobs_setup_runs_before_the_function(one_node, option):
     """Also if the function doesn't use Ray."""
-    (tmp_path / "hooks.py").write_text("import os\ndef setup(): os.environ['HOOKED'] = str(os.getpid())")
-    runtime_env = {"worker_process_setup_hook": "hooks.setup", "env_vars": {"PYTHONPATH": str(tmp_path)}}
-    runtime_env["env_vars"][ray._private.ray_constants.WORKER_PROCESS_SETUP_HOOK_ENV_VAR] = "hooks.setup"  # as ray.init
-    assert all(start(lambda: os.environ["HOOKED"] == str(os.getpid()), runtime_env=runtime_env).result())
+    program = f"""
+import logging, ray, raylaunch
+def hook():
+    logging.getLogger().setLevel("ERROR")
+ray.init({one_node.address!r}, {option})
+assert raylaunch.run(lambda: logging.getLogger().level, spares=0)[0] == logging.ERROR
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 @pytest.mark.slow
-def test_tasks_keep_the_users_path_and_sitecustomize(one_node, start, tmp_path):
+def test_tasks_of_all_ranks_have_one_environment(one_node, start, tmp_path):
+    """Otherwise they couldn't share Ray's processes. It has the user's path and sitecustomize."""
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.customized = True")
 
     def train():
         assert ray.get_runtime_context().get_actor_id()
-        return ray.get(ray.remote(lambda: sys.customized).options(num_cpus=0).remote())
+        task = ray.remote(num_cpus=0)(lambda: sys.customized and ray.get_runtime_context().runtime_env["env_vars"])
+        return ray.get([task.remote(), task.options(runtime_env={"env_vars": {"OWN": "1"}}).remote()])
 
-    assert all(start(train, runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}}, max_restarts=0).result())
+    runtime_env = {"env_vars": {"PYTHONPATH": str(tmp_path)}}
+    one, other = start(train, num_workers=2, spares=0, runtime_env=runtime_env, max_restarts=0).result()
+    assert one == other == [one[0], {**one[0], "OWN": "1"}]
 
 
 @pytest.mark.slow
@@ -160,3 +182,24 @@ def test_ray_data_feeds_every_generation(one_node, start):
     result = start(train, args=(ray.data.range(100),), num_workers=2, max_restarts=1).result()
     assert result.restarts == 1
     assert sorted(result[0] + result[1]) == list(range(100))
+
+
+@pytest.mark.slow
+def test_ray_works_at_once_on_drained_nodes(one_node, start, gate):
+    """Ray starts no actor there, and a rank that saves has no time to wait for one."""
+    node, drained = one_node.add_node(resources={"spot": 1}), gate("drained")
+
+    def train():
+        sys.modules["raylaunch.rank.worker_actor"].ACTOR_SECONDS = 3600
+        while not drained.exists():
+            time.sleep(0.01)
+        import ray
+
+        return ray.get(ray.put(7))
+
+    run = start(train, resources_per_worker={"spot": 1}, spares=0)
+    run.running()
+    one_node.drain_node(node, seconds=600)
+    drained.touch()
+    assert list(run.result()) == [7]
+    one_node.kill_node(node)
