@@ -98,6 +98,28 @@ def free_resources() -> dict[str, dict[str, float]]:
     return free
 
 
+def lean_actor_class(cls: type) -> Any:
+    """Return `ray.remote(cls)` for actors that handle no objects of the user. Ray 2.61.
+
+    They don't import pyarrow and pydantic for Ray's serializers, which would delay their start by 0.3 s.
+    """
+    return ray.remote(type(cls.__name__, (cls,), {"__module__": cls.__module__, "_lean": _WithoutSerializers()}))
+
+
+class _WithoutSerializers:
+    """Takes effect where it is unpickled: Ray loads an actor's class before it sets up its serializers."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _skip_serializers, ()
+
+
+def _skip_serializers() -> None:
+    with contextlib.suppress(KeyError, AttributeError):  # in a later release, the start only takes longer
+        worker = ray._private.worker.global_worker
+        if not worker.actor_id.is_nil() and not worker.actors:  # not in a process that only gets a handle
+            vars(sys.modules["ray.util.serialization_addons"])["apply"] = lambda _: None
+
+
 def unpin(references: Sequence[Any]) -> None:
     """Release objects that Ray keeps forever because cloudpickle has pickled their references. Ray 2.60."""
     for reference in references:

@@ -27,7 +27,7 @@ import ray.exceptions
 from ray.util.placement_group import placement_group_table, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch import tcp
+from raylaunch import ray_private, tcp
 from raylaunch.coordinator.cluster_state import WorkerState
 from raylaunch.coordinator.commands import Process
 from raylaunch.coordinator.events import Event
@@ -266,7 +266,7 @@ class CoordinatorActor:
 def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool) -> Any:
     """Start the coordinator actor on this node, without resources. Raises `RunInUseError` if the run id is in use."""
     here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
-    remote_class: Any = ray.remote(CoordinatorActor)
+    remote_class = ray_private.lean_actor_class(CoordinatorActor)
     try:
         return remote_class.options(
             name=actor_name(run_id),

@@ -23,7 +23,7 @@ import ray.exceptions
 from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch import tcp
+from raylaunch import ray_private, tcp
 from raylaunch.board import Board
 from raylaunch.coordinator.commands import Command
 from raylaunch.coordinator.reachability import Address, connect, raylet_addresses
@@ -95,7 +95,7 @@ class Nodes:
         board: Board,
     ) -> None:
         self._config = config
-        self._class: Any = ray.remote(NodeAgent)
+        self._class = ray_private.lean_actor_class(NodeAgent)
         self._heard = heard
         self._lost = lost
         self._console = console

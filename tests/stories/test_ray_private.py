@@ -156,3 +156,16 @@ def test_a_child_process_can_connect_as_a_driver(one_node):
     env |= ray_private.child_env()
     out = subprocess.run([sys.executable, "-c", program], env=env, capture_output=True, check=True, text=True).stdout
     assert out.strip() == ray.get_runtime_context().gcs_address
+
+
+def test_lean_actors_import_no_serializers(one_node):
+    class Probe:
+        def imported(self, module):
+            return module in sys.modules
+
+    options = {"runtime_env": {"env_vars": {"A_NEW_PROCESS": "1"}}}
+    actors = [make(Probe).options(**options).remote() for make in (ray_private.lean_actor_class, ray.remote)]
+    assert ray.get([actor.imported.remote("pydantic") for actor in actors]) == [False, True]
+    apply = ray.util.serialization_addons.apply
+    ray.get(ray.put(actors[0]))
+    assert ray.util.serialization_addons.apply is apply, "a handle doesn't change the process that gets it"
