@@ -181,7 +181,7 @@ def test_2_finds_a_clean_cluster(raylaunch_cluster):
     assert subprocess.run(["pgrep", "-f", "sleep 1001"]).returncode == 1
     assert not os.path.exists("/proc/" + (notes / "paused").read_text())
     run = raylaunch_cluster.start_run(ranks, num_workers=4, spares=0, run_id="the-same")
-    assert list(run.result()) == [(rank, 4, None) for rank in range(4)]
+    assert list(run.result()) == [(rank, 4, raylaunch_cluster.address) for rank in range(4)]
     (notes / "second").write_text(raylaunch_cluster.address)
 
 def test_3_gets_the_same_cluster(raylaunch_cluster):

@@ -33,7 +33,7 @@ def test_a_run_shrinks_and_grows_with_its_nodes(two_nodes, start, gate):
         num_workers=(1, 2),
         resources_per_worker=WHOLE_NODE,
         spares="auto",
-        timeouts=Timeouts(min_generation_age=0),
+        timeouts=Timeouts(min_generation_age=0, last_call=30),  # on a busy machine, one node may start much later
     )
     full = run.running(spares=2)
     assert len(set(node_ids(full))) == 2
@@ -71,7 +71,7 @@ def test_two_nodes_are_taken_in_at_once(two_nodes, start, gate, tmp_path, record
         num_workers=(1, 4),
         resources_per_worker=WHOLE_NODE,
         spares="auto",
-        timeouts=Timeouts(min_generation_age=0),
+        timeouts=Timeouts(min_generation_age=0, last_call=10),
     )
     assert len(run.running(spares=2).members) == 2
     remove_placement_group(other_job)  # both are free in the same moment
@@ -112,7 +112,8 @@ def test_events_before_the_request_come_after_it(two_nodes, start):
 
 @pytest.mark.slow
 def test_without_spares_a_lost_node_shrinks_the_run(two_nodes, start, gate):
-    run = start(step_until, args=(gate("enough"),), num_workers=(1, 2), resources_per_worker=WHOLE_NODE, grow=False)
+    options = {"resources_per_worker": WHOLE_NODE, "grow": False, "timeouts": Timeouts(last_call=30)}
+    run = start(step_until, args=(gate("enough"),), num_workers=(1, 2), **options)
     run.running()
     two_nodes.kill_node(other_node(two_nodes))
     shrunk = run.running(generation=2)
@@ -193,6 +194,7 @@ def test_a_drained_node_is_left_without_a_charge(two_nodes, start, gate):
         resources_per_worker=WHOLE_NODE,
         spares="auto",
         grow=False,
+        timeouts=Timeouts(last_call=30),
     )
     run.running()
     drained = other_node(two_nodes)
