@@ -28,7 +28,8 @@ def test_importing_ray_makes_a_rank_an_actor(one_node, start):
 
     def process():
         status = Path("/proc/self/status").read_text().splitlines()
-        signals = [line for line in status if line.startswith(("SigBlk", "SigCgt"))]
+        # Signals 1 to 16. On Python 3.13, Ray imports readline, which handles SIGWINCH.
+        signals = [line[-4:] for line in status if line.startswith(("SigBlk", "SigCgt"))]
         files = [os.readlink(f"/proc/self/fd/{number}") for number in (1, 2)]
         variables = [os.environ[name] for name in ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")]
         paths = [path for path in sys.path if "thirdparty_files" not in path]  # which any import of Ray adds
