@@ -30,6 +30,8 @@ from raylaunch.spec import RunSpec
 #: The shortest time between two publications, in seconds. It is longer for runs on many nodes.
 PERIOD_SECONDS = 1.0
 NODES_PER_SECOND = 200
+#: A change is published after this many seconds, so that the publication doesn't slow down a group that is forming.
+DELAY_SECONDS = 0.1
 #: How long the coordinator may take to answer, in seconds. It may be restarting.
 ANSWER_SECONDS = 5.0
 #: How many ended runs stay in the store.
@@ -86,6 +88,8 @@ class StatusPublisher:
         """Publish the status after each change."""
         while ray.is_initialized():
             await self._changed.wait()
+            if self._last is not None:
+                await asyncio.sleep(DELAY_SECONDS)
             self._changed.clear()
             if self._run:
                 await self._publish()

@@ -97,6 +97,8 @@ class FunctionRank:
         self._last_words.leave_when_asked(self._pending_error)
         start_heartbeat(settings.worker, settings.directory, settings.lease, self._last_words)
         self._store: Any = None
+        #: gloo's interface, by whether the group has several nodes. A spare finds it in advance.
+        self._interfaces: dict[bool, str] = {}
         self._call: Callable[[], Any] | None = None
         self._no_retry: NoRetry = ()
         self._value: Any = None
@@ -121,6 +123,7 @@ class FunctionRank:
         if (namespace := self._settings.namespace) is not None:
             after_ray_import(lambda: connect_to_ray(self._settings.worker, self._settings.directory, namespace))
         self._store, port = process_group.open_store(self._settings.host)  # imports torch, if `preload` doesn't
+        self._interfaces = {nodes > 1: gloo_interface(self._settings.host, nodes=nodes) for nodes in (1, 2)}
         show_progress(self._last_words.path)
         process_group.after_each_step(self._keep_group)
         return port
@@ -168,7 +171,7 @@ class FunctionRank:
             )
         )
         os.environ.update(worker_env.tracker_env(os.environ, rank.run_id, assignment.rank))
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", gloo_interface(settings.host, nodes=assignment.num_nodes))
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", self._interfaces[assignment.num_nodes > 1])
         enter_context(context_in(os.environ))
         try:
             call, self._no_retry = read_function(rank.function)
