@@ -228,6 +228,24 @@ def test_no_schedule_breaks_the_coordinator(chunks: dict[int, Future[list[str]]]
                 Fault(11.197, "add_node", 12, 2.78),
             ),
         ),
+        # the simulator expected a charge for a rank that was killed after its group had saved and begun to leave
+        (1798159552292267, (Fault(0.37, "kill_spare", 30), Fault(1.744, "slow", 50, 9.7), Fault(6.936, "kill", 20))),
+        # the simulator expected ranks to leave during two long pauses, both within `timeouts.hang`
+        (
+            1798159552492293,
+            (
+                Fault(0.603, "cut", 49, 6.24),
+                Fault(2.49, "add_node", 23, 1.92),
+                Fault(2.757, "raise_everywhere", 1),
+                Fault(2.87, "return_early", 63, 0.0, "FORMING"),
+                Fault(3.625, "kill", 34, 0.0, "FORMING"),
+                Fault(3.729, "hang", 3, 4.03),
+                Fault(3.845, "freeze", 27, 61.45, "FORMING"),
+                Fault(3.997, "return_early", 53, 0.0, "RENDEZVOUS"),
+                Fault(10.099, "others", 46, 2.71),
+                Fault(26.322, "hang", 56, 3.89),
+            ),
+        ),
     ],
 )
 def test_schedules_that_once_broke_it(seed: int, faults: tuple[Fault, ...]):

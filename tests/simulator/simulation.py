@@ -287,6 +287,8 @@ class _Run:
         wanting = wanting and not machine.collected  # ranks that have finished aren't started again
         if machine.highest_step >= 0:  # ranks that make no steps yet are left alone
             wanting = wanting and machine.reported is not None and machine.reported.generation == machine.generation
+        if machine.leaving is not None:  # the ranks have notice, but can leave only after their step
+            wanting = wanting and not any(worker.hung for worker in self._members())
         placement = self.cluster.placement
         if not wanting or placement.others_told or placement.units() <= machine.world_size // spec.bounds.unit:
             self.could_grow_since = None

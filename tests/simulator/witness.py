@@ -78,6 +78,8 @@ class Witness:
     draining: bool = False
     #: The newest generation was ended while running, by a root cause: that must be charged.
     owed: bool = False
+    #: The last generation of which a rank has left after a notice. All of its ranks had saved by then.
+    left: int = 0
     stop_requested: bool = False
     #: A launcher is open: its groups are kept between runs.
     held: bool = False
@@ -148,10 +150,12 @@ class Witness:
 
     def _watch_budget(self, event: e.Event, decision: Decision) -> None:
         """Note when a running generation is ended by a root cause, which must be charged."""
+        if isinstance(event, e.WorkerReturned) and event.left:
+            self.left = max(self.left, event.generation)
         if isinstance(event, (e.WorkerFailed, e.WorkerLost)) and decision.before is Phase.RUNNING:
             seen = self.workers[event.worker]
             own = event.ending.kind in _EXPLAINS_ITSELF and not event.ending.collateral
-            spared = self.draining or seen.node in self.dead_nodes
+            spared = self.draining or seen.node in self.dead_nodes or self.left == self.generation
             if own and not spared and decision.after is not Phase.RUNNING and event.worker in self.members.values():
                 self.owed = True
         if decision.before is Phase.RUNNING and "used up" in decision.reason:
