@@ -20,7 +20,8 @@ import ray
 
 from raylaunch.coordinator.commands import Assignment, Process
 from raylaunch.errors import UNFIT, Ending, EndKind
-from raylaunch.node.forkserver_client import ForkserverClient, ForkserverError, ForkserverGoneError
+from raylaunch.node.forkserver_client import ForkserverClient
+from raylaunch.node.forkserver_supervisor import ForkserverError
 from raylaunch.node.helper_process import printed
 from raylaunch.node.numa import binding
 from raylaunch.node.worker import Hello, WorkerGoneError
@@ -37,7 +38,7 @@ T = TypeVar("T")
 
 
 class CommandWorker:
-    """One worker. Calls to the forkserver block, so they run in a thread of their own."""
+    """One worker. It uses the user's files in a thread of its own, because a shared file system may hang."""
 
     def __init__(self, worker: int, config: WorkerConfig, directory: str) -> None:
         assert config.command is not None, "the ranks run a command"
@@ -47,10 +48,9 @@ class CommandWorker:
         self._directory = directory
         self._node = ray.get_runtime_context().get_node_id()
         self._host = ray.util.get_node_ip_address()
-        self._client: ForkserverClient | None = None
+        self._client = ForkserverClient(directory)
         #: A second connection, for the store at a port that the user has chosen.
-        self._master: ForkserverClient | None = None
-        self._over = False
+        self._master = ForkserverClient(directory)
         #: The rank's pid; 0: it hasn't started.
         self._pid = 0
         self._process = Process(0, 0)
@@ -60,22 +60,61 @@ class CommandWorker:
 
     async def start(self) -> Hello | Ending:
         """See `NodeWorker`."""
-        return await self._do(self._start)
+        missing = await self._do(
+            lambda: self._command.missing(self._command.cwd or os.getcwd(), self._config.process_env())
+        )
+        if missing:  # after the first generation, the run continues without this node
+            return self._cannot_work(missing)
+        try:
+            await self._client.connect()
+        except ForkserverError as error:
+            return Ending(EndKind.TIMED_OUT, message=str(error))
+        try:
+            self._process, self._port = await self._client.call("store", self._host, 0)
+        except WorkerGoneError:  # the forkserver is restarted
+            message = "the connection to the node's forkserver has ended"
+            return Ending(EndKind.KILLED, message=message, traceback=printed(self._directory, "forkserver"))
+        except ForkserverError as error:
+            return Ending(EndKind.CANNOT_WORK, message=str(error), fatal=True)
+        # The rank and its forks keep this file open, and are found by it.
+        last_words_path(self._directory, self._process).touch(0o600)
+        return Hello(self._node, self._host, self._process, versions())
 
     async def prepare(self) -> int | Ending:
         """See `NodeWorker`. The forkserver has already imported everything, and now forks the rank's process."""
-        return await self._do(self._prepare)
+        try:
+            await self._client.call("prepare")
+        except ForkserverError as error:
+            return self._cannot_work(str(error))
+        return self._port
 
     async def answer(self) -> None:
         """See `NodeWorker`. The process only holds the store, so it always answers."""
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """See `NodeWorker`. The rank joins the process group itself; here its files, port and program are checked."""
+        if self._command.master_port:
+            assignment = replace(assignment, master_port=self._command.master_port)
+        if self._command.master_port and assignment.rank == 0:
+            try:
+                await self._master.connect()
+                await self._master.call("store", assignment.master_addr, assignment.master_port)
+            except ForkserverError as error:
+                return self._cannot_work(f"{error}; leave --master-port out to use a free port")
+            except WorkerGoneError:
+                return Ending(EndKind.KILLED, message="the process of the store at --master-port has ended")
         return await self._do(self._prepare_order, assignment, run)
 
     async def run(self) -> Ending:
         """See `NodeWorker`."""
-        return await self._do(self._run)
+        assert self._order is not None, "it has joined"
+        started, ended = self._client.call("run", self._order), self._client.next_answer()
+        try:
+            self._pid = await started
+        except ForkserverError as error:
+            return Ending(EndKind.CANNOT_WORK, message=self._with_host(str(error)))
+        ending = replace(await ended, pid=self._pid)
+        return await self._do(explain_ending, ending, self._error_file, self._order.stderr)
 
     def rank_pid(self) -> int:
         """See `NodeWorker`."""
@@ -91,54 +130,18 @@ class CommandWorker:
 
     def stop(self, seconds: float) -> None:
         """See `NodeWorker`."""
-        if self._client is not None:
-            self._client.stop(seconds)
+        self._client.send(("stop", (seconds,)))
 
     def close(self) -> None:
         """See `NodeWorker`. The forkserver ends the store and the rank when their connection ends."""
-        if self._over:
-            return
-        self._over = True
-        for client in (self._client, self._master):
-            if client is not None:
-                client.hang_up()
-        self._thread.submit(self._clean_up)
+        self._client.close()
+        self._master.close()
         self._thread.shutdown(wait=False)
 
     async def _do(self, call: Callable[..., T], *arguments: Any) -> T:
-        if self._over:
+        if self._client.closed:
             raise WorkerGoneError
         return await asyncio.get_running_loop().run_in_executor(self._thread, call, *arguments)
-
-    def _start(self) -> Hello | Ending:
-        missing = self._command.missing(self._command.cwd or os.getcwd(), self._config.process_env())
-        if missing:  # after the first generation, the run continues without this node
-            return self._cannot_work(missing)
-        try:
-            self._client = ForkserverClient(self._directory)
-        except ForkserverError as error:
-            return Ending(EndKind.TIMED_OUT, message=str(error))
-        if self._over:  # `close` was called meanwhile
-            self._client.hang_up()
-        try:
-            self._process, self._port = self._client.open_store(self._host)
-        except ForkserverGoneError as error:  # the forkserver is restarted
-            return Ending(EndKind.KILLED, message=str(error), traceback=printed(self._directory, "forkserver"))
-        except ForkserverError as error:
-            return Ending(EndKind.CANNOT_WORK, message=str(error), fatal=True)
-        # The rank and its forks keep this file open, and are found by it.
-        last_words_path(self._directory, self._process).touch(0o600)
-        return Hello(self._node, self._host, self._process, versions())
-
-    def _prepare(self) -> int | Ending:
-        assert self._client is not None, "it has started"
-        try:
-            self._client.prepare()
-        except ForkserverGoneError as error:
-            raise WorkerGoneError(str(error)) from None
-        except ForkserverError as error:
-            return self._cannot_work(str(error))
-        return self._port
 
     def _prepare_order(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """Check what the rank needs, and write its order. Returns why it can't run, or None."""
@@ -149,11 +152,6 @@ class CommandWorker:
         except OSError as error:
             return self._cannot_work(no_logs(root, error))
         self._error_file = files.error
-        if command.master_port:
-            assignment = replace(assignment, master_port=command.master_port)
-            taken = self._serve(assignment) if assignment.rank == 0 else ""
-            if taken:
-                return self._cannot_work(taken)
         env = self._env(assignment, run)
         cpus, note = binding(command, assignment, use_gpu=config.use_gpu)
         if note:
@@ -174,32 +172,6 @@ class CommandWorker:
             title=rank_env.rank_title(os.path.basename(command.target), env),
         )
         return None
-
-    def _serve(self, assignment: Assignment) -> str:
-        """Open the group's store at the port that the user has chosen. Returns why that failed, or ""."""
-        try:
-            self._master = ForkserverClient(self._directory)
-            self._master.open_store(assignment.master_addr, assignment.master_port)
-        except ForkserverError as error:
-            return f"{error}; leave --master-port out to use a free port"
-        return ""
-
-    def _run(self) -> Ending:
-        assert self._client is not None, "it has joined"
-        assert self._order is not None, "it has joined"
-        try:
-            self._pid = self._client.start(self._order)
-            ending = replace(self._client.wait(), pid=self._pid)
-        except ForkserverGoneError as error:
-            raise WorkerGoneError(str(error)) from None
-        except ForkserverError as error:
-            return Ending(EndKind.CANNOT_WORK, message=self._with_host(str(error)))
-        return explain_ending(ending, self._error_file, self._order.stderr)
-
-    def _clean_up(self) -> None:
-        for client in (self._client, self._master):
-            if client is not None:
-                client.close()
 
     def _env(self, assignment: Assignment, run: RunConfig) -> dict[str, str]:
         config = self._config

@@ -1,19 +1,16 @@
 """The forkserver: a plain process on each node that imports torch once and forks the node's workers.
 
 It uses neither CUDA nor Python threads. The agent starts it (`forkserver_supervisor.py`). For each worker the
-agent connects to its socket in the run's folder (`forkserver_client.py`). Messages are JSON, one per line:
+agent connects to its socket in the run's folder (`forkserver_client.py`). Calls and answers are pickled:
 
-    {"do": "store", "host": ..., "port": 0}  -> {"port": ..., "pid": ..., "started": ...}: a fork that holds a TCPStore
-                                     until the connection ends. If the fork ends first, the connection is closed.
-    {"do": "prepare"}                -> {}: a fork that waits for its order
-    {"do": "run", "order": {...}}    -> {"pid": ...}, the fork that becomes the rank, and after its end {"status": ...},
-                                     as from os.wait
-    {"do": "stop", "seconds": ...}   ends the rank's session: SIGTERM now, SIGKILL after this time
-    {"do": "worker", "order": {...}} a fork that runs a function. It takes over the connection, whose format is that of
-                                     `rank/function_rank.py`. If the fork fails, the forkserver answers in that format.
-                                     With "ray": true, the forkserver first imports Ray.
+    store(host, port)        -> (process, port): a fork that holds a TCPStore until the connection ends. If the fork
+                             ends first, the connection is closed.
+    prepare()                -> None: a fork that waits for its order
+    run(order)               -> the pid of that fork, or 0 if it was stopped before; and after its end, its `Ending`
+    stop(seconds)            ends the rank's session: SIGTERM now, SIGKILL after this time
+    worker(order, with_ray)  -> process: a fork that takes over the connection (`rank/function_rank.py`)
 
-A request that fails is answered with {"failed": ...}. When a connection ends, its rank's session is ended: SIGTERM,
+A call that fails is answered with a `ForkserverError`. When a connection ends, its rank's session is ended: SIGTERM,
 then SIGKILL after the run's `timeouts.stop`. Processes that have left the session are ended by the agent.
 
 A command starts only when all sessions of older generations have ended. The forkserver exits when the agent and all
@@ -31,6 +28,7 @@ import gc
 import importlib
 import json
 import os
+import pickle
 import selectors
 import signal
 import socket
@@ -40,18 +38,19 @@ import time
 import traceback
 import warnings
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
+from raylaunch.coordinator.commands import Process
 from raylaunch.linux import is_own_user, open_pidfd, set_title, start_time
-from raylaunch.node.forkserver_supervisor import SOCKET, UNFIT_FILE, ForkserverSettings
+from raylaunch.node.forkserver_supervisor import SOCKET, UNFIT_FILE, ForkserverError, ForkserverSettings
 from raylaunch.node.helper_process import detach, say_started
 from raylaunch.node.process_sessions import RankSession, RankSessions
-from raylaunch.node.processes import Watch, sign_in
+from raylaunch.node.processes import Watch, ending_from_status, sign_in
 from raylaunch.rank.fork import ForkOrder, become, become_when_ordered
 from raylaunch.rank.function_file import cloudpickle
-from raylaunch.rank.function_rank import frame
+from raylaunch.rank.function_rank import SIZE_BYTES, frame
 from raylaunch.rank.process_group import import_ddp_module, open_store
 
 #: How long to retry a port that the user has chosen, in seconds: the previous generation's store may still hold it.
@@ -119,13 +118,20 @@ class Forkserver:
         #: By pidfd: the pid of each function's worker, and the time of its end.
         self._workers: dict[int, int] = {}
         self._ended_workers: dict[int, float] = {}
+        self._calls: dict[str, Callable[..., None]] = {
+            "store": self._open_store,
+            "prepare": self._prepare,
+            "run": self._run,
+            "stop": self._stop,
+            "worker": self._start_worker,
+        }
         self._selector.register(listener, selectors.EVENT_READ, self._accept)
         self._selector.register(0, selectors.EVENT_READ, self._agent_gone)
         if self._raylet.fileno() >= 0:
             self._selector.register(self._raylet, selectors.EVENT_READ, self._raylet_gone)
 
     def preload(self) -> None:
-        """Import the modules that ranks need. If that fails, every later request is answered with the reason.
+        """Import the modules that ranks need. If that fails, later calls of `store` are answered with the reason.
 
         Exit if a module can't be used in forks: the next forkserver doesn't preload it.
         """
@@ -193,44 +199,21 @@ class Forkserver:
             self._drop(client, self._settings.stop_seconds)
             return
         client.received += data
-        while b"\n" in client.received:
-            line, _, client.received = client.received.partition(b"\n")
+        while len(client.received) >= (end := SIZE_BYTES + int.from_bytes(client.received[:SIZE_BYTES], "big")):
+            name, arguments = pickle.loads(client.received[SIZE_BYTES:end])  # noqa: S301 - by the agent
+            del client.received[:end]
             try:
-                self._obey(client, json.loads(line))
+                self._calls[name](client, *arguments)
             except OSError as error:  # no more processes or file descriptors
-                self._tell(client, {"failed": f"{type(error).__name__}: {error}"})
-
-    def _obey(self, client: Client, message: dict[str, Any]) -> None:
-        if message["do"] == "stop":
-            self._stop(client, message["seconds"])
-        elif message["do"] == "worker":
-            order = ForkOrder.parse(message["order"])
-            if message.get("ray") and not order.fresh_interpreter:
-                _import_ray()
-            self._start_worker(client, order)
-        elif self._failed:
-            self._tell(client, {"failed": self._failed})
-        elif message["do"] == "store":
-            self._open_store(client, message["host"], message["port"])
-        elif message["do"] == "prepare":
-            self._prepare(client)
-            self._tell(client, {})
-        else:
-            client.waiting = ForkOrder.parse(message["order"])
-            self._start_waiting()
+                _tell(client, ForkserverError(f"it can't be started: {error}"))
 
     def _stop(self, client: Client, seconds: float) -> None:
         if client.waiting is not None:
             client.waiting = None
-            self._tell(client, {"status": signal.SIGTERM})
+            _tell(client, 0)
+            _tell(client, ending_from_status(signal.SIGTERM))
         elif client.session is not None and client.session in self._sessions:
             self._sessions.end(client.session, seconds)
-
-    def _tell(self, client: Client, message: dict[str, Any]) -> None:
-        try:
-            client.connection.sendall(json.dumps(message).encode() + b"\n")
-        except OSError:
-            return  # the connection has ended: `_receive` will notice
 
     def _drop(self, client: Client, seconds: float) -> None:
         """Close a worker's connection, and end its store and its rank's session."""
@@ -248,6 +231,9 @@ class Forkserver:
     # -- stores ------------------------------------------------------------------------------------------------------
 
     def _open_store(self, client: Client, host: str, port: int) -> None:
+        if self._failed:
+            _tell(client, ForkserverError(self._failed))
+            return
         reader, writer = os.pipe()
         pid = self._fork(lambda: _hold_store(host, port, writer))
         os.close(writer)
@@ -256,12 +242,12 @@ class Forkserver:
         self._selector.register(store.pidfd, selectors.EVENT_READ, lambda: self._store_gone(client))
 
     def _store_opened(self, client: Client, store: Store) -> None:
-        said = os.read(store.pipe, 10_000).decode(errors="replace")
+        said = os.read(store.pipe, 10_000)
         self._selector.unregister(store.pipe)
         os.close(store.pipe)
         store.pipe = -1
         if said:
-            self._tell(client, {**json.loads(said), "pid": store.pid, "started": start_time(store.pid)})
+            _tell(client, pickle.loads(said))  # noqa: S301 - by `_hold_store`
 
     def _store_gone(self, client: Client) -> None:
         """Handle the end of a store's process: it was killed, or it has reported why it can't open a store."""
@@ -281,6 +267,10 @@ class Forkserver:
 
     # -- ranks -------------------------------------------------------------------------------------------------------
 
+    def _run(self, client: Client, order: ForkOrder) -> None:
+        client.waiting = order
+        self._start_waiting()
+
     def _start_waiting(self) -> None:
         """Start the waiting ranks that may start, and end the sessions of older generations."""
         for client in list(self._clients):
@@ -290,13 +280,13 @@ class Forkserver:
                 try:
                     self._start(client, order)
                 except OSError as error:  # no more processes or file descriptors
-                    self._tell(client, {"failed": f"it can't be started: {error}"})
+                    _tell(client, ForkserverError(f"it can't be started: {error}"))
 
     def _session_gone(self, stuck: int) -> None:
         """Start the ranks that waited for a session. If its rank doesn't end (`stuck`: its pid), they fail instead."""
         for client in [client for client in self._clients if stuck and client.waiting is not None]:
             client.waiting = None
-            self._tell(client, {"failed": f"process {stuck}, an earlier rank, doesn't end after SIGKILL"})
+            _tell(client, ForkserverError(f"process {stuck}, an earlier rank, doesn't end after SIGKILL"))
         self._start_waiting()
 
     def _prepare(self, client: Client) -> None:
@@ -312,6 +302,7 @@ class Forkserver:
         ours.settimeout(ORDER_SECONDS)
         client.spare = Spare(pid, open_pidfd(pid), ours)
         self._selector.register(client.spare.pidfd, selectors.EVENT_READ, lambda: self._drop(client, 0.0))
+        _tell(client, None)
 
     def _release(self, spare: Spare) -> int:
         """Stop watching a spare, and close the connection to it. Returns its pid."""
@@ -321,29 +312,25 @@ class Forkserver:
         return spare.pid
 
     def _start(self, client: Client, order: ForkOrder) -> None:
-        if client.spare is None:
-            self._prepare(client)
-        assert client.spare is not None
-        client.spare.orders.sendall(json.dumps(asdict(order)).encode())
+        assert client.spare is not None, "`prepare` was called"
+        client.spare.orders.sendall(pickle.dumps(order))
         pid, client.spare = self._release(client.spare), None
         client.session = self._sessions.add(
-            pid, order.generation, lambda status: self._tell(client, {"status": status})
+            pid, order.generation, lambda status: _tell(client, ending_from_status(status))
         )
-        self._tell(client, {"pid": pid, "started": start_time(pid)})
+        _tell(client, pid)
 
     # -- processes that run functions --------------------------------------------------------------------------------
 
-    def _start_worker(self, client: Client, order: ForkOrder) -> None:
+    def _start_worker(self, client: Client, order: ForkOrder, with_ray: bool) -> None:
         """Start a process that the agent watches and ends. If a preloaded module fails, close the connection."""
+        if with_ray and not order.fresh_interpreter:
+            _import_ray()
         if order.fresh_interpreter or not self._failed:
-            try:
-                pid = self._fork(lambda: become(order, client.connection), keep=client)
-                pidfd = open_pidfd(pid)
-                self._workers[pidfd] = pid
-                self._selector.register(pidfd, selectors.EVENT_READ, lambda: self._worker_ended(pidfd))
-            except OSError as error:  # no more processes or file descriptors
-                with contextlib.suppress(OSError):  # the agent has closed the connection
-                    client.connection.sendall(frame(f"it can't be started: {error}"))
+            pid = self._fork(lambda: become(order, client.connection), keep=client)
+            pidfd = open_pidfd(pid)
+            self._workers[pidfd] = pid
+            self._selector.register(pidfd, selectors.EVENT_READ, lambda: self._worker_ended(pidfd))
         self._drop(client, 0.0)
 
     def _worker_ended(self, pidfd: int) -> None:
@@ -424,6 +411,11 @@ class Forkserver:
         self._sessions.end_all(0.0)
 
 
+def _tell(client: Client, answer: Any) -> None:
+    with contextlib.suppress(OSError):  # the connection has ended: `_receive` will notice
+        client.connection.sendall(frame(answer))
+
+
 def _import_ray() -> None:
     """Import Ray once for all later forks. If that fails, each of them reports the error."""
     with contextlib.suppress(Exception):
@@ -439,7 +431,7 @@ def _problem_in_forks() -> str:
 
 
 def _hold_store(host: str, port: int, answer: int) -> NoReturn:
-    """Open a store, write its port to the pipe `answer`, and wait until SIGKILL."""
+    """Open a store, write its process and port to the pipe `answer`, and wait until SIGKILL."""
     until = time.monotonic() + PORT_SECONDS
     store = None
     while store is None:
@@ -450,11 +442,11 @@ def _hold_store(host: str, port: int, answer: int) -> NoReturn:
                 time.sleep(0.02)
                 continue
             where = f"{host}:{port}" if port else host
-            text = f"can't open a store at {where}: {type(error).__name__}: {error}"[:5000]
-            os.write(answer, json.dumps({"failed": text}).encode())
+            text = f"can't open a store at {where}: {type(error).__name__}: {error}"[:1000]
+            os.write(answer, pickle.dumps(ForkserverError(text)))
             os._exit(1)
     set_title(f"raylaunch store at port {port}")
-    os.write(answer, json.dumps({"port": port}).encode())
+    os.write(answer, pickle.dumps((Process(os.getpid(), start_time(os.getpid()) or 0), port)))
     os.close(answer)
     while True:
         signal.pause()

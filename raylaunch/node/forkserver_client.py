@@ -1,135 +1,103 @@
-"""The agent's connection to the node's forkserver: opens a store, and starts a rank's process.
-
-Each worker that runs a command has one. The other side is `forkserver.py`. When the connection ends, the store and the
-rank's process are ended.
-"""
+"""A worker's connection to the node's forkserver, on the agent's event loop. `forkserver.py` lists the calls."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-import json
 import os
-import queue
-import socket
-import threading
+import pickle
 import time
-from dataclasses import asdict
+from collections import deque
 from typing import Any
 
-from raylaunch.coordinator.commands import Process
-from raylaunch.errors import Ending, RaylaunchError
-from raylaunch.node.forkserver_supervisor import SOCKET
-from raylaunch.node.processes import ending_from_status
-from raylaunch.rank.fork import ForkOrder
+from raylaunch.node.background import Background
+from raylaunch.node.forkserver_supervisor import SOCKET, ForkserverError
+from raylaunch.node.worker import WorkerGoneError
+from raylaunch.rank.function_rank import SIZE_BYTES, frame
 
-#: How long to wait for the forkserver's socket, in seconds. The forkserver listens before it imports, but may be
-#: restarting.
+#: How long to wait for the socket of a forkserver that is restarting, and how often to look for it, in seconds.
 CONNECT_SECONDS = 60.0
-#: How often to look for the socket of a forkserver that is starting, in seconds.
-_LOOK_SECONDS = 0.02
-
-
-class ForkserverError(RaylaunchError):
-    """The forkserver can't be reached, or a request failed."""
-
-
-class ForkserverGoneError(ForkserverError):
-    """The connection has ended, because the forkserver or the worker's store has ended."""
+LOOK_SECONDS = 0.02
 
 
 class ForkserverClient:
-    """One connection. Call its methods from one thread; `stop` and `hang_up` from any thread."""
+    """One connection. Answers arrive in the order of the calls. After its end, calls raise `WorkerGoneError`."""
 
     def __init__(self, directory: str) -> None:
-        """See `connect`."""
-        self._connection = connect(directory)
-        self._answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
-        self._answers_kept: list[dict[str, Any]] = []
-        self._thread = threading.Thread(target=self._read, name="raylaunch-forkserver", daemon=True)
-        self._thread.start()
+        self._directory = directory
+        self._writer: asyncio.StreamWriter | None = None
+        self._answers: deque[asyncio.Future[Any]] = deque()
+        self._background = Background()
+        #: Whether `close` was called.
+        self.closed = False
 
-    def open_store(self, host: str, port: int = 0) -> tuple[Process, int]:
-        """Start a process that holds a store. Returns the process and the store's port.
+    async def connect(self) -> None:
+        """Connect, or connect again after the other side has ended. Raises `ForkserverError`, `WorkerGoneError`."""
+        until = time.monotonic() + CONNECT_SECONDS
+        while not self.closed:
+            try:
+                reader, self._writer = await _open(self._directory)
+            except (FileNotFoundError, ConnectionRefusedError):  # no forkserver listens yet
+                if time.monotonic() > until:
+                    raise ForkserverError(f"the node's forkserver didn't start in {CONNECT_SECONDS:g} s") from None
+                await asyncio.sleep(LOOK_SECONDS)
+            else:
+                if not self.closed:
+                    return self._background.start(self._hear(reader, self._writer))
+                self._writer.close()
+        raise WorkerGoneError
 
-        `port`: 0 for any free port. Raises `ForkserverError`.
-        """
-        answer = self._ask({"do": "store", "host": host, "port": port})
-        return Process(answer["pid"], answer["started"]), answer["port"]
+    def send(self, message: Any) -> None:
+        """Send a message that has no answer, unless the connection has ended."""
+        if self._writer is not None and not self._writer.is_closing():
+            self._writer.write(frame(message))
 
-    def prepare(self) -> None:
-        """Start the process that `start` turns into the rank. Raises `ForkserverError`."""
-        self._ask({"do": "prepare"})
+    def call(self, name: str, *arguments: Any) -> asyncio.Future[Any]:
+        """Send a call. Returns a future of the answer, which raises `ForkserverError` if the call has failed."""
+        self.send((name, arguments))
+        return self.next_answer()
 
-    def start(self, order: ForkOrder) -> int:
-        """Turn the prepared process into the rank, and return its pid, or 0 if it was stopped before. Call it once.
-
-        Older ranks of the node must end first. Raises `ForkserverError`.
-        """
-        answer = self._ask({"do": "run", "order": asdict(order)})
-        if "status" in answer:  # it was stopped before it started
-            self._answers_kept.append(answer)
-            return 0
-        return int(answer["pid"])
-
-    def wait(self) -> Ending:
-        """Wait for the end of the rank's process. Returns how it ended.
-
-        Raises `ForkserverError` if the worker was ended.
-        """
-        answer = self._answers_kept.pop() if self._answers_kept else self._answer()
-        return ending_from_status(answer["status"])
-
-    def stop(self, seconds: float) -> None:
-        """Send SIGTERM to the rank's session, and SIGKILL after `seconds`."""
-        self._send({"do": "stop", "seconds": seconds})
-
-    def hang_up(self) -> None:
-        """End the connection. Pending calls raise `ForkserverGoneError`."""
-        with contextlib.suppress(OSError):
-            self._connection.shutdown(socket.SHUT_RDWR)
-
-    def close(self) -> None:
-        """Close the connection. The forkserver then ends the store and the rank's session."""
-        self.hang_up()
-        self._thread.join()
-        self._connection.close()
-
-    def _ask(self, message: dict[str, Any]) -> dict[str, Any]:
-        self._send(message)
-        return self._answer()
-
-    def _answer(self) -> dict[str, Any]:
-        answer = self._answers.get()
-        if "gone" in answer:
-            raise ForkserverGoneError(answer["gone"])
-        if "failed" in answer:
-            raise ForkserverError(answer["failed"])
+    def next_answer(self) -> asyncio.Future[Any]:
+        """Return a future of one more answer."""
+        answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        # Retrieve the exception: otherwise asyncio logs it if the caller has given up.
+        answer.add_done_callback(lambda done: done.cancelled() or done.exception())
+        if self._writer is None or self._writer.is_closing():
+            answer.set_exception(WorkerGoneError())
+        else:
+            self._answers.append(answer)
         return answer
 
-    def _send(self, message: dict[str, Any]) -> None:
-        with contextlib.suppress(OSError):  # the connection has ended: `_read` notices that
-            self._connection.sendall(json.dumps(message).encode() + b"\n")
+    def close(self) -> None:
+        """End the connection for good."""
+        self.closed = True
+        if self._writer is not None:
+            self._writer.transport.abort()
 
-    def _read(self) -> None:
-        with contextlib.suppress(OSError), self._connection.makefile("rb") as lines:
-            for line in lines:
-                self._answers.put(json.loads(line))
-        self._answers.put({"gone": "the connection to the node's forkserver has ended"})
+    async def _hear(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            with contextlib.suppress(OSError, EOFError):  # the connection has ended
+                while True:
+                    size = int.from_bytes(await reader.readexactly(SIZE_BYTES), "big")
+                    self._deliver(pickle.loads(await reader.readexactly(size)))  # noqa: S301 - by the run's processes
+        finally:
+            writer.close()
+            while self._answers:
+                self._deliver(WorkerGoneError())
+
+    def _deliver(self, answer: Any) -> None:
+        waiting = self._answers.popleft()
+        if waiting.cancelled():
+            return
+        if isinstance(answer, Exception):
+            waiting.set_exception(answer)
+        else:
+            waiting.set_result(answer)
 
 
-def connect(directory: str) -> socket.socket:
-    """Connect to the forkserver of this run folder, which may still be starting. Raises `ForkserverGoneError`."""
-    until = time.monotonic() + CONNECT_SECONDS
-    connection = socket.socket(socket.AF_UNIX)
-    while True:
-        with contextlib.suppress(FileNotFoundError, ConnectionRefusedError):  # no forkserver listens yet
-            folder = os.open(directory, os.O_PATH)
-            try:
-                connection.connect(f"/proc/self/fd/{folder}/{SOCKET}")  # a socket's path can have at most 107 bytes
-            finally:
-                os.close(folder)
-            return connection
-        if time.monotonic() > until:
-            connection.close()
-            raise ForkserverGoneError(f"the node's forkserver didn't start in {CONNECT_SECONDS:g} s")
-        time.sleep(_LOOK_SECONDS)
+async def _open(directory: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    folder = os.open(directory, os.O_PATH)
+    try:
+        return await asyncio.open_unix_connection(f"/proc/self/fd/{folder}/{SOCKET}")  # the limit is 107 bytes
+    finally:
+        os.close(folder)

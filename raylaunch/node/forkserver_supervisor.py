@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from raylaunch.coordinator.commands import Process
+from raylaunch.errors import RaylaunchError
 from raylaunch.node.helper_process import HelperError, printed, start_helper
 from raylaunch.node.process_sessions import is_in_session_of
 from raylaunch.node.processes import Watch, end_process, wait_for_end
@@ -27,6 +28,10 @@ UNFIT_FILE = "unfit-preload.json"
 RESTART_SECONDS = 0.5
 #: How long a forkserver may take to exit after its last rank has ended, in seconds.
 END_SECONDS = 3.0
+
+
+class ForkserverError(RaylaunchError):
+    """The forkserver can't be reached, or a call has failed."""
 
 
 @dataclass(frozen=True)

@@ -12,8 +12,8 @@ import importlib
 import importlib.machinery
 import io
 import itertools
-import json
 import os
+import pickle
 import random
 import runpy
 import signal
@@ -41,7 +41,7 @@ _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 
 @dataclass(frozen=True)
 class ForkOrder:
-    """What the forkserver needs to start a rank's process. Sent as JSON."""
+    """What the forkserver needs to start a rank's process."""
 
     generation: int
     entry: Entry
@@ -61,20 +61,15 @@ class ForkOrder:
     #: What `ps` shows for the process. "": no change. A program or a fresh interpreter keeps its own command line.
     title: str = ""
 
-    @classmethod
-    def parse(cls, parts: dict[str, Any]) -> ForkOrder:
-        """Create the order from parsed JSON. Raises ValueError, TypeError, KeyError."""
-        return cls(**{**parts, "entry": Entry(parts["entry"]), "args": tuple(parts["args"])})
-
 
 def become_when_ordered(orders: socket.socket) -> None:
     """Wait for an order, and do what it says. Exit if the connection ends without one."""
     os.setsid()  # already here: the forkserver finds the processes of a rank by their session
     with orders, orders.makefile("rb") as file:
-        text = file.read()
-    if not text:
+        pickled = file.read()
+    if not pickled:
         os._exit(0)
-    become(ForkOrder.parse(json.loads(text)))
+    become(pickle.loads(pickled))  # noqa: S301 - by the forkserver
 
 
 def become(order: ForkOrder, connection: socket.socket | None = None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -22,16 +23,68 @@ from raylaunch.command import Entry
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, EndKind
 from raylaunch.linux import start_time
-from raylaunch.node.forkserver_client import ForkserverClient, ForkserverError
-from raylaunch.node.forkserver_supervisor import ForkserverSettings, ForkserverSupervisor, start_forkserver
+from raylaunch.node.forkserver_client import ForkserverClient
+from raylaunch.node.forkserver_supervisor import (
+    SOCKET,
+    ForkserverError,
+    ForkserverSettings,
+    ForkserverSupervisor,
+    start_forkserver,
+)
 from raylaunch.node.helper_process import HelperError, printed
 from raylaunch.node.process_sessions import is_in_session_of
 from raylaunch.node.processes import Watch, end_process, strays
+from raylaunch.node.worker import WorkerGoneError
 from raylaunch.rank.fork import ForkOrder
+from raylaunch.rank.function_rank import frame
 from raylaunch.rank.last_words import last_words_path
 from raylaunch.rank.process_group import DDP_MODULE
 
 SECONDS = 100.0
+
+
+class Client:
+    """Blocking calls of a `ForkserverClient`."""
+
+    def __init__(self, directory):
+        self.loop, self.client, self.prepared = asyncio.new_event_loop(), ForkserverClient(directory), False
+        self.do(self.client.connect)
+
+    def do(self, call, *arguments):
+        async def awaited():
+            return await call(*arguments)
+
+        return self.loop.run_until_complete(awaited())
+
+    def open_store(self, host):
+        return self.do(self.client.call, "store", host, 0)
+
+    def prepare(self):
+        self.do(self.client.call, "prepare")
+        self.prepared = True
+
+    def start(self, order, *, then_stop=False):
+        def run():
+            started, self.ended = self.client.call("run", order), self.client.next_answer()
+            if then_stop:
+                self.stop(1.0)
+            return started
+
+        if not self.prepared:
+            self.prepare()
+        return self.do(run)
+
+    def wait(self):
+        return self.loop.run_until_complete(self.ended)
+
+    def stop(self, seconds):
+        self.client.send(("stop", (seconds,)))
+
+    def close(self):
+        if not self.client.closed:
+            self.client.close()
+            self.do(self.client._background.finish, SECONDS)
+            self.loop.close()
 
 
 class Node:
@@ -58,11 +111,11 @@ class Node:
         worker = Process(os.getpid(), start_time(os.getpid()))
         self.mark = last_words_path(str(self.directory), worker)
         self.mark.touch()
-        self.clients: list[ForkserverClient] = []
+        self.clients: list[Client] = []
         self.orders = 0
 
     def client(self):
-        made = ForkserverClient(str(self.directory))
+        made = Client(str(self.directory))
         self.clients.append(made)
         return made
 
@@ -401,8 +454,7 @@ def test_a_waiting_order_can_be_cancelled(node):
     _old, _, _ = node.start(CHILDREN, "deaf", generation=1)
     new = node.client()
     order = node.order("", generation=2)
-    threading.Timer(2.0, new.stop, (1.0,)).start()
-    assert new.start(order) == 0
+    assert new.start(order, then_stop=True) == 0
     assert new.wait() == Ending(EndKind.SIGNALED, signal=signal.SIGTERM)
 
 
@@ -411,7 +463,7 @@ def test_a_dying_forkserver_ends_its_ranks(node):
     with Watch(node.forkserver) as watch:
         watch.kill()
     gone([rank])
-    with pytest.raises(ForkserverError, match="has ended"):
+    with pytest.raises(WorkerGoneError):
         client.wait()
     # The rank's children are left: their forkserver is gone, and no variable in their environment identifies them.
     assert {process.pid for process, _ in strays("token", str(node.directory))} == set(pids_of(order)) - {rank}
@@ -443,24 +495,17 @@ def test_a_stopped_rank_is_ended_too(node):
     gone(pids_of(order), 4.0)
 
 
-def test_a_killed_worker_ends_its_rank(node, python):
-    worker = python(
-        f"""
-import json
-from raylaunch.rank.fork import ForkOrder
-from raylaunch.node.forkserver_client import ForkserverClient
-client = ForkserverClient({str(node.directory)!r})
-print(client.start(ForkOrder.parse(json.loads(input()))), flush=True)
-input()
-"""
-    )
+def test_a_killed_agent_ends_its_rank(node, python):
     order = node.order(CHILDREN)
-    worker.stdin.write(json.dumps({**vars(order), "entry": "script"}) + "\n")
-    worker.stdin.flush()
-    worker.stdout.readline()
+    calls = node.folder / "calls"
+    calls.write_bytes(frame(("prepare", ())) + frame(("run", (order,))))
+    agent = python(
+        f"import os, socket; os.chdir({str(node.directory)!r}); connection = socket.socket(socket.AF_UNIX)\n"
+        f"connection.connect({SOCKET!r}); connection.sendfile(open({str(calls)!r}, 'rb')); input()"
+    )
     eventually(lambda: "up" in Path(order.stdout).read_text(), "it is up", SECONDS)
-    worker.kill()
-    worker.wait()
+    agent.kill()
+    agent.wait()
     gone(pids_of(order))
 
 
@@ -490,11 +535,11 @@ def test_a_supervisor_restarts_a_dead_forkserver(tmp_path, python):
     supervisor = ForkserverSupervisor(node.settings, os.environ, pytest.fail)
     eventually(supervisor.lives, "there is a forkserver", SECONDS)
     first = node.client()
-    assert first.start(node.order("")) > 0
+    assert first.start(node.order("import signal; signal.pause()")) > 0
     died = supervisor._forkserver
     os.kill(died.pid, signal.SIGKILL)
-    with pytest.raises(ForkserverError, match="has ended"):
-        first.wait(), first.wait()  # the rank's end may have been reported before
+    with pytest.raises(WorkerGoneError):
+        first.wait()
     eventually(lambda: supervisor._forkserver != died and supervisor.lives(), "there is another", SECONDS)
     second = node.client()
     assert second.start(node.order("")) > 0
@@ -594,7 +639,7 @@ def test_a_module_unfit_for_forks_is_left_out(node, tmp_path, text):
     try:
         (warning,) = eventually(lambda: supervisor.warnings, "the module is named", SECONDS)
         assert "unfit" in warning
-        client = ForkserverClient(settings.directory)
+        client = Client(settings.directory)
         assert client.start(node.order("import sys; assert 'unfit' not in sys.modules")) > 0
         assert client.wait() == Ending(EndKind.RETURNED)
         client.close()
@@ -659,7 +704,7 @@ def test_the_end_of_the_store_ends_the_rank(hasty, python):
         holder, _ = client.open_store("127.0.0.1")
         _, rank, _ = node.start("import time; print('up'); time.sleep(1000)", client=client)
         os.kill(holder.pid, signal.SIGKILL)
-        with pytest.raises(ForkserverError, match="has ended"):
+        with pytest.raises(WorkerGoneError):
             client.wait()
         gone([rank, holder.pid])
         other = node.client()
