@@ -213,9 +213,16 @@ class Simulation:
     def begin(self) -> None:
         """Install the replacements."""
         count = len(self._free)
-        survey = placement.Survey(frozenset(), {}, others_waiting=(), nodes=count, enough=True, growth=e.Growth.NONE)
+        survey = placement.Survey(
+            frozenset(),
+            {},
+            others_waiting=(),
+            nodes=count,
+            enough=True,
+            growth=e.Growth.NONE,
+            needed=frozenset(self._free),
+        )
         for where, name, new in (
-            (placement, "only_node", lambda: None),
             (placement, "create_group", self._create_group),
             (placement, "nodes_of", lambda group: group.placed),
             (placement, "survey", lambda _: survey),

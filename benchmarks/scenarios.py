@@ -273,7 +273,7 @@ SCENARIOS = {
     "eight": Scenario(
         partial(start_once, what="eight", task="once", ranks=EIGHT), (OURS, COMMAND, TORCHRUN), ("eight",)
     ),
-    "grow": Scenario(grow, (OURS,), ("grow",)),
+    "grow": Scenario(grow, (OURS, COLD), ("grow",)),
     "true": Scenario(end_at_once, (COMMAND, TORCHRUN), ("true",), rounds=2),
     "node": Scenario(lose_node, (OURS, TORCHRUN, UNSHARED, RAY_TRAIN), ("node",), rounds=2),
 }
@@ -331,7 +331,13 @@ ROWS = (
         (COMMAND, TORCHRUN),
         {COMMAND: (Goal(5.0),)},
     ),
-    Row("grow", "a second node with 4 CPUs is free -> first step of all 8 ranks with DDP", "s", (OURS,), {}),
+    Row(
+        "grow",
+        "a second node with 4 CPUs is free -> first step of all 8 ranks with DDP",
+        "s",
+        (OURS, COLD),
+        {OURS: (Goal(0.5, of=COLD),)},
+    ),
     Row("held", "second run of a held launcher -> first all-reduce", "s", (OURS,), {OURS: (Goal(0.15),)}),
     Row(
         "digits",

@@ -100,6 +100,30 @@ def test_a_group_may_need_an_excluded_node(monkeypatch):
     assert (seen.others_waiting, seen.nodes) == (("theirs",), 0)
 
 
+@pytest.mark.parametrize(
+    ("options", "needed"),
+    [
+        ({"num_workers": 2}, ""),
+        ({"num_workers": 5}, "a"),
+        ({"num_workers": 7}, "abc"),
+        ({"num_workers": 9}, ""),  # it can't start, and must not keep nodes from an autoscaler
+        ({"num_workers": (2, 100)}, "abc"),
+        ({"num_workers": (2, 100), "grow": False}, ""),
+        ({"num_workers": (2, 100), "spares": 0}, ""),
+        ({"num_workers": (2, 100), "placement_strategy": "STRICT_PACK"}, ""),
+        ({"num_workers": 3, "workers_per_node": 1}, "abc"),
+        ({"num_workers": 1, "label_selector": {"name": "b"}}, "b"),
+        ({"num_workers": (1, 9), "label_selector": {"name": "!b", "other": "!x"}}, "ac"),
+        ({"num_workers": (1, 9), "label_selector": {"name": "in(b, c)"}}, "bc"),
+        ({"num_workers": (1, 9), "label_selector": {"name": "!in(b,c)"}}, "a"),
+    ],
+)
+def test_the_nodes_that_a_run_needs(options, needed):
+    sizes = {"head": 0, "a": 4, "b": 2, "c": 2}
+    nodes = [{"NodeID": name, "Resources": {"CPU": cpus}, "Labels": {"name": name}} for name, cpus in sizes.items()]
+    assert placement.needed_nodes(make_spec(**options), nodes) == set(needed)
+
+
 def test_a_cluster_with_node_groups_is_managed():
     assert _growth_of([{"Labels": {}}, {"Labels": {"ray.io/node-group": "workers"}}]) is Growth.MANAGED
 
@@ -120,6 +144,7 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
     executor = object.__new__(Executor)
     executor._spec, executor.run, executor._post = None, None, events.append
     executor._background, executor._groups, executor._placed, executor._workers = Background(), {}, {}, {}
+    executor._ever_used, executor._awaited = set(), set()
     executor._nodes = SimpleNamespace(send=lambda *order: orders.append(order))
 
     async def story() -> None:

@@ -42,6 +42,9 @@ FINISH_SECONDS = 5.0
 #: How long writing the ranks' stacks may delay the end of a generation that hangs, in seconds.
 STACKS_SECONDS = 1.0
 
+#: How many agents start early after each survey. Each delays the driver's loop by some milliseconds.
+PRESTART_AT_ONCE = 32
+
 
 class Executor:
     """The placement groups, workers and values of a run. Runs on the driver's loop."""
@@ -65,12 +68,16 @@ class Executor:
         self._placed: dict[int, tuple[str, ...]] = {}
         #: Nodes with released bundles, on which workers may still live.
         self._released: set[str] = set()
+        #: Nodes that have had bundles of the run, and nodes whose agents were started before their first bundle.
+        self._ever_used: set[str] = set()
+        self._awaited: set[str] = set()
         #: The node of each living worker.
         self._workers: dict[int, str] = {}
         #: Workers that start when Ray has placed their bundle again.
         self._waiting: dict[int, asyncio.Task[None]] = {}
         self._background = Background()
         self._releases = Background()
+        self._first_survey = Background()
         self.values: dict[int, Any] = {}
         #: The current run.
         self.run: RunConfig | None = None
@@ -78,15 +85,24 @@ class Executor:
         self.at_once = False
 
     async def start(self) -> None:
-        """Accept the agents' connections. If the cluster has only one node, start its agent."""
+        """Accept the agents' connections, and start the first agents while the coordinator starts."""
         await self._nodes.start()
-        self._background.start(self._start_agent())
+        self._first_survey.start(self._survey_once())
 
-    async def _start_agent(self) -> None:
-        with contextlib.suppress(Exception):  # the first worker will report the same error
-            node = await asyncio.get_running_loop().run_in_executor(None, placement.only_node)
-            if node is not None:
-                self._nodes.connect(node)
+    async def _survey_once(self) -> None:
+        with contextlib.suppress(Exception):  # the driver loop tries again
+            self.prestart(await asyncio.get_running_loop().run_in_executor(None, placement.survey, self._spec))
+
+    def prestart(self, survey: placement.Survey) -> None:
+        """Keep agents on the nodes that the run waits for, so that they import torch meanwhile. See ADR 17."""
+        awaited = frozenset() if survey.others_waiting else survey.needed - self._ever_used
+        for node in (self._awaited - awaited).intersection(self._nodes):
+            self._nodes.leave(node)
+        self._awaited &= awaited
+        for node in sorted(awaited - self._awaited)[:PRESTART_AT_ONCE]:
+            self._awaited.add(node)
+            with contextlib.suppress(RefusedError):  # the first worker will report the same error
+                self._nodes.send(node, (), {}, self.run)
 
     # -- commands ----------------------------------------------------------------------------------------------------
 
@@ -192,6 +208,8 @@ class Executor:
             nodes = await asyncio.get_running_loop().run_in_executor(None, placement.nodes_of, group)
         if number in self._groups:
             self._placed[number] = nodes
+            self._ever_used.update(nodes)
+            self._awaited.difference_update(nodes)
         return nodes
 
     def _release_bundles(self, command: do.ReleaseBundles) -> None:
@@ -204,7 +222,7 @@ class Executor:
         """End the agents of nodes without bundles and workers: an autoscaler may release idle nodes."""
         used = {node for nodes in self._placed.values() for node in nodes} | set(self._workers.values())
         for node in self._nodes:
-            if self._placed and node not in used:
+            if self._placed and node not in used and node not in self._awaited:
                 self._nodes.leave(node)
         self._released &= used
 
@@ -301,6 +319,7 @@ class Executor:
         """End everything of the run on all nodes, within a time limit."""
         for task in self._waiting.values():
             task.cancel()
+        self._first_survey.cancel()
         await self._nodes.end(at_once=self.at_once)
         for number in list(self._groups):
             self._releases.start(self._release(self._groups.pop(number)))

@@ -363,6 +363,7 @@ class DriverLoop:
                 await asyncio.sleep(SURVEY_SECONDS)
                 continue
             took = time.monotonic() - began
+            self._executor.prestart(seen)
             for node in seen.dead - dead:
                 self.post(e.NodeLost(time.monotonic(), node))
             for node in seen.draining.keys() - draining:

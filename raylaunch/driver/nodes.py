@@ -128,7 +128,7 @@ class Nodes:
         """Iterate over the nodes that have an agent."""
         return iter(tuple(self._links))
 
-    def connect(self, node: str) -> NodeLink:
+    def _connect(self, node: str) -> NodeLink:
         """Return the connection to a node's agent. Start the agent if there is none. Raises `RefusedError`."""
         if node not in self._links:
             self._incarnations[node] += 1
@@ -153,7 +153,7 @@ class Nodes:
         self, node: str, commands: Sequence[Command], groups: Mapping[int, PlacementGroup], run: RunConfig | None
     ) -> None:
         """Send orders to a node's agent. Raises `RefusedError`."""
-        link = self.connect(node)
+        link = self._connect(node)
         link.sent += 1
         if not link.open_orders:
             link.open_since = time.monotonic()

@@ -96,10 +96,29 @@ def nodes_of(group: PlacementGroup) -> tuple[str, ...]:
     return tuple(nodes[index] for index in sorted(nodes))
 
 
-def only_node() -> str | None:
-    """Return the id of the cluster's only node, or None if it has several."""
-    alive = [node["NodeID"] for node in _ask(ray.nodes) if node["Alive"]]
-    return alive[0] if len(alive) == 1 else None
+def needed_nodes(spec: RunSpec, nodes: Sequence[Mapping[str, Any]]) -> frozenset[str]:
+    """Return the nodes without which the run can't reach its size, whether or not they are free now.
+
+    The size is the maximum, or the minimum if the run doesn't grow or must keep no idle processes (`spares=0`).
+    """
+    most = 1 if spec.placement_strategy == "STRICT_SPREAD" else spec.bounds.max_units
+    room = {
+        node["NodeID"]: fitting
+        for node in nodes
+        if (fitting := min(most, count_fitting(spec.bundle_resources, node["Resources"])))
+        and all(_matches(node["Labels"].get(key), wanted) for key, wanted in (spec.label_selector or {}).items())
+    }
+    total = sum(room.values())
+    if total < spec.bounds.min_units or (spec.placement_strategy == "STRICT_PACK" and len(room) > 1):
+        return frozenset()
+    size = spec.bounds.max_units if spec.grow and spec.spares else spec.bounds.min_units
+    return frozenset(node for node, fitting in room.items() if total - fitting < size)
+
+
+def _matches(label: str | None, condition: str) -> bool:
+    """Return whether a label's value meets a condition of Ray: `a`, `!a`, `in(a,b)` or `!in(a,b)`."""
+    values = condition.removeprefix("!").removeprefix("in(").removesuffix(")").split(",")
+    return (label in [value.strip() for value in values]) != condition.startswith("!")
 
 
 def nodes_of_run(run_id: str) -> set[str]:
@@ -122,6 +141,8 @@ class Survey:
     #: Whether the nodes could hold the run's minimum if nothing else ran there.
     enough: bool
     growth: Growth
+    #: See `needed_nodes`.
+    needed: frozenset[str]
 
 
 def survey(spec: RunSpec) -> Survey:
@@ -137,12 +158,10 @@ def survey(spec: RunSpec) -> Survey:
     # For PACK and SPREAD, Ray only checks that each bundle fits somewhere. `fits` counts how many fit together.
     infeasible = [info for info in pending if info["stats"]["scheduling_state"] == "INFEASIBLE"]
     fits = sum(count_fitting(spec.bundle_resources, node["Resources"]) for node in usable)
+    draining = _ask(ray_private.draining_nodes)
     return Survey(
         dead=frozenset(node["NodeID"] for node in nodes if not node["Alive"]),
-        draining={
-            node: max(0.0, ends / 1000 - time.time()) if ends else None
-            for node, ends in _ask(ray_private.draining_nodes).items()
-        },
+        draining={node: max(0.0, ends / 1000 - time.time()) if ends else None for node, ends in draining.items()},
         others_waiting=tuple(
             info["name"] or "(without a name)"
             for info in pending
@@ -151,6 +170,7 @@ def survey(spec: RunSpec) -> Survey:
         nodes=len(usable),
         enough=fits >= spec.bounds.min_units and not any(info["name"].startswith(minimum) for info in infeasible),
         growth=_growth_of(usable),
+        needed=needed_nodes(spec, [node for node in usable if node["NodeID"] not in draining]),
     )
 
 

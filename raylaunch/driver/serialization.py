@@ -6,7 +6,10 @@ ObjectRefs among the arguments are stored beside the pickle, so that Ray continu
 from __future__ import annotations
 
 import io
+import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from types import FunctionType
 from typing import Any
 
 import ray
@@ -14,22 +17,45 @@ from ray.cloudpickle import CloudPickler
 
 from raylaunch.rank import train_function
 
-#: A pickled call, and the ObjectRefs in it.
-Packed = tuple[bytes, list[Any]]
+
+@dataclass
+class Packed:
+    """A pickled call."""
+
+    call: bytes = b""
+    #: The ObjectRefs in it.
+    references: list[Any] = field(default_factory=list)
+    #: Whether it is known that unpickling imports Ray. Each node then imports Ray once, before it forks.
+    imports_ray: bool = False
 
 
 class _Pickler(CloudPickler):  # type: ignore[misc]
-    """cloudpickle, but ObjectRefs are collected in a list."""
+    """cloudpickle, but it records ObjectRefs and other uses of Ray in `packed`."""
 
-    def __init__(self, file: io.BytesIO, references: list[Any]) -> None:
+    def __init__(self, file: io.BytesIO, packed: Packed) -> None:
         super().__init__(file)
-        self._references = references
+        self._packed = packed
 
     def persistent_id(self, value: Any) -> int | None:
         if not isinstance(value, ray.ObjectRef):
             return None
-        self._references.append(value)
-        return len(self._references) - 1
+        self._packed.imports_ray = True
+        self._packed.references.append(value)
+        return len(self._packed.references) - 1
+
+    def reducer_override(self, value: Any) -> Any:
+        reduced = super().reducer_override(value)
+        by_name = reduced is NotImplemented and isinstance(value, (type, FunctionType))
+        if value is ray or (by_name and _imports_ray(value.__module__ or "")):
+            self._packed.imports_ray = True
+        return reduced
+
+
+def _imports_ray(name: str) -> bool:
+    """Return whether a module is part of Ray, or has `import ray` at its top. Ranks load cloudpickle without Ray."""
+    if name.startswith("ray."):
+        return not name.startswith("ray.cloudpickle")
+    return getattr(sys.modules.get(name), "__dict__", {}).get("ray") is ray
 
 
 def pack(
@@ -42,11 +68,12 @@ def pack(
 
     Needs no connection to Ray, so that arguments that can't be pickled are refused before anything starts.
     """
-    references: list[Any] = []
+    packed = Packed()
 
     def dumps(value: Any) -> bytes:
         file = io.BytesIO()
-        _Pickler(file, references).dump(value)
+        _Pickler(file, packed).dump(value)
         return file.getvalue()
 
-    return train_function.dump(function, args, kwargs, dumps, no_retry), references
+    packed.call = train_function.dump(function, args, kwargs, dumps, no_retry)
+    return packed

@@ -171,7 +171,7 @@ class Session:
         environ, runtime_env = dict(os.environ), dict(setup.runtime_env or {})
         if in_ray_worker:
             environ.pop("OMP_NUM_THREADS", None)  # set by Ray for this task or actor only
-        unforked = _why_not_forked(setup, command)
+        why_fresh_interpreter = _why_fresh_interpreter(setup, command)
         uses_ray = setup.isolation == "actor" and command is None
         log_dir = "" if setup.log_dir is None else os.path.abspath(os.path.expanduser(setup.log_dir))
         coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not in_ray_worker)
@@ -202,7 +202,7 @@ class Session:
             log_generations=_log_generations(),
             logs=logs or Logs(),
             command=command,
-            fresh_interpreter=bool(unforked),
+            fresh_interpreter=bool(why_fresh_interpreter),
             uses_ray=uses_ray,
             worker_actors=ray.__version__.startswith(ray_private.HANDOVER_RELEASES),
             exclude_nodes=spec.exclude_nodes,
@@ -213,8 +213,8 @@ class Session:
         journal = Journal(folder, spec.run_id, command.target if command else "")
         kind, cluster = "launcher" if held else "run", ray.get_runtime_context().gcs_address
         logger.info("%s %s: uses the Ray cluster at %s; journal %s", kind, spec.run_id, cluster, journal.path)
-        if unforked:
-            journal.note(f"each worker starts a new interpreter: {unforked}")
+        if why_fresh_interpreter:
+            journal.note(f"each worker starts a new interpreter: {why_fresh_interpreter}")
         if uses_ray and not config.worker_actors:
             journal.note(f"workers use Ray as jobs of their own: actors aren't tested with Ray {ray.__version__}")
         self._uses_ray = uses_ray
@@ -229,12 +229,13 @@ class Session:
         """
         if not ray.is_initialized():  # otherwise ray.put would start a new Ray session (2.60)
             raise ConfigError("ray.shutdown() was called while the launcher was open, which ended its workers")
-        if packed is not None and packed[1] and not self._uses_ray:
+        if packed is not None and packed.references and not self._uses_ray:
             raise ConfigError(
                 "args, kwargs: contain an ObjectRef, but Ray isn't available with isolation='process': pass its value"
             )
         spec = replace(self._spec, **own)
-        config = RunConfig(spec.run_id, None if packed is None else ray.put(packed), spec.max_restarts)
+        function = None if packed is None else ray.put((packed.call, packed.references))
+        config = RunConfig(spec.run_id, function, spec.max_restarts, packed is not None and packed.imports_ray)
         run = Run(spec, config, self._journal)
         self._loop.request(run)
         return run
@@ -297,10 +298,10 @@ class Session:
         self._loop.wait(STOP_SLACK_SECONDS)
 
 
-def _why_not_forked(setup: Setup, command: RankCommand | None) -> str:
-    """Return why each function needs a new interpreter, or ''."""
+def _why_fresh_interpreter(setup: Setup, command: RankCommand | None) -> str:
+    """Return why each rank needs a new interpreter, or ''."""
     if command is not None and command.entry is not Entry.FUNCTION:
-        return ""
+        return "--no-preload is set" if command.fresh_interpreter else ""
     if not setup.preload:
         return "preload is empty"
     for runtime_env in (setup.runtime_env or {}, ray.get_runtime_context().runtime_env):

@@ -183,6 +183,8 @@ class NodeAgent:
 
     def _obey(self, orders: Orders, run: RunConfig | None) -> None:
         self._run = run or self._run
+        if run is not None and run.imports_ray and self._config.uses_ray:
+            self._preload_ray()
         if orders.requests != self._asked:
             self._asked = orders.requests
             for number in self._workers:
@@ -375,20 +377,23 @@ class NodeAgent:
 
     # -- actors ------------------------------------------------------------------------------------------------------
 
-    async def _create_actor(self, number: int, address: str) -> bool:
-        """Create the actor of a worker that has imported Ray. Returns False if workers can't be actors.
+    def _function_workers(self) -> dict[int, FunctionWorker]:
+        return {number: worker for number, worker in self._workers.items() if isinstance(worker, FunctionWorker)}
 
-        The next generation will need Ray too, so from now on spares import it.
-        """
-        workers = {key: worker for key, worker in self._workers.items() if isinstance(worker, FunctionWorker)}
+    def _preload_ray(self) -> None:
+        """Let the present and all later spares import Ray."""
         if "ray" not in self._config.preload:
             self._config = replace(self._config, preload=(*self._config.preload, "ray"))
-            for worker in workers.values():
+            for worker in self._function_workers().values():
                 worker.preload_ray()
+
+    async def _create_actor(self, number: int, address: str) -> bool:
+        """Create the actor of a worker that has imported Ray. Returns False if workers can't be actors."""
+        self._preload_ray()  # the next generation will need it too
         draining = await asyncio.get_running_loop().run_in_executor(None, ray_private.draining_nodes)
         if not self._config.worker_actors or self._node in draining:  # Ray 2.60 starts no actor on a draining node
             return False
-        self._background.start(self._watch_actor(number, workers[number], address))
+        self._background.start(self._watch_actor(number, self._function_workers()[number], address))
         return True
 
     async def _watch_actor(self, number: int, worker: FunctionWorker, address: str) -> None:

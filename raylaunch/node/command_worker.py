@@ -166,7 +166,7 @@ class CommandWorker:
             env=env,
             stdout=files.stdout,
             stderr=files.stderr,
-            fresh_interpreter=command.fresh_interpreter,
+            fresh_interpreter=config.fresh_interpreter,
             mark=str(last_words_path(self._directory, self._process)),
             cpus=cpus,
             title=rank_env.rank_title(os.path.basename(command.target), env),

@@ -63,7 +63,7 @@ class WorkerConfig:
     logs: Logs
     #: The command that the ranks run, or settings for the processes of functions. None: functions, with defaults.
     command: RankCommand | None
-    #: Whether each function runs in a new interpreter, not in a fork of one that has imported `preload`.
+    #: Whether each rank runs in a new interpreter, not in a fork of one that has imported `preload`.
     fresh_interpreter: bool
     #: Whether functions can use Ray.
     uses_ray: bool
@@ -114,3 +114,5 @@ class RunConfig:
     #: reference that is itself an argument by its value.
     function: Any
     max_restarts: int
+    #: Whether it is known that loading the function imports Ray.
+    imports_ray: bool = False

@@ -122,6 +122,7 @@ def test_a_scripts_exit_code_reaches_the_driver(one_node, start_command, script,
     cause = run.error().root_cause
     assert (cause.rank, cause.ending.kind, cause.ending.exit_code) == (1, EndKind.EXITED, 3)
     assert "the data is not there" in cause.ending.message
+    assert ("--no-preload" in run.journal.read_text()) == fresh
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 import pytest
-from harness import eventually, journal_lines
+from harness import actor_pids, eventually, journal_lines
 from steps import step_until
 
 import raylaunch
@@ -86,6 +86,31 @@ def test_two_nodes_are_taken_in_at_once(two_nodes, start, gate, tmp_path, record
     first_steps = [float(step.read_text().split()[3]) for step in steps]
     record_property("seconds", round(max(first_steps) - free, 2))
     two_nodes.kill_nodes(added)
+
+
+@pytest.mark.slow
+def test_an_awaited_node_gets_its_agent_early(two_nodes, start, gate):
+    """But not while another job waits too."""
+    import ray
+    from ray.util.placement_group import placement_group, remove_placement_group
+
+    busy = other_node(two_nodes)
+    blocker = placement_group([WHOLE_NODE], bundle_label_selector=[{"ray.io/node-id": busy.node_id}])
+    ray.get(blocker.ready())
+    options = {"resources_per_worker": WHOLE_NODE, "spares": "auto", "timeouts": Timeouts(min_generation_age=0)}
+    run = start(step_until, args=(gate("enough"),), num_workers=(1, 2), **options)
+    assert len(run.running().members) == 1
+    eventually(lambda: actor_pids(busy, "NodeAgent"), "an early agent")
+    queued = placement_group([WHOLE_NODE])
+    eventually(lambda: not actor_pids(busy, "NodeAgent"), "its end")
+    remove_placement_group(queued)
+    eventually(lambda: actor_pids(busy, "NodeAgent"), "another early agent")
+    agent = min(actor_pids(busy, "NodeAgent"))
+    remove_placement_group(blocker)
+    assert len(run.running(generation=2).members) == 2
+    assert actor_pids(busy, "NodeAgent") == [agent]
+    gate("enough").touch()
+    assert run.result().restarts == 0
 
 
 def length_of(data: bytes) -> int:
