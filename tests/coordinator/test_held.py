@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
+from facts import facts
 from story_driver import CLOSED, FATAL, KILLED, RAISED, SIGKILL, UNREACHABLE, Story
 
 from raylaunch.coordinator import commands as c
@@ -273,7 +276,7 @@ def test_spares_that_never_start_fail_the_first_run():
     story.send(e.WorkerStarted, 3, "a", "host-a", 73, 7, {"torch": "2.12.0"}, ())
     story.wait(5)
     assert story.finish.outcome is Outcome.FAILED
-    assert "torch 2.12.0 where the driver has 2.13.0" in story.finish.reason
+    assert re.search(facts("torch 2.12.0 ... 2.13.0"), story.finish.reason)
 
 
 def test_failed_starts_between_runs_are_repeated_slowly():

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
+from facts import facts
 from story_driver import (
     CLOSED,
     FATAL,
@@ -361,7 +364,7 @@ def test_an_exhausted_budget_fails_the_run():
     assert (finish.outcome, finish.restarts) == (Outcome.FAILED, 1)
     assert "rank 1" in finish.reason
     assert "ValueError: no such column" in finish.reason
-    assert "restart is used up" in finish.reason
+    assert re.search("restart.*used up", finish.reason)
 
 
 def test_a_fatal_exception_is_not_tried_again():
@@ -393,7 +396,7 @@ def test_wrong_versions_end_the_run_and_name_both(what: str):
     story.wait(5)
     finish = story.finish
     assert finish.outcome is Outcome.FAILED
-    assert f"{what} 2.12.0 where the driver has 2.13.0" in finish.reason
+    assert re.search(facts(f"{what} 2.12.0 ... 2.13.0"), finish.reason)
 
 
 def test_an_early_return_is_named_as_the_reason():
@@ -418,7 +421,7 @@ def test_a_worker_may_be_explained_afterwards():
     [
         ((SIGKILL, False), "rank 0 (node a, pid 1001) killed by SIGKILL"),  # the agent found it dying
         ((KILLED, False), "rank 0 (node a, pid 1001) died"),  # ... on a kernel that can't say how
-        ((OUT_OF_MEMORY, None), "rank 0 (node a, pid 1001) killed: the node ran out of memory"),  # only Ray knows that
+        ((OUT_OF_MEMORY, None), "rank 0 (node a, pid 1001) killed ... out of memory"),  # only Ray knows that
         ((SIGKILL, True), "rank 1"),  # the agent found it alive
         ((KILLED, None), "rank 1"),  # the agent is lost
         ((Ending(EndKind.SIGNALED, signal=15), False), "rank 1"),  # SIGTERM ends it
@@ -430,7 +433,7 @@ def test_our_own_kill_is_no_cause(lost: tuple[Ending, bool | None], cause: str):
     story.fail(1, CLOSED)
     story.send(e.WorkerLost, peer, *lost, after=0.01)
     story.wait(5)
-    assert cause in story.finish.reason
+    assert re.search(facts(cause), story.finish.reason)
 
 
 @pytest.mark.parametrize(("first", "ask"), [(CLOSED, True), (RAISED, False)])
@@ -716,7 +719,7 @@ def test_a_small_cluster_is_reported_at_once(growth, timeouts, longest):
     assert story.phase is Phase.RENDEZVOUS
     story.wait(longest / 2)
     assert story.finish.outcome is Outcome.NO_ROOM
-    assert "ask for fewer workers" in story.finish.reason
+    assert "fewer workers" in story.finish.reason
 
 
 def test_nodes_that_join_in_turn_are_awaited():

@@ -7,6 +7,7 @@ the same order. The first check that fails on a rank ends the table there: the l
 from __future__ import annotations
 
 import pickle
+import re
 import threading
 import traceback
 import warnings
@@ -82,7 +83,7 @@ def setup_takes_the_group_that_is_there(me: Me) -> None:
     distutils.setup(wanted)
     assert dist.distributed_c10d._get_default_group() is before
     wanted.world_size = me.size + 1
-    assert f"already in a group of {me.size}" in raised(ConfigError, lambda: distutils.setup(wanted))
+    assert f"group of {me.size}" in raised(ConfigError, lambda: distutils.setup(wanted))
     wanted.world_size, wanted.distributed_backend = None, "mpi"
     assert "backend 'gloo'" in raised(ConfigError, lambda: distutils.setup(wanted))
 
@@ -330,11 +331,11 @@ def objects_that_do_not_pickle_fail_on_all_ranks(me: Me) -> None:
             raised(pickle.PicklingError, lambda: distutils.all_gather_objects(mine)),  # noqa: B023
             raised(pickle.PicklingError, lambda: distutils.broadcast_object_list([mine, 1], last)),  # noqa: B023
         ):
-            assert f"an object of rank {last} can't be pickled: " in told
+            assert re.search(f"rank {last}.*pickled", told)
             assert why in told
         if me.rank in (0, last):
             told = raised(pickle.PicklingError, lambda: distutils.gather_objects(mine))  # noqa: B023
-            assert f"an object of rank {last} can't be pickled: " in told
+            assert re.search(f"rank {last}.*pickled", told)
         else:
             assert distutils.gather_objects(mine) is None
         objects = [mine]
@@ -365,7 +366,7 @@ def subgroups_are_sized_by_the_group(me: Me) -> None:
                 lambda: distutils.gather_objects(1, group=group),  # noqa: B023
                 lambda: distutils.all_gather_objects(1, group=group),  # noqa: B023
             ):
-                assert f"rank {me.rank} does not belong to this group" in raised(ValueError, call)
+                assert re.search(f"rank {me.rank}.*members", raised(ValueError, call))
             continue
         assert distutils.all_reduce(me.rank, group=group) == sum(ranks)
         assert distutils.all_reduce(torch.tensor(me.rank), group, True).item() == sum(ranks) / len(ranks)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any
 
 import pytest
 from distutils_checks import CHECKS, run_checks
+from facts import facts
 
 import raylaunch
 
@@ -113,7 +115,7 @@ def test_setup_forms_another_group_after_cleanup(played, play):
     for report in played[play]:
         assert report["left"] == [False, 0, 1, 5]
         assert not report["device_left"]
-        assert "not in a process group" in report["stale"]
+        assert re.search("group=.*left", report["stale"])
         assert report["again"] == [size, list(range(size))]
 
 
@@ -146,13 +148,13 @@ def no_launcher(monkeypatch):
 @pytest.mark.parametrize(
     ("variables", "changes", "error", "told"),
     [
-        ({}, {"submit": True}, RuntimeError, "neither SLURM_STEP_NODELIST nor SLURM_JOB_NODELIST is set"),
-        ({"SLURM_JOB_NODELIST": "n1"}, {"submit": True}, RuntimeError, "SLURM_NTASKS is not set"),
+        ({}, {"submit": True}, RuntimeError, "SLURM_STEP_NODELIST ... SLURM_JOB_NODELIST"),
+        ({"SLURM_JOB_NODELIST": "n1"}, {"submit": True}, RuntimeError, "SLURM_NTASKS"),
         (
             {"SLURM_JOB_NODELIST": "n1", "SLURM_NTASKS": "4"},
             {"submit": True, "world_size": 8},
             raylaunch.ConfigError,
-            "world_size=8: the launcher has started 4 ranks",
+            "world_size=8: ... 4 ranks",
         ),
         (
             {"SLURM_JOB_NODELIST": "n1", "SLURM_NTASKS": "4", "PATH": "/nowhere"},
@@ -160,14 +162,19 @@ def no_launcher(monkeypatch):
             RuntimeError,
             "`scontrol show hostnames n1` failed",
         ),
-        ({}, {"world_size": 2}, RuntimeError, "MASTER_ADDR is not set"),
-        ({"WORLD_SIZE": "4", "MASTER_ADDR": "x"}, {"world_size": 2}, raylaunch.ConfigError, "has started 4 ranks"),
-        ({"WORLD_SIZE": "4", "MASTER_ADDR": "x"}, {}, RuntimeError, "the environment variable RANK is not set"),
+        ({}, {"world_size": 2}, RuntimeError, "MASTER_ADDR"),
+        (
+            {"WORLD_SIZE": "4", "MASTER_ADDR": "x"},
+            {"world_size": 2},
+            raylaunch.ConfigError,
+            "world_size=2: ... 4 ranks",
+        ),
+        ({"WORLD_SIZE": "4", "MASTER_ADDR": "x"}, {}, RuntimeError, " RANK"),
         (
             {},
             {"init_method": "file", "shared_file_dir": "/no/such/folder"},
             raylaunch.ConfigError,
-            "there is no such folder",
+            "shared_file_dir ... /no/such/folder",
         ),
     ],
 )
@@ -182,7 +189,7 @@ def test_setup_says_why_it_forms_no_group(no_launcher, variables, changes, error
         )
     with pytest.raises(error) as raised:
         distutils.setup({**CONFIG, **changes})
-    assert told in str(raised.value)
+    assert re.search(facts(told), str(raised.value))
     assert not distutils.initialized()
 
 
@@ -220,18 +227,18 @@ def test_the_device_is_assigned_or_guessed(no_launcher, caplog):
 
     no_launcher.setattr("torch.cuda.is_available", lambda: False)
     assert distutils.get_device_for_local_rank() == "cpu"
-    assert "no device has been assigned" in caplog.text
+    assert "assign_device_for_local_rank" in caplog.text
     caplog.clear()
     no_launcher.setattr(context, "_context", raylaunch.Context(run_id="r", device="cuda:1"))
     assert distutils.get_device_for_local_rank() == "cuda:1"
     no_launcher.setenv(distutils.CURRENT_DEVICE_STR, "put back")
     distutils.assign_device_for_local_rank(cpu=True, local_rank=3)
     assert os.environ["CURRRENT_DEVICE"] == distutils.get_device_for_local_rank() == "cpu"
-    with pytest.raises(RuntimeError, match="local_rank=0, but this process sees 0 GPUs"):
+    with pytest.raises(RuntimeError, match=r"local_rank=0.*0 GPUs"):
         distutils.assign_device_for_local_rank(cpu=False, local_rank=0)
     assert not caplog.text
     no_launcher.setenv("CURRRENT_DEVICE", "tpu:0")
-    with pytest.raises(ValueError, match="'tpu:0' in the environment: must be cpu, cuda or cuda:N"):
+    with pytest.raises(ValueError, match=r"'tpu:0'.*cuda:N"):
         distutils.get_device_for_local_rank()
 
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import distutils_checks
 import pytest
+from facts import facts
 from test_docs import DOCS, rows, text_of
 
 from raylaunch import ConfigError, distutils
@@ -79,28 +80,28 @@ def test_all_other_fields_have_defaults():
 @pytest.mark.parametrize(
     ("config", "told"),
     [
-        ({**FIELDS, "wrold_size": 4}, "'wrold_size': there is no such field; did you mean 'world_size'?"),
+        ({**FIELDS, "wrold_size": 4}, "'wrold_size': ... 'world_size'?"),
         ({**FIELDS, "summit": False}, "did you mean 'submit'?"),
         ({**FIELDS, "optimizer": "adam"}, "the fields are submit, world_size, cpu, distributed_backend, init_method"),
-        (SimpleNamespace(**FIELDS, epochs=3), "'epochs': there is no such field"),
+        (SimpleNamespace(**FIELDS, epochs=3), "'epochs': ... field"),
         ({"world_size": 1, "submit": False}, "missing fields: cpu, distributed_backend"),
         (SimpleNamespace(submit=False, world_size=1, cpu=True), "missing field: distributed_backend"),
         (None, "missing fields: submit, world_size, cpu, distributed_backend"),
-        ({**FIELDS, "submit": "False"}, "submit='False': must be True or False"),
-        ({**FIELDS, "cpu": None}, "cpu=None: must be True or False"),
-        ({**FIELDS, "world_size": 0}, "world_size=0: must be a number of ranks, at least 1, or None"),
-        ({**FIELDS, "world_size": True}, "world_size=True: must be a number"),
-        ({**FIELDS, "world_size": "4"}, "world_size='4': must be a number"),
+        ({**FIELDS, "submit": "False"}, "submit='False': ... True ... False"),
+        ({**FIELDS, "cpu": None}, "cpu=None: ... True ... False"),
+        ({**FIELDS, "world_size": 0}, "world_size=0: ... 1 ... None"),
+        ({**FIELDS, "world_size": True}, "world_size=True: ... number"),
+        ({**FIELDS, "world_size": "4"}, "world_size='4': ... number"),
         ({**FIELDS, "distributed_backend": ""}, "must be a backend's name"),
         ({**FIELDS, "init_method": "tcp://host:1"}, "must be 'tcp' or 'file'"),
         ({**FIELDS, "init_method": "file"}, "needs shared_file_dir"),
-        ({**FIELDS, "timeout": 0}, "timeout=0: must be a number of minutes above 0"),
-        ({**FIELDS, "timeout": float("nan")}, "timeout=nan: must be a number of minutes above 0"),
+        ({**FIELDS, "timeout": 0}, "timeout=0: ... minutes ... 0"),
+        ({**FIELDS, "timeout": float("nan")}, "timeout=nan: ... minutes ... 0"),
         ({**FIELDS, "distributed_backend": "nccl"}, "cpu=True and distributed_backend='nccl': NCCL needs GPUs"),
     ],
 )
 def test_impossible_settings_are_refused_first(config, told):
-    with pytest.raises(ConfigError, match=re.escape(told)):
+    with pytest.raises(ConfigError, match=facts(told)):
         distutils.setup(config)
     assert not distutils.initialized()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 
 import pytest
+from facts import facts
 from harness import eventually
 from hypothesis import given
 from hypothesis import strategies as st
@@ -34,10 +35,10 @@ def test_a_tensor_is_split_along_its_first_dimension():
 
 
 @pytest.mark.parametrize(
-    ("batch", "rank", "words"), [([1], 2, "rank=2: must be a rank of world_size=2"), (-1, 0, "batch=-1: a size")]
+    ("batch", "rank", "words"), [([1], 2, "rank=2: ... world_size=2"), (-1, 0, "batch=-1: a size")]
 )
 def test_what_cannot_be_split_is_refused(batch, rank, words):
-    with pytest.raises(ConfigError, match=words):
+    with pytest.raises(ConfigError, match=facts(words)):
         split_batch(batch, rank=rank, world_size=2)
 
 

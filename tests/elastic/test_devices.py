@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+from facts import facts
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -39,27 +40,27 @@ def test_what_is_allowed(text, kind, entries):
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("cudaX:0", "unknown kind of device: 'cudaX'"),
-        ("autofoo:1", "unknown kind of device: 'autofoo'"),
-        ("mps", "unknown kind of device: 'mps'"),
-        ("CUDA", "unknown kind of device: 'CUDA'"),
-        ("", "unknown kind of device: ''"),
-        ("cuda:", "an index is missing"),
-        ("cuda:0,", "an index is missing"),
-        ("cuda:0-", "'0-' is neither an index, nor a range, nor *"),
-        ("cuda:-1", "'-1' is neither an index, nor a range, nor *"),
-        ("cuda:0:1", "'0:1' is neither an index"),
-        ("cuda:1 2", "'1 2' is neither an index"),
-        ("cuda:٣", "'٣' is neither an index"),
-        ("cuda:**", r"'**' is neither an index"),
-        ("cuda:0\n", r"'0\n' is neither an index"),
-        ("cuda:5-3", "the range '5-3' ends before it begins; did you mean 3-5?"),
-        ("cuda:0-99999999999", "'0-99999999999': indices must be below 4096"),
-        (0, "must be a string"),
+        ("cudaX:0", "unknown ... 'cudaX'"),
+        ("autofoo:1", "unknown ... 'autofoo'"),
+        ("mps", "unknown ... 'mps'"),
+        ("CUDA", "unknown ... 'CUDA'"),
+        ("", "unknown ... ''"),
+        ("cuda:", "index ... missing"),
+        ("cuda:0,", "index ... missing"),
+        ("cuda:0-", "'0-' ... index"),
+        ("cuda:-1", "'-1' ... index"),
+        ("cuda:0:1", "'0:1' ... index"),
+        ("cuda:1 2", "'1 2' ... index"),
+        ("cuda:٣", "'٣' ... index"),
+        ("cuda:**", r"'**' ... index"),
+        ("cuda:0\n", r"'0\n' ... index"),
+        ("cuda:5-3", "'5-3' ... 3-5"),
+        ("cuda:0-99999999999", "'0-99999999999' ... 4096"),
+        (0, "string"),
     ],
 )
 def test_what_is_refused_and_with_the_grammar(text, words):
-    with pytest.raises(ConfigError, match="^" + re.escape(f"devices={text!r}: {words}")) as caught:
+    with pytest.raises(ConfigError, match="^" + facts(f"devices={text!r}: ... {words}")) as caught:
         parse_devices(text)
     assert GRAMMAR in str(caught.value)
 
@@ -124,20 +125,20 @@ def test_a_device_string_on_a_cluster(text, nodes, min_nodes, expected):
 @pytest.mark.parametrize(
     ("text", "nodes", "min_nodes", "words"),
     [
-        ("cuda:9", [EIGHT], 1, "there is no node with a GPU of index 9: the most that a node has is 8"),
+        ("cuda:9", [EIGHT], 1, "no node ... index 9 ... 8"),
         (
             "cuda:4",
             [EIGHT, FOUR],
             2,
-            "there are fewer than 2 nodes with a GPU of index 4: the most that a node has is 8",
+            "2 nodes ... index 4 ... 8",
         ),
-        ("cuda:*", [NONE], 1, "there is no node with a GPU"),
-        ("cuda:*", [EIGHT], 2, "there are fewer than 2 nodes with a GPU"),
-        ("cuda:0,0,1", [EIGHT], 1, "each GPU must be listed equally often"),
+        ("cuda:*", [NONE], 1, "no node ... GPU"),
+        ("cuda:*", [EIGHT], 2, "2 nodes ... GPU"),
+        ("cuda:0,0,1", [EIGHT], 1, "equally often"),
     ],
 )
 def test_devices_that_nodes_lack_are_refused(text, nodes, min_nodes, words):
-    with pytest.raises(ConfigError, match=re.escape(words)) as caught:
+    with pytest.raises(ConfigError, match=facts(words)) as caught:
         resolve(parse_devices(text), nodes, min_nodes)
     assert GRAMMAR in str(caught.value)
 

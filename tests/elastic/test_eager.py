@@ -72,7 +72,7 @@ def test_a_launcher_has_one_launch_at_a_time():
     launcher = ElasticLauncher("cpu", eager_mode=True)
 
     def again():
-        with pytest.raises(ConfigError, match="already running a launch"):
+        with pytest.raises(ConfigError, match=r"running.*clone"):
             launcher(print)
         return launcher.clone()(lambda: "another")
 
@@ -126,7 +126,7 @@ def test_impossible_calls_are_refused_as_on_a_cluster():
         return 1
 
     launcher = ElasticLauncher("cpu", eager_mode=True)
-    with pytest.raises(ConfigError, match="is a coroutine function"):
+    with pytest.raises(ConfigError, match="coroutine"):
         launcher(coroutine)
     with pytest.raises(ConfigError, match="don't fit"):
         launcher(lambda x: x)

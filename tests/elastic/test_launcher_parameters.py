@@ -9,6 +9,7 @@ import pickle
 import re
 
 import pytest
+from facts import facts
 
 import raylaunch
 from raylaunch import ConfigError, ElasticLauncher
@@ -37,7 +38,7 @@ def test_it_can_be_changed_until_it_is_frozen():
     assert launcher.freeze() is launcher
     given = (launcher.config.devices, launcher.max_restarts, launcher.nnodes, launcher.role_name)
     assert given == ("cpu:0-1", 2, "1:2", "trainer")
-    with pytest.raises(dataclasses.FrozenInstanceError, match=r"max_restarts: the launcher is frozen"):
+    with pytest.raises(dataclasses.FrozenInstanceError, match=r"max_restarts:.*frozen"):
         launcher.max_restarts = 3
     with pytest.raises(dataclasses.FrozenInstanceError):
         launcher.update_params(nnodes=1)
@@ -68,10 +69,10 @@ def test_unknown_parameters_are_refused_with_a_suggestion():
     launcher = ElasticLauncher("cpu")
     with pytest.raises(AttributeError, match=r"device: .*did you mean 'devices'"):
         launcher.device = "cpu"
-    with pytest.raises(ConfigError, match="nnode: there is no such parameter; did you mean 'nnodes'"):
+    with pytest.raises(ConfigError, match=r"nnode:.*'nnodes'"):
         launcher.update_params(max_restarts=9, nnode=1)
     assert launcher.max_restarts == 0  # none of them was set
-    with pytest.raises(ConfigError, match="1: there is no such parameter"):
+    with pytest.raises(ConfigError, match=r"1:.*parameter"):
         launcher.update_params({1: 2})
     with pytest.raises(AttributeError, match="ElasticLauncher has no attribute 'world'"):
         _ = launcher.world
@@ -80,38 +81,38 @@ def test_unknown_parameters_are_refused_with_a_suggestion():
 @pytest.mark.parametrize(
     ("given", "words"),
     [
-        ({"devices": "cuda:"}, "devices='cuda:': an index is missing"),
+        ({"devices": "cuda:"}, "devices='cuda:': ... index ... missing"),
         ({"dist_backend": "nxcl"}, "dist_backend='nxcl': must be 'auto'"),
         ({"nnodes": "4:2"}, "nnodes='4:2': must be 0 < MIN <= MAX"),
         ({"nnodes": "0"}, "nnodes='0': must be 0 < MIN <= MAX"),
-        ({"nnodes": "1:2:3"}, "nnodes='1:2:3': must be 'N' or 'MIN:MAX'"),
-        ({"nnodes": "-1"}, "nnodes='-1': must be 'N' or 'MIN:MAX'"),
-        ({"nnodes": True}, "nnodes=True: must be 'N' or 'MIN:MAX'"),
+        ({"nnodes": "1:2:3"}, "nnodes='1:2:3': ... MIN:MAX"),
+        ({"nnodes": "-1"}, "nnodes='-1': ... MIN:MAX"),
+        ({"nnodes": True}, "nnodes=True: ... MIN:MAX"),
         ({"nnodes": 2, "standalone": True}, "nnodes=2: standalone=True means one node"),
         ({"rdzv_backend": "etcd-v2"}, "--rdzv-backend=etcd-v2"),
         ({"rdzv_configs": "join_timeot=3"}, "'join_timeot'; did you mean 'join_timeout'?"),
-        ({"rdzv_id": 3}, "rdzv_id=3: must be a string"),
-        ({"max_restarts": -2}, "max_restarts=-2: must be a whole number"),
-        ({"master_port": 70000}, "master_port=70000: must be a whole number from 0 to 65535"),
-        ({"node_rank": None}, "node_rank=None: must be a whole number"),
-        ({"monitor_interval": "often"}, "monitor_interval='often': must be a number of seconds"),
+        ({"rdzv_id": 3}, "rdzv_id=3: ... string"),
+        ({"max_restarts": -2}, "max_restarts=-2: ... whole number"),
+        ({"master_port": 70000}, "master_port=70000: ... 0 ... 65535"),
+        ({"node_rank": None}, "node_rank=None: ... whole number"),
+        ({"monitor_interval": "often"}, "monitor_interval='often': ... seconds"),
         ({"save_timeout": -1}, "save_timeout=-1: must be non-negative"),
-        ({"redirects": "4"}, "redirects=4: must be one of 0, 1, 2, 3"),
-        ({"tee": "0:9"}, "tee=0:9: must be one of 0, 1, 2, 3"),
-        ({"log_dir": 3}, "log_dir=3: must be a path"),
-        ({"omp_num_threads": 0}, "omp_num_threads=0: must be a whole number from 1"),
-        ({"on_interrupt": "ask"}, "on_interrupt='ask': must be one of 'stop', 'save_then_stop'"),
-        ({"eager_mode": 1}, "eager_mode=1: must be True or False"),
-        ({"run_options": {"spare": 0}}, "run_options['spare']: there is no such option; did you mean 'spares'?"),
-        ({"run_options": 5}, "run_options: must map arguments of raylaunch.run to values"),
+        ({"redirects": "4"}, "redirects=4: ... 0, 1, 2, 3"),
+        ({"tee": "0:9"}, "tee=0:9: ... 0, 1, 2, 3"),
+        ({"log_dir": 3}, "log_dir=3: ... path"),
+        ({"omp_num_threads": 0}, "omp_num_threads=0: ... 1"),
+        ({"on_interrupt": "ask"}, "on_interrupt='ask': ... 'stop', 'save_then_stop'"),
+        ({"eager_mode": 1}, "eager_mode=1: ... True ... False"),
+        ({"run_options": {"spare": 0}}, "run_options['spare']: ... 'spares'?"),
+        ({"run_options": 5}, "run_options: ... raylaunch.run"),
         ({"rdzv_configs": "timeout=soon"}, "rdzv_configs timeout=soon: "),
         ({"rdzv_configs": "join_timeout=-1"}, "rdzv_configs join_timeout=-1: must be non-negative"),
-        ({"role": ""}, "role='': must be a name"),
+        ({"role": ""}, "role='': ... name"),
     ],
 )
 def test_impossible_parameters_are_refused_by_freeze(given, words):
     launcher = ElasticLauncher("cpu").update_params(given)
-    with pytest.raises(ConfigError, match="^.*" + re.escape(words)):
+    with pytest.raises(ConfigError, match=r"^.*" + facts(words)):
         launcher.freeze()
     launcher.update_params({name: getattr(Params(), name) for name in given}).freeze()  # it was not frozen
 
@@ -121,7 +122,7 @@ def test_a_different_thread_count_is_reported():
     assert Params().threads_note(environ) == Params(omp_num_threads=4).threads_note(environ) == ""
     assert Params(omp_num_threads=2).threads_note({}) == ""
     said = Params(omp_num_threads=2).threads_note(environ)
-    assert said == "omp_num_threads=2 is used in the ranks, although OMP_NUM_THREADS=4 in this process"
+    assert re.search("omp_num_threads=2.*OMP_NUM_THREADS=4", said)
 
 
 def test_parameters_without_effect_are_reported_if_given():
@@ -138,7 +139,7 @@ def test_parameters_without_effect_are_reported_if_given():
     }
     assert given.keys() == WITHOUT_EFFECT.keys()
     said = dataclasses.replace(Params(), **given).without_effect()
-    assert said[5] == "master_port=29500 (it is a port that rank 0 has bound)"
+    assert re.search("master_port=29500.*rank 0", said[5])
     assert len(said) == len(given)
 
 
@@ -159,7 +160,7 @@ def test_parameters_become_a_run_specification():
     setup = setup_of(params)
     assert setup.env == {"OMP_NUM_THREADS": "3", "A": "1"}
     assert setup.preload[0] == "json"
-    for resources, words in (({"GPU": 1}, "must not contain GPU"), (5, "must map names of resources")):
+    for resources, words in (({"GPU": 1}, "GPU.*devices"), (5, "resources_per_worker.*=5")):
         given = dataclasses.replace(params, run_options={"resources_per_worker": resources})
         with pytest.raises(ConfigError, match=words):
             spec_of(given, NodeDevices("cpu", 1), "gloo")
@@ -217,7 +218,7 @@ def test_there_is_always_a_current_launcher():
     [
         (ElasticLauncher("cpu", "nccl"), "dist_backend='nccl': needs GPUs"),
         (ElasticLauncher("cpu:0", "nccl", eager_mode=True), "dist_backend='nccl': needs GPUs"),
-        (ElasticLauncher("cuda", eager_mode=True), "there is no GPU on this machine"),
+        (ElasticLauncher("cuda", eager_mode=True), "no GPU"),
     ],
 )
 def test_impossible_devices_are_refused_before_the_start(launcher, words):

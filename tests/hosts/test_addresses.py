@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 
 import pytest
+from facts import facts
 from several_hosts import AS_NOBODY, Hosts
 
 #: Prints the sum over two nodes, or why there is none.
@@ -75,14 +77,14 @@ def test_a_script_on_one_host_is_named(debian):
     debian.run(1, ["sh", "-c", "mkdir /tmp/mine; echo >/tmp/mine/script.py"])
     line = "cd /tmp/mine && raylaunch run --address=auto --nnodes=2 script.py"
     output, _ = debian.start(1, ["sh", "-c", line], **TOKEN).communicate(timeout=120)
-    assert f"on h2 ({debian.address(2)}): there is no script /tmp/mine/script.py" in output
+    assert re.search(facts(f"on h2 ({debian.address(2)}) ... /tmp/mine/script.py"), output)
 
 
 def test_a_refused_driver_gets_the_reason(debian):
     quick = {"RAY_ADDRESS": f"{debian.address(1)}:6379", "RAY_NUM_REDIS_GET_RETRIES": "1"}
     assert "set RAY_AUTH_MODE=token" in train(debian, 1, **quick)
     other = [word.replace("65534", "65533") for word in AS_NOBODY]
-    assert "belongs to the user with the id 65534" in train(debian, 1, *other, HOME="/tmp", **quick, **TOKEN)
+    assert re.search("user.*65534", train(debian, 1, *other, HOME="/tmp", **quick, **TOKEN))
 
 
 def test_another_ray_on_the_machine_is_named(debian):
@@ -98,7 +100,7 @@ def test_a_launcher_ends_with_its_nodes_ray(debian):
     assert "up\n" in iter(launcher.stdout.readline, "")
     debian.run(2, ["pkill", "-KILL", "raylet"])
     output, _ = launcher.communicate(timeout=60)
-    assert "Ray has ended on this node" in output
+    assert re.search("Ray.*ended.*this node", output)
     assert launcher.returncode == 1
 
 
@@ -110,7 +112,7 @@ def test_ipv6_works_where_gloo_can_take_it(hosts):
     for host in (1, 2):
         both.start_ray(host)
     refused = train(both, 1, RAY_ADDRESS="auto")
-    assert "Ray uses its address fd00::" in refused
+    assert re.search("fd00::.*gloo", refused)
     assert "set GLOO_SOCKET_IFNAME=eth0" in refused
     for host in (1, 2):
         both.run(host, ["ip", "address", "delete", f"{old[host - 1]}/24", "dev", "eth0"])

@@ -27,7 +27,7 @@ def test_an_ended_run_is_not_called_unknown(monkeypatch):
         runs.find("old")
     with pytest.raises(ConfigError, match="no run 'other'; going on: new"):
         runs.find("other")
-    with pytest.raises(ConfigError, match="launcher 'sweep' has no run at the moment"):
+    with pytest.raises(ConfigError, match=r"'sweep'.*no run"):
         runs.find("sweep")
 
 

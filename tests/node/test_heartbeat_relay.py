@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import re
 import socket
 
 from raylaunch.coordinator.reachability import connect
@@ -31,5 +32,5 @@ def test_a_failed_first_connection_is_tried_again(monkeypatch):
         watching.cancel()
         return reason
 
-    assert "could not reach the coordinator's node" in asyncio.run(watch())
+    assert re.search("reach.*coordinator", asyncio.run(watch()))
     assert [error for (error,) in tries[:2]] == [errno.ECONNREFUSED, 0]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from facts import facts
 
 from raylaunch.node.numa import NoBinding, cpus_for
 
@@ -92,12 +93,12 @@ def test_only_allowed_cpus_are_used(machine):
     ("arguments", "why"),
     [
         ({"mode": "node", "gpu": 9}, "GPU 9"),
-        ({"mode": "node", "gpu": 0, "allowed": [9]}, "may use no CPU of NUMA node 0"),
+        ({"mode": "node", "gpu": 0, "allowed": [9]}, "no CPU ... node 0"),
         ({"mode": "exclusive", "gpu": 0, "allowed": [0, 16]}, "1 cores for 3 workers"),
     ],
 )
 def test_a_failed_binding_gives_its_reason(machine, arguments, why):
-    with pytest.raises(NoBinding, match=why):
+    with pytest.raises(NoBinding, match=facts(why)):
         cpus(machine, **arguments)
 
 

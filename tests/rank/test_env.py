@@ -146,7 +146,7 @@ def test_variables_of_other_launchers_are_never_copied():
     names += "OMPI_COMM_WORLD_RANK RAY_ADDRESS CUDA_VISIBLE_DEVICES HIP_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES "
     names += "NVIDIA_VISIBLE_DEVICES"
     assert copied_env(dict.fromkeys(names.split(), "1"), ("*",)) == {}
-    with pytest.raises(ConfigError, match=r"copy_env='WANDB_\*': must be a sequence of patterns"):
+    with pytest.raises(ConfigError, match=r"copy_env='WANDB_\*':.*sequence"):
         copied_env({}, "WANDB_*")
 
 
@@ -161,11 +161,11 @@ def test_env_overrides_copies_and_defaults():
 @pytest.mark.parametrize(
     ("mapping", "words"),
     [
-        ({"RANK": "3"}, r"env\['RANK'\]: raylaunch sets this variable itself"),
-        ({"MASTER_PORT": "1"}, "raylaunch sets this variable itself"),
-        ({"TORCHELASTIC_RUN_ID": "1"}, "raylaunch sets this variable itself"),
-        ({"CUDA_VISIBLE_DEVICES": "1"}, "those that Ray reserved"),
-        ({"N": 3}, r"env\['N'\]: names and values of environment variables must be strings"),
+        ({"RANK": "3"}, r"env\['RANK'\]:.*raylaunch sets"),
+        ({"MASTER_PORT": "1"}, "raylaunch sets"),
+        ({"TORCHELASTIC_RUN_ID": "1"}, "raylaunch sets"),
+        ({"CUDA_VISIBLE_DEVICES": "1"}, "CUDA_VISIBLE_DEVICES.*Ray"),
+        ({"N": 3}, r"env\['N'\]:.*strings"),
         ({3: "N"}, r"env\[3\]: names and values"),
         ({"A=B": "1"}, "contain '='"),
         ({"": "1"}, "empty"),

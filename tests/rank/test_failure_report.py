@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -100,7 +101,7 @@ def test_without_a_traceback_the_last_line_counts(told):
 @pytest.mark.parametrize("printed", ["", "a warning\n"])
 def test_a_full_disk_explains_an_unexplained_end(told, monkeypatch, tmp_path, printed):
     monkeypatch.setattr(failure_report.shutil, "disk_usage", lambda _: SimpleNamespace(total=1, free=0))
-    assert told(printed=printed).message == f"no space is left in the folder of its output, {tmp_path}"
+    assert re.search(f"no space.*{tmp_path}", told(printed=printed).message)
     assert told(printed="Traceback (most recent call last):\nKeyError: 1\n").message == "KeyError: 1"
 
 

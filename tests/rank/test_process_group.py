@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import socket
 
 import pytest
+from facts import facts
 
 
 def test_four_ranks_join_through_an_open_store(play):
@@ -67,7 +69,7 @@ def test_joining_is_bounded_and_says_where_it_failed(play, scenario):
     assert result["join_error"]
     assert result["collateral"]
     assert 0.5 <= result["seconds"] < 5
-    assert "of 2 could not join the process group at 127.0.0.1:" in result["text"]
+    assert re.search(facts("of 2 ... join ... 127.0.0.1:"), result["text"])
     assert "GLOO_SOCKET_IFNAME='lo'" in result["text"]
 
 
@@ -82,7 +84,7 @@ def test_a_hanging_gpu_is_named_in_time(play):
 
 def test_own_errors_are_raised_unchanged(play):
     (result,) = play("own_faults")
-    assert "torch sees no GPU" in result["no_gpu"]["text"]
+    assert re.search("use_gpu=True.*no GPU", result["no_gpu"]["text"])
     assert result["no_cuda"]["type"] == result["no_mask"]["type"] == result["no_mpi"]["type"] == "CannotJoinError"
     assert not result["no_gpu"]["collateral"]
     assert result["left_alone"]

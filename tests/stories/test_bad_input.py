@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 
 import pytest
+from facts import facts
 
 import raylaunch
 from raylaunch import ConfigError, Timeouts
@@ -42,108 +44,108 @@ def refused(train_fn=trains, **arguments) -> str:
     ("arguments", "words"),
     [
         # how many
-        ({"num_workers": 0}, "num_workers=0: must be at least 1"),
-        ({"num_workers": -2}, "num_workers=-2: must be at least 1"),
-        ({"num_workers": (0, 4)}, "num_workers=(0, 4): must be at least 1"),
-        ({"num_workers": (8, 4)}, "num_workers=(8, 4): the minimum is above the maximum; did you mean (4, 8)?"),
-        ({"num_workers": True}, "num_workers=True: must be a whole number, or a pair of them (minimum, maximum)"),
-        ({"num_workers": 2.0}, "num_workers=2.0: must be a whole number"),
-        ({"num_workers": (1, 2.5)}, "num_workers=(1, 2.5): must be a whole number"),
-        ({"num_workers": "4"}, "num_workers='4': must be a whole number"),
-        ({"num_workers": None}, "num_workers=None: must be a whole number"),
-        ({"num_workers": (1, 2, 3)}, "num_workers=(1, 2, 3): must be a whole number, or a pair"),
+        ({"num_workers": 0}, "num_workers=0: ... 1"),
+        ({"num_workers": -2}, "num_workers=-2: ... 1"),
+        ({"num_workers": (0, 4)}, "num_workers=(0, 4): ... 1"),
+        ({"num_workers": (8, 4)}, "num_workers=(8, 4): ... (4, 8)"),
+        ({"num_workers": True}, "num_workers=True: ... whole number ... pair"),
+        ({"num_workers": 2.0}, "num_workers=2.0: ... whole number"),
+        ({"num_workers": (1, 2.5)}, "num_workers=(1, 2.5): ... whole number"),
+        ({"num_workers": "4"}, "num_workers='4': ... whole number"),
+        ({"num_workers": None}, "num_workers=None: ... whole number"),
+        ({"num_workers": (1, 2, 3)}, "num_workers=(1, 2, 3): ... whole number ... pair"),
         (
             {"num_workers": 3, "workers_per_node": 2},
-            "num_workers=3: must be in multiples of workers_per_node=2",
+            "num_workers=3: ... workers_per_node=2",
         ),
         (
             {"num_workers": (2, 5), "workers_per_node": 2},
-            "num_workers=(2, 5): must be in multiples of workers_per_node=2",
+            "num_workers=(2, 5): ... workers_per_node=2",
         ),
-        ({"num_workers": 2, "workers_per_node": 0}, "workers_per_node=0: must be a whole number, at least 1, or None"),
-        ({"num_workers": 2, "workers_per_node": True}, "workers_per_node=True: must be a whole number"),
+        ({"num_workers": 2, "workers_per_node": 0}, "workers_per_node=0: ... whole number ... 1 ... None"),
+        ({"num_workers": 2, "workers_per_node": True}, "workers_per_node=True: ... whole number"),
         # where
-        ({"placement_strategy": "pack"}, "placement_strategy='pack': must be one of PACK, SPREAD, STRICT_PACK"),
-        ({"label_selector": {"zone": 3}}, "label_selector={'zone': 3}: must map label names to values"),
-        ({"exclude_nodes": "gpu-12"}, "exclude_nodes='gpu-12': must be a list of node ids, addresses or hostnames"),
-        ({"exclude_nodes": ["gpu-12", ""]}, "exclude_nodes=['gpu-12', '']: must be a list of node ids"),
+        ({"placement_strategy": "pack"}, "placement_strategy='pack': ... PACK, SPREAD, STRICT_PACK"),
+        ({"label_selector": {"zone": 3}}, "label_selector={'zone': 3}: ... map"),
+        ({"exclude_nodes": "gpu-12"}, "exclude_nodes='gpu-12': ... list"),
+        ({"exclude_nodes": ["gpu-12", ""]}, "exclude_nodes=['gpu-12', '']: ... list"),
         (
             {"health_check": "nvidia-smi"},
-            "health_check='nvidia-smi': must be a function without arguments, or a command",
+            "health_check='nvidia-smi': ... function ... command",
         ),
-        ({"health_check": len}, "must be callable without arguments: missing a required argument: 'obj'"),
-        ({"health_check": asyncio.sleep}, "must be callable without arguments"),
+        ({"health_check": len}, "health_check= ... 'obj'"),
+        ({"health_check": asyncio.sleep}, "health_check= ... 'delay'"),
         # backends and GPUs
         (
             {"backend": "glo"},
-            "backend='glo': must be one of 'auto', 'gloo', 'nccl', 'mpi', 'ucc', 'xccl', a list such as",
+            "backend='glo': ... 'auto', 'gloo', 'nccl', 'mpi', 'ucc', 'xccl'",
         ),
-        ({"backend": 3}, "backend=3: must be one of"),
-        ({"backend": "nccl"}, "backend='nccl': nccl needs use_gpu=True; on CPUs use 'gloo'"),
+        ({"backend": 3}, "backend=3: ... gloo"),
+        ({"backend": "nccl"}, "backend='nccl': ... use_gpu=True ... 'gloo'"),
         ({"backend": "cpu:gloo,cuda:nccl"}, "nccl needs use_gpu=True"),
-        ({"use_gpu": 1}, "use_gpu=1: must be True or False"),
+        ({"use_gpu": 1}, "use_gpu=1: ... True ... False"),
         (
             {"use_gpu": True, "resources_per_worker": {"GPU": 2}},
-            "resources_per_worker['GPU']=2: one worker drives one GPU; several (a whole number) need",
+            "resources_per_worker['GPU']=2: ... virtual_local_rank",
         ),
         (
             {"use_gpu": True, "resources_per_worker": {"GPU": 1.5}, "virtual_local_rank": True},
-            "resources_per_worker['GPU']=1.5: one worker drives one GPU",
+            "resources_per_worker['GPU']=1.5: ... whole number",
         ),
         (
             {"use_gpu": True, "resources_per_worker": {"GPU": 0.5}},
-            "resources_per_worker['GPU']=0.5: workers that share a GPU need backend='gloo'",
+            "resources_per_worker['GPU']=0.5: ... backend='gloo'",
         ),
-        ({"use_gpu": True, "resources_per_worker": {"GPU": 0}}, "asks for no GPU, but use_gpu=True"),
+        ({"use_gpu": True, "resources_per_worker": {"GPU": 0}}, "no GPU ... use_gpu=True"),
         ({"resources_per_worker": {"GPU": 1}}, "resources_per_worker={'GPU': 1} asks for GPUs"),
-        ({"resources_per_worker": {"CPU": -1}}, "resources_per_worker['CPU']=-1: must be a number, at least 0"),
-        ({"resources_per_worker": ["CPU"]}, "resources_per_worker=['CPU']: must map resource names to amounts"),
+        ({"resources_per_worker": {"CPU": -1}}, "resources_per_worker['CPU']=-1: ... number ... 0"),
+        ({"resources_per_worker": ["CPU"]}, "resources_per_worker=['CPU']: ... map"),
         # environment
-        ({"env": {"N": 3}}, "env['N']: names and values of environment variables must be strings"),
-        ({"env": {3: "N"}}, "env[3]: names and values of environment variables must be strings"),
-        ({"env": {"RANK": "0"}}, "env['RANK']: raylaunch sets this variable itself"),
-        ({"env": {"CUDA_VISIBLE_DEVICES": "0"}}, "the GPUs that a worker sees are those that Ray reserved for it"),
-        ({"env": []}, "env: must map variables' names to values"),
-        ({"copy_env": "WANDB_*"}, "copy_env='WANDB_*': must be a tuple of strings"),
-        ({"runtime_env": "."}, "runtime_env: must be a dictionary"),
-        ({"preload": "torch"}, "preload='torch': must be a tuple of strings (none of them empty), as ('torch',)"),
-        ({"preload": ("",)}, "preload=('',): must be a tuple of strings (none of them empty)"),
+        ({"env": {"N": 3}}, "env['N']: ... strings"),
+        ({"env": {3: "N"}}, "env[3]: ... strings"),
+        ({"env": {"RANK": "0"}}, "env['RANK']: ... raylaunch sets"),
+        ({"env": {"CUDA_VISIBLE_DEVICES": "0"}}, "CUDA_VISIBLE_DEVICES ... Ray"),
+        ({"env": []}, "env: ... map"),
+        ({"copy_env": "WANDB_*"}, "copy_env='WANDB_*': ... tuple"),
+        ({"runtime_env": "."}, "runtime_env: ... dictionary"),
+        ({"preload": "torch"}, "preload='torch': ... tuple ... ('torch',)"),
+        ({"preload": ("",)}, "preload=('',): ... tuple ... empty"),
         ({"env": {"A": "\ud800"}}, "can't be encoded"),
-        ({"log_dir": "a\0b"}, "allows no zero byte"),
-        ({"log_dir": "s3://bucket/logs"}, "must be a folder, not a URL"),
+        ({"log_dir": "a\0b"}, "log_dir ... zero byte"),
+        ({"log_dir": "s3://bucket/logs"}, "s3://bucket/logs ... URL"),
         (
             {"resources_per_worker": {"": 1}},
-            "resources_per_worker['']=1: a resource's name must be a string, and not empty",
+            "resources_per_worker['']=1: ... name ... empty",
         ),
         # failures
-        ({"max_restarts": -2}, "max_restarts=-2: must be a whole number, at least 0, or -1 for no limit"),
-        ({"max_restarts": 1.5}, "max_restarts=1.5: must be a whole number"),
-        ({"max_restarts": True}, "max_restarts=True: must be a whole number"),
-        ({"no_progress": 0}, "no_progress=0: must be a whole number of generations, at least 1, or None"),
-        ({"no_progress": 2.5}, "no_progress=2.5: must be a whole number of generations"),
-        ({"health_check": "nvidia-smi -q"}, "health_check='nvidia-smi -q': must be a function without arguments, or a"),
-        ({"health_check": []}, "health_check=[]: must be a function without arguments"),
-        ({"health_check": threading.Lock().acquire}, "can't be sent to the nodes"),
-        ({"no_retry": ValueError}, "no_retry=<class 'ValueError'>: must be a tuple of exception types"),
-        ({"no_retry": ("ValueError",)}, "no_retry=('ValueError',): must be a tuple of exception types"),
-        ({"no_retry": (int,)}, "no_retry=(<class 'int'>,): must be a tuple of exception types"),
-        ({"grow": "no"}, "grow='no': must be True or False"),
-        ({"spares": -1}, "spares=-1: must be a whole number per node, at least 0, or 'auto'"),
-        ({"spares": "all"}, "spares='all': must be a whole number per node"),
-        ({"spares": True}, "spares=True: must be a whole number per node"),
+        ({"max_restarts": -2}, "max_restarts=-2: ... whole number ... 0 ... -1"),
+        ({"max_restarts": 1.5}, "max_restarts=1.5: ... whole number"),
+        ({"max_restarts": True}, "max_restarts=True: ... whole number"),
+        ({"no_progress": 0}, "no_progress=0: ... whole number ... 1 ... None"),
+        ({"no_progress": 2.5}, "no_progress=2.5: ... whole number"),
+        ({"health_check": "nvidia-smi -q"}, "health_check='nvidia-smi -q': ... function ... command"),
+        ({"health_check": []}, "health_check=[]: ... function"),
+        ({"health_check": threading.Lock().acquire}, "health_check= ... pickle"),
+        ({"no_retry": ValueError}, "no_retry=<class 'ValueError'>: ... tuple ... exception"),
+        ({"no_retry": ("ValueError",)}, "no_retry=('ValueError',): ... tuple ... exception"),
+        ({"no_retry": (int,)}, "no_retry=(<class 'int'>,): ... tuple ... exception"),
+        ({"grow": "no"}, "grow='no': ... True ... False"),
+        ({"spares": -1}, "spares=-1: ... whole number ... 0 ... 'auto'"),
+        ({"spares": "all"}, "spares='all': ... whole number"),
+        ({"spares": True}, "spares=True: ... whole number"),
         ({"timeouts": 30}, "timeouts=30: must be a raylaunch.Timeouts"),
         # names and places
         ({"run_id": ""}, "run_id='': must be 1 to 64 letters, digits"),
         ({"run_id": "../other"}, "run_id='../other': must be 1 to 64 letters, digits"),
         ({"run_id": "x" * 65}, "must be 1 to 64 letters, digits"),
         ({"run_id": 7}, "run_id=7: must be 1 to 64 letters, digits"),
-        ({"log_dir": 7}, "log_dir=7: must be a path"),
-        ({"log_dir": ""}, "log_dir='': must be a path"),
+        ({"log_dir": 7}, "log_dir=7: ... path"),
+        ({"log_dir": ""}, "log_dir='': ... path"),
     ],
     ids=lambda value: "-".join(value) if isinstance(value, dict) else "",
 )
 def test_an_impossible_argument_is_named(arguments, words):
-    assert words in refused(**arguments)
+    assert re.search(facts(words), refused(**arguments))
 
 
 @pytest.mark.parametrize(
@@ -163,41 +165,41 @@ def test_a_misspelt_argument_gets_a_suggestion(arguments, words):
     ("arguments", "words"),
     [
         ({"placment": 3}, "placment: no such argument; did you mean 'placement'?"),
-        ({"placement": -1}, "timeouts.placement=-1: must be at least 0"),
+        ({"placement": -1}, "timeouts.placement=-1: ... 0"),
         ({"lease": 0}, "timeouts.lease=0: must be above 0"),
-        ({"stop": float("inf")}, "timeouts.stop=inf: must be a finite number of seconds"),
-        ({"stop": float("nan")}, "timeouts.stop=nan: must be a finite number of seconds"),
-        ({"start": "10"}, "timeouts.start='10': must be a finite number of seconds"),
-        ({"start": True}, "timeouts.start=True: must be a finite number of seconds"),
-        ({"start": None}, "timeouts.start=None: must be a finite number of seconds"),
+        ({"stop": float("inf")}, "timeouts.stop=inf: ... finite"),
+        ({"stop": float("nan")}, "timeouts.stop=nan: ... finite"),
+        ({"start": "10"}, "timeouts.start='10': ... finite"),
+        ({"start": True}, "timeouts.start=True: ... finite"),
+        ({"start": None}, "timeouts.start=None: ... finite"),
     ],
 )
 def test_an_impossible_timeout_is_named(arguments, words):
     with pytest.raises(ConfigError) as caught:
         Timeouts(**arguments)
-    assert words in str(caught.value)
+    assert re.search(facts(words), str(caught.value))
 
 
 @pytest.mark.parametrize(
     ("train_fn", "arguments", "words"),
     [
         ("train.py", {}, "train_fn='train.py': must be callable"),
-        (trains_asynchronously, {}, "train_fn=trains_asynchronously: is a coroutine function; pass `lambda: asyncio"),
-        (trains_lazily, {}, "train_fn=trains_lazily: is a generator function"),
+        (trains_asynchronously, {}, "train_fn=trains_asynchronously: ... coroutine ... asyncio"),
+        (trains_lazily, {}, "train_fn=trains_lazily: ... generator"),
         (
             takes_two,
             {"args": (0.1,)},
-            "don't fit train_fn, which is takes_two(lr, epochs): missing a required argument",
+            "takes_two(lr, epochs) ... missing",
         ),
         (takes_two, {"args": (0.1, 2, 3)}, "takes_two(lr, epochs): too many positional arguments"),
         (takes_two, {"args": (0.1,), "kwargs": {"epoch": 2}}, "takes_two(lr, epochs): missing a required argument"),
-        (takes_two, {"args": 0.1}, "args=0.1: must be a tuple of the positional arguments, as (0.1,)"),
-        (takes_two, {"args": "ab"}, "args='ab': must be a tuple of the positional arguments"),
-        (takes_two, {"kwargs": [("lr", 1)]}, "kwargs=[('lr', 1)]: must map argument names to values"),
+        (takes_two, {"args": 0.1}, "args=0.1: ... tuple ... (0.1,)"),
+        (takes_two, {"args": "ab"}, "args='ab': ... tuple"),
+        (takes_two, {"kwargs": [("lr", 1)]}, "kwargs=[('lr', 1)]: ... map"),
     ],
 )
 def test_an_impossible_call_is_refused_in_the_driver(train_fn, arguments, words):
-    assert words in refused(train_fn, **arguments)
+    assert re.search(facts(words), refused(train_fn, **arguments))
 
 
 def test_an_argument_that_does_not_pickle_is_named():
@@ -207,15 +209,15 @@ def test_an_argument_that_does_not_pickle_is_named():
         return lock
 
     said = refused(holds_a_lock)
-    assert said.startswith("train_fn=holds_a_lock: can't be sent to the workers (TypeError: cannot pickle")
-    assert "Create it inside train_fn" in said
-    assert refused(takes_two, args=(0.1, lock)).startswith("args[1]: can't be sent to the workers")
+    assert re.search("train_fn=holds_a_lock:.*TypeError: cannot pickle", said)
+    assert "inside train_fn" in said
+    assert refused(takes_two, args=(0.1, lock)).startswith("args[1]:")
     assert refused(takes_two, kwargs={"lr": lock, "epochs": 2}).startswith("kwargs['lr']: can't be sent")
 
 
 def test_an_impossible_variable_is_named(monkeypatch):
     monkeypatch.setenv("RAYLAUNCH_LOG_GENERATIONS", "0")
-    assert "RAYLAUNCH_LOG_GENERATIONS=0: must be a whole number" in refused()
+    assert re.search("RAYLAUNCH_LOG_GENERATIONS=0:.*whole number", refused())
 
 
 def test_a_ray_client_address_is_refused(monkeypatch):

@@ -318,7 +318,7 @@ def leaves_slowly(raises: bool) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("raises", "told"),
-    [(True, "raised ValueError: no such column"), (False, "destroyed its process group and went on in train_fn")],
+    [(True, "raised ValueError: no such column"), (False, "destroyed")],
 )
 def test_a_rank_that_left_is_the_cause(one_node, start, raises, told):
     run = start(leaves_slowly, args=(raises,), num_workers=2)

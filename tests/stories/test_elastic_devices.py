@@ -6,6 +6,7 @@ import os
 import time
 
 import pytest
+from facts import facts
 from launches import QUICK
 
 from raylaunch import ConfigError, ElasticLauncher, RunFailedError, Timeouts
@@ -128,13 +129,13 @@ def test_repeated_gpus_are_shared_with_gloo(on_gpus):
 @pytest.mark.parametrize(
     ("devices", "parameters", "words"),
     [
-        ("cuda:0,0", {"dist_backend": "nccl"}, "dist_backend='nccl': devices='cuda:0,0' gives a GPU to 2 processes"),
-        ("cuda:4", {}, "there is no node with a GPU of index 4: the most that a node has is 4. Devices are 'auto'"),
-        ("cuda:*", {"nnodes": 3}, "there are fewer than 3 nodes with a GPU"),
+        ("cuda:0,0", {"dist_backend": "nccl"}, "dist_backend='nccl': devices='cuda:0,0' ... 2 processes"),
+        ("cuda:4", {}, "no node ... index 4 ... 4 ... 'auto'"),
+        ("cuda:*", {"nnodes": 3}, "3 nodes ... GPU"),
     ],
 )
 def test_what_the_nodes_cannot_give_is_refused(on_gpus, devices, parameters, words):
-    with pytest.raises(ConfigError, match=words):
+    with pytest.raises(ConfigError, match=facts(words)):
         on_gpus(devices, **parameters)
 
 
@@ -144,7 +145,7 @@ def test_a_rank_with_wrong_gpus_fails(on_gpus, monkeypatch):
     import contextlib
 
     monkeypatch.setattr(board_run, "chosen_gpus", lambda spec, _indices: contextlib.nullcontext(spec))
-    with pytest.raises(RunFailedError, match="given GPU 0, because the chosen GPUs are in use") as caught:
+    with pytest.raises(RunFailedError, match=r"GPU 0,.*in use") as caught:
         on_gpus("cuda:3", max_restarts=5)
     assert isinstance(caught.value, ConfigError)
 

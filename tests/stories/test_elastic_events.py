@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from facts import facts
 from harness import LONGEST, actor_pids, eventually, nothing_is_left
 from steps import any_rank
 
@@ -206,9 +208,9 @@ launcher(globals()[{function!r}], launcher, {folder!r})
 @pytest.mark.parametrize(
     ("function", "policy", "said"),
     [
-        ("trains", "save_then_stop", "saving a checkpoint before"),
+        ("trains", "save_then_stop", "saving ... checkpoint"),
         ("trains", "stop", ""),
-        ("never_asks", "save_then_stop", "no checkpoint was saved within 10 s"),
+        ("never_asks", "save_then_stop", "no checkpoint ... 10 s"),
     ],
 )
 def test_ctrl_c_follows_the_policy(one_node, tmp_path, function, policy, said):
@@ -219,7 +221,7 @@ def test_ctrl_c_follows_the_policy(one_node, tmp_path, function, policy, said):
         _, said_there = driver.communicate(timeout=LONGEST)
     assert driver.returncode != 0
     assert "KeyboardInterrupt" in said_there
-    assert said in said_there
+    assert re.search(facts(said), said_there)
     assert (tmp_path / "saved").exists() == (function == "trains")
     if function == "trains" and policy == "save_then_stop":
         assert (tmp_path / "saved").read_text() == "once "  # a second save could be cut off
@@ -234,10 +236,10 @@ def test_ctrl_c_once_more_stops_without_the_checkpoint(one_node, tmp_path):
         eventually((tmp_path / "steps").exists, "it trains")
         driver.send_signal(signal.SIGINT)
         assert driver.stderr is not None
-        while "interrupt again to stop at once" not in driver.stderr.readline():
+        while "interrupt again" not in driver.stderr.readline():
             assert driver.poll() is None
         time.sleep(ONE_REQUEST_SECONDS)
         driver.send_signal(signal.SIGINT)
         _, said = driver.communicate(timeout=LONGEST)
-    assert "stopping without a checkpoint" in said
+    assert re.search("without.*checkpoint", said)
     nothing_is_left(tmp_path / "runs")

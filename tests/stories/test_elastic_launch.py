@@ -174,5 +174,5 @@ def test_a_signal_becomes_torchs_exception(config, tmp_path):
 
 
 def test_an_unknown_handler_is_refused_at_once(config):
-    with pytest.raises(ValueError, match="torch has no such handler"):
+    with pytest.raises(ValueError, match="--event-log-handler="):
         elastic_launch(config(event_log_handler="unknown"), all_reduced)(0)

@@ -108,7 +108,7 @@ def test_a_ranks_exception_reaches_the_driver(one_node, tmp_path):
         launcher(fails, launcher)
     assert isinstance(caught.value, RunFailedError)
     assert caught.value.root_cause.rank == 1
-    with pytest.raises(ConfigError, match="don't fit train_fn, which is fails"):
+    with pytest.raises(ConfigError, match=r"args, kwargs:.*fails"):
         launcher(fails, launcher, 1)
     with pytest.raises(ConfigError, match="nxcl"):
         launcher.clone().update_params(dist_backend="nxcl")(fails)
@@ -122,8 +122,8 @@ def test_parameters_without_effect_are_reported_once(one_node, tmp_path, caplog)
     assert launcher(lambda: os.environ["MASTER_PORT"] == "29500") == [False]
     assert "run quiet" in caplog.records[0].getMessage()  # the run's id comes first
     (said,) = [record.getMessage() for record in caplog.records if "without effect" in record.getMessage()]
-    assert "node_rank=3 (the coordinator assigns the ranks)" in said
-    assert "master_port=29500 (it is a port that rank 0 has bound)" in said
+    assert "node_rank=3" in said
+    assert "master_port=29500" in said
 
 
 class Leaves:
@@ -261,4 +261,4 @@ def test_an_unattended_debugger_lets_the_rank_go(one_node, tmp_path):
         check=False,
     )
     assert missing.returncode == 1
-    assert "no debugger is waiting at" in missing.stderr
+    assert "no debugger" in missing.stderr

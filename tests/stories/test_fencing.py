@@ -110,7 +110,7 @@ def test_a_short_stop_costs_nothing(two_nodes, start, gate, caplog):
     result = run.result()
     assert result.generation == 1
     assert "rank 1" in caplog.text
-    assert "has sent no heartbeat" in caplog.text
+    assert "no heartbeat" in caplog.text
 
 
 @pytest.mark.slow

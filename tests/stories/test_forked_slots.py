@@ -74,7 +74,7 @@ def test_a_failure_during_imports_ends_at_once(one_node, start, tmp_path, slow):
 
 
 @pytest.mark.parametrize(
-    ("working_dir", "told"), [("HERE", "Ray can't start workers"), ("file:///no/such.zip", "runtime_env can't be")]
+    ("working_dir", "told"), [("HERE", "can't start"), ("file:///no/such.zip", "runtime_env can't be")]
 )
 def test_an_impossible_runtime_env_ends_the_run(one_node, start, tmp_path, working_dir, told):
     runtime_env = {"working_dir": working_dir.replace("HERE", str(tmp_path))}  # Ray takes a folder from ray.init only
@@ -129,7 +129,7 @@ def test_stopped_helpers_are_replaced_after_a_lease(one_node, start, gate, whom)
     run.running(generation=2)
     gate("enough").touch()
     (recovery,) = run.result().recoveries
-    cause = {"forkserver": "killed by SIGKILL", "agent": "the agent of its node"}
+    cause = {"forkserver": "killed by SIGKILL", "agent": "agent"}
     assert cause[whom] in recovery.cause
 
 

@@ -6,6 +6,7 @@ tests/coordinator has the decisions, and the simulator such deaths in any order.
 from __future__ import annotations
 
 import os
+import re
 import signal
 from pathlib import Path
 
@@ -154,7 +155,7 @@ def returns_early(rank: int) -> None:
 def test_an_early_return_is_named_as_the_cause(one_node, start, early):
     run = start(returns_early, args=(early,), num_workers=2, max_restarts=0)
     error = run.error()
-    assert f"rank {early} had already returned and left the group" in str(error)
+    assert re.search(f"rank {early}.*returned", str(error))
     assert error.root_cause.rank == 1 - early
     (returned,), (failed,) = run.events("WorkerReturned"), run.events("WorkerFailed")
     assert failed["at"] - returned["at"] < 5

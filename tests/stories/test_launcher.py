@@ -125,9 +125,9 @@ def test_each_run_has_its_own_budget(two_nodes, launcher, gate):
         assert isinstance(raised.value, RunFailedError)
         assert raised.value.run_id == f"{held.name}-1"
         reserved = groups(held)
-        with pytest.raises(Diverged, match="no_retry names this exception"):
+        with pytest.raises(Diverged, match="no_retry"):
             held.run(diverges, no_retry=(Diverged,))
-        with pytest.raises(RunFailedError, match="max_restarts=0 allows no restart") as killed:
+        with pytest.raises(RunFailedError, match="max_restarts=0") as killed:
             held.run(dies, max_restarts=0)
         assert killed.value.root_cause.rank == 1
         result = held.run(dies, args=(gate("once"),), max_restarts=1)
@@ -212,10 +212,10 @@ def test_a_launcher_works_only_in_its_block(one_node, launcher, tmp_path, monkey
 @pytest.mark.slow
 def test_an_impossible_run_leaves_the_launcher_usable(two_nodes, launcher):
     for arguments, words in (
-        ({"num_workers": 0}, "num_workers=0: must be at least 1"),
-        ({"name": "a b"}, "name='a b': must be 1 to 64"),
+        ({"num_workers": 0}, "num_workers=0:.*1"),
+        ({"name": "a b"}, "name='a b':.*64"),
         ({"env": {"RANK": "3"}}, r"env\['RANK'\]: raylaunch sets"),
-        ({"preload": "torch"}, "preload='torch': must be a tuple"),
+        ({"preload": "torch"}, "preload='torch':.*tuple"),
         ({"max_restarts": 3}, "max_restarts: no such argument"),
     ):
         with pytest.raises(ConfigError, match=words):

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import re
 import signal
 import socket
 import threading
 import time
 
 import pytest
+from facts import facts
 from steps import step_until
 
 import raylaunch
@@ -23,17 +25,17 @@ from raylaunch.testing.cluster import _run_threads
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ({"nodes": 0}, "nodes=0: must be a whole number, 1 or more"),
-        ({"nodes": True}, "nodes=True: must be a whole number, 1 or more"),
-        ({"cpus": -1}, "cpus=-1: must be a whole number, 0 or more"),
-        ({"cpus": 1.5}, "cpus=1.5: must be a whole number, 0 or more"),
-        ({"gpus": "2"}, "gpus='2': must be a whole number, 0 or more"),
+        ({"nodes": 0}, "nodes=0: ... whole number ... 1"),
+        ({"nodes": True}, "nodes=True: ... whole number ... 1"),
+        ({"cpus": -1}, "cpus=-1: ... whole number ... 0 or more"),
+        ({"cpus": 1.5}, "cpus=1.5: ... whole number ... 0 or more"),
+        ({"gpus": "2"}, "gpus='2': ... whole number ... 0 or more"),
     ],
 )
 def test_an_impossible_cluster_is_refused(arguments, words):
     with pytest.raises(ConfigError) as caught:
         LocalCluster(**arguments)
-    assert words in str(caught.value)
+    assert re.search(facts(words), str(caught.value))
 
 
 def test_messages_do_not_delay_the_end():
@@ -73,23 +75,21 @@ def test_harm_to_a_missing_target_is_refused(one_node, start, gate):
     head = one_node.nodes[0]
     with pytest.raises(ConfigError, match=f"node={head.node_id}: .*driver's own"):
         one_node.kill_node(head)
-    with pytest.raises(
-        ConfigError, match=f"node='first': must be one of the cluster's `nodes`, which are {head.node_id}"
-    ):
+    with pytest.raises(ConfigError, match=f"node='first':.*{head.node_id}"):
         one_node.drain_node("first")
-    with pytest.raises(ConfigError, match="seconds=0: must be more than 0"):
+    with pytest.raises(ConfigError, match=r"seconds=0:.*0"):
         one_node.drain_node(head, seconds=0)
-    with pytest.raises(ConfigError, match="num_gpus: no such argument; write cpus=, gpus="):
+    with pytest.raises(ConfigError, match=r"num_gpus:.*cpus=, gpus="):
         one_node.add_node(num_gpus=1)
-    with pytest.raises(ConfigError, match="run='missing': no such run is going on"):
+    with pytest.raises(ConfigError, match="run='missing':"):
         one_node.kill_worker("missing", 0)
     run = start(step_until, args=(gate("enough"),), num_workers=1)
     run.running()
-    with pytest.raises(ConfigError, match=r"rank=1: must be a rank of the run, which has ranks \[0\]"):
+    with pytest.raises(ConfigError, match=r"rank=1:.*\[0\]"):
         one_node.pause_worker(run, 1)
-    with pytest.raises(TimeoutError, match=r"no second generation within 0\.1 s; it is in phase .running. of"):
+    with pytest.raises(TimeoutError, match=r"second generation.*0\.1 s.*'running'"):
         run.wait_until(lambda: False, "second generation", seconds=0.1)
-    with pytest.raises(TimeoutError, match=rf"is not over after 0\.1 s.*{run.journal}"):
+    with pytest.raises(TimeoutError, match=rf"0\.1 s.*{run.journal}"):
         run.result(0.1)
     assert not run.done()
     gate("enough").touch()

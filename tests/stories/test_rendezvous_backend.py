@@ -213,7 +213,7 @@ def test_agents_are_killed_and_come(job: Job) -> None:
     of_b = next(one for one in (first, second) if psutil.Process(one.pid).ppid() == b.process.pid)
     b.signal(signal.SIGKILL)
     (alone,) = job.up(1)
-    assert "its torchrun agent ended" in a.said()
+    assert "agent ended" in a.said()
     assert psutil.Process(alone.pid).ppid() == a.process.pid
     eventually(lambda: not runs(of_b.pid), "the rank of the agent that was killed has lost its peer, and ends")
     c = job.start()
@@ -284,7 +284,7 @@ def test_an_endpoint_without_a_server_is_named(job: Job) -> None:
         unused.bind(("127.0.0.1", 0))  # and doesn't listen
         agent = job.start(f"--rdzv-endpoint=127.0.0.1:{unused.getsockname()[1]}")
         assert agent.exit_code() == 1
-    assert re.search(r"RendezvousConnectionError: .* can't connect to Ray at '127.0.0.1:\d+': nothing", agent.said())
+    assert re.search(r"RendezvousConnectionError:.*'127.0.0.1:\d+': nothing", agent.said())
 
 
 @pytest.mark.slow

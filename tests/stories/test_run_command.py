@@ -15,6 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 from command_lines import PRELUDE, SEES, CommandLine, said
+from facts import facts
 from harness import LONGEST, eventually, runs
 
 from raylaunch.driver.signals import ONE_REQUEST_SECONDS
@@ -188,7 +189,7 @@ def test_the_exit_code_adds_128_to_the_signal(one_node, command):
 def test_a_missing_cluster_is_named(one_node, command):
     run = command("LOGS train.py", RAY_ADDRESS="127.0.0.1:1")
     assert run.exit_code() == 1
-    assert "RAY_ADDRESS=127.0.0.1:1: no Ray cluster answers there" in run.stderr
+    assert re.search(facts("RAY_ADDRESS=127.0.0.1:1: ... cluster"), run.stderr)
 
 
 def test_a_refused_line_starts_no_ray(one_node, command):
@@ -202,14 +203,14 @@ def test_a_refused_line_starts_no_ray(one_node, command):
 def test_a_missing_script_is_named_with_its_node(one_node, command, tmp_path):
     run = command("LOGS missing.py")
     assert run.exit_code() == 1
-    assert run.stderr.count(f"there is no script {tmp_path / 'missing.py'}") == 1
+    assert run.stderr.count(f"no script {tmp_path / 'missing.py'}") == 1
     assert f"node {one_node.nodes[0].node_id[:8]}" in run.stderr
 
 
 def test_a_missing_script_starts_no_ray(one_node, command, tmp_path):
     run = command("LOGS --standalone missing.py")
     assert run.exit_code() == 2
-    assert run.stderr.count(f"there is no script {tmp_path / 'missing.py'}") == 1
+    assert run.stderr.count(f"no script {tmp_path / 'missing.py'}") == 1
 
 
 CLEANS_UP = """

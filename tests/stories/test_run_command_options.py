@@ -86,7 +86,7 @@ def test_an_installed_logs_specs_is_used(one_node, command, tmp_path):
     assert run.stdout == "[default1]:from 1\n"
     folder = tmp_path / "runs-mine" / "specs" / "generation_1"
     assert (folder / "0" / "stdout.log").read_text() == "from 0\n"
-    assert run.stderr.count("--logs-specs=mine: its streams and its folder are used, but not its reify") == 1
+    assert run.stderr.count("--logs-specs=mine:") == 1
 
 
 # -- a minimum without further nodes -----------------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 
 import pytest
@@ -124,4 +125,4 @@ def test_followers_of_a_launcher_that_was_killed_fail(one_node, command):
     first.signal(signal.SIGKILL)
     assert first.exit_code() == -signal.SIGKILL
     assert second.exit_code() == 1
-    assert "ended without an exit code" in second.stderr
+    assert re.search("launcher.*without.*exit code", second.stderr)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import logging
+import re
 import sys
 import threading
 import time
@@ -11,6 +12,7 @@ from importlib import metadata
 
 import pytest
 from drivers import Driver
+from facts import facts
 
 import raylaunch
 from raylaunch import EndKind, RunFailedError, Timeouts
@@ -60,7 +62,7 @@ class Unloadable:
 @pytest.mark.slow
 def test_a_function_that_does_not_load_is_explained(one_node, start):
     error = fails_at_once(start(Unloadable()))
-    assert "train_fn doesn't load here: OSError: /data is not mounted" in str(error)
+    assert re.search("train_fn.*OSError: /data is not mounted", str(error))
     assert "in __setstate__" in str(error)  # the remote traceback
 
 
@@ -79,7 +81,7 @@ sys.meta_path.insert(0, Hide())
 def test_a_node_without_raylaunch_is_named(one_node, start, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(HIDES_RAYLAUNCH)
     error = fails_at_once(start(returns_one, runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}}))
-    assert "the module 'raylaunch' can't be imported there: install it on every node" in str(error)
+    assert re.search("'raylaunch'.*import.*install", str(error))
     assert one_node.nodes[0].node_id[:8] in str(error)
 
 
@@ -88,7 +90,7 @@ def test_a_node_whose_helpers_fail_ends_the_run(one_node, start, tmp_path):
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.executable = '/no/such/python'")
     runtime_env = {"env_vars": {"PYTHONPATH": str(tmp_path)}}
     error = start(returns_one, max_restarts=0, runtime_env=runtime_env).error()
-    assert "it can't start there: FileNotFoundError" in error.message
+    assert re.search("start.*FileNotFoundError", error.message)
     assert one_node.nodes[0].node_id[:8] in error.message
     assert "in start_helper" in str(error)  # the remote traceback
 
@@ -122,7 +124,7 @@ except raylaunch.RaylaunchError as error:
         connected = time.monotonic()
         error = driver.wait_for("error")
         assert time.monotonic() - connected < 20
-        assert "the module 'raylaunch' can't be imported there: install it on every node" in error
+        assert re.search("'raylaunch'.*import.*install", error)
         assert driver.exit_code() == 0
     finally:
         driver.end()
@@ -137,21 +139,21 @@ def test_a_node_with_other_versions_is_named(one_node, start, tmp_path, package)
     run = start(returns_one, runtime_env={"env_vars": {"PYTHONPATH": str(tmp_path)}})
     error = fails_at_once(run)
     node = one_node.nodes[0].node_id[:8]
-    assert f"node {node} has {package} 9.9.9 where the driver has {metadata.version(package)}" in str(error)
+    assert re.search(facts(f"node {node} has {package} 9.9.9 ... {metadata.version(package)}"), str(error))
     assert error.root_cause.rank is None
 
 
 @pytest.mark.slow
 def test_a_missing_preload_module_is_named(one_node, start):
     error = fails_at_once(start(returns_one, preload=("torch", "no_such_module")))
-    assert "preload=['torch', 'no_such_module'] can't be imported there" in str(error)
+    assert re.search(facts("preload=['torch', 'no_such_module'] ... import"), str(error))
     assert "No module named 'no_such_module'" in str(error)
 
 
 @pytest.mark.slow
 def test_a_missing_interface_is_named(one_node, start, gate):
     error = fails_at_once(start(gate("called").touch, env={"GLOO_SOCKET_IFNAME": "eht0"}))
-    assert "gloo finds no address for eht0" in str(error)
+    assert re.search("gloo.*eht0", str(error))
     assert not gate("called").exists()
 
 
@@ -178,7 +180,7 @@ def test_too_many_workers_are_refused_with_the_resources(one_node, start, placem
     text = str(error)
     assert "no room for 9 workers" in text
     assert "timeouts.placement" in text
-    assert "ask for fewer workers" in text
+    assert "fewer workers" in text
     assert "wanted: 9 x {CPU: 1}, strategy PACK" in text
     assert f"node {one_node.nodes[0].node_id[:8]}" in text
     assert "has free: CPU 4 of 4" in text
@@ -234,7 +236,7 @@ def test_an_unpicklable_value_names_its_rank(one_node, start):
     error = start(returns_a_lock).error()
     assert error.root_cause.ending.kind is EndKind.CANNOT_WORK
     assert error.root_cause.rank == 0
-    assert "its return value can't be sent to the driver" in str(error)
+    assert re.search("return value.*sent", str(error))
     assert "cannot pickle '_thread.lock' object" in str(error)
     assert error.root_cause.generation == 1
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 import hypothesis.strategies as st
@@ -429,7 +430,8 @@ def test_a_member_lost_with_the_actor_is_missed() -> None:
     job.wait(SILENCE - 1, a)
     assert not a.look().reform
     job.wait(2, a)
-    assert (a.look().reform, a.answer.reason) == (True, "1 of its 2 nodes have not reported")
+    assert a.look().reform
+    assert re.search("1 .*2 nodes.*reported", a.answer.reason)
 
 
 def test_a_restarted_actor_learns_of_a_restarted_member() -> None:

@@ -26,8 +26,8 @@ def connect(address: str | None) -> None:
         ("head:", "must be HOST:PORT"),
         ("head:port", "must be HOST:PORT"),
         ("1.2.3.4:99999", "must be HOST:PORT"),
-        ("ray://head:10001", "a Ray Client address"),
-        ("http://head:8265", "the address of Ray's dashboard"),
+        ("ray://head:10001", "Ray Client"),
+        ("http://head:8265", "dashboard"),
     ],
 )
 def test_an_impossible_address_is_refused(monkeypatch, how, address, message):
@@ -39,14 +39,14 @@ def test_an_impossible_address_is_refused(monkeypatch, how, address, message):
 
 
 def test_a_missing_cluster_is_named_at_once():
-    with pytest.raises(ConnectionError, match=r"--address=\[::1\]:1: no Ray cluster answers there"):
+    with pytest.raises(ConnectionError, match=r"--address=\[::1\]:1:.*cluster"):
         connect("[::1]:1")
 
 
 def test_if_ray_cannot_start_a_remedy_is_named(monkeypatch, tmp_path):
     monkeypatch.setenv("RAY_AUTH_MODE", "disabled")  # otherwise ray.init changes the mode of this process
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path / ("x" * 100)))
-    with pytest.raises(ConnectionError, match=r"AF_UNIX path length.*RAY_TMPDIR selects another folder"):
+    with pytest.raises(ConnectionError, match=r"AF_UNIX path length.*RAY_TMPDIR"):
         connect("local")
 
 

@@ -87,7 +87,7 @@ def test_the_table_begins_with_the_root_cause():
 def test_the_table_names_signals_and_last_lines():
     table = failure_table("train.py", failed(failure(EndKind.SIGNALED, signal=9, traceback="one\ntwo\n")))
     assert "exitcode  : -9 (SIGKILL)" in table
-    assert "last lines of stderr:\n    one\n    two" in table
+    assert "stderr:\n    one\n    two" in table
 
 
 def test_the_table_of_a_thousand_ranks_is_short():

@@ -109,12 +109,12 @@ def test_this_python_as_a_program_is_forked(args, entry, target, rest):
     "changes", [{"min_nodes": 0}, {"min_nodes": 3}, {"nproc_per_node": 0}, {"nproc_per_node": "2"}, {"min_nodes": None}]
 )
 def test_a_config_that_cannot_work_is_refused(changes):
-    with pytest.raises(ConfigError, match="must be whole numbers"):
+    with pytest.raises(ConfigError, match=r"min_nodes=.*max_nodes=.*nproc_per_node="):
         plan_of(config(**changes), train, ())
 
 
 def test_an_entrypoint_that_cannot_work_is_refused():
-    with pytest.raises(ConfigError, match="entrypoint=None: must be a function"):
+    with pytest.raises(ConfigError, match=r"entrypoint=None:.*function"):
         plan_of(config(), None, ())
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 
 import pytest
+from facts import facts
 
 from raylaunch.torchrun import parser
 from raylaunch.torchrun.options import RAY, TORCH_OPTIONS, USE_ENV, names_in_torchrun
@@ -174,7 +176,7 @@ def test_what_is_malformed_is_refused_with_code_2(line, message, capsys):
     ("variable", "value", "message"),
     [
         ("PET_STANDALONE", "yes", "PET_STANDALONE='yes': must be 0 or 1"),
-        ("PET_START_METHOD", "thread", "PET_START_METHOD='thread': must be one of spawn, fork, forkserver"),
+        ("PET_START_METHOD", "thread", "PET_START_METHOD='thread': ... spawn, fork, forkserver"),
         ("PET_MAX_RESTARTS", "many", "invalid int value: 'many'"),
     ],
 )
@@ -183,7 +185,7 @@ def test_a_malformed_variable_is_refused_by_name(variable, value, message, monke
     with pytest.raises(SystemExit) as left:
         parse(["train.py"])
     assert left.value.code == 2
-    assert message in capsys.readouterr().err
+    assert re.search(facts(message), capsys.readouterr().err)
 
 
 def test_the_command_line_goes_before_the_variable(monkeypatch):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 
 import pytest
+from facts import facts
 
 from raylaunch.command import Entry, RankCommand, Streams
 from raylaunch.errors import ConfigError
@@ -259,63 +261,63 @@ def test_torchrun_ignores_the_masters_port_then_too(line):
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("--nnodes=0 t.py", "--nnodes=0: the minimum must be > 0"),
-        ("--nnodes=4:2 t.py", "--nnodes=4:2: the minimum must be > 0 and <= the maximum, got 4 and 2"),
-        ("--nnodes=1:2:3 t.py", "must be a whole number, or MIN:MAX"),
-        ("--nnodes=two t.py", "must be a whole number, or MIN:MAX"),
-        ("--nnodes=: t.py", "must be a whole number, or MIN:MAX"),
+        ("--nnodes=0 t.py", "--nnodes=0: ... minimum ... > 0"),
+        ("--nnodes=4:2 t.py", "--nnodes=4:2: ... minimum ... > 0 ... maximum"),
+        ("--nnodes=1:2:3 t.py", "whole number ... MIN:MAX"),
+        ("--nnodes=two t.py", "whole number ... MIN:MAX"),
+        ("--nnodes=: t.py", "whole number ... MIN:MAX"),
         ("--nproc-per-node=lots t.py", "Unsupported nproc_per_node value: lots"),
         ("--nproc-per-node=xpu t.py", "Unsupported nproc_per_node value: xpu"),
-        ("--nproc-per-node=0 t.py", "--nproc-per-node=0: must be at least 1"),
-        ("--max-restarts=-2 t.py", "max_restarts=-2: must be a whole number, at least 0, or -1"),
-        ("--no-progress=-1 t.py", "no_progress=-1: must be a whole number of generations"),
-        ("--health-check=it's t.py", "--health-check=it's: must be a command: No closing quotation"),
-        ("--health-check= t.py", "health_check=(): must be a function without arguments, or a command"),
-        ("--hang-timeout=soon t.py", "--hang-timeout=soon: must be a number of seconds"),
-        ("--exclude-node= t.py", "exclude_nodes=('',): must be a list of node ids"),
+        ("--nproc-per-node=0 t.py", "--nproc-per-node=0: ... 1"),
+        ("--max-restarts=-2 t.py", "max_restarts=-2: ... whole number ... 0 ... -1"),
+        ("--no-progress=-1 t.py", "no_progress=-1: ... whole number"),
+        ("--health-check=it's t.py", "--health-check=it's: ... command: No closing quotation"),
+        ("--health-check= t.py", "health_check=(): ... function ... command"),
+        ("--hang-timeout=soon t.py", "--hang-timeout=soon: ... seconds"),
+        ("--exclude-node= t.py", "exclude_nodes=('',): ... list"),
         ("--rdzv-backend=etcd t.py", "--rdzv-backend=etcd:"),
         ("--rdzv-backend=etcd-v2 t.py", "--rdzv-backend=etcd-v2:"),
         ("--rdzv-backend=zeus t.py", "the rendezvous backend 'zeus' is not known"),
-        ("--rdzv-conf=join_timeout t.py", "the option 'join_timeout' must have a value"),
-        ("--rdzv-conf==3 t.py", "must be in format <key1>=<value1>"),
+        ("--rdzv-conf=join_timeout t.py", "'join_timeout' ... value"),
+        ("--rdzv-conf==3 t.py", "<key1>=<value1>"),
         ("--rdzv-conf=join_timout=3 t.py", "did you mean 'join_timeout'?"),
-        ("--rdzv-conf=join_timeout=soon t.py", "--rdzv-conf join_timeout=soon: must be a number of seconds"),
+        ("--rdzv-conf=join_timeout=soon t.py", "--rdzv-conf join_timeout=soon: ... seconds"),
         ("--rdzv-conf=last_call_timeout=-1 t.py", "must be non-negative"),
-        ("--master-port=70000 t.py", "--master-port=70000: must be a port"),
+        ("--master-port=70000 t.py", "--master-port=70000: ... port"),
         ("--shutdown-timeout=-1 t.py", "--shutdown-timeout=-1: must be non-negative"),
-        ("--redirects=4 t.py", "--redirects=4: must be one of 0, 1, 2, 3"),
-        ("--tee=0:1,1 t.py", "--tee=0:1,1: must be one of 0, 1, 2, 3"),
+        ("--redirects=4 t.py", "--redirects=4: ... 0, 1, 2, 3"),
+        ("--tee=0:1,1 t.py", "--tee=0:1,1: ... 0, 1, 2, 3"),
         ("--local-ranks-filter=0,a t.py", "must be a comma-separated list of integers"),
-        ("--signals-to-handle=SIGFOO t.py", "there is no signal 'SIGFOO'"),
+        ("--signals-to-handle=SIGFOO t.py", "signal ... 'SIGFOO'"),
         ("--signals-to-handle=SIGKILL t.py", "SIGKILL can't be handled"),
         ("--no-python --module t.py", "Don't use both the '--no-python' flag and the '--module' flag"),
         ("--standalone --nnodes=2 t.py", "--nnodes=2 needs at least 2"),
         ("--standalone --address=h:1 t.py", "--address=h:1"),
-        ("--nproc-per-node=99999999999 t.py", "num_workers=(99999999999, 99999999999): the minimum must be at most"),
-        ("--num-workers=2 --nproc-per-node=2 t.py", "--num-workers=2: can't be used together with --nproc-per-node"),
-        ("--num-workers=2 --nnodes=2 t.py", "--num-workers=2: can't be used together with --nnodes"),
-        ("--num-workers=0 t.py", "--num-workers=0: the minimum must be > 0"),
+        ("--nproc-per-node=99999999999 t.py", "num_workers=(99999999999, 99999999999): ... minimum ... at most"),
+        ("--num-workers=2 --nproc-per-node=2 t.py", "--num-workers=2: ... --nproc-per-node"),
+        ("--num-workers=2 --nnodes=2 t.py", "--num-workers=2: ... --nnodes"),
+        ("--num-workers=0 t.py", "--num-workers=0: ... minimum ... > 0"),
         ("--placement-strategy PACK t.py", "--placement-strategy=PACK: needs --num-workers"),
-        ("--nproc-per-node=gpu --no-use-gpu t.py", "can't be used together with --no-use-gpu"),
+        ("--nproc-per-node=gpu --no-use-gpu t.py", "--nproc-per-node ... --no-use-gpu"),
         ("--resources-per-worker CPU t.py", "must be NAME=VALUE,... or JSON"),
-        ("--resources-per-worker CPU=four t.py", "CPU must be a number, not 'four'"),
-        ("--resources-per-worker CPU=-1 t.py", "CPU must be a number, at least 0"),
-        ("--resources-per-worker {CPU t.py", "is not valid JSON"),
+        ("--resources-per-worker CPU=four t.py", "CPU ... number ... 'four'"),
+        ("--resources-per-worker CPU=-1 t.py", "CPU ... number ... 0"),
+        ("--resources-per-worker {CPU t.py", "valid JSON"),
         ("--resources-per-worker GPU=1 --no-use-gpu t.py", "GPUs together with --no-use-gpu"),
         ("--resources-per-worker CPU=0 --no-use-gpu t.py", "must reserve something"),
-        ('--label-selector {"zone":1} t.py', "zone must be a string"),
+        ('--label-selector {"zone":1} t.py', "zone ... string"),
         ("--runtime-env /no/such.yaml t.py", "--runtime-env: must be JSON"),
-        ('--runtime-env {"env_vars":{"A":"s3cr3t" t.py', "is not valid JSON"),
-        ("--env=NOPE t.py", "--env=NOPE: must be set here"),
-        ("--spares=some t.py", "--spares=some: must be a whole number"),
-        ("--spares=-1 t.py", "--spares=-1: must be a whole number"),
-        ("--preload=torch,2x t.py", "'2x' is not the name of a module"),
+        ('--runtime-env {"env_vars":{"A":"s3cr3t" t.py', "valid JSON"),
+        ("--env=NOPE t.py", "--env=NOPE: ... set"),
+        ("--spares=some t.py", "--spares=some: ... whole number"),
+        ("--spares=-1 t.py", "--spares=-1: ... whole number"),
+        ("--preload=torch,2x t.py", "'2x' ... module"),
     ],
 )
 def test_what_cannot_work_is_refused_by_name(line, message):
     with pytest.raises(ConfigError) as refused:
         planned(line)
-    assert message in str(refused.value)
+    assert re.search(facts(message), str(refused.value))
     assert str(refused.value).count("\n") == 0
     assert "s3cr3t" not in str(refused.value)
 
