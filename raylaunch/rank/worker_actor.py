@@ -50,7 +50,9 @@ def handover_env(address: str, env_vars: Mapping[str, str]) -> dict[str, str]:
     """Return the variables for the actor's runtime_env. `env_vars`: those that it inherits."""
     paths = [str(Path(__file__).with_name("handover"))]
     if os.environ.get("PYTHONPATH"):
-        paths.append(env_vars.get("PYTHONPATH", "${PYTHONPATH}"))
+        # Ray 2.60 doesn't expand variables for podman, which sets `container`. Tasks would lose the image's path.
+        usual = os.environ["PYTHONPATH"] if "container" in os.environ else "${PYTHONPATH}"
+        paths.append(env_vars.get("PYTHONPATH", usual))
     return {"PYTHONPATH": os.pathsep.join(paths), _ADDRESS: address}
 
 

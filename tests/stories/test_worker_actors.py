@@ -20,6 +20,7 @@ from harness import journal_lines
 
 import raylaunch
 from raylaunch import ray_private
+from raylaunch.rank.worker_actor import handover_env
 
 
 @pytest.mark.matrix
@@ -160,6 +161,13 @@ def test_ranks_with_pip_packages_are_forked_actors(one_node, start, tmp_path):
         return ray.get_runtime_context().get_actor_id()
 
     assert all(start(train, runtime_env={"pip": [str(wheel)]}, spares=0, max_restarts=0).result(400))
+
+
+def test_tasks_keep_the_pythonpath_of_an_image(monkeypatch):
+    """Ray passes variables to podman as they are, without expanding ${PYTHONPATH}."""
+    monkeypatch.setenv("container", "podman")
+    monkeypatch.setenv("PYTHONPATH", "/app")
+    assert handover_env("address", {})["PYTHONPATH"].split(os.pathsep)[1:] == ["/app"]
 
 
 @pytest.mark.proof
