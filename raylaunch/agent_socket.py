@@ -30,7 +30,7 @@ def agent_connection(directory: str, seconds: float | None) -> Iterator[Callable
 
     with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answers:
         connection.settimeout(seconds)
-        folder = os.open(directory, os.O_PATH)
+        folder = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             connection.connect(f"/proc/self/fd/{folder}/{AGENT_SOCKET}")  # a socket's path is limited to 107 bytes
         finally:

@@ -2,7 +2,8 @@
 
 A pidfd is a file descriptor that refers to one process, even if its pid is reused, and becomes readable when the
 process ends. conda's Python has no `os.pidfd_open` and `signal.pidfd_send_signal`, because it is built with the headers
-of an older Linux. So this module makes both system calls directly, with every Python.
+of an older Linux. So this module makes both system calls directly, with every Python. Older builds, such as
+conda-forge's 3.11.7, also lack `os.memfd_create` and `socket.TCP_USER_TIMEOUT`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ from collections.abc import Iterator
 
 #: The numbers of the system calls, which are the same on every architecture that torch supports.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
-_syscall = ctypes.CDLL(None, use_errno=True).syscall
+#: Constants from Linux's headers.
+TCP_USER_TIMEOUT, _MFD_CLOEXEC = 18, 1
+_libc = ctypes.CDLL(None, use_errno=True)
+_syscall = _libc.syscall
 _syscall.restype = ctypes.c_long
 
 
@@ -30,8 +34,16 @@ def send_signal(pidfd: int, signal: int) -> None:
     _call(_PIDFD_SEND_SIGNAL, pidfd, signal, 0, 0)
 
 
+def open_memory_file(name: str) -> int:
+    """Return the descriptor of a new file in memory, like `os.memfd_create`. Raises OSError."""
+    return _checked(_libc.memfd_create(name.encode(), _MFD_CLOEXEC))
+
+
 def _call(number: int, *arguments: int) -> int:
-    result: int = _syscall(*map(ctypes.c_long, (number, *arguments)))
+    return _checked(_syscall(*map(ctypes.c_long, (number, *arguments))))
+
+
+def _checked(result: int) -> int:
     if result < 0:
         error = ctypes.get_errno()
         raise OSError(error, os.strerror(error))

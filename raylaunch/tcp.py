@@ -16,6 +16,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from raylaunch.linux import TCP_USER_TIMEOUT
+
 #: How long connecting may take, in seconds.
 CONNECT_SECONDS = 5.0
 #: A connection whose other side doesn't answer is closed after about this many seconds.
@@ -78,7 +80,7 @@ class TcpConnection(asyncio.Protocol):
         found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_SECONDS // 4)
         found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, SILENT_SECONDS // 4)
-        found.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_SECONDS * 1000)
+        found.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, SILENT_SECONDS * 1000)
         if self._calls:
             transport.write(self._secret)
 

@@ -96,7 +96,7 @@ class ForkserverClient:
 
 
 async def _open(directory: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    folder = os.open(directory, os.O_PATH)
+    folder = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         return await asyncio.open_unix_connection(f"/proc/self/fd/{folder}/{SOCKET}")  # the limit is 107 bytes
     finally:

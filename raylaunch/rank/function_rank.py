@@ -29,7 +29,7 @@ from raylaunch.agent_socket import NOTICE, ask_agent
 from raylaunch.context import context_in, enter_context
 from raylaunch.coordinator.commands import Assignment, Process
 from raylaunch.errors import UNFIT, Ending, EndKind, ending_of
-from raylaunch.linux import set_title, start_time
+from raylaunch.linux import open_memory_file, set_title, start_time
 from raylaunch.rank import env as worker_env
 from raylaunch.rank import process_group
 from raylaunch.rank.function_file import cloudpickle, read_function
@@ -213,7 +213,7 @@ class FunctionRank:
         threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
         notice.cancel()
         try:
-            file = os.fdopen(os.memfd_create("raylaunch-value"), "wb")
+            file = os.fdopen(open_memory_file("raylaunch-value"), "wb")
             cloudpickle().dump(self._value, file)
             file.flush()
         except Exception as error:  # a pickler may raise anything
