@@ -66,6 +66,7 @@ class Deaths:
         self._lost = lost
         self._watches: dict[int, Watch] = {}
         self._processes: dict[int, Process] = {}
+        self._unreported: set[int] = set()
         self._killed: set[int] = set()
         self._ended = asyncio.Event()
         #: Dead workers whose child processes may still run, each with the task that finds out how the worker ended.
@@ -74,8 +75,8 @@ class Deaths:
         self._background = Background()
 
     def __contains__(self, worker: object) -> bool:
-        """Whether a worker's process is watched and has not ended."""
-        return worker in self._watches
+        """Whether a worker's process is watched, so that `lost` will be called for it."""
+        return worker in self._unreported
 
     def last_words(self, worker: int) -> Path | None:
         """Return the file of last words of a living worker."""
@@ -89,6 +90,7 @@ class Deaths:
         except OSError:
             return
         self._watches[worker], self._processes[worker] = watch, process
+        self._unreported.add(worker)
         if watch.fileno() < 0:
             self._note(worker)
         else:
@@ -188,6 +190,7 @@ class Deaths:
         self._killed.discard(worker)
 
     def _say(self, worker: int, ending: Ending) -> None:
+        self._unreported.discard(worker)
         self._lost(worker, ending, worker in self._killed or ending.message == REPLACED)
 
     async def _clean_up(self) -> None:

@@ -9,10 +9,12 @@ import pytest
 
 from raylaunch.coordinator.commands import Assignment, Process, Promote
 from raylaunch.errors import EndKind
+from raylaunch.linux import start_time
 from raylaunch.node import agent as module
 from raylaunch.node import deaths
 from raylaunch.node.agent import NodeAgent
 from raylaunch.node.background import Background
+from raylaunch.node.processes import end_process
 from raylaunch.node.worker import WorkerGoneError
 
 
@@ -84,3 +86,22 @@ def test_deaths_at_once_need_one_search(tmp_path, monkeypatch):
     asyncio.run(story())
     assert set(lost) == set(range(5))
     assert len(searches) == 1
+
+
+def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
+    """The call fails after the end of the process was noticed, and before it is reported."""
+    process = python("input()")
+    known = Process(process.pid, start_time(process.pid))
+
+    async def story() -> None:
+        agent._workers, agent._hangs = {1: SimpleNamespace(close=list)}, SimpleNamespace(forget=str)
+        forkserver = SimpleNamespace(lives=lambda: True)
+        agent._deaths = deaths.Deaths("token", str(tmp_path), forkserver, agent._lost, has_sessions=False)
+        agent._deaths.watch(1, known)
+        assert end_process(known, 60)
+        agent._deaths._note(1)
+        agent._call_failed(1, WorkerGoneError())
+        await agent._deaths._background.finish(60)
+
+    asyncio.run(story())
+    assert [event.ending.signal for event in agent.said] == [9]

@@ -51,6 +51,12 @@ def spare(copied: dict[str, str] | None = None, env: dict[str, str] | None = Non
     return process_env({}, copied=copied or {}, env=env or {}, cwd="/work", **arguments)
 
 
+def test_a_nodes_own_variable_overrides_the_default():
+    own = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "3"}
+    env = process_env(own, run_id="abc", copied={}, env={}, cpus_per_worker=1, use_gpu=True, cwd="/")
+    assert own.items() <= env.items()
+
+
 def test_ranks_continue_their_wandb_curves():
     resumed = {"WANDB_RESUME": "allow"}
     assert [tracker_env(resumed, "abc", rank) for rank in (0, 3)] == [
