@@ -168,7 +168,7 @@ def _fields(value: Any) -> dict[str, Any]:
 
 
 #: Shared, because `json.dumps` would create an encoder for each value.
-_ENCODER = json.JSONEncoder(separators=(",", ":"), default=_fields)
+_ENCODER = json.JSONEncoder(separators=(",", ":"), default=_fields, check_circular=False)
 
 
 def decode(hint: Any, data: Any) -> Any:

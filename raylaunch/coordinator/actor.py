@@ -115,8 +115,8 @@ class CoordinatorActor:
         self._last: dict[int, Decision | None] = {}
         self._restored = asyncio.Event()
         self._heartbeats = HeartbeatMonitor(timeouts)
-        #: How many nodes with workers sent heartbeats at the last look.
-        self._nodes_heard = 0
+        #: How many nodes had bundles at the last look.
+        self._node_count = 0
         self._reachability = Reachability()
         self._stop_requests: asyncio.Queue[tuple[str, bool]] = asyncio.Queue()
         self._listening: asyncio.Task[tuple[tcp.Door, asyncio.Server] | None] | None = None
@@ -138,7 +138,7 @@ class CoordinatorActor:
         self._last = {known: decision for known, decision in self._last.items() if known >= first}
         for seq, event in enumerate(events, first):
             if seq > self._seq:
-                self._last[seq] = self._decide(event)
+                self._last[seq] = _decide(self._machine, event)
                 self._seq = seq
             decisions += [] if replay else [self._last[seq]]
         if replay:
@@ -155,13 +155,6 @@ class CoordinatorActor:
     async def restore(self, seq: int, state: bytes) -> None:
         """Continue from a snapshot after a restart of this actor."""
         self._machine, self._seq = pickle.loads(state), seq  # noqa: S301 - `snapshot` made it
-
-    def _decide(self, event: Event) -> Decision | None:
-        try:
-            decision = self._machine.handle(event)
-            return None if decision.is_empty() else decision
-        except InternalError as error:  # the machine's state is unchanged
-            return self._machine.refuse(error)
 
     async def heartbeat(self, workers: list[int]) -> HeartbeatReply:
         """Record that these workers are alive. A node's agent calls this for all of its workers."""
@@ -187,7 +180,7 @@ class CoordinatorActor:
         ended = [
             n for n, record in zip(workers, known, strict=True) if record is None or record.state is WorkerState.DYING
         ]
-        return HeartbeatReply(self._heartbeats.interval(self._nodes_heard), tuple(ended))
+        return HeartbeatReply(self._heartbeats.interval(self._node_count), tuple(ended))
 
     async def is_current(self, generation: int) -> bool:
         """Return whether a generation is live and may commit a checkpoint. Waits while this actor is restored."""
@@ -232,12 +225,12 @@ class CoordinatorActor:
         """
         await self._restored.wait()
         while True:
-            await asyncio.sleep(self._heartbeats.patience(self._nodes_heard))
+            await asyncio.sleep(self._heartbeats.patience(self._node_count))
             cluster, now = self._machine.cluster, time.monotonic()
             workers = self._heartbeats.silent(cluster.workers, now)
             heard = self._heartbeats.nodes_heard(cluster.workers)
-            due = now - self._heartbeats.interval(self._nodes_heard)
-            self._nodes_heard = len(heard)
+            due = now - self._heartbeats.interval(self._node_count)
+            self._node_count = sum(bool(node.bundles) for node in cluster.nodes.values())
             late = {node for node, at in heard.items() if at < due} | self._machine.suspects()
             nodes = await asyncio.get_running_loop().run_in_executor(None, self._reachability.check, heard, late)
             if workers or nodes:
@@ -261,6 +254,14 @@ class CoordinatorActor:
             ray.kill(ray.get_runtime_context().current_actor)
 
         threading.Thread(target=watch, name="raylaunch-driver-watch", daemon=True).start()
+
+
+def _decide(machine: Coordinator, event: Event) -> Decision | None:
+    try:
+        decision = machine.handle(event)
+        return None if decision.is_empty() else decision
+    except InternalError as error:  # the machine's state is unchanged
+        return machine.refuse(error)
 
 
 def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool) -> Any:

@@ -309,12 +309,13 @@ def learnt(c: RunState, worker: int, ending: Ending) -> None:
     known = failed or incident.members[worker]
     if failed is None and ending.signal == SIGTERM:  # commands get it from their agent
         return c.because("killed by the coordinator")
-    incident.add(worker, replace(known, ending=ending, pid=ending.pid or known.pid, at=c.now), c.now)
+    failure = replace(known, ending=ending, pid=ending.pid or known.pid, at=c.now)
+    incident.add(worker, failure, c.now)
     c.nothing_new = ending.collateral and not ending.fatal  # a consequence changes no decision
     if worker in c.cluster.workers:
         _require_health_check(c, c.cluster.workers[worker], ending)
     going_on = c.phase in (Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.RUNNING)
-    if going_on and _ends_run(c, replace(known, ending=ending)):
+    if going_on and _ends_run(c, failure):
         conclude(c, fatal_sentence(ending))
     return None
 

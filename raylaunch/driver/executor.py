@@ -269,7 +269,8 @@ class Executor:
             self._leave_unused()
         if isinstance(news, (e.WorkerLost, e.WorkerFailed)) and news.ending.kind is EndKind.CANNOT_WORK:
             news = replace(news, ending=self._without_secrets(news.ending))
-        return self._post(replace(news, at=time.monotonic()))
+        object.__setattr__(news, "at", time.monotonic())  # it was just unpickled; `replace` takes ten times as long
+        return self._post(news)
 
     def _agent_lost(self, node: str, ending: Ending) -> None:
         """Report the workers of a lost agent as lost. The next agent there waits until their processes have ended."""
