@@ -40,6 +40,8 @@ def main() -> None:
     # Read when ray is imported. If the demo fails during a run, the cluster ends before the run does. The run must not
     # make Ray connect to another cluster then.
     os.environ["RAY_ENABLE_AUTO_CONNECT"] = "0"
+    # Ray 2.60 gives its workers a low priority, so other programs on this machine would delay the recoveries.
+    os.environ.setdefault("RAY_worker_niceness", "0")
     with quiet(os.path.join(folder, "ray-notices.txt")) as terminal:
         from raylaunch.testing import LocalCluster
 
