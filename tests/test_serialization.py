@@ -28,4 +28,4 @@ def in_a_module_with_ray():
     ],
 )
 def test_uses_of_ray_are_found(value, imports_ray):
-    assert pack(print, (value,), None, ()).imports_ray == imports_ray
+    assert pack(id, (value,), None, ()).imports_ray == imports_ray

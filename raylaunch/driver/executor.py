@@ -95,6 +95,8 @@ class Executor:
 
     def prestart(self, survey: placement.Survey) -> None:
         """Keep agents on the nodes that the run waits for, so that they import torch meanwhile. See ADR 17."""
+        if not ray.is_initialized():  # otherwise Ray 2.60 would start a new session
+            return
         awaited = frozenset() if survey.others_waiting else survey.needed - self._ever_used
         for node in (self._awaited - awaited).intersection(self._nodes):
             self._nodes.leave(node)

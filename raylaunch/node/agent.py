@@ -193,6 +193,7 @@ class NodeAgent:
             self._carry_out[type(command)](command, orders)
 
     def _start(self, command: do.StartWorker, orders: Orders) -> None:
+        self._forkserver.needed.set()
         worker: NodeWorker
         group = orders.groups[command.group]
         if self._config.calls_function:

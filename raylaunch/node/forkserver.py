@@ -131,7 +131,7 @@ class Forkserver:
             self._selector.register(self._raylet, selectors.EVENT_READ, self._raylet_gone)
 
     def preload(self) -> None:
-        """Import the modules that ranks need. If that fails, later calls of `store` are answered with the reason.
+        """Import the modules that ranks need. If that fails, calls of `store` try again, and report the reason.
 
         Exit if a module can't be used in forks: the next forkserver doesn't preload it.
         """
@@ -148,10 +148,12 @@ class Forkserver:
             if self._settings.calls_function:
                 cloudpickle()
                 import_ddp_module()
+            self._failed = ""
         except BaseException as error:  # a module may raise anything, also SystemExit
             traceback.print_exc()
             wanted = list(self._settings.preload)
-            self._failed = f"preload={wanted!r} can't be imported there: {type(error).__name__}: {error}"
+            reason = f"preload={wanted!r} can't be imported there: {type(error).__name__}: {error}"
+            self._failed = self._failed or reason  # a second import may fail only because of the first
         faulthandler.cancel_dump_traceback_later()
         gc.enable()
         gc.freeze()  # otherwise the garbage collector of each fork would copy every page
@@ -231,6 +233,8 @@ class Forkserver:
     # -- stores ------------------------------------------------------------------------------------------------------
 
     def _open_store(self, client: Client, host: str, port: int) -> None:
+        if self._failed:  # perhaps long ago, while another job used the node
+            self.preload()
         if self._failed:
             _tell(client, ForkserverError(self._failed))
             return

@@ -72,7 +72,7 @@ def start_forkserver(settings: ForkserverSettings, environ: Mapping[str, str]) -
 class ForkserverSupervisor:
     """Keeps a forkserver running until `end` is called, from a thread of its own.
 
-    A forkserver that dies is restarted. `give_up` is called if that fails.
+    A forkserver that dies is restarted once it is `needed`. `give_up` is called if that fails.
     """
 
     def __init__(self, settings: ForkserverSettings, environ: Mapping[str, str], give_up: Callable[[], None]) -> None:
@@ -81,6 +81,8 @@ class ForkserverSupervisor:
         self._environ = environ
         self._give_up = give_up
         self._ending = False
+        #: Set when the node gets its first worker. Before that, a crashing import must not use another job's CPUs.
+        self.needed = threading.Event()
         #: Whether a process that runs a function has started.
         self.has_forked = False
         #: Messages for the user about modules that are not preloaded.
@@ -120,9 +122,11 @@ class ForkserverSupervisor:
         """End the forkserver after its last rank. Kill it if that takes too long, or `at_once`."""
         with self._lock:
             self._ending = True
+            self.needed.set()
             self._pipe.close()
         with Watch(self._forkserver) as watch:
             watch.kill(signal.SIGTERM)  # has an effect only while it imports; it has no ranks then
+            watch.kill(signal.SIGCONT)
         if not at_once:
             self._thread.join(self._settings.stop_seconds + END_SECONDS)
         end_process(self._forkserver, END_SECONDS)
@@ -131,7 +135,9 @@ class ForkserverSupervisor:
         while True:
             wait_for_end(self._forkserver, self._settings.lease)  # a stopped forkserver can't handle the end of a rank
             self._pipe.close()
-            time.sleep(0 if self._ending or self._drop_unfit_module() else RESTART_SECONDS)
+            if not (self._ending or self._drop_unfit_module()):
+                time.sleep(RESTART_SECONDS)
+                self.needed.wait()
             with self._lock:
                 if self._ending:
                     return

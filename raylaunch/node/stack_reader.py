@@ -28,10 +28,10 @@ def read_stacks(pid: int, path: Path) -> str:
     """
     try:
         fields = stat_fields(pid)
+        if fields and fields[STATE] == b"T":
+            return "a stopped process (SIGSTOP)"
         if not fields or not _takes(pid, STACKS_SIGNAL):
             return ""
-        if fields[STATE] == b"T":
-            return "a stopped process (SIGSTOP)"
         if fields[STATE] == b"D":
             return "a system call that doesn't return, as when a file system doesn't answer"
         path.write_bytes(b"")

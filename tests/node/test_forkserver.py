@@ -533,6 +533,7 @@ def test_a_supervisor_restarts_a_dead_forkserver(tmp_path, python):
     node = Node(tmp_path, python)
     node.close()
     supervisor = ForkserverSupervisor(node.settings, os.environ, pytest.fail)
+    supervisor.needed.set()
     eventually(supervisor.lives, "there is a forkserver", SECONDS)
     first = node.client()
     assert first.start(node.order("import signal; signal.pause()")) > 0
@@ -576,6 +577,7 @@ def test_a_supervisor_gives_up_when_no_forkserver_starts(tmp_path, python, monke
     node.close()
     given_up = threading.Event()
     supervisor = ForkserverSupervisor(node.settings, os.environ, given_up.set)
+    supervisor.needed.set()
     monkeypatch.setattr(sys, "executable", "/no/such/python")
     os.kill(supervisor._forkserver.pid, signal.SIGKILL)
     assert given_up.wait(SECONDS)
@@ -586,6 +588,7 @@ def test_a_supervisor_ends_a_stopped_forkserver(tmp_path, python):
     node = Node(tmp_path, python, lease=1.0)
     node.close()
     supervisor = ForkserverSupervisor(node.settings, os.environ, pytest.fail)
+    supervisor.needed.set()
     eventually(supervisor.lives, "there is one", SECONDS)
     first = supervisor._forkserver
     os.kill(first.pid, signal.SIGSTOP)
@@ -735,3 +738,34 @@ def test_functions_find_ddps_imports(tmp_path, python):
         assert out == "True\n"
     finally:
         node.close()
+
+
+def test_a_failed_preload_is_tried_again(tmp_path, python):
+    """It may have failed days ago, while another job had the node's memory."""
+    (tmp_path / "flaky.py").write_text("import sys\nif not hasattr(sys, 'tried'):\n    sys.tried = 1\n    1 / 0\n")
+    node = Node(tmp_path, python, preload=("flaky",), code_path=(str(tmp_path),))
+    try:
+        assert runs(node.client().open_store("127.0.0.1")[0].pid)
+    finally:
+        node.close()
+
+
+def test_a_stopped_forkserver_ends_without_delay(node, tmp_path):
+    settings = replace(node.settings, directory=str(tmp_path / "other"), stop_seconds=SECONDS)
+    supervisor = ForkserverSupervisor(settings, os.environ, pytest.fail)
+    os.kill(supervisor._forkserver.pid, signal.SIGSTOP)
+    eventually(lambda: psutil.Process(supervisor._forkserver.pid).status() == "stopped", "it is stopped")
+    began = time.monotonic()
+    supervisor.end(at_once=False)
+    assert time.monotonic() - began < settings.lease / 2
+
+
+def test_only_a_needed_forkserver_is_restarted(node, tmp_path):
+    settings = replace(node.settings, directory=str(tmp_path / "other"))
+    supervisor = ForkserverSupervisor(settings, os.environ, pytest.fail)
+    assert end_process(supervisor._forkserver, SECONDS)
+    supervisor._thread.join(2)  # four times `RESTART_SECONDS`
+    assert not supervisor.lives()
+    supervisor.needed.set()
+    eventually(supervisor.lives, "there is another", SECONDS)
+    supervisor.end(at_once=False)

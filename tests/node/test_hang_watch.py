@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +14,7 @@ import pytest
 from raylaunch.context import step_loop, step_path
 from raylaunch.coordinator.events import Event, RankIdle, StepReached
 from raylaunch.node.hang_watch import HangWatch, Watched, limit_of
-from raylaunch.node.stack_reader import place_of
+from raylaunch.node.stack_reader import place_of, read_stacks
 
 
 def test_each_generation_reports_its_steps(tmp_path: Path):
@@ -150,3 +152,11 @@ Current thread 0x2 (most recent call first):
     agrees = saves.replace("/home/me/train.py", "/x/lib/python3.11/os.py", 1)
     assert place_of(agrees) == ("between_steps (train.py:40)", True)
     assert place_of("a stopped process (SIGSTOP)") == ("a stopped process (SIGSTOP)", False)
+
+
+def test_a_stopped_process_needs_no_handler(python, tmp_path):
+    """A command's spare has none yet, and may be promoted while it is stopped."""
+    process = python("input()")
+    os.kill(process.pid, signal.SIGSTOP)
+    os.waitpid(process.pid, os.WUNTRACED)
+    assert "SIGSTOP" in read_stacks(process.pid, tmp_path / "stacks")
