@@ -15,6 +15,7 @@ from steps import step_until
 from raylaunch.driver import placement
 from raylaunch.spec import make_spec
 from raylaunch.testing.cluster import LocalCluster
+from raylaunch.testing.surroundings import sigterm_untouched
 
 pytestmark = pytest.mark.slow
 
@@ -90,4 +91,5 @@ def test_a_closed_session_is_not_started_again(one_node, monkeypatch):
         assert not ray.is_initialized()
     finally:
         if not ray.is_initialized():
-            ray.init(address=one_node.address, log_to_driver=False)
+            with sigterm_untouched():
+                ray.init(address=one_node.address, log_to_driver=False)
