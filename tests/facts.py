@@ -4,5 +4,5 @@ import re
 
 
 def facts(text: str) -> str:
-    """Return a regular expression for `text`, in which " ... " stands for any words on the same line."""
+    """Convert `text` to a regular expression. " ... " matches any text within a line."""
     return ".*".join(map(re.escape, text.split(" ... ")))

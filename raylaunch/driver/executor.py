@@ -271,7 +271,7 @@ class Executor:
             self._leave_unused()
         if isinstance(news, (e.WorkerLost, e.WorkerFailed)) and news.ending.kind is EndKind.CANNOT_WORK:
             news = replace(news, ending=self._without_secrets(news.ending))
-        object.__setattr__(news, "at", time.monotonic())  # it was just unpickled; `replace` takes ten times as long
+        object.__setattr__(news, "at", time.monotonic())  # it was just unpickled; `replace` is slower
         return self._post(news)
 
     def _agent_lost(self, node: str, ending: Ending) -> None:

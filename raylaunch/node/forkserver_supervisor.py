@@ -81,7 +81,7 @@ class ForkserverSupervisor:
         self._environ = environ
         self._give_up = give_up
         self._ending = False
-        #: Set when the node gets its first worker. Before that, a crashing import must not use another job's CPUs.
+        #: Set when the node gets its first worker. Earlier restarts could waste another job's CPUs.
         self.needed = threading.Event()
         #: Whether a process that runs a function has started.
         self.has_forked = False
