@@ -24,7 +24,7 @@ from unittest.mock import patch
 import psutil
 import ray
 
-from raylaunch import tcp
+from raylaunch import ray_private, tcp
 from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
 from raylaunch.driver import executor, nodes, placement
@@ -207,7 +207,7 @@ class Simulation:
 
     def __init__(self, count: int) -> None:
         self._free = [f"{number:056x}" for number in range(1, count + 1)]
-        host: Any = ray.remote(AgentHost)
+        host: Any = ray_private.lean_actor_class(AgentHost)
         self.hosts = [host.options(num_cpus=0, max_concurrency=100_000).remote() for _ in range(HOSTS)]
 
     def begin(self) -> None:
@@ -276,8 +276,9 @@ def measure(count: int) -> dict[str, float]:
     coordinator = ray.get_actor(f"raylaunch:{spec.run_id}:coordinator", namespace="raylaunch")
     ray.get([coordinator.heartbeat.remote([]), *(host.counts.remote() for host in simulation.hosts)])
 
-    def settle() -> None:
+    def settle(generation: int) -> None:
         """Wait until all spares are ready, after which the run is idle."""
+        simulation.wait(generation, ranks, ranks)
         while ray.get(coordinator.status.remote()).ready_spares < ranks:
             time.sleep(1.0)
 
@@ -286,7 +287,7 @@ def measure(count: int) -> dict[str, float]:
     run: Run = session.request(Job(nothing, (), None, ()).pack())
     simulation.wait(1, ranks, 0)
     figures["launch_cpu_s"] = cpu_seconds() - before
-    settle()
+    settle(1)
     before, started = cpu_seconds(), time.monotonic()
     time.sleep(IDLE_SECONDS)
     figures["idle_cpu_share"] = (cpu_seconds() - before) / (time.monotonic() - started)
@@ -295,7 +296,7 @@ def measure(count: int) -> dict[str, float]:
         ray.get([host.kill_rank.remote(others_fail) for host in simulation.hosts])
         simulation.wait(generation, ranks, 0)
         figures[name] = cpu_seconds() - before
-        settle()
+        settle(generation)
     assert not run.future.done(), run.future.exception()
     return figures
 

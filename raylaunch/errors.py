@@ -58,22 +58,8 @@ class EndKind(str, enum.Enum):
     CANNOT_WORK = "cannot_work"  # a restart can't help: wrong versions, a function that doesn't load
 
 
-class Message:
-    """Base class of small values that are sent between processes in large numbers.
-
-    The default pickling of a frozen dataclass with slots is five times slower (Python 3.10 to 3.13).
-    """
-
-    __slots__ = ()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the fields, in the order of the constructor's arguments."""
-        cls: Any = type(self)
-        return cls, tuple([getattr(self, name) for name in cls.__match_args__])
-
-
-@dataclass(frozen=True, slots=True)
-class Ending(Message):
+@dataclass(frozen=True)
+class Ending:
     """How one worker ended.
 
     `collateral`: usually a consequence of another worker's end, such as "connection closed by peer". `fatal`: a restart
@@ -130,8 +116,8 @@ _PLAIN = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Failure(Message):
+@dataclass(frozen=True)
+class Failure:
     """One worker's failure, and where it happened. `rank` is None for a worker without a rank."""
 
     ending: Ending

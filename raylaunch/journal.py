@@ -126,10 +126,10 @@ class Journal:
         if isinstance(item, str):
             return encode({"note": item})
         if isinstance(item, Header):
-            return encode({"header": dataclasses.asdict(item)})
+            return encode({"header": item})
         if isinstance(item, Decision):
             return encode({"seq": seq, **encoded_decision(item)})
-        return encode({"seq": seq, "run": self._run_id, "event": type(item).__name__, **_fields(item)})
+        return encode({"seq": seq, "run": self._run_id, "event": type(item).__name__, **vars(item)})
 
     def _write(self, data: bytes) -> None:
         if self._file is None or self._broken:
@@ -147,7 +147,7 @@ class Journal:
 
 
 def encode(value: Any) -> str:
-    """Return a value as JSON. It may contain dataclasses, enumerations and plain values."""
+    """Return a value as JSON. It may contain dataclasses without slots, enumerations and plain values."""
     return _ENCODER.encode(value)
 
 
@@ -158,17 +158,12 @@ def encoded_decision(decision: Decision) -> dict[str, Any]:
         "after": decision.after,
         "generation": decision.generation,
         "reason": decision.reason,
-        "commands": [{"command": type(command).__name__, **_fields(command)} for command in decision.commands],
+        "commands": [{"command": type(command).__name__, **vars(command)} for command in decision.commands],
     }
 
 
-def _fields(value: Any) -> dict[str, Any]:
-    """Return the fields of a dataclass, by name."""
-    return {name: getattr(value, name) for name in type(value).__match_args__}
-
-
 #: Shared, because `json.dumps` would create an encoder for each value.
-_ENCODER = json.JSONEncoder(separators=(",", ":"), default=_fields, check_circular=False)
+_ENCODER = json.JSONEncoder(separators=(",", ":"), default=vars, check_circular=False)
 
 
 def decode(hint: Any, data: Any) -> Any:

@@ -101,9 +101,11 @@ def free_resources() -> dict[str, dict[str, float]]:
 def lean_actor_class(cls: type) -> Any:
     """Return `ray.remote(cls)` for actors that handle no objects of the user. Ray 2.61.
 
-    They don't import pyarrow and pydantic for Ray's serializers, which would delay their start by 0.3 s.
+    They don't import pyarrow and pydantic for Ray's serializers, which would delay their start by 0.3 s. Their calls
+    are not in Ray's list of tasks, where they would displace those of the user.
     """
-    return ray.remote(type(cls.__name__, (cls,), {"__module__": cls.__module__, "_lean": _WithoutSerializers()}))
+    lean = type(cls.__name__, (cls,), {"__module__": cls.__module__, "_lean": _WithoutSerializers()})
+    return ray.remote(enable_task_events=False)(lean)
 
 
 class _WithoutSerializers:

@@ -52,7 +52,7 @@ def spelling_checked(function: Callable[P, R]) -> Callable[P, R]:
     return checked
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Timeouts:
     """How long each phase of a run may take, in seconds. Training itself has no limit.
 
@@ -104,7 +104,7 @@ class Timeouts:
 Timeouts.__init__ = spelling_checked(Timeouts.__init__)  # type: ignore[method-assign]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Bounds:
     """`min_workers <= world_size <= max_workers`, in multiples of `unit` (workers_per_node, or 1)."""
 
@@ -123,7 +123,7 @@ class Bounds:
         return self.max_workers // self.unit
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class RunSpec:
     """The validated settings of one run, as plain data for the journal and the coordinator."""
 

@@ -35,7 +35,7 @@ from raylaunch.coordinator.heartbeats import HeartbeatMonitor
 from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.reachability import Reachability
 from raylaunch.coordinator.run_status import RunStatus, status_of
-from raylaunch.errors import InternalError, Message, RunInUseError
+from raylaunch.errors import InternalError, RunInUseError
 from raylaunch.linux import open_pidfd
 from raylaunch.spec import Timeouts
 
@@ -92,8 +92,8 @@ class Silence:
     nodes: list[tuple[str, float, bool]]
 
 
-@dataclass(frozen=True, slots=True)
-class HeartbeatReply(Message):
+@dataclass(frozen=True)
+class HeartbeatReply:
     """The coordinator's answer to a heartbeat."""
 
     #: Seconds until the next one is due.
@@ -109,6 +109,7 @@ class CoordinatorActor:
 
     def __init__(self, run_id: str, timeouts: Timeouts, driver_pid: int, owns_job: bool) -> None:
         gc.set_threshold(GC_ALLOCATIONS)
+        gc.freeze()  # collections skip the objects of the imports
         self._run_id = run_id
         self._machine = Coordinator()
         self._seq = 0

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.coordinator.events import WorkerReady
-from raylaunch.errors import Failure
+from raylaunch.errors import Ending, Failure
 
 
 class WorkerState(str, enum.Enum):
@@ -41,6 +41,15 @@ class WorkerState(str, enum.Enum):
 MAX_FAILED_STARTS = 3
 #: A worker in one of these states holds a rank of the live generation.
 MEMBER_STATES = frozenset({WorkerState.JOINING, WorkerState.RUNNING, WorkerState.RETURNED, WorkerState.COLLECTED})
+
+#: What a worker was doing when it failed.
+PHASE_WORDS = {
+    WorkerState.STARTING: "starting",
+    WorkerState.WARMING: "starting",
+    WorkerState.JOINING: "forming",
+    WorkerState.RUNNING: "running",
+    WorkerState.RETURNED: "its value was fetched",
+}
 
 
 class BundleState(str, enum.Enum):
@@ -70,6 +79,20 @@ class Worker:
     silent_since: float = 0.0
     checks: bool = False  # whether it runs the health check before it is ready
     early: WorkerReady | None = None  # a WorkerReady that arrived before WorkerStarted
+
+    def failure(self, ending: Ending, state: WorkerState, at: float) -> Failure:
+        """Return an ending together with this worker's rank, node and process. `state`: in which it failed."""
+        return Failure(
+            ending=ending,
+            rank=self.rank,
+            local_rank=self.local_rank,
+            node=self.node or self.slot.bundle.node,
+            host=self.host,
+            pid=ending.pid or (self.process.pid if self.process else 0),
+            generation=self.generation,
+            phase=PHASE_WORDS.get(state, ""),
+            at=at,
+        )
 
 
 @dataclass(slots=True, eq=False)

@@ -10,15 +10,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
 from raylaunch.coordinator.costs import Costs, Recovery
-from raylaunch.errors import Failure, Message
+from raylaunch.errors import Failure
 
 
-@dataclass(frozen=True, slots=True)
-class Command(Message):
+@dataclass(frozen=True)
+class Command:
     """Base class of all commands."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class RequestBundles(Command):
     """Request a placement group of `bundles` bundles from Ray. Answer: `BundlesPlaced` or `BundlesLost`.
 
@@ -34,22 +34,22 @@ class RequestBundles(Command):
     only_nodes: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ReleaseBundles(Command):
     """Release placement groups, placed or pending. An earlier command has killed all of their workers."""
 
     groups: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Process(Message):
+@dataclass(frozen=True)
+class Process:
     """Identifies an operating-system process by pid and start time. A pid alone may be reused."""
 
     pid: int
     started: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class StartWorker(Command):
     """Start a spare in a bundle. Answers: `WorkerStarted` and `WorkerReady`, or `WorkerFailed` or `WorkerLost`."""
 
@@ -64,7 +64,7 @@ class StartWorker(Command):
     predecessors: tuple[Process, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class PingWorkers(Command):
     """Ping spares. Answers: `WorkerAnswered`."""
 
@@ -72,8 +72,8 @@ class PingWorkers(Command):
     workers: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Assignment(Message):
+@dataclass(frozen=True)
+class Assignment:
     """Everything that a spare needs to know to become a rank."""
 
     generation: int
@@ -94,7 +94,7 @@ class Assignment(Message):
     predecessors: tuple[Process, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Promote(Command):
     """Promote the spares of one node to ranks.
 
@@ -124,7 +124,7 @@ class Promote(Command):
             )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class CollectResult(Command):
     """Fetch a worker's return value to the driver. Answer: `ResultCollected`, or a failure."""
 
@@ -132,7 +132,7 @@ class CollectResult(Command):
     generation: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Notify(Command):
     """Give ranks notice of a change. Answers: `NoticeIgnored`, or `WorkerReturned` of each if they are to leave."""
 
@@ -147,7 +147,7 @@ class Notify(Command):
     seconds: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class StopWorkers(Command):
     """Ask running workers to end, with SIGTERM. How they end is reported as usual."""
 
@@ -156,7 +156,7 @@ class StopWorkers(Command):
     seconds: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class KillWorkers(Command):
     """Kill workers without waiting for their end. Answer: one `WorkerLost` for each, once it is gone.
 
@@ -167,7 +167,7 @@ class KillWorkers(Command):
     ask: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class KeepStacks(Command):
     """Write the stacks of a generation's ranks to its log folder, before its workers are killed."""
 
@@ -175,7 +175,7 @@ class KeepStacks(Command):
     text: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class WakeAt(Command):
     """Send a `Tick` at this time. A new `WakeAt` replaces the one before."""
 
@@ -189,7 +189,7 @@ class Level(str, enum.Enum):
     WARNING = "warning"  # a failure, a recovery, a long wait
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Tell(Command):
     """Log a message for the user. `shortage`: the driver adds which resources the cluster has and lacks."""
 
@@ -208,7 +208,7 @@ class Outcome(str, enum.Enum):
     STOPPED = "stopped"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Finish(Command):
     """End the run. Earlier commands have killed its ranks.
 

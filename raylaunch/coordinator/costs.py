@@ -5,13 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raylaunch.errors import Message
-
 if TYPE_CHECKING:
     from raylaunch.coordinator.events import StepReached
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Recovery:
     """One re-formation after a failure."""
 
@@ -22,8 +20,8 @@ class Recovery:
     world_size: int
 
 
-@dataclass(frozen=True, slots=True)
-class Costs(Message):
+@dataclass(frozen=True)
+class Costs:
     """What a run has cost so far."""
 
     #: Since the run was requested.

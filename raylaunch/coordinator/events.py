@@ -3,6 +3,8 @@
 `at` is in seconds of the driver's monotonic clock; the coordinator has no clock. The numbers in `worker`, `group` and
 `ping` come from the coordinator's commands. An event with an unknown number is a bug. An event about something that has
 already ended is late, which is normal.
+
+Events and commands have no slots: Python pickles and encodes objects with a `__dict__` much faster (3.10 to 3.13).
 """
 
 from __future__ import annotations
@@ -10,25 +12,25 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
-from raylaunch.errors import Ending, Message
+from raylaunch.errors import Ending
 from raylaunch.spec import RunSpec
 
 
-@dataclass(frozen=True, slots=True)
-class Event(Message):
+@dataclass
+class Event:
     """Base class of all events."""
 
     at: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class HoldRequested(Event):
     """The user entered a launcher, which reserves workers for later runs. Always the first event."""
 
     spec: RunSpec
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class RunRequested(Event):
     """The user requested a run. Without a launcher this is the first event, and occurs once.
 
@@ -38,7 +40,7 @@ class RunRequested(Event):
     spec: RunSpec
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class BundlesPlaced(Event):
     """Ray has reserved a whole placement group. `nodes[i]` is the node id of bundle i."""
 
@@ -46,7 +48,7 @@ class BundlesPlaced(Event):
     nodes: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class BundlesLost(Event):
     """A whole placement group is gone: Ray refused it, or it was removed."""
 
@@ -54,7 +56,7 @@ class BundlesLost(Event):
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class WorkerStarted(Event):
     """A worker's process has started and reported its node. Its bundle is therefore placed."""
 
@@ -69,7 +71,7 @@ class WorkerStarted(Event):
     devices: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class WorkerReady(Event):
     """A worker is a warm spare: it has imported its modules, and its store listens on `port`."""
 
@@ -77,7 +79,7 @@ class WorkerReady(Event):
     port: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class WorkerAnswered(Event):
     """A spare has answered the ping with the number `ping`."""
 
@@ -85,7 +87,7 @@ class WorkerAnswered(Event):
     ping: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class WorkerJoined(Event):
     """A promoted worker has loaded train_fn and joined its generation's process group."""
 
@@ -93,7 +95,7 @@ class WorkerJoined(Event):
     generation: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class WorkerReturned(Event):
     """train_fn returned or called sys.exit(0). The worker still holds the return value.
 
@@ -105,7 +107,7 @@ class WorkerReturned(Event):
     left: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class ResultCollected(Event):
     """The driver has received a worker's return value."""
 
@@ -113,7 +115,7 @@ class ResultCollected(Event):
     generation: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class WorkerFailed(Event):
     """A worker has reported its own failure. Its process is still alive. Generation 0: it had no rank yet."""
 
@@ -122,7 +124,7 @@ class WorkerFailed(Event):
     ending: Ending
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class WorkerLost(Event):
     """A worker's process is gone or unreachable. If `ending.kind` is UNREACHABLE, it may still be alive.
 
@@ -137,14 +139,14 @@ class WorkerLost(Event):
     certain: bool = True
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class NodeLost(Event):
     """Ray has declared a node dead."""
 
     node: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class NodeUnreachable(Event):
     """A node is late with its heartbeat and has accepted no connection for `seconds`. Reported repeatedly."""
 
@@ -154,7 +156,7 @@ class NodeUnreachable(Event):
     refused: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class NodeDraining(Event):
     """Ray is about to remove a node (preemption, scale-down). The node still works.
 
@@ -166,21 +168,21 @@ class NodeDraining(Event):
     seconds: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class PreemptionAnnounced(Event):
     """The driver was told that the whole run is about to lose its machines."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class NoticeIgnored(Event):
     """A rank got a notice, but its program hasn't asked for notices so far."""
 
     generation: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class OthersWaiting(Event):
     """Placement groups of other jobs or runs have started or stopped waiting for resources. `groups`: their names."""
 
@@ -196,7 +198,7 @@ class Growth(str, enum.Enum):
     MANAGED = "managed"  # an autoscaler or operator adds or replaces nodes
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class ClusterMeasured(Event):
     """The cluster's size was measured for the first time, or has changed."""
 
@@ -206,7 +208,7 @@ class ClusterMeasured(Event):
     growth: Growth
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class HeartbeatMissed(Event):
     """A worker has sent no heartbeat for `silent` seconds."""
 
@@ -214,7 +216,7 @@ class HeartbeatMissed(Event):
     silent: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class RankIdle(Event):
     """Nothing has moved in a rank for `seconds`: no step, no CPU time, no input or output, always the same stack.
 
@@ -239,7 +241,7 @@ class RankIdle(Event):
     busy: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class RankActive(Event):
     """Something moves again in a rank that was idle."""
 
@@ -247,7 +249,7 @@ class RankActive(Event):
     generation: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class StepReached(Event):
     """The program has reported that training reached `step`. `total`: the number of steps planned; 0: not known."""
 
@@ -259,21 +261,21 @@ class StepReached(Event):
     seconds: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class StopRequested(Event):
     """A request of the user or the driver to stop the run. A second request ends it at once."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class ReleaseRequested(Event):
     """The user left the launcher. Its groups are released, and its current run is stopped."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class Tick(Event):
     """The time of a `WakeAt` has come, or there was no event for a minute."""
 

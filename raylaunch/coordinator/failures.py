@@ -23,14 +23,6 @@ PING_SECONDS_PER_NODE = 0.001
 #: If no steps are known, a generation that has run for this many seconds counts as progress.
 PROGRESS_SECONDS = 30.0
 
-PHASE_WORDS = {
-    WorkerState.STARTING: "starting",
-    WorkerState.WARMING: "starting",
-    WorkerState.JOINING: "forming",
-    WorkerState.RUNNING: "running",
-    WorkerState.RETURNED: "its value was fetched",
-}
-
 
 def present_members(c: RunState) -> list[Worker]:
     """Return the workers of the live generation whose processes may exist, by rank."""
@@ -62,9 +54,8 @@ def fail(c: RunState, worker: Worker, ending: Ending) -> None:
     if not incident.failures and incident.generation == c.generation:
         incident.returned = _ranks_in(c, WorkerState.RETURNED, WorkerState.COLLECTED)
         incident.not_joined = tuple(r for r in _ranks_in(c, WorkerState.JOINING) if r != worker.rank)
-    lost = Ending(EndKind.NODE_LOST)
     for member in present_members(c):
-        incident.members[member.id] = failure_of(c, member, lost)
+        incident.members[member.id] = root_cause.EndedRank(member, member.node, member.state, c.now)
     incident.add(worker.id, failure, c.now)
     c.ping_owed = root_cause.may_be_lost_node(ending)
     _require_health_check(c, worker, ending)
@@ -102,17 +93,7 @@ def _require_health_check(c: RunState, worker: Worker, ending: Ending) -> None:
 
 def failure_of(c: RunState, worker: Worker, ending: Ending) -> Failure:
     """Return a worker's ending together with its rank, node and process."""
-    return Failure(
-        ending=ending,
-        rank=worker.rank,
-        local_rank=worker.local_rank,
-        node=worker.node or worker.slot.bundle.node,
-        host=worker.host,
-        pid=ending.pid or (worker.process.pid if worker.process else 0),
-        generation=worker.generation,
-        phase=PHASE_WORDS.get(worker.state, ""),
-        at=c.now,
-    )
+    return worker.failure(ending, worker.state, c.now)
 
 
 def incident_for(c: RunState, worker: Worker, ending: Ending) -> root_cause.Incident:
@@ -306,10 +287,13 @@ def learnt(c: RunState, worker: int, ending: Ending) -> None:
     if incident is None:
         return c.ignore("the cause is settled, or the worker had no rank in a generation that failed")
     failed = incident.failures.get(worker)
-    known = failed or incident.members[worker]
     if failed is None and ending.signal == SIGTERM:  # commands get it from their agent
         return c.because("killed by the coordinator")
-    failure = replace(known, ending=ending, pid=ending.pid or known.pid, at=c.now)
+    if failed is None:
+        rank = incident.members[worker]
+        failure = rank.worker.failure(ending, rank.state, c.now)
+    else:
+        failure = replace(failed, ending=ending, pid=ending.pid or failed.pid, at=c.now)
     incident.add(worker, failure, c.now)
     c.nothing_new = ending.collateral and not ending.fatal  # a consequence changes no decision
     if worker in c.cluster.workers:

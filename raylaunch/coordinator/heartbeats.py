@@ -17,6 +17,8 @@ from raylaunch.spec import Timeouts
 SECONDS_PER_NODE = 0.0075
 #: The shortest interval between two heartbeats, in seconds.
 SHORTEST_SECONDS = 1.0
+#: Workers in these states send no heartbeats.
+_MUTE = frozenset({WorkerState.STARTING, WorkerState.DYING})
 
 
 class HeartbeatMonitor:
@@ -55,9 +57,7 @@ class HeartbeatMonitor:
             self.heard(list(self._seen), now)
         self._looked_at = now
         self._seen = {
-            worker: self._seen.get(worker, now)
-            for worker, record in workers.items()
-            if record.state is not WorkerState.STARTING and record.state is not WorkerState.DYING
+            worker: self._seen.get(worker, now) for worker, record in workers.items() if record.state not in _MUTE
         }
         found = []
         for worker in [worker for worker, at in self._seen.items() if now - at >= self._thresholds[0]]:
@@ -73,7 +73,7 @@ class HeartbeatMonitor:
         heard: dict[str, float] = {}
         for worker, at in self._seen.items():
             record = workers.get(worker)
-            if record is not None and record.state is not WorkerState.DYING and at >= heard.get(record.node, at):
+            if record is not None and record.state not in _MUTE and at >= heard.get(record.node, at):
                 heard[record.node] = at
         heard.pop("", None)  # a worker's node isn't known before its process has started
         return heard

@@ -32,11 +32,11 @@ from raylaunch.coordinator.commands import (
 )
 from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.run_state import RunState
-from raylaunch.errors import InternalError, Message
+from raylaunch.errors import InternalError
 
 
-@dataclass(frozen=True, slots=True)
-class Decision(Message):
+@dataclass
+class Decision:
     """The coordinator's answer to one event."""
 
     commands: tuple[Command, ...]

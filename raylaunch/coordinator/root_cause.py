@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
+from raylaunch.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.errors import SIGABRT, Ending, EndKind, Failure
 
 #: How long to wait for a stronger cause after a failure that is a cause by itself, in seconds. Ray reports an
@@ -50,6 +51,16 @@ def strength(ending: Ending) -> int:
 
 
 @dataclass(slots=True)
+class EndedRank:
+    """A rank as it was when its generation ended."""
+
+    worker: Worker
+    node: str
+    state: WorkerState
+    at: float
+
+
+@dataclass(slots=True)
 class Incident:
     """Failures that belong together, from the first one until the cause is settled."""
 
@@ -60,8 +71,8 @@ class Incident:
     charged: bool = False
     #: Failures by worker id, in the order of arrival.
     failures: dict[int, Failure] = field(default_factory=dict)
-    #: For each worker of the generations that ended, the failure to record if its node is lost.
-    members: dict[int, Failure] = field(default_factory=dict)
+    #: The ranks of the generations that ended, by worker id.
+    members: dict[int, EndedRank] = field(default_factory=dict)
     lost_nodes: set[str] = field(default_factory=set)
     #: Ranks that had returned before the first failure.
     returned: tuple[int, ...] = ()
@@ -83,8 +94,10 @@ class Incident:
 
     def lose_node(self, node: str, now: float) -> None:
         """Record that a node is lost. All of its ranks failed with it, even without a report."""
-        lost = {worker: failure for worker, failure in self.members.items() if failure.node == node}
-        self.failures.update({worker: f for worker, f in lost.items() if worker not in self.failures})
+        lost = [rank for rank in self.members.values() if rank.node == node]
+        ending = Ending(EndKind.NODE_LOST)
+        for rank in lost:
+            self.failures.setdefault(rank.worker.id, rank.worker.failure(ending, rank.state, rank.at))
         self.lost_nodes.add(node)
         if lost:
             self.settle_at = min(self.settle_at, now + WINDOW)
@@ -97,9 +110,10 @@ class Incident:
 
     def cause(self) -> tuple[int, Failure]:
         """Return the root cause that is known so far: (worker id, failure). Of equal ones, the first to arrive."""
-        lost = self._all_lost_nodes()
-        candidates = [(worker, _with_node_loss(failure, lost)) for worker, failure in self.failures.items()]
-        return min(candidates, key=lambda candidate: self._strength(candidate[1]))
+        found = self.failures
+        if lost := self._all_lost_nodes():
+            found = {worker: _with_node_loss(failure, lost) for worker, failure in found.items()}
+        return min(found.items(), key=lambda candidate: self._strength(candidate[1]))
 
     def blamed_node(self) -> str:
         """Return the root cause's node, or "" if it isn't known, or if several nodes have failed by themselves."""
@@ -109,11 +123,10 @@ class Incident:
 
     def _all_lost_nodes(self) -> set[str]:
         """Return the nodes that are known to be lost, and those whose ranks are all unreachable."""
-        reached = {
-            member.node
-            for worker, member in self.members.items()
-            if worker not in self.failures or self.failures[worker].ending.kind not in _UNREACHABLE
-        }
+        silent = {worker for worker, failure in self.failures.items() if failure.ending.kind in _UNREACHABLE}
+        if not silent:
+            return self.lost_nodes
+        reached = {member.node for worker, member in self.members.items() if worker not in silent}
         return self.lost_nodes | {member.node for member in self.members.values()} - reached
 
     def _strength(self, failure: Failure) -> int:

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from raylaunch.coordinator.costs import Costs
 from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.run_state import RunState
-from raylaunch.errors import Message
 
 
 class Activity(str, enum.Enum):
@@ -36,8 +35,8 @@ class Activity(str, enum.Enum):
 ENDED = frozenset({Activity.FINISHED, Activity.FAILED, Activity.STOPPED, Activity.DIED})
 
 
-@dataclass(frozen=True, slots=True)
-class NodeRanks(Message):
+@dataclass(frozen=True)
+class NodeRanks:
     """The ranks of one node: `count` ranks from `first` on."""
 
     node: str
@@ -46,8 +45,8 @@ class NodeRanks(Message):
     count: int
 
 
-@dataclass(frozen=True, slots=True)
-class IdleRanks(Message):
+@dataclass(frozen=True)
+class IdleRanks:
     """Ranks that are idle at the same place, such as `all_reduce (train.py:40)`."""
 
     ranks: tuple[int, ...]
@@ -58,8 +57,8 @@ class IdleRanks(Message):
     seconds: float
 
 
-@dataclass(frozen=True, slots=True)
-class FailedRank(Message):
+@dataclass(frozen=True)
+class FailedRank:
     """The rank that caused a failure, and the generation that it belonged to."""
 
     generation: int
@@ -67,16 +66,16 @@ class FailedRank(Message):
     node: str
 
 
-@dataclass(frozen=True, slots=True)
-class StatusMessage(Message):
+@dataclass(frozen=True)
+class StatusMessage:
     """A message for the user."""
 
     time: float
     text: str
 
 
-@dataclass(frozen=True, slots=True)
-class RunStatus(Message):
+@dataclass(frozen=True)
+class RunStatus:
     """The status of one run."""
 
     run: str

@@ -232,6 +232,10 @@ class Executor:
         with contextlib.suppress(Exception):  # the group could not be created
             await asyncio.get_running_loop().run_in_executor(None, remove_placement_group, await group)
 
+    def node_count(self) -> int:
+        """Return the number of nodes with an agent."""
+        return len(self._nodes)
+
     def placement_groups(self) -> list[PlacementGroup]:
         """Return the groups that exist."""
         return [group.result() for group in self._groups.values() if group.done() and group.exception() is None]
@@ -271,7 +275,7 @@ class Executor:
             self._leave_unused()
         if isinstance(news, (e.WorkerLost, e.WorkerFailed)) and news.ending.kind is EndKind.CANNOT_WORK:
             news = replace(news, ending=self._without_secrets(news.ending))
-        object.__setattr__(news, "at", time.monotonic())  # it was just unpickled; `replace` is slower
+        news.at = time.monotonic()
         return self._post(news)
 
     def _agent_lost(self, node: str, ending: Ending) -> None:

@@ -47,6 +47,9 @@ SURVEY_NODES_PER_SECOND = 200
 #: The longest time between two calls to the coordinator, in seconds. If it hangs, it must be replaced before the ranks'
 #: lease (30 s) expires.
 QUIET_SECONDS = 5.0
+#: How long events are collected after a call to the coordinator, in seconds for each node: 50 ms for 1,000 nodes.
+#: A call takes as much CPU time as 50 events.
+BATCH_SECONDS_PER_NODE = 0.00005
 #: After this many seconds without an event, the loop posts a `Tick`.
 TICK_SECONDS = 60.0
 #: How long Ray may take to return the cluster's resources, in seconds.
@@ -269,6 +272,7 @@ class DriverLoop:
                 if not ray.is_initialized():  # `_survey` wakes the loop when the session ends
                     raise ConfigError("ray.shutdown() was called during the run, which ended its workers")
                 await self._handle_inbox()
+                await asyncio.sleep(round(self._executor.node_count() * BATCH_SECONDS_PER_NODE, 3))
             if self._held:
                 self._deliveries.start(self._status.remove_launcher())
             await self._deliveries.finish(2 * EXCEPTION_SECONDS)  # one for the exception, one to unpickle it

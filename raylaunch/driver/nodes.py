@@ -128,6 +128,9 @@ class Nodes:
         """Iterate over the nodes that have an agent."""
         return iter(tuple(self._links))
 
+    def __len__(self) -> int:
+        return len(self._links)
+
     def _connect(self, node: str) -> NodeLink:
         """Return the connection to a node's agent. Start the agent if there is none. Raises `RefusedError`."""
         if node not in self._links:

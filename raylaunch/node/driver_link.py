@@ -15,6 +15,8 @@ from raylaunch.rank.worker_config import RunConfig
 
 #: How long to wait before the next attempt to connect, in seconds.
 RETRY_SECONDS = 5.0
+#: Each report confirms the orders so far. If there is no news for this many seconds, an empty report does.
+QUIET_SECONDS = 2.0
 
 
 class DriverLink:
@@ -50,6 +52,7 @@ class DriverLink:
         self._closed = asyncio.Event()
         self._connecting: asyncio.Task[None] | None = None
         self._flushing = False
+        self._confirmation: asyncio.TimerHandle | None = None
 
     def obey(self, orders: Orders, run: RunConfig | None = None) -> None:
         """Carry out orders in the order of their numbers. Repeated ones are ignored."""
@@ -59,7 +62,8 @@ class DriverLink:
         while self.obeyed + 1 in self._orders:
             self.obeyed += 1
             self._carry_out(*self._orders.pop(self.obeyed))
-        self._flush_soon()
+        if self._confirmation is None:
+            self._confirmation = asyncio.get_running_loop().call_later(QUIET_SECONDS, self._flush)
 
     def say(self, news: News) -> None:
         """Send news to the driver."""
@@ -96,7 +100,8 @@ class DriverLink:
                 self._by_ray = False
                 self._connection.send(Greeting(self._node, self._incarnation, self.obeyed))
                 self._sent = self._received
-                self._flush_soon()
+                if self._news:
+                    self._flush_soon()
                 await self._closed.wait()
                 self._connection = None
             self._by_ray = True
@@ -116,7 +121,9 @@ class DriverLink:
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        self._flushing = False
+        if self._confirmation is not None:
+            self._confirmation.cancel()
+        self._flushing, self._confirmation = False, None
         if self._connection is not None:
             first = max(self._sent, self._received) + 1
             news = tuple(self._news[first - self._received - 1 :])

@@ -13,11 +13,10 @@ from typing import Any
 
 from raylaunch.coordinator.commands import Command
 from raylaunch.coordinator.events import Event
-from raylaunch.errors import Message
 
 
-@dataclass(frozen=True, slots=True)
-class Orders(Message):
+@dataclass(frozen=True)
+class Orders:
     """Commands for one node, in the order in which the coordinator issued them."""
 
     number: int
@@ -28,15 +27,15 @@ class Orders(Message):
     requests: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class UserMessage(Message):
+@dataclass(frozen=True)
+class UserMessage:
     """A message for the user."""
 
     text: str
 
 
-@dataclass(frozen=True, slots=True)
-class BoardNews(Message):
+@dataclass(frozen=True)
+class BoardNews:
     """The values that a rank of an ElasticLauncher sends to the driver (`board.py`)."""
 
     values: Mapping[str, Any]
@@ -46,8 +45,8 @@ class BoardNews(Message):
 News = Event | UserMessage | BoardNews
 
 
-@dataclass(frozen=True, slots=True)
-class AgentReport(Message):
+@dataclass(frozen=True)
+class AgentReport:
     """An agent's news, and the number of the last orders that it has carried out."""
 
     obeyed: int
@@ -56,8 +55,8 @@ class AgentReport(Message):
     news: tuple[News, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Greeting(Message):
+@dataclass(frozen=True)
+class Greeting:
     """The first message of an agent on a new TCP connection to the driver."""
 
     node: str
@@ -65,8 +64,8 @@ class Greeting(Message):
     obeyed: int
 
 
-@dataclass(frozen=True, slots=True)
-class Received(Message):
+@dataclass(frozen=True)
+class Received:
     """The driver has all news up to this number."""
 
     news: int

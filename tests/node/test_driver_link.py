@@ -45,7 +45,6 @@ def test_a_broken_connection_loses_nothing():
         link = DriverLink("a", 1, await driver.listen(), lambda orders, _: obeyed.append(orders.number))
         call = asyncio.create_task(link.next_report(0))
         assert await driver.heard.get() == Greeting("a", 1, 0)
-        assert (await driver.heard.get()).news == ()
         link.say(FIRST)
         assert await driver.heard.get() == AgentReport(0, 1, (FIRST,))
         driver.connection.send(Received(1))
