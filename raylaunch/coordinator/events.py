@@ -128,7 +128,7 @@ class WorkerFailed(Event):
 class WorkerLost(Event):
     """A worker's process is gone or unreachable. If `ending.kind` is UNREACHABLE, it may still be alive.
 
-    The node's agent reports this, and again once it knows how the process ended. If the agent is lost, the driver does.
+    The node's agent reports this. If the agent is lost, the driver does.
     """
 
     worker: int

@@ -8,6 +8,7 @@ It imports neither torch nor the user's code.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import os
 import pickle
@@ -21,6 +22,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import ray
+
 from raylaunch import ray_private, tcp
 from raylaunch.context import step_path
 from raylaunch.coordinator import commands as do
@@ -32,6 +35,7 @@ from raylaunch.node.command_worker import CommandWorker
 from raylaunch.node.deaths import Deaths
 from raylaunch.node.driver_link import DriverLink
 from raylaunch.node.earlier_agents import claim_folder, end_earlier_agents
+from raylaunch.node.forkserver_client import WorkerGoneError
 from raylaunch.node.forkserver_supervisor import ForkserverSettings, ForkserverSupervisor
 from raylaunch.node.function_worker import FunctionWorker
 from raylaunch.node.gpu_probe import DeviceProbes
@@ -39,22 +43,22 @@ from raylaunch.node.hang_watch import HangWatch, Watched
 from raylaunch.node.health_check import run_check
 from raylaunch.node.heartbeat_relay import HeartbeatRelay
 from raylaunch.node.output_reader import OutputReader
+from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, ended_within
 from raylaunch.node.protocol import AgentReport, Orders, UserMessage
 from raylaunch.node.rank_output import Output, sources
 from raylaunch.node.rank_requests import RankRequests
 from raylaunch.node.ray_errors import ending_from
 from raylaunch.node.reaper import start_reaper
-from raylaunch.node.worker import Hello, NodeWorker, WorkerGoneError
+from raylaunch.node.worker import NodeWorker
 from raylaunch.rank.env import import_env
 from raylaunch.rank.last_words import REPLACED, token_of
 from raylaunch.rank.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
+from raylaunch.rank.versions import versions
 from raylaunch.rank.worker_config import RunConfig, WorkerConfig
 from raylaunch.spec import excluded_as
 from raylaunch.step_file import write_notice, write_requests
 
-#: How long to wait for the coordinator's answer when a lease seems to be over, in seconds.
-ANSWER_SECONDS = 5.0
 #: After this many seconds the user is told that a rank waits for an earlier process of its slot.
 NOTICE_SECONDS = 5.0
 
@@ -79,7 +83,7 @@ class NodeAgent:
         claim_folder(self._directory, own)
         self._driver = DriverLink(node, incarnation, driver, self._obey)
         self._say = self._driver.say
-        self._node = node
+        self._node, self._host = node, ray.util.get_node_ip_address()
         with ThreadPoolExecutor(1) as beside:  # each start takes 0.1 s of CPU time, and ranks wait for the forkserver
             reaper = beside.submit(
                 start_reaper, config.token, self._directory, raylet=raylet, agent=own, lease=config.lease
@@ -98,9 +102,8 @@ class NodeAgent:
             finally:
                 if reaper.exception() is not None:
                     shutil.rmtree(self._directory, ignore_errors=True)  # nothing else would remove it
-        self._deaths = Deaths(
-            config.token, self._directory, self._forkserver, self._lost, has_sessions=not config.calls_function
-        )
+        self._sessions = RankSessions(config.stop_seconds, config.slot_seconds)
+        self._deaths = Deaths(config.token, self._directory, self._forkserver, self._sessions, self._lost)
         self._relay = HeartbeatRelay(
             config.coordinator, coordinator, config.coordinator_node, config.unreachable, self._deaths.end_all
         )
@@ -173,6 +176,8 @@ class NodeAgent:
         for worker in self._workers.values():
             worker.close()
         left = await self._deaths.end_workers(seconds)
+        with contextlib.suppress(asyncio.TimeoutError):  # `end_others` kills them
+            await asyncio.wait_for(self._sessions.end_older(), 0.0 if at_once else self._config.stop_seconds)
         await loop.run_in_executor(None, self._forkserver.end, at_once)
         left += await self._deaths.end_others(seconds)
         shutil.rmtree(self._directory, ignore_errors=True)
@@ -201,7 +206,7 @@ class NodeAgent:
                 command, group, self._config, self._directory, forkserver=self._forkserver, requests=self._requests
             )
         else:
-            worker = CommandWorker(command.worker, self._config, self._directory)
+            worker = CommandWorker(command.worker, self._config, self._directory, self._sessions)
         self._workers[command.worker] = worker
         self._background.start(self._prepare(command, worker, group))
 
@@ -213,18 +218,16 @@ class NodeAgent:
                 self._earlier = asyncio.get_running_loop().create_task(end)
             await asyncio.shield(self._earlier)
             await self._requests.serve()
-            hello = await worker.start()
-            if isinstance(hello, Ending):
-                return self._unwatched_lost(number, hello)
-            self._deaths.watch(number, hello.process)
+            process = await worker.start()
+            if isinstance(process, Ending):
+                return self._unwatched_lost(number, process)
+            self._deaths.watch(number, process)
             while self._forkserver.warnings:
                 self._say(UserMessage(f"on {socket.gethostname()}: {self._forkserver.warnings.pop(0)}"))
-            if not self._config.calls_function:
-                self._background.start(self._keep_alive(number))
             devices = await self._devices.of(group, command.group, command.bundle)
-            pid, started = hello.process.pid, hello.process.started
-            self._say(e.WorkerStarted(0.0, number, hello.node, hello.host, pid, started, hello.versions, devices))
-            port, unfit = await asyncio.gather(worker.prepare(), self._why_unfit(command, hello, devices))
+            pid, started = process.pid, process.started
+            self._say(e.WorkerStarted(0.0, number, self._node, self._host, pid, started, versions(), devices))
+            port, unfit = await asyncio.gather(worker.prepare(), self._why_unfit(command, process, devices))
         except Exception as error:
             return self._call_failed(number, error)
         if unfit is not None:
@@ -233,10 +236,10 @@ class NodeAgent:
             return self._say(e.WorkerFailed(0.0, number, 0, port))
         return self._say(e.WorkerReady(0.0, number, port))
 
-    async def _why_unfit(self, command: do.StartWorker, hello: Hello, devices: tuple[str, ...]) -> Ending | None:
+    async def _why_unfit(self, command: do.StartWorker, process: do.Process, devices: tuple[str, ...]) -> Ending | None:
         """Return why this node must not be used: the user has excluded it, or its health check fails."""
-        config, where = self._config, f"node {short_id(hello.node)} ({hello.host})"
-        name = excluded_as(config.exclude_nodes, hello.node, hello.host, socket.gethostname())
+        config, where = self._config, f"node {short_id(self._node)} ({self._host})"
+        name = excluded_as(config.exclude_nodes, self._node, self._host, socket.gethostname())
         if name:  # it has joined after the run began
             return Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message=f"{where} is in exclude_nodes, as {name}")
         if not command.check or config.health_check is None:
@@ -244,7 +247,7 @@ class NodeAgent:
         stuck = await self._free_slot(command.predecessors, f"the health check on {socket.gethostname()}")
         if stuck is not None:
             return stuck
-        environ = {**config.process_env(), "RAYLAUNCH_TOKEN": token_of(config.token, hello.process)}
+        environ = {**config.process_env(), "RAYLAUNCH_TOKEN": token_of(config.token, process)}
         environ["CUDA_VISIBLE_DEVICES"] = ",".join(devices)
         cwd = "" if config.command is None else config.command.cwd
         call = functools.partial(run_check, config.health_check, environ, config.code_path, cwd)
@@ -276,7 +279,7 @@ class NodeAgent:
         for number, assignment in command.assignments():
             if number in self._workers:  # otherwise it has ended, which was reported
                 self._background.start(self._run_rank(number, self._workers[number], assignment, run))
-        self._background.start(_in_thread(remove_old_logs, root, run.run_id, generation, config.log_generations))
+        self._background.start(asyncio.to_thread(remove_old_logs, root, run.run_id, generation, config.log_generations))
 
     async def _run_rank(self, number: int, worker: NodeWorker, assignment: do.Assignment, run: RunConfig) -> None:
         generation = assignment.generation
@@ -345,7 +348,7 @@ class NodeAgent:
             if number in self._workers and number not in self._deaths:  # its process may not have started yet
                 self._workers[number].close()
             elif number in self._workers and not self._config.calls_function:
-                # Don't wait until the forkserver notices the end of the worker's store.
+                # Don't wait for the end of the worker's store.
                 self._workers[number].stop(self._config.stop_seconds)
         self._background.start(self._deaths.kill(command.workers, ask=command.ask))
 
@@ -410,23 +413,6 @@ class NodeAgent:
             self._deaths.end(number, REPLACED)
         return True
 
-    async def _keep_alive(self, number: int) -> None:
-        """Send the heartbeats of a worker that runs a command. End it if its lease is over.
-
-        After this node was suspended, every lease seems to be over. So there is one more try.
-        """
-        while number in self._workers:
-            for seconds in (self._config.lease, ANSWER_SECONDS):
-                try:
-                    await asyncio.wait_for(self._heartbeat(number), seconds)
-                    break
-                except asyncio.TimeoutError:
-                    continue
-            else:
-                lease = self._config.lease
-                self._deaths.end(number, f"its lease of {lease:g} s without contact to the coordinator is over")
-                return
-
     def _watch_progress(self, number: int, assignment: do.Assignment, run: RunConfig) -> None:
         last_words = self._deaths.last_words(number)
         if last_words is not None:
@@ -448,10 +434,6 @@ class NodeAgent:
             self._output.follow(source, os.path.join(folder, f"{source.stream}.log"))
 
 
-async def _in_thread(call: Callable[..., None], *arguments: Any) -> None:
-    await asyncio.get_running_loop().run_in_executor(None, call, *arguments)
-
-
 def _start_forkserver(config: WorkerConfig, directory: str, raylet: do.Process) -> ForkserverSupervisor:
     environ = config.process_env()
     environ.update(import_env(use_gpu=config.use_gpu))  # a fork can't use CUDA if this process has initialised it
@@ -462,9 +444,8 @@ def _start_forkserver(config: WorkerConfig, directory: str, raylet: do.Process) 
     settings = ForkserverSettings(
         directory,
         raylet,
-        config.stop_seconds,
+        0.0 if config.calls_function else config.stop_seconds,
         config.lease,
-        config.slot_seconds,
         0.9 * config.start_seconds,  # before the coordinator's time limit, so that it learns which import hangs
         preload=preload,
         code_path=config.code_path if config.calls_function else (),

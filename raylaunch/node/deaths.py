@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import os
 import signal
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -19,6 +18,7 @@ from raylaunch.errors import Ending, EndKind
 from raylaunch.node.background import Background
 from raylaunch.node.forkserver_supervisor import ForkserverSupervisor
 from raylaunch.node.helper_process import printed, worker_log
+from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, end_process, ending_from_status, strays
 from raylaunch.rank.failure_report import watchdog_ending
 from raylaunch.rank.last_words import (
@@ -32,7 +32,7 @@ from raylaunch.rank.last_words import (
 )
 from raylaunch.rank.progress import forget_progress
 
-#: How long to ask the kernel for a process's exit status, and how long to read its log, in seconds.
+#: How long reading a dead process's log may take, in seconds.
 EXPLAIN_SECONDS = 1.0
 #: How long a worker may take to report its error before it is killed, in seconds. It needs the GIL for that.
 ANSWER_SECONDS = 0.1
@@ -45,7 +45,7 @@ TOGETHER_SECONDS = 0.05
 class Deaths:
     """Watches the processes of the node's workers. Runs on the agent's event loop.
 
-    `lost(worker, ending, killed)` is called when a process has ended, and again when more is known of how it ended.
+    `lost(worker, ending, killed)` is called when a process has ended.
     `killed`: the agent killed it on the coordinator's order.
     """
 
@@ -54,15 +54,13 @@ class Deaths:
         token: str,
         directory: str,
         forkserver: ForkserverSupervisor,
+        sessions: RankSessions,
         lost: Callable[[int, Ending, bool], None],
-        *,
-        has_sessions: bool,
     ) -> None:
-        """`has_sessions`: whether the forkserver ends the sessions of the ranks, as it does for commands."""
         self._token = token
         self._directory = directory
         self._forkserver = forkserver
-        self._has_sessions = has_sessions
+        self._sessions = sessions
         self._lost = lost
         self._watches: dict[int, Watch] = {}
         self._processes: dict[int, Process] = {}
@@ -121,8 +119,7 @@ class Deaths:
         """Kill all workers and their ranks at once."""
         for worker in self._watches:
             self.end(worker, reason)
-        if self._watches and self._has_sessions:
-            self._forkserver.kill()
+        self._sessions.kill_all()
 
     async def end_workers(self, seconds: float) -> list[int]:
         """Kill all workers. Returns the pids of those that have not ended within `seconds`."""
@@ -169,13 +166,6 @@ class Deaths:
         if ending is None and not self._forkserver.lives():
             message = "its node's forkserver has ended"
             ending = Ending(EndKind.KILLED, message=message, traceback=self._forkserver.printed())
-        if ending is None and status is None:
-            self._say(worker, Ending(EndKind.KILLED))
-            # The process is just being reaped: Linux 6.15 gives the status after that.
-            until = time.monotonic() + EXPLAIN_SECONDS
-            while status is None and time.monotonic() < until and watch.fileno() >= 0:
-                await asyncio.sleep(0.005)
-                status = watch.exit_status()
         watch.close()
         if ending is None and status is not None:
             ending = ending_from_status(status)
@@ -185,13 +175,10 @@ class Deaths:
                 output = printed(self._directory, worker_log(worker))
                 message = f"its process exited unexpectedly with code {code}"
                 ending = Ending(EndKind.KILLED, message=message, traceback=output)
-        if ending is not None:
-            self._say(worker, ending)
-        self._killed.discard(worker)
-
-    def _say(self, worker: int, ending: Ending) -> None:
+        ending = ending or Ending(EndKind.KILLED)
         self._unreported.discard(worker)
         self._lost(worker, ending, worker in self._killed or ending.message == REPLACED)
+        self._killed.discard(worker)
 
     async def _clean_up(self) -> None:
         """End the processes that dead workers have started, with one search for all workers that die together."""
@@ -203,11 +190,7 @@ class Deaths:
                 found = await loop.run_in_executor(None, strays, self._token, self._directory)
             except OSError:  # no file descriptors are left
                 continue
-            ours = [
-                process
-                for process, parent in found
-                if parent in dead and not (self._has_sessions and self._forkserver.ends(process))
-            ]
+            ours = [process for process, parent in found if parent in dead and process not in self._sessions]
             await self._end_processes(ours, CHILD_SECONDS)
             await asyncio.wait(dead.values())
             for process in dead:

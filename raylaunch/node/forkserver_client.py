@@ -1,23 +1,25 @@
-"""A worker's connection to the node's forkserver, on the agent's event loop. `forkserver.py` lists the calls."""
+"""The agent's connection to one fork of the node's forkserver. `forkserver.py` describes its beginning and end."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import pickle
 import time
 from collections import deque
 from typing import Any
 
-from raylaunch.node.background import Background
-from raylaunch.node.forkserver_supervisor import SOCKET, ForkserverError
-from raylaunch.node.worker import WorkerGoneError
-from raylaunch.rank.function_rank import SIZE_BYTES, frame
+from raylaunch.coordinator.commands import Process
+from raylaunch.node.forkserver_supervisor import SOCKET, ExitStatus, ForkserverError, Imports
+from raylaunch.rank.worker_process import SIZE_BYTES, frame
 
 #: How long to wait for the socket of a forkserver that is restarting, and how often to look for it, in seconds.
 CONNECT_SECONDS = 60.0
 LOOK_SECONDS = 0.02
+
+
+class WorkerGoneError(Exception):
+    """The worker was ended while a method ran."""
 
 
 class ForkserverClient:
@@ -27,23 +29,29 @@ class ForkserverClient:
         self._directory = directory
         self._writer: asyncio.StreamWriter | None = None
         self._answers: deque[asyncio.Future[Any]] = deque()
-        self._background = Background()
+        #: Completes when the fork has ended, or with None when the connection has.
+        self.ended: asyncio.Task[ExitStatus | None]
         #: Whether `close` was called.
         self.closed = False
 
-    async def connect(self) -> None:
-        """Connect, or connect again after the other side has ended. Raises `ForkserverError`, `WorkerGoneError`."""
+    async def fork(self, imports: Imports) -> Process:
+        """Request a fork, or another after its end. Raises `ForkserverError`, `WorkerGoneError`, TimeoutError."""
+        if self._writer is not None:
+            self._writer.close()
         until = time.monotonic() + CONNECT_SECONDS
         while not self.closed:
             try:
                 reader, self._writer = await _open(self._directory)
             except (FileNotFoundError, ConnectionRefusedError):  # no forkserver listens yet
                 if time.monotonic() > until:
-                    raise ForkserverError(f"the node's forkserver didn't start in {CONNECT_SECONDS:g} s") from None
+                    raise TimeoutError(f"the node's forkserver didn't start in {CONNECT_SECONDS:g} s") from None
                 await asyncio.sleep(LOOK_SECONDS)
             else:
                 if not self.closed:
-                    return self._background.start(self._hear(reader, self._writer))
+                    self._writer.write(imports.value)
+                    self.ended = asyncio.get_running_loop().create_task(self._hear(reader))
+                    process: Process = await self.next_answer()
+                    return process
                 self._writer.close()
         raise WorkerGoneError
 
@@ -53,7 +61,7 @@ class ForkserverClient:
             self._writer.write(frame(message))
 
     def call(self, name: str, *arguments: Any) -> asyncio.Future[Any]:
-        """Send a call. Returns a future of the answer, which raises `ForkserverError` if the call has failed."""
+        """Send a call. Returns a future of the answer."""
         self.send((name, arguments))
         return self.next_answer()
 
@@ -62,7 +70,7 @@ class ForkserverClient:
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         # Retrieve the exception: otherwise asyncio logs it if the caller has given up.
         answer.add_done_callback(lambda done: done.cancelled() or done.exception())
-        if self._writer is None or self._writer.is_closing():
+        if self._writer is None or self.closed or self.ended.done():
             answer.set_exception(WorkerGoneError())
         else:
             self._answers.append(answer)
@@ -74,16 +82,23 @@ class ForkserverClient:
         if self._writer is not None:
             self._writer.transport.abort()
 
-    async def _hear(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _hear(self, reader: asyncio.StreamReader) -> ExitStatus | None:
+        error: Exception = WorkerGoneError()
         try:
-            with contextlib.suppress(OSError, EOFError):  # the connection has ended
-                while True:
-                    size = int.from_bytes(await reader.readexactly(SIZE_BYTES), "big")
-                    self._deliver(pickle.loads(await reader.readexactly(size)))  # noqa: S301 - by the run's processes
+            while True:
+                size = int.from_bytes(await reader.readexactly(SIZE_BYTES), "big")
+                message = pickle.loads(await reader.readexactly(size))  # noqa: S301 - by the run's processes
+                if isinstance(message, ExitStatus):
+                    return message
+                if isinstance(message, ForkserverError):
+                    error = message
+                    return None
+                self._deliver(message)
+        except Exception:  # the connection has ended, or the fork died within a message
+            return None
         finally:
-            writer.close()
             while self._answers:
-                self._deliver(WorkerGoneError())
+                self._deliver(error)
 
     def _deliver(self, answer: Any) -> None:
         waiting = self._answers.popleft()

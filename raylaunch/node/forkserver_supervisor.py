@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import json
 import logging
 import signal
@@ -15,7 +16,6 @@ from typing import IO, Any
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import RaylaunchError
 from raylaunch.node.helper_process import HelperError, printed, start_helper
-from raylaunch.node.process_sessions import is_in_session_of
 from raylaunch.node.processes import Watch, end_process, wait_for_end
 
 logger = logging.getLogger("raylaunch")
@@ -26,12 +26,24 @@ SOCKET = "forkserver.sock"
 UNFIT_FILE = "unfit-preload.json"
 #: How long to wait before a dead forkserver is restarted, in seconds.
 RESTART_SECONDS = 0.5
-#: How long a forkserver may take to exit after its last rank has ended, in seconds.
+#: How long a forkserver may take to exit, in seconds.
 END_SECONDS = 3.0
 
 
 class ForkserverError(RaylaunchError):
-    """The forkserver can't be reached, or a call has failed."""
+    """The forkserver can't fork."""
+
+
+class Imports(enum.Enum):
+    """What a fork needs from the forkserver."""
+
+    NONE = b"n"  # it starts a new interpreter
+    PRELOAD = b"p"
+    RAY = b"r"  # `preload` and Ray
+
+
+class ExitStatus(int):
+    """The forkserver's last message about a fork: its raw status, as from os.wait."""
 
 
 @dataclass(frozen=True)
@@ -40,12 +52,10 @@ class ForkserverSettings:
 
     directory: str
     raylet: Process
-    #: The run's `timeouts.stop`.
+    #: How long forks may take to end after the agent's death: `timeouts.stop` for commands, 0 for functions.
     stop_seconds: float
     #: The run's `timeouts.lease`. A forkserver that is stopped (SIGSTOP) for longer is killed.
     lease: float
-    #: How long a rank waits for earlier ranks that don't end after SIGKILL.
-    slot_seconds: float
     #: How long the imports may take.
     import_seconds: float
     preload: tuple[str, ...]
@@ -62,7 +72,7 @@ class ForkserverSettings:
 
 
 def start_forkserver(settings: ForkserverSettings, environ: Mapping[str, str]) -> tuple[Process, IO[bytes]]:
-    """Start a forkserver. Returns its process and a pipe. Once that is closed, it exits after its last command.
+    """Start a forkserver. Returns its process and a pipe. Once that is closed, it ends its forks and exits.
 
     Raises `HelperError`, OSError.
     """
@@ -97,10 +107,6 @@ class ForkserverSupervisor:
         with Watch(self._forkserver) as watch:
             return not watch.doomed()
 
-    def ends(self, process: Process) -> bool:
-        """Whether the forkserver will end this process itself, because it is in the session of a rank."""
-        return self.lives() and is_in_session_of(process, self._forkserver.pid)
-
     def printed(self) -> str:
         """Return the end of the forkserver's output."""
         return printed(self._settings.directory, "forkserver")
@@ -113,13 +119,8 @@ class ForkserverSupervisor:
                 self._settings = replace(self._settings, preload=(), calls_function=False)
                 end_process(self._forkserver, END_SECONDS)
 
-    def kill(self) -> None:
-        """Kill the forkserver, which also kills its ranks. It is restarted."""
-        with Watch(self._forkserver) as watch:
-            watch.kill()
-
     def end(self, at_once: bool) -> None:
-        """End the forkserver after its last rank. Kill it if that takes too long, or `at_once`."""
+        """End the forkserver. Kill it if that takes too long, or `at_once`."""
         with self._lock:
             self._ending = True
             self.needed.set()
@@ -128,7 +129,7 @@ class ForkserverSupervisor:
             watch.kill(signal.SIGTERM)  # has an effect only while it imports; it has no ranks then
             watch.kill(signal.SIGCONT)
         if not at_once:
-            self._thread.join(self._settings.stop_seconds + END_SECONDS)
+            self._thread.join(END_SECONDS)
         end_process(self._forkserver, END_SECONDS)
 
     def _keep(self) -> None:

@@ -19,9 +19,9 @@ class NoBinding(Exception):  # noqa: N818 - not an error: the rank runs without 
     """The rank can't be bound. The message says why."""
 
 
-def binding(command: RankCommand | None, assignment: Assignment, *, use_gpu: bool) -> tuple[tuple[int, ...], str]:
+def binding(command: RankCommand, assignment: Assignment, *, use_gpu: bool) -> tuple[tuple[int, ...], str]:
     """Return the CPUs to which a rank is bound. If binding isn't possible, return () and a message for its stderr."""
-    if command is None or not command.numa_binding:
+    if not command.numa_binding:
         return (), ""
     gpu = assignment.devices[assignment.own_devices[0]] if use_gpu else None
     try:

@@ -1,177 +1,106 @@
 """The process sessions of ranks that run commands: finds their processes, and ends whole sessions.
 
-The forkserver uses this in its event loop, so nothing here blocks. Only /proc and the standard library are used.
+The rank gets SIGTERM first, because it may need the other processes in order to save. They get SIGTERM when it has
+ended. At the deadline all get SIGKILL. Only /proc and the standard library are used.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
-import selectors
 import signal
 import time
-from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
+from collections.abc import Collection
+from dataclasses import dataclass
 
 from raylaunch.coordinator.commands import Process
-from raylaunch.linux import PARENT, SESSION, STATE, open_pidfd, start_time, stat_fields
-from raylaunch.node.processes import Watch
+from raylaunch.linux import SESSION, STATE, start_time, stat_fields
+from raylaunch.node.processes import END_LOOK_SECONDS, Watch
 
 
 @dataclass(eq=False)
 class RankSession:
-    """The session of one rank, with all processes in it."""
+    """The session of one rank. The rank's pid is also the session's id."""
 
-    #: The rank's process, a child of this process. Its pid is also the session's id.
-    leader: int
+    leader: Process
     generation: int
-    #: Called with the leader's raw exit status, as from os.wait.
-    tell: Callable[[int], None]
-    #: The leader's pidfd. -1: the leader has ended.
-    pidfd: int
-    #: When the remaining processes get SIGKILL. None: the session is not being ended.
-    deadline: float | None = None
-    killed: bool = False
-    #: The living processes of a session that is being ended.
-    watched: dict[Process, Watch] = field(default_factory=dict)
+    #: When the remaining processes get SIGKILL.
+    deadline: float = math.inf
+    #: Ends the session. Its result is the leader's pid if the leader doesn't end, and otherwise 0.
+    ending: asyncio.Task[int] | None = None
 
 
 class RankSessions:
-    """The sessions that this process has started and that have not ended."""
+    """The sessions on this node. A session that has not ended `patience` seconds after SIGKILL is given up."""
 
-    def __init__(self, selector: selectors.BaseSelector, gone: Callable[[int], None], patience: float) -> None:
-        """Register callbacks as the selector's `data`.
-
-        `gone` is called each time a whole session has ended, with 0. A session that has not ended `patience` seconds
-        after SIGKILL is given up. If its leader still runs, `gone` gets the leader's pid.
-        """
-        self._selector = selector
-        self._gone = gone
+    def __init__(self, stop_seconds: float, patience: float) -> None:
+        self._stop_seconds = stop_seconds
         self._patience = patience
-        self._sessions: set[RankSession] = set()
-        self._to_look_at: set[RankSession] = set()
+        self._sessions: dict[int, RankSession] = {}
+        self._next_search: asyncio.Task[dict[int, list[Process]]] | None = None
 
-    def __contains__(self, session: object) -> bool:
-        return session in self._sessions
+    def __contains__(self, process: Process) -> bool:
+        fields = stat_fields(process.pid)
+        return bool(fields) and int(fields[SESSION]) in self._sessions
 
-    def __len__(self) -> int:
-        return len(self._sessions)
-
-    def add(self, leader: int, generation: int, tell: Callable[[int], None]) -> RankSession:
-        """Add the session of `leader`, a child of this process."""
-        session = RankSession(leader, generation, tell, open_pidfd(leader))
-        self._sessions.add(session)
-        self._selector.register(session.pidfd, selectors.EVENT_READ, lambda: self._ended(session))
+    def add(self, leader: Process, generation: int) -> RankSession:
+        """Add the session of a rank."""
+        session = self._sessions[leader.pid] = RankSession(leader, generation)
         return session
 
-    def end(self, session: RankSession, seconds: float) -> None:
-        """End a session: SIGTERM now, SIGKILL after `seconds`. A second call can only shorten that time."""
-        deadline = time.monotonic() + seconds
-        if session.deadline is None or deadline < session.deadline:
-            session.deadline = deadline
-            self._to_look_at.add(session)
+    def end(self, session: RankSession, seconds: float) -> asyncio.Task[int]:
+        """End a session within `seconds`. A second call can only shorten that time. Returns `session.ending`."""
+        session.deadline = min(session.deadline, time.monotonic() + seconds)
+        session.ending = session.ending or asyncio.get_running_loop().create_task(self._end(session))
+        return session.ending
 
-    def end_older(self, generation: int, seconds: float) -> bool:
-        """End the sessions of older generations. Returns whether there are any."""
-        older = [session for session in self._sessions if session.generation < generation]
-        for session in older:
-            self.end(session, seconds)
-        return bool(older)
+    def kill_all(self) -> None:
+        """End all sessions at once."""
+        for session in self._sessions.values():
+            self.end(session, 0.0)
 
-    def end_all(self, seconds: float) -> None:
-        """End all sessions."""
-        for session in self._sessions:
-            self.end(session, seconds)
+    async def end_older(self, generation: float = math.inf) -> int:
+        """End the sessions of older generations, and wait. Returns the pid of a rank that doesn't end, or 0."""
+        older = [self.end(one, self._stop_seconds) for one in self._sessions.values() if one.generation < generation]
+        return max([await asyncio.shield(ending) for ending in older], default=0)
 
-    def go_on(self) -> float | None:
-        """Do what is due. Returns the seconds until the next call is needed, or None."""
-        if self._to_look_at:
-            self._look()
-            return 0.0
-        now, next_one = time.monotonic(), math.inf
-        for session in [session for session in self._sessions if session.deadline is not None]:
-            assert session.deadline is not None
-            given_up = session.deadline + self._patience
-            if now >= given_up:
-                self._forget(session, stuck=session.leader if session.pidfd >= 0 else 0)
-                return 0.0
-            if now >= session.deadline and not session.killed:
-                session.killed = True
-                for watch in session.watched.values():
+    async def _end(self, session: RankSession) -> int:
+        try:
+            await self._end_process(session.leader, session, patience=0.0)
+            while others := await self._members(session):
+                if not all(await asyncio.gather(*(self._end_process(one, session, self._patience) for one in others))):
+                    break
+            # The leader looks like a zombie before its last thread has ended.
+            return 0 if await self._end_process(session.leader, session, self._patience) else session.leader.pid
+        finally:
+            del self._sessions[session.leader.pid]
+
+    async def _end_process(self, process: Process, session: RankSession, patience: float) -> bool:
+        """Return whether the process has ended, at the latest `patience` seconds after the deadline."""
+        with Watch(process) as watch:
+            if time.monotonic() < session.deadline:
+                watch.kill(signal.SIGTERM)
+                watch.kill(signal.SIGCONT)  # a stopped process gets SIGTERM only when it continues
+            while watch.alive():
+                late = time.monotonic() - session.deadline
+                if late >= 0:
                     watch.kill()
-            next_one = min(next_one, given_up if session.killed else session.deadline)
-        return None if next_one == math.inf else next_one - now
+                if late >= patience:
+                    return False
+                await asyncio.sleep(END_LOOK_SECONDS)
+        return True
 
-    def close(self) -> None:
-        """Close all file descriptors, in a fork. The sessions are not touched."""
-        for session in self._sessions:
-            for watch in session.watched.values():
-                watch.close()
-            if session.pidfd >= 0:
-                os.close(session.pidfd)
+    async def _members(self, session: RankSession) -> list[Process]:
+        """Return a session's living processes. Sessions that end together share one search."""
 
-    def _look(self) -> None:
-        """Find the processes of sessions that are being ended. They are killed after the deadline.
+        async def search() -> dict[int, list[Process]]:
+            await asyncio.sleep(END_LOOK_SECONDS / 2)
+            self._next_search = None
+            return members(self._sessions)
 
-        The rank gets SIGTERM first, and the others when it has ended.
-        """
-        sessions, self._to_look_at = self._to_look_at & self._sessions, set()
-        found = members([session.leader for session in sessions])
-        for session in sessions:
-            living = found[session.leader]
-            for process in living:
-                if process not in session.watched:
-                    self._watch(session, process)
-            if not living and session.pidfd < 0:  # the leader looks like a zombie before its last thread has ended
-                self._forget(session)
-
-    def _watch(self, session: RankSession, process: Process) -> None:
-        watch = Watch(process)
-        if watch.fileno() < 0:  # it has ended; look again for others
-            self._to_look_at.add(session)
-            return
-        session.watched[process] = watch
-        self._selector.register(watch.fileno(), selectors.EVENT_READ, lambda: self._member_gone(session, process))
-        assert session.deadline is not None
-        if time.monotonic() >= session.deadline:
-            watch.kill()
-        elif process.pid == session.leader or session.pidfd < 0:  # the rank may need the others in order to save
-            _terminate(watch)
-
-    def _member_gone(self, session: RankSession, process: Process) -> None:
-        watch = session.watched.pop(process)
-        self._selector.unregister(watch.fileno())
-        watch.close()
-        if not session.watched:
-            self._to_look_at.add(session)
-
-    def _ended(self, session: RankSession) -> None:
-        self._selector.unregister(session.pidfd)
-        os.close(session.pidfd)
-        session.pidfd = -1
-        # The leader is reaped after its whole session has ended. Until then no other process can get its pid.
-        result = os.waitid(os.P_PID, session.leader, os.WEXITED | os.WNOWAIT | os.WNOHANG)
-        if result is not None:  # None: the kernel has not ended it, and it was given up
-            session.tell(result.si_status << 8 if result.si_code == os.CLD_EXITED else result.si_status)
-        for watch in session.watched.values():
-            _terminate(watch)
-        if session.deadline is not None:
-            self._to_look_at.add(session)
-
-    def _forget(self, session: RankSession, stuck: int = 0) -> None:
-        """Forget a session: all its processes have ended, or it was given up."""
-        for process in list(session.watched):
-            self._member_gone(session, process)
-        if session.pidfd >= 0:
-            self._ended(session)
-        os.waitpid(session.leader, os.WNOHANG)
-        self._sessions.discard(session)
-        self._gone(stuck)
-
-
-def _terminate(watch: Watch) -> None:
-    watch.kill(signal.SIGTERM)
-    watch.kill(signal.SIGCONT)  # a stopped process gets SIGTERM only when it continues
+        self._next_search = self._next_search or asyncio.get_running_loop().create_task(search())
+        return (await self._next_search)[session.leader.pid]
 
 
 def members(sessions: Collection[int]) -> dict[int, list[Process]]:
@@ -198,10 +127,3 @@ def _may_signal(pid: int) -> bool:
     except ProcessLookupError:  # it has ended meanwhile
         pass
     return True
-
-
-def is_in_session_of(process: Process, parent: int) -> bool:
-    """Whether the leader of a process's session is a child of `parent`. The leader may be a zombie."""
-    fields = stat_fields(process.pid)
-    leader = stat_fields(int(fields[SESSION])) if fields else []
-    return bool(leader) and int(leader[PARENT]) == parent

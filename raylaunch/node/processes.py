@@ -8,12 +8,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import fcntl
 import os
 import re
 import select
 import signal as _signal
-import struct
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -35,10 +33,6 @@ from raylaunch.linux import (
 )
 from raylaunch.rank.last_words import last_words_path
 
-#: `struct pidfd_info` of Linux 6.15: mask, cgroupid, eleven ids, exit_code. Later versions only add fields at the end.
-_PIDFD_INFO = struct.Struct("=QQ11Ii")
-_PIDFD_GET_INFO = (3 << 30) | (_PIDFD_INFO.size << 16) | (0xFF << 8) | 11  # _IOWR(0xFF, 11, struct pidfd_info)
-_PIDFD_INFO_EXIT = 1 << 3
 _PF_EXITING = 0x4  # linux/sched.h
 #: The name of a file of last words: pid and start time.
 _LAST_WORDS = re.compile(r"(\d+)-(\d+)\.txt")
@@ -112,24 +106,13 @@ class Watch:
                 send_signal(self._fd, signal)
 
     def exit_status(self) -> int | None:
-        """Return the raw status, as os.wait does, or None if the process runs or the status is unknown.
-
-        /proc has the status of a zombie. When the parent has reaped the process, Linux 6.15 and later still give the
-        status to holders of a pidfd. A forkserver reaps a function's process after a second.
-        """
+        """Return the raw status, as os.wait does, or None if the process runs or has been reaped."""
         if self._fd < 0 or self.alive():
             return None
         fields = stat_fields(self._process.pid)
         if fields and fields[STATE] in (b"Z", b"X") and int(fields[STARTED]) == self._process.started:
             return int(fields[EXIT_CODE])
-        info = bytearray(_PIDFD_INFO.size)
-        struct.pack_into("=Q", info, 0, _PIDFD_INFO_EXIT)
-        try:
-            fcntl.ioctl(self._fd, _PIDFD_GET_INFO, info)
-        except OSError:  # before Linux 6.15
-            return None
-        mask, *_, status = _PIDFD_INFO.unpack(info)
-        return int(status) if mask & _PIDFD_INFO_EXIT else None
+        return None
 
     def close(self) -> None:
         """Close the pidfd."""
@@ -152,14 +135,9 @@ def ending_from_status(status: int) -> Ending:
     return Ending(EndKind.EXITED, exit_code=code) if code else Ending(EndKind.RETURNED)
 
 
-def end_process(process: Process, seconds: float, *, patience: float = 0.0) -> bool:
-    """Kill a process with SIGKILL, also a stopped one. Returns whether it has ended within `seconds`.
-
-    `patience`: wait this many seconds for its end before SIGKILL, because something else is ending it.
-    """
+def end_process(process: Process, seconds: float) -> bool:
+    """Kill a process with SIGKILL, also a stopped one. Returns whether it has ended within `seconds`."""
     with Watch(process) as watch:
-        if watch.wait(patience):
-            return True
         watch.kill()
         return watch.wait(seconds)
 

@@ -2,57 +2,122 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any, Protocol
+import abc
+import asyncio
+import os
+from typing import Any
 
+import ray
+
+from raylaunch.command import Entry, RankCommand
 from raylaunch.coordinator.commands import Assignment, Process
-from raylaunch.errors import Ending
-from raylaunch.rank.worker_config import RunConfig
+from raylaunch.errors import Ending, EndKind
+from raylaunch.node.forkserver_client import ForkserverClient
+from raylaunch.node.forkserver_supervisor import Imports
+from raylaunch.node.helper_process import log_path, printed, worker_log
+from raylaunch.node.numa import binding
+from raylaunch.rank.env import import_env
+from raylaunch.rank.paths import log_root
+from raylaunch.rank.worker_config import RunConfig, WorkerConfig
+from raylaunch.rank.worker_process import ForkOrder, RankSettings, WorkerSettings
 
 
-@dataclass(frozen=True)
-class Hello:
-    """The first report of a worker."""
+class NodeWorker(abc.ABC):
+    """One worker: calls to its process (`rank/worker_process.py`). After its end they raise `WorkerGoneError`."""
 
-    node: str
-    host: str
-    process: Process
-    versions: dict[str, str]
+    def __init__(self, worker: int, config: WorkerConfig, directory: str) -> None:
+        self._worker = worker
+        self._config = config
+        self._command = config.command or RankCommand(Entry.FUNCTION, "")
+        self._preload = config.preload
+        self._directory = directory
+        self._host = ray.util.get_node_ip_address()
+        #: The name of the log for what the process prints before it becomes a rank.
+        self._log = worker_log(worker)
+        self._process = Process(0, 0)
+        self._client = ForkserverClient(directory)
 
-
-class WorkerGoneError(Exception):
-    """The worker was ended while a method ran."""
-
-
-class NodeWorker(Protocol):
-    """One worker. If it has ended, its methods raise `WorkerGoneError`."""
-
-    async def start(self) -> Hello | Ending:
+    @abc.abstractmethod
+    async def start(self) -> Process | Ending:
         """Start its process."""
 
     async def prepare(self) -> int | Ending:
         """Prepare it as a spare: import what a rank needs, and open a store. Returns the store's port."""
+        config = self._config
+        self._client.send(
+            WorkerSettings(
+                worker=self._worker,
+                directory=self._directory,
+                token=config.token,
+                lease=config.lease,
+                host=self._host,
+                log_root=config.log_dir or log_root(),
+                code_path=config.code_path,
+                preload=self._preload,
+                backend=config.backend,
+                use_gpu=config.use_gpu,
+                virtual_local_rank=config.virtual_local_rank,
+                process_group_seconds=config.process_group_seconds,
+                command=self._command,
+                namespace=ray.get_runtime_context().namespace if config.uses_ray else None,
+            )
+        )
+        port: int | Ending = await self._client.call("prepare")
+        return port
 
     async def answer(self) -> None:
         """Return when the process has answered a ping."""
+        await self._client.call("answer")
 
+    @abc.abstractmethod
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """Turn it into a rank that has joined its process group. Returns why that failed, or None."""
 
+    @abc.abstractmethod
     async def run(self) -> Ending:
         """Wait until the rank's function or command has ended. Returns how it ended."""
 
+    @abc.abstractmethod
     def rank_pid(self) -> int:
         """Return the pid of the rank's process, or 0 if it hasn't started."""
 
+    @abc.abstractmethod
     async def result(self) -> Any:
         """Return a reference to a tuple with the function's value, or an `Ending` if the process has failed since."""
 
+    @abc.abstractmethod
     async def exception(self) -> bytes | None:
         """Return the pickled exception that ended the rank, if there is one."""
 
+    @abc.abstractmethod
     def stop(self, seconds: float) -> None:
         """Send SIGTERM to the rank. It has this many seconds to end."""
 
     def close(self) -> None:
-        """End the worker and all that belongs to it."""
+        """End the worker and all that belongs to it. Its process ends by itself, or the agent kills it."""
+        self._client.close()
+        log_path(self._directory, self._log).unlink(missing_ok=True)
+
+    async def _fork(self, imports: Imports) -> Process:
+        """Start the worker's process. See `ForkserverClient.fork`."""
+        self._process = await self._client.fork(imports)
+        # In a thread, because the user's folder may be on a file system that hangs.
+        self._client.send(await asyncio.to_thread(self._order, fresh_interpreter=imports is Imports.NONE))
+        await self._client.next_answer()
+        return self._process
+
+    def _order(self, *, fresh_interpreter: bool) -> ForkOrder:
+        config, log = self._config, str(log_path(self._directory, self._log))
+        cwd = self._command.cwd if os.path.isdir(self._command.cwd) else os.getcwd()
+        env = {**config.process_env(), "RAYLAUNCH_AGENT": self._directory, "RAYLAUNCH_LEASE": str(config.lease)}
+        if config.calls_function:
+            env.update(import_env(use_gpu=config.use_gpu))
+        return ForkOrder(Entry.FUNCTION, "", (), cwd, env, log, log, fresh_interpreter)
+
+    def _died_at_start(self) -> Ending:
+        output = printed(self._directory, self._log) or printed(self._directory, "forkserver")
+        return Ending(EndKind.KILLED, message="its process or its forkserver ended while it started", traceback=output)
+
+    def _rank(self, assignment: Assignment, run: RunConfig, function: str = "") -> RankSettings:
+        cpus, note = binding(self._command, assignment, use_gpu=self._config.use_gpu)
+        return RankSettings(assignment, run.run_id, run.max_restarts, function, cpus, note)

@@ -1,4 +1,4 @@
-"""Turns a fork of the forkserver into a rank that behaves like `python -u script.py`.
+"""Turns a fork of the forkserver into a worker, or into a rank that behaves like `python -u script.py`.
 
 The forkserver calls `become` in the fork, at the bottom of the stack. So the interpreter itself handles the command's
 end, whether by an exception, sys.exit or its last line. That includes exit handlers, threads, flushes and exit code.
@@ -13,7 +13,6 @@ import importlib.machinery
 import io
 import itertools
 import os
-import pickle
 import random
 import runpy
 import signal
@@ -22,7 +21,6 @@ import sys
 import types
 import zipfile
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from traceback import walk_tb
 from types import TracebackType
@@ -30,55 +28,27 @@ from typing import Any, NoReturn
 
 from raylaunch.command import Entry
 from raylaunch.linux import set_title
+from raylaunch.rank.command_store import CommandStore
 from raylaunch.rank.failure_report import record
-from raylaunch.rank.function_rank import serve
+from raylaunch.rank.function_rank import FunctionRank
 from raylaunch.rank.last_words import note_session
 from raylaunch.rank.progress import high_descriptor, show_progress
+from raylaunch.rank.train_function import ending_before_call
+from raylaunch.rank.worker_process import ForkOrder, WorkerSettings, own_process, receive, send
 
 #: A shell's exit codes for a program that doesn't exist, and for one that can't be executed.
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 
 
-@dataclass(frozen=True)
-class ForkOrder:
-    """What the forkserver needs to start a rank's process."""
-
-    generation: int
-    entry: Entry
-    target: str
-    args: tuple[str, ...]
-    cwd: str
-    #: All environment variables.
-    env: dict[str, str]
-    #: The files for stdout and stderr.
-    stdout: str
-    stderr: str
-    fresh_interpreter: bool
-    #: The worker's file of last words, by which the rank's own processes are found (see `processes.strays`). "": none.
-    mark: str
-    #: The CPUs to which the rank is bound. Empty: all.
-    cpus: tuple[int, ...] = ()
-    #: What `ps` shows for the process. "": no change. A program or a fresh interpreter keeps its own command line.
-    title: str = ""
-
-
-def become_when_ordered(orders: socket.socket) -> None:
-    """Wait for an order, and do what it says. Exit if the connection ends without one."""
-    os.setsid()  # already here: the forkserver finds the processes of a rank by their session
-    with orders, orders.makefile("rb") as file:
-        pickled = file.read()
-    if not pickled:
-        os._exit(0)
-    become(pickle.loads(pickled))  # noqa: S301 - by the forkserver
-
-
-def become(order: ForkOrder, connection: socket.socket | None = None) -> None:
-    """Set up this process as ordered, in a session of its own, and run its program.
-
-    `connection`: to the agent, which says what function to run.
-    """
-    if os.getsid(0) != os.getpid():
-        os.setsid()
+def become(connection: socket.socket) -> None:
+    """Report this process to the agent, wait for a `ForkOrder`, and carry it out in a new session."""
+    os.setsid()
+    set_title("raylaunch spare")
+    send(connection, own_process())
+    order: ForkOrder = receive(connection)
+    serves = order.entry is Entry.FUNCTION
+    if not serves:
+        connection.close()
     if order.mark:
         note_session(order.mark)
     if order.cpus:
@@ -90,7 +60,7 @@ def become(order: ForkOrder, connection: socket.socket | None = None) -> None:
     os.chdir(order.cwd)
     if order.entry is Entry.PROGRAM:
         _execute([order.target, *order.args])
-    if order.fresh_interpreter and connection is not None:
+    if order.fresh_interpreter and serves:
         connection.set_inheritable(True)
         _execute([sys.executable, "-u", "-c", _SERVE.format(str(Path(__file__).parents[2])), str(connection.fileno())])
     if order.fresh_interpreter:
@@ -110,9 +80,9 @@ def become(order: ForkOrder, connection: socket.socket | None = None) -> None:
     sys.argv = [order.target, *order.args]
     sys.orig_argv = [sys.executable, "-u", *(["-m"] if order.entry is Entry.MODULE else []), *sys.argv]
     try:
-        if connection is not None:
+        if serves:
             sys.argv = [sys.executable]
-            return serve(connection)
+            serve(connection)
         _RUN[order.entry](order.target, main)
     except SystemExit:
         raise
@@ -122,6 +92,21 @@ def become(order: ForkOrder, connection: socket.socket | None = None) -> None:
         # The interpreter prints the exception by the command's own hook, if it has set one, and without our frames.
         sys.excepthook = _without_our_frames(sys.excepthook)
         raise
+
+
+def serve(connection: socket.socket) -> NoReturn:
+    """Carry out the agent's calls to a `WorkerProcess`. Exit when the connection ends."""
+    set_title("raylaunch spare")
+    send(connection, None)
+    settings: WorkerSettings = receive(connection)
+    worker = FunctionRank(settings) if settings.command.entry is Entry.FUNCTION else CommandStore(settings)
+    while True:
+        name, arguments = receive(connection)
+        try:
+            answer = getattr(worker, name)(*arguments)
+        except Exception as error:
+            answer = ending_before_call(error)
+        send(connection, answer)
 
 
 def _redirect(order: ForkOrder) -> None:
@@ -208,7 +193,7 @@ def _safe_path() -> bool:
 _SERVE = """
 import socket, sys
 sys.path.append({!r})
-from raylaunch.rank.function_rank import serve
+from raylaunch.rank.fork import serve
 connection = socket.socket(fileno=int(sys.argv.pop()))
 connection.set_inheritable(False)
 serve(connection)

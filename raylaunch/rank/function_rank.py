@@ -16,89 +16,37 @@ import gc
 import importlib
 import json
 import os
-import pickle
 import socket
 import sys
 import threading
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import IO, Any
 
 from raylaunch.agent_socket import NOTICE, ask_agent
 from raylaunch.context import context_in, enter_context
-from raylaunch.coordinator.commands import Assignment, Process
-from raylaunch.errors import UNFIT, Ending, EndKind, ending_of
-from raylaunch.linux import open_memory_file, set_title, start_time
+from raylaunch.errors import Ending, EndKind, ending_of
+from raylaunch.linux import open_memory_file, set_title
 from raylaunch.rank import env as worker_env
 from raylaunch.rank import process_group
 from raylaunch.rank.function_file import cloudpickle, read_function
-from raylaunch.rank.heartbeat import start_heartbeat
-from raylaunch.rank.last_words import LastWords, token_of
-from raylaunch.rank.network_interface import gloo_interface
-from raylaunch.rank.paths import RankFiles, make_rank_folder, no_logs
+from raylaunch.rank.paths import RankFiles, no_logs
 from raylaunch.rank.progress import show_progress
 from raylaunch.rank.train_function import NoRetry, ending_before_call, function_name, run_function
 from raylaunch.rank.worker_actor import after_ray_import, connect_to_ray
+from raylaunch.rank.worker_process import RankSettings, WorkerProcess, WorkerSettings, unfit
 
 #: How long train_fn's threads may continue after its return before the user is told, in seconds.
 NOTICE_SECONDS = 10.0
-#: How many bytes the size of a message takes.
-SIZE_BYTES = 8
 
 
-@dataclass(frozen=True)
-class WorkerSettings:
-    """What a worker needs before it has a rank."""
-
-    worker: int
-    #: The agent's folder and token.
-    directory: str
-    token: str
-    lease: float
-    #: The address that Ray uses for this node.
-    host: str
-    #: The folder of all logs on this node.
-    log_root: str
-    code_path: tuple[str, ...]
-    preload: tuple[str, ...]
-    backend: str | None
-    use_gpu: bool
-    virtual_local_rank: bool
-    process_group_seconds: float
-    role: str
-    #: The namespace of the driver's Ray session. None: the function can't use Ray.
-    namespace: str | None
-
-
-@dataclass(frozen=True)
-class RankSettings:
-    """What a worker needs to become a rank."""
-
-    assignment: Assignment
-    run_id: str
-    max_restarts: int
-    #: The file with the function. See `function_file.py`.
-    function: str
-    #: The CPUs to which the rank is bound. Empty: all.
-    cpus: tuple[int, ...]
-    #: A message for the rank's stderr.
-    note: str
-
-
-class FunctionRank:
+class FunctionRank(WorkerProcess):
     """train_fn in a process: its imports, its process group, its call and its value."""
 
     def __init__(self, settings: WorkerSettings) -> None:
-        self._settings = settings
-        os.environ["RAYLAUNCH_TOKEN"] = token_of(settings.token, _own_process())
+        super().__init__(settings)
         sys.path += [path for path in settings.code_path if path not in sys.path and os.path.isdir(path)]
-        self._last_words = LastWords(settings.directory)
         self._last_words.leave_when_asked(self._pending_error)
-        start_heartbeat(settings.worker, settings.directory, settings.lease, self._last_words)
-        self._store: Any = None
-        #: gloo's interface, by whether the group has several nodes. A spare finds it in advance.
-        self._interfaces: dict[bool, str] = {}
         self._call: Callable[[], Any] | None = None
         self._no_retry: NoRetry = ()
         self._value: Any = None
@@ -122,14 +70,10 @@ class FunctionRank:
         gc.enable()
         if (namespace := self._settings.namespace) is not None:
             after_ray_import(lambda: connect_to_ray(self._settings.worker, self._settings.directory, namespace))
-        self._store, port = process_group.open_store(self._settings.host)  # imports torch, if `preload` doesn't
-        self._interfaces = {nodes > 1: gloo_interface(self._settings.host, nodes=nodes) for nodes in (1, 2)}
+        port = self._open_store()  # imports torch, if `preload` doesn't
         show_progress(self._last_words.path)
         process_group.after_each_step(self._keep_group)
         return port
-
-    def answer(self) -> None:
-        """Answer a ping."""
 
     def import_ray(self) -> None:
         """Import Ray, which makes this spare an actor. A thread does it, so that the spare still answers pings."""
@@ -149,29 +93,12 @@ class FunctionRank:
         if self._ray_import is not None:
             self._ray_import.join()
         try:
-            files = make_rank_folder(settings.log_root, rank.run_id, assignment.generation, assignment.rank)
-            _redirect(files)
+            _redirect(self._set_up(rank))
         except OSError as error:
-            message = f"on {socket.gethostname()} ({settings.host}): {no_logs(settings.log_root, error)}"
-            return Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message=message, fatal=True)
+            return unfit(settings.host, no_logs(settings.log_root, error))
         self._last_words.note_stderr()
-        if rank.note:
-            _print(rank.note)
         if rank.cpus:
             os.sched_setaffinity(0, rank.cpus)
-        os.environ.update(
-            worker_env.rank_env(
-                assignment,
-                run_id=rank.run_id,
-                max_restarts=rank.max_restarts,
-                error_file=files.error,
-                virtual_local_rank=settings.virtual_local_rank,
-                use_gpu=settings.use_gpu,
-                role=settings.role,
-            )
-        )
-        os.environ.update(worker_env.tracker_env(os.environ, rank.run_id, assignment.rank))
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", self._interfaces[assignment.num_nodes > 1])
         enter_context(context_in(os.environ))
         try:
             call, self._no_retry = read_function(rank.function)
@@ -260,46 +187,6 @@ def cannot_send(error: BaseException) -> Ending:
     message = f"its return value can't be sent to the driver: {error!r}"
     trace = ending_of(error).traceback
     return Ending(EndKind.CANNOT_WORK, message=message, traceback=trace, fatal=True)
-
-
-def serve(connection: socket.socket) -> None:
-    """Report this process to the agent, and carry out its calls until the connection ends."""
-    set_title("raylaunch spare")
-    with connection.makefile("wb") as answers, connection.makefile("rb") as calls:
-        _send(answers, _own_process())
-        rank = FunctionRank(_receive(calls))
-        while True:
-            name, arguments = _receive(calls)
-            try:
-                answer = getattr(rank, name)(*arguments)
-            except Exception as error:
-                answer = ending_before_call(error)
-            _send(answers, answer)
-
-
-def frame(message: Any) -> bytes:
-    """Return the pickled message with a length prefix."""
-    data = pickle.dumps(message)
-    return len(data).to_bytes(SIZE_BYTES, "big") + data
-
-
-def _send(file: IO[bytes], message: Any) -> None:
-    try:
-        file.write(frame(message))
-        file.flush()
-    except OSError:  # the agent has closed the connection
-        os._exit(0)
-
-
-def _receive(file: IO[bytes]) -> Any:
-    size = file.read(SIZE_BYTES)
-    if not size:
-        os._exit(0)
-    return pickle.loads(file.read(int.from_bytes(size, "big")))  # noqa: S301 - by the node's agent
-
-
-def _own_process() -> Process:
-    return Process(os.getpid(), start_time(os.getpid()) or 0)
 
 
 def _print(text: str) -> None:

@@ -67,7 +67,7 @@ class LastWords:
         Path(directory).mkdir(mode=0o700, parents=True, exist_ok=True)
         self.path = last_words_path(directory, Process(self._pid, start_time(self._pid) or 0))
         # Kept open, because opening it at the end could fail: in a signal handler, or with no file descriptors left.
-        self._file = self.path.open("wb", buffering=0)
+        self._file = self.path.open("ab", buffering=0)
         with contextlib.suppress(OSError):  # a full disk
             self._file.write(_session_note())
         # Only the current thread, as in Ray: the frames of other threads would be read without the GIL.

@@ -14,8 +14,8 @@ from raylaunch.node import agent as module
 from raylaunch.node import deaths
 from raylaunch.node.agent import NodeAgent
 from raylaunch.node.background import Background
+from raylaunch.node.forkserver_client import WorkerGoneError
 from raylaunch.node.processes import end_process
-from raylaunch.node.worker import WorkerGoneError
 
 
 class NoDeaths(dict):
@@ -76,8 +76,8 @@ def test_deaths_at_once_need_one_search(tmp_path, monkeypatch):
             "token",
             str(tmp_path),
             SimpleNamespace(lives=lambda: True),
+            (),
             lambda worker, *_: lost.append(worker),
-            has_sessions=False,
         )
         for worker in range(5):
             watched.watch(worker, Process(2**22 + 1 + worker, 1))  # no pid is that high: it has ended
@@ -96,7 +96,7 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
     async def story() -> None:
         agent._workers, agent._hangs = {1: SimpleNamespace(close=list)}, SimpleNamespace(forget=str)
         forkserver = SimpleNamespace(lives=lambda: True)
-        agent._deaths = deaths.Deaths("token", str(tmp_path), forkserver, agent._lost, has_sessions=False)
+        agent._deaths = deaths.Deaths("token", str(tmp_path), forkserver, (), agent._lost)
         agent._deaths.watch(1, known)
         assert end_process(known, 60)
         agent._deaths._note(1)

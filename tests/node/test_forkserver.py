@@ -19,72 +19,65 @@ import psutil
 import pytest
 from harness import eventually, runs
 
-from raylaunch.command import Entry
+from raylaunch.command import Entry, RankCommand
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, EndKind
 from raylaunch.linux import start_time
-from raylaunch.node.forkserver_client import ForkserverClient
+from raylaunch.node.command_worker import CommandWorker
+from raylaunch.node.forkserver_client import WorkerGoneError
 from raylaunch.node.forkserver_supervisor import (
-    SOCKET,
-    ForkserverError,
     ForkserverSettings,
     ForkserverSupervisor,
     start_forkserver,
 )
 from raylaunch.node.helper_process import HelperError, printed
-from raylaunch.node.process_sessions import is_in_session_of
-from raylaunch.node.processes import Watch, end_process, strays
-from raylaunch.node.worker import WorkerGoneError
-from raylaunch.rank.fork import ForkOrder
-from raylaunch.rank.function_rank import frame
+from raylaunch.node.process_sessions import RankSessions
+from raylaunch.node.processes import Watch, end_process, ending_from_status, strays
 from raylaunch.rank.last_words import last_words_path
 from raylaunch.rank.process_group import DDP_MODULE
+from raylaunch.rank.worker_config import WorkerConfig
+from raylaunch.rank.worker_process import ForkOrder
 
 SECONDS = 100.0
 
 
 class Client:
-    """Blocking calls of a `ForkserverClient`."""
+    """Blocking calls of a `CommandWorker`, whose rank gets the test's order."""
 
-    def __init__(self, directory):
-        self.loop, self.client, self.prepared = asyncio.new_event_loop(), ForkserverClient(directory), False
-        self.do(self.client.connect)
+    def __init__(self, node, directory):
+        config = replace(
+            WorkerConfig(*[None] * len(WorkerConfig.__match_args__)),
+            token="token",
+            lease=SECONDS,
+            log_dir=str(node.folder),
+            stop_seconds=node.settings.stop_seconds,
+            command=RankCommand(Entry.PROGRAM, "true"),
+        )
+        object.__setattr__(config, "process_env", os.environ.copy)  # the real one needs Ray
+        self.node, self.worker = node, CommandWorker(len(node.clients), config, directory, node.sessions)
+        self.process = node.do(self.worker.start).result()
 
-    def do(self, call, *arguments):
-        async def awaited():
-            return await call(*arguments)
+    def open_store(self):
+        self.worker._host = "127.0.0.1"
+        return self.node.do(self.worker.prepare).result()
 
-        return self.loop.run_until_complete(awaited())
-
-    def open_store(self, host):
-        return self.do(self.client.call, "store", host, 0)
-
-    def prepare(self):
-        self.do(self.client.call, "prepare")
-        self.prepared = True
-
-    def start(self, order, *, then_stop=False):
-        def run():
-            started, self.ended = self.client.call("run", order), self.client.next_answer()
-            if then_stop:
-                self.stop(1.0)
-            return started
-
-        if not self.prepared:
-            self.prepare()
-        return self.do(run)
+    def start(self, order, generation=1):
+        rank = self.worker._rank_process
+        self.worker._rank_order = replace(order, env={"TORCHELASTIC_ERROR_FILE": "", **order.env})
+        self.worker._session = self.node.do(self.node.sessions.add, rank, generation).result()
+        self.ended = self.node.do(self.worker.run)
+        return rank.pid
 
     def wait(self):
-        return self.loop.run_until_complete(self.ended)
+        """Return how the rank's process has ended."""
+        self.ended.result()
+        return ending_from_status(self.worker._rank_client.ended.result())
 
     def stop(self, seconds):
-        self.client.send(("stop", (seconds,)))
+        self.node.do(self.worker.stop, seconds).result()
 
     def close(self):
-        if not self.client.closed:
-            self.client.close()
-            self.do(self.client._background.finish, SECONDS)
-            self.loop.close()
+        self.node.do(self.worker.close).result()
 
 
 class Node:
@@ -101,7 +94,6 @@ class Node:
             **{
                 "stop_seconds": 5.0,
                 "lease": 60.0,
-                "slot_seconds": 10.0,
                 "import_seconds": SECONDS,
                 "preload": (),
                 **settings,
@@ -113,20 +105,31 @@ class Node:
         self.mark.touch()
         self.clients: list[Client] = []
         self.orders = 0
+        self.sessions = RankSessions(self.settings.stop_seconds, 10.0)
+        self.loop = asyncio.new_event_loop()
+        self.thread = threading.Thread(target=self.loop.run_forever, daemon=True)
+        self.thread.start()
 
-    def client(self):
-        made = Client(str(self.directory))
-        self.clients.append(made)
-        return made
+    def do(self, call, *arguments):
+        """Call a function or a coroutine function on the agent's loop. Returns a future."""
 
-    def order(self, text, *args, entry=Entry.SCRIPT, generation=1, env=None, fresh=False, target=None):
+        async def called():
+            result = call(*arguments)
+            return await result if asyncio.iscoroutine(result) else result
+
+        return asyncio.run_coroutine_threadsafe(called(), self.loop)
+
+    def client(self, directory=None):
+        self.clients.append(Client(self, directory or str(self.directory)))
+        return self.clients[-1]
+
+    def order(self, text, *args, entry=Entry.SCRIPT, env=None, fresh=False, target=None):
         self.orders += 1
         script = self.folder / f"script{self.orders}.py"
         script.write_text(textwrap.dedent(text))
         out, err = (self.folder / f"{self.orders}.{name}" for name in ("out", "err"))
         out.touch()
         return ForkOrder(
-            generation=generation,
             entry=entry,
             target=target or script.name,
             args=args,
@@ -147,11 +150,11 @@ class Node:
         client.close()
         return ending, Path(order.stdout).read_text(), Path(order.stderr).read_text()
 
-    def start(self, text, *args, client=None, **options):
+    def start(self, text, *args, client=None, generation=1, **options):
         """Start a program that prints `up` when it is ready; return (client, pid, order)."""
         order = self.order(text, *args, **options)
         client = client or self.client()
-        pid = client.start(order)
+        pid = client.start(order, generation)
         eventually(lambda: "up" in Path(order.stdout).read_text(), "it is up", SECONDS)
         return client, pid, order
 
@@ -163,6 +166,11 @@ class Node:
             end_process(process, SECONDS)
         for client in self.clients:
             client.close()
+        self.do(self.sessions.end_older).result()
+        self.do(self.loop.shutdown_default_executor).result()
+        self.loop.call_soon_threadsafe(self.loop.stop)
+        self.thread.join()
+        self.loop.close()
 
 
 @pytest.fixture
@@ -298,7 +306,7 @@ def test_a_program_is_executed(node):
 
 def test_the_environment_is_the_given_one(node):
     order = node.order(says("dict(os.environ)"))
-    given = {"A": "1", "B": "zwei\udcff", "PATH": "/bin"}
+    given = {"A": "1", "B": "zwei\udcff", "PATH": "/bin", "TORCHELASTIC_ERROR_FILE": ""}
     client = node.client()
     client.start(ForkOrder(**{**vars(order), "env": given}))
     client.wait()
@@ -421,16 +429,14 @@ def test_a_stop_reaches_the_whole_session_once(node):
 
 def test_a_spare_becomes_the_rank(node):
     client = node.client()
-    client.prepare()
     spares = psutil.Process(node.forkserver.pid).children()
     _, pid, _ = node.start("print('up'); input()", client=client)
-    assert [spare.pid for spare in spares] == [pid]
+    assert {spare.pid for spare in spares} == {pid, client.process.pid}
 
 
 def test_the_end_of_a_spare_ends_its_worker(node):
     client = node.client()
-    store, _ = client.open_store("127.0.0.1")
-    client.prepare()
+    store = client.process
     (spare,) = {child.pid for child in psutil.Process(node.forkserver.pid).children()} - {store.pid}
     os.kill(spare, signal.SIGKILL)
     eventually(lambda: not runs(store.pid), "the store is gone", SECONDS)
@@ -451,10 +457,12 @@ def test_a_new_generation_waits_for_the_old_one(hasty):
 
 
 def test_a_waiting_order_can_be_cancelled(node):
-    _old, _, _ = node.start(CHILDREN, "deaf", generation=1)
+    old, _, _ = node.start(CHILDREN, "deaf", generation=1)
     new = node.client()
-    order = node.order("", generation=2)
-    assert new.start(order, then_stop=True) == 0
+    pid = new.start(node.order(""), generation=2)
+    new.stop(SECONDS)
+    gone([pid])
+    old.stop(0.0)
     assert new.wait() == Ending(EndKind.SIGNALED, signal=signal.SIGTERM)
 
 
@@ -469,16 +477,15 @@ def test_a_dying_forkserver_ends_its_ranks(node):
     assert {process.pid for process, _ in strays("token", str(node.directory))} == set(pids_of(order)) - {rank}
 
 
-def test_a_forkserver_ends_after_its_last_rank(node):
-    client, pid, _ = node.start("import time; print('up'); time.sleep(1000)")
-    node.agent.close()
-    other = node.client()  # an agent may die and come back: the ranks go on
-    assert other.start(node.order("")) > 0
-    other.wait()
-    other.close()
-    assert runs(pid)
+def test_a_fork_is_reaped_after_its_connection(node):
+    """Until then its exit status can be read, however slow the agent is."""
+    client = node.client()
+    with Watch(client.process) as watch:
+        watch.kill()
+        eventually(client.worker._client.ended.done, "the forkserver has reported the end")
+        assert watch.exit_status() == signal.SIGKILL
     client.close()
-    gone([pid, node.forkserver.pid])
+    eventually(lambda: not psutil.Process(node.forkserver.pid).children(), "no zombie is left")
 
 
 def test_the_end_of_the_raylet_ends_everything(node):
@@ -495,18 +502,11 @@ def test_a_stopped_rank_is_ended_too(node):
     gone(pids_of(order), 4.0)
 
 
-def test_a_killed_agent_ends_its_rank(node, python):
-    order = node.order(CHILDREN)
-    calls = node.folder / "calls"
-    calls.write_bytes(frame(("prepare", ())) + frame(("run", (order,))))
-    agent = python(
-        f"import os, socket; os.chdir({str(node.directory)!r}); connection = socket.socket(socket.AF_UNIX)\n"
-        f"connection.connect({SOCKET!r}); connection.sendfile(open({str(calls)!r}, 'rb')); input()"
-    )
-    eventually(lambda: "up" in Path(order.stdout).read_text(), "it is up", SECONDS)
-    agent.kill()
-    agent.wait()
-    gone(pids_of(order))
+def test_ranks_may_save_after_their_agents_end(hasty):
+    _, _, order = hasty.start(CHILDREN, "deaf")
+    hasty.agent.close()
+    gone([*pids_of(order), hasty.forkserver.pid])
+    assert Path(order.stdout).read_text().count("asked") == 1
 
 
 def test_a_process_that_left_the_session_is_found(node, python):
@@ -522,21 +522,20 @@ def test_a_process_that_left_the_session_is_found(node, python):
     rank, left, _ = pids_of(order)
     owned = {process.pid: process for process, owner in strays("token", str(node.directory)) if owner.pid == worker.pid}
     assert {rank, left} <= set(owned)
-    assert is_in_session_of(owned[rank], node.forkserver.pid)
-    assert not is_in_session_of(owned[left], node.forkserver.pid)
+    assert owned[rank] in node.sessions
+    assert owned[left] not in node.sessions
     client.close()
     gone([rank])
     os.kill(left, signal.SIGKILL)
 
 
-def test_a_supervisor_restarts_a_dead_forkserver(tmp_path, python):
-    node = Node(tmp_path, python)
-    node.close()
+def test_a_supervisor_restarts_a_dead_forkserver(node):
+    end_process(node.forkserver, SECONDS)
     supervisor = ForkserverSupervisor(node.settings, os.environ, pytest.fail)
     supervisor.needed.set()
     eventually(supervisor.lives, "there is a forkserver", SECONDS)
     first = node.client()
-    assert first.start(node.order("import signal; signal.pause()")) > 0
+    node.start("import signal; print('up'); signal.pause()", client=first)
     died = supervisor._forkserver
     os.kill(died.pid, signal.SIGKILL)
     with pytest.raises(WorkerGoneError):
@@ -569,7 +568,7 @@ def test_a_failed_helper_start_gives_its_reason(tmp_path, monkeypatch, python, t
     own = Process(os.getpid(), start_time(os.getpid()))
     directory = tmp_path / "directory" if python else path / "directory"
     with pytest.raises((HelperError, OSError), match=told):
-        start_forkserver(ForkserverSettings(str(directory), own, 5.0, 60.0, 10.0, SECONDS, ()), os.environ)
+        start_forkserver(ForkserverSettings(str(directory), own, 5.0, 60.0, SECONDS, ()), os.environ)
 
 
 def test_a_supervisor_gives_up_when_no_forkserver_starts(tmp_path, python, monkeypatch):
@@ -611,8 +610,7 @@ def test_sigterm_does_not_end_the_forkserver(node):
 def test_a_module_that_does_not_import_is_named(tmp_path, python):
     node = Node(tmp_path, python, preload=("no_such_module",))
     try:
-        with pytest.raises(ForkserverError, match="no_such_module"):
-            node.client().open_store("127.0.0.1")
+        assert "no_such_module" in node.client().process.message
     finally:
         node.close()
 
@@ -642,7 +640,7 @@ def test_a_module_unfit_for_forks_is_left_out(node, tmp_path, text):
     try:
         (warning,) = eventually(lambda: supervisor.warnings, "the module is named", SECONDS)
         assert "unfit" in warning
-        client = Client(settings.directory)
+        client = node.client(settings.directory)
         assert client.start(node.order("import sys; assert 'unfit' not in sys.modules")) > 0
         assert client.wait() == Ending(EndKind.RETURNED)
         client.close()
@@ -655,7 +653,7 @@ def test_ranks_share_one_import_of_torch(tmp_path, python):
     node = Node(tmp_path, python, preload=("torch", "torch.distributed"))
     try:
         keeper = node.client()
-        _, port = keeper.open_store("127.0.0.1")
+        port = keeper.open_store()
         env = {
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": str(port),
@@ -698,26 +696,6 @@ def test_ranks_share_one_import_of_torch(tmp_path, python):
         node.close()
 
 
-def test_the_end_of_the_store_ends_the_rank(hasty, python):
-    """The store's process ends the rank's session when it is killed, and ends itself with the connection."""
-    hasty.close()
-    node = Node(hasty.folder, python, preload=("torch.distributed",), stop_seconds=0.5)
-    try:
-        client = node.client()
-        holder, _ = client.open_store("127.0.0.1")
-        _, rank, _ = node.start("import time; print('up'); time.sleep(1000)", client=client)
-        os.kill(holder.pid, signal.SIGKILL)
-        with pytest.raises(WorkerGoneError):
-            client.wait()
-        gone([rank, holder.pid])
-        other = node.client()
-        holder, _ = other.open_store("127.0.0.1")
-        other.close()
-        gone([holder.pid])
-    finally:
-        node.close()
-
-
 @pytest.mark.slow  # depends only on torch's release
 @pytest.mark.matrix
 def test_a_first_ddp_model_imports_the_known_module():
@@ -745,7 +723,7 @@ def test_a_failed_preload_is_tried_again(tmp_path, python):
     (tmp_path / "flaky.py").write_text("import sys\nif not hasattr(sys, 'tried'):\n    sys.tried = 1\n    1 / 0\n")
     node = Node(tmp_path, python, preload=("flaky",), code_path=(str(tmp_path),))
     try:
-        assert runs(node.client().open_store("127.0.0.1")[0].pid)
+        assert runs(node.client().process.pid)
     finally:
         node.close()
 

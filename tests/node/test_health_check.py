@@ -17,7 +17,6 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.errors import ConfigError
 from raylaunch.node.agent import NodeAgent
 from raylaunch.node.health_check import pack_check, run_check
-from raylaunch.node.worker import Hello
 
 CHILD = "import subprocess, sys, time; subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(60)'])"
 
@@ -93,8 +92,9 @@ def test_a_node_is_used_without_an_answer():
     config = SimpleNamespace(exclude_nodes=(), health_check=("no-such-command",), command=None, token="", code_path=())
     config.process_env = dict
     agent: Any = SimpleNamespace(_config=config, _free_slot=AsyncMock(return_value=None), _say=said.append)
+    agent._node, agent._host = "a", "gpu-12"
     order: Any = SimpleNamespace(check=True, predecessors=())
-    assert asyncio.run(NodeAgent._why_unfit(agent, order, Hello("a", "gpu-12", Process(1, 1), {}), ())) is None
+    assert asyncio.run(NodeAgent._why_unfit(agent, order, Process(1, 1), ())) is None
     assert "no-such-command" in said[0].text
 
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
-import selectors
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
 
+from raylaunch.coordinator.commands import Process
+from raylaunch.linux import start_time
 from raylaunch.node.process_sessions import RankSessions
 
 NOBODY = 65534
@@ -42,13 +44,7 @@ def as_nobody() -> Iterator[None]:
 def test_only_the_rank_itself_holds_up_the_next(python, program, patience, is_stuck):
     leader = python(program)
     assert leader.stdout.readline() == "up\n"
-    gone: list[int] = []
-    selector = selectors.DefaultSelector()
-    sessions = RankSessions(selector, gone.append, patience)
-    session = sessions.add(leader.pid, 1, lambda _: None)
+    sessions = RankSessions(0.0, patience)
+    sessions.add(Process(leader.pid, start_time(leader.pid)), 1)
     with as_nobody():
-        sessions.end(session, 0.0)
-        while not gone:
-            for key, _ in selector.select(sessions.go_on()):
-                key.data()
-    assert gone == [leader.pid if is_stuck else 0]
+        assert asyncio.run(sessions.end_older(2)) == (leader.pid if is_stuck else 0)

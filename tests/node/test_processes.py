@@ -23,7 +23,6 @@ from raylaunch.node.reaper import start_reaper
 from raylaunch.rank.last_words import REPLACED, ask_for_last_words, forget_last_words, read_last_words
 
 SLEEPER = "import signal; print('up', flush=True); signal.pause()"
-OLD_KERNEL = tuple(int(part) for part in os.uname().release.split(".")[:2]) < (6, 15)
 
 
 @pytest.fixture
@@ -117,7 +116,7 @@ def test_a_poller_sees_the_end(sleeper):
         ("import os; os.abort()", Ending(EndKind.SIGNALED, signal=6)),
     ],
 )
-def test_an_exit_status_is_known_after_reaping(python, program, ending):
+def test_an_exit_status_is_known_until_reaping(python, program, ending):
     process = python(f"input()\n{program}")
     with Watch(identity(process)) as watch:
         process.stdin.write("\n")
@@ -126,10 +125,7 @@ def test_an_exit_status_is_known_after_reaping(python, program, ending):
         assert ending_from_status(watch.exit_status()) == ending  # a zombie
         process.wait()
         assert start_time(process.pid) is None
-        if OLD_KERNEL:
-            assert watch.exit_status() is None
-        else:
-            assert ending_from_status(watch.exit_status()) == ending
+        assert watch.exit_status() is None
 
 
 @pytest.mark.parametrize("stop", [False, True])

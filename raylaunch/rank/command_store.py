@@ -1,0 +1,70 @@
+"""The process of a worker that runs a command. It holds the store, and prepares the order for the rank's own process.
+
+It does all work on the user's files, so that a file system that hangs doesn't block the node's agent.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import string
+import time
+
+from raylaunch.errors import Ending
+from raylaunch.linux import set_title
+from raylaunch.rank.env import rank_title
+from raylaunch.rank.paths import no_logs
+from raylaunch.rank.worker_process import ForkOrder, RankSettings, WorkerProcess, unfit
+
+#: How long to retry a port that the user has chosen, in seconds: the previous generation's store may still hold it.
+PORT_SECONDS = 3.0
+
+
+class CommandStore(WorkerProcess):
+    """Its methods are called by `node/command_worker.py`."""
+
+    def prepare(self) -> int | Ending:
+        """Check that the command exists, and open a store. Returns its port."""
+        command = self._settings.command
+        if missing := command.missing(command.cwd or os.getcwd(), os.environ):
+            return unfit(self._settings.host, missing)
+        port = self._open_store()
+        set_title(f"raylaunch store at port {port}")
+        return port
+
+    def join(self, rank: RankSettings, cwd: str, fresh_interpreter: bool) -> ForkOrder | Ending:
+        """Return the order for the rank's process, or why it can't run."""
+        settings, command = self._settings, self._settings.command
+        if command.master_port and rank.assignment.rank == 0 and (problem := self._listen_at(command.master_port)):
+            return unfit(settings.host, f"{problem}; leave --master-port out to use a free port")
+        try:
+            files = self._set_up(rank)
+        except OSError as error:
+            return unfit(settings.host, no_logs(settings.log_root, error))
+        env = {**os.environ, "MASTER_PORT": str(command.master_port or rank.assignment.master_port)}
+        return ForkOrder(
+            entry=command.entry,
+            target=command.target,
+            args=tuple(string.Template(arg).safe_substitute(local_rank=env["LOCAL_RANK"]) for arg in command.args),
+            cwd=command.cwd if os.path.isdir(command.cwd) else cwd,
+            env=env,
+            stdout=files.stdout,
+            stderr=files.stderr,
+            fresh_interpreter=fresh_interpreter,
+            mark=str(self._last_words.path),
+            cpus=rank.cpus,
+            title=rank_title(os.path.basename(command.target), env),
+        )
+
+    def _listen_at(self, port: int) -> str:
+        """Open a second store at this port. Returns why that failed, or ""."""
+        until = time.monotonic() + PORT_SECONDS
+        while True:
+            try:
+                self._open_store(port)
+            except (OSError, RuntimeError) as error:
+                if getattr(error, "errno", 0) != errno.EADDRINUSE or time.monotonic() > until:
+                    return f"can't open a store at port {port}: {error}"
+                time.sleep(0.02)
+            else:
+                return ""

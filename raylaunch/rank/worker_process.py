@@ -1,0 +1,174 @@
+"""What the processes of all workers have in common, and their messages to and from the agent (`node/worker.py`).
+
+The subclasses are in `function_rank.py` and `command_store.py`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import socket
+from dataclasses import dataclass
+from typing import Any
+
+from raylaunch.command import Entry, RankCommand
+from raylaunch.coordinator.commands import Assignment, Process
+from raylaunch.errors import UNFIT, Ending, EndKind
+from raylaunch.linux import start_time
+from raylaunch.rank import env, process_group
+from raylaunch.rank.heartbeat import start_heartbeat
+from raylaunch.rank.last_words import LastWords, token_of
+from raylaunch.rank.network_interface import gloo_interface
+from raylaunch.rank.paths import RankFiles, make_rank_folder
+
+#: How many bytes the size of a message takes.
+SIZE_BYTES = 8
+
+
+@dataclass(frozen=True)
+class ForkOrder:
+    """What a new fork has to run. With `Entry.FUNCTION` it becomes a `WorkerProcess`."""
+
+    entry: Entry
+    target: str
+    args: tuple[str, ...]
+    cwd: str
+    #: All environment variables.
+    env: dict[str, str]
+    #: The files for stdout and stderr.
+    stdout: str
+    stderr: str
+    fresh_interpreter: bool
+    #: The worker's file of last words, by which the rank's own processes are found (see `processes.strays`). "": none.
+    mark: str = ""
+    #: The CPUs to which the rank is bound. Empty: all.
+    cpus: tuple[int, ...] = ()
+    #: What `ps` shows for the process. "": no change. A program or a fresh interpreter keeps its own command line.
+    title: str = ""
+
+
+@dataclass(frozen=True)
+class WorkerSettings:
+    """What a worker needs before it has a rank."""
+
+    worker: int
+    #: The agent's folder and token.
+    directory: str
+    token: str
+    lease: float
+    #: The address that Ray uses for this node.
+    host: str
+    #: The folder of all logs on this node.
+    log_root: str
+    code_path: tuple[str, ...]
+    preload: tuple[str, ...]
+    backend: str | None
+    use_gpu: bool
+    virtual_local_rank: bool
+    process_group_seconds: float
+    command: RankCommand
+    #: The namespace of the driver's Ray session. None: the function can't use Ray.
+    namespace: str | None
+
+
+@dataclass(frozen=True)
+class RankSettings:
+    """What a worker needs to become a rank."""
+
+    assignment: Assignment
+    run_id: str
+    max_restarts: int
+    #: The file with the function. See `function_file.py`. "": the rank runs a command.
+    function: str
+    #: The CPUs to which the rank is bound. Empty: all.
+    cpus: tuple[int, ...]
+    #: A message for the rank's stderr.
+    note: str
+
+
+class WorkerProcess:
+    """Sends heartbeats, holds a store for the process group, and sets up a rank's variables and files."""
+
+    def __init__(self, settings: WorkerSettings) -> None:
+        self._settings = settings
+        os.environ["RAYLAUNCH_TOKEN"] = token_of(settings.token, own_process())
+        self._last_words = LastWords(settings.directory)
+        start_heartbeat(settings.worker, settings.directory, settings.lease, self._last_words)
+        self._stores: list[Any] = []
+        #: gloo's interface, by whether the group has several nodes. A spare finds it in advance.
+        self._interfaces: dict[bool, str] = {}
+
+    def answer(self) -> None:
+        """Answer a ping."""
+
+    def _open_store(self, port: int = 0) -> int:
+        """Open a store, and return its port."""
+        store, port = process_group.open_store(self._settings.host, port)
+        self._stores.append(store)
+        self._interfaces = {nodes > 1: gloo_interface(self._settings.host, nodes=nodes) for nodes in (1, 2)}
+        return port
+
+    def _set_up(self, rank: RankSettings) -> RankFiles:
+        """Create the rank's log files, and set its variables in this process. Raises OSError."""
+        settings, assignment = self._settings, rank.assignment
+        files = make_rank_folder(settings.log_root, rank.run_id, assignment.generation, assignment.rank)
+        if rank.note:
+            with contextlib.suppress(OSError), open(files.stderr, "a", encoding="utf-8") as file:  # the disk is full
+                file.write(f"{rank.note}\n")
+        os.environ.update(
+            env.rank_env(
+                assignment,
+                run_id=rank.run_id,
+                max_restarts=rank.max_restarts,
+                error_file=files.error,
+                virtual_local_rank=settings.virtual_local_rank,
+                use_gpu=settings.use_gpu,
+                role=settings.command.role,
+                agent_store=not rank.function,
+            )
+        )
+        os.environ.update(env.tracker_env(os.environ, rank.run_id, assignment.rank))
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", self._interfaces[assignment.num_nodes > 1])
+        return files
+
+
+def unfit(host: str, reason: str) -> Ending:
+    """Return the `Ending` of a worker whose node can't run a rank. `host`: the node's address."""
+    message = f"on {socket.gethostname()} ({host}): {reason}"
+    return Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message=message, fatal=True)
+
+
+def own_process() -> Process:
+    """Return this process."""
+    return Process(os.getpid(), start_time(os.getpid()) or 0)
+
+
+def frame(message: Any) -> bytes:
+    """Return the pickled message with a length prefix."""
+    data = pickle.dumps(message)
+    return len(data).to_bytes(SIZE_BYTES, "big") + data
+
+
+def send(connection: socket.socket, message: Any) -> None:
+    """Send a message to the agent. Exit if the connection has ended."""
+    try:
+        connection.sendall(frame(message))
+    except OSError:
+        os._exit(0)
+
+
+def receive(connection: socket.socket) -> Any:
+    """Return the agent's next message. Exit if the connection has ended."""
+    size = int.from_bytes(_read(connection, SIZE_BYTES), "big")
+    return pickle.loads(_read(connection, size))  # noqa: S301 - by the node's agent
+
+
+def _read(connection: socket.socket, size: int) -> bytes:
+    data = b""
+    with contextlib.suppress(OSError):
+        while len(data) < size and (more := connection.recv(size - len(data))):
+            data += more
+    if len(data) < size:
+        os._exit(0)
+    return data
