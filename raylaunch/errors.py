@@ -308,7 +308,7 @@ def ending_of(error: BaseException, *, collateral: bool = False, fatal: bool = F
         code = error.code
         if code is None or code == 0:
             return Ending(EndKind.RETURNED)
-        number = code if isinstance(code, int) else 1  # as in Python, sys.exit("text") means code 1
+        number = int(code) if isinstance(code, int) else 1  # as in Python, sys.exit("text") means code 1
         note = "" if isinstance(code, int) else message
         return Ending(EndKind.EXITED, exit_code=number, message=note, traceback=text, collateral=collateral)
     name = type(error).__qualname__

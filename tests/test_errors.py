@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import pickle
 import subprocess
 
@@ -158,6 +159,11 @@ def test_an_exception_without_a_text_has_an_ending():
 def test_sys_exit_is_an_ending_by_its_code(code, kind, number):
     ending = ending_of(SystemExit(code))
     assert (ending.kind.value, ending.exit_code) == (kind, number)
+
+
+def test_an_exit_code_is_a_plain_number():
+    """The agent can't import the user's enumerations."""
+    assert type(ending_of(SystemExit(enum.IntEnum("Code", "BAD").BAD)).exit_code) is int
 
 
 @pytest.mark.parametrize(

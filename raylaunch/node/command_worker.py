@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
 
@@ -34,8 +33,6 @@ class CommandWorker(NodeWorker):
         self._sessions = sessions
         self._rank_client = ForkserverClient(directory)
         self._rank_process = Process(0, 0)
-        #: Reads the rank's logs, whose file system may hang.
-        self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
         self._session: RankSession | None = None
         self._rank_order: ForkOrder
         self._started = False
@@ -72,11 +69,10 @@ class CommandWorker(NodeWorker):
         order, self._started = self._rank_order, True
         self._rank_client.send(order)
         status = await self._rank_client.ended
-        if status is None or self._client.closed:
+        if status is None:
             raise WorkerGoneError
         ending = replace(ending_from_status(status), pid=self._rank_process.pid)
-        files = order.env["TORCHELASTIC_ERROR_FILE"], order.stderr
-        return await asyncio.get_running_loop().run_in_executor(self._thread, explain_ending, ending, *files)
+        return await self._in_thread(explain_ending, ending, order.env["TORCHELASTIC_ERROR_FILE"], order.stderr)
 
     def rank_pid(self) -> int:
         """See `NodeWorker`."""
@@ -98,7 +94,6 @@ class CommandWorker(NodeWorker):
     def close(self) -> None:
         """See `NodeWorker`. The rank has `timeouts.stop` to end."""
         super().close()
-        self._thread.shutdown(wait=False)
         if self._session is None:
             end_process(self._rank_process, 0.0)
             self._rank_client.close()

@@ -76,7 +76,7 @@ class Forkserver:
             self._selector.register(file, selectors.EVENT_READ)
 
     def preload(self) -> None:
-        """Import the modules that ranks need. If that fails, it is tried again before each fork.
+        """Import the modules that ranks need. If that fails, it is tried again when a fork is needed.
 
         Exit if a module can't be used in forks: the next forkserver doesn't preload it.
         """
@@ -124,7 +124,10 @@ class Forkserver:
                     self._reap(fork)
 
     async def end_sessions(self) -> None:
-        """End the sessions that the agent has left. Commands get time to save, unless the raylet ends too."""
+        """End the sessions that the agent has left. Usually the reaper kills them first.
+
+        SIGTERM to all processes of a job ends the reaper too. The ranks then have time to save, until the raylet ends.
+        """
         sessions = RankSessions(self._settings.stop_seconds, patience=1.0)
         for fork in self._forks:
             sessions.add(fork.process, generation=0)
@@ -153,7 +156,8 @@ class Forkserver:
 
     def _import(self, imports: Imports) -> None:
         if imports is not Imports.NONE and self._failed:  # perhaps long ago, while another job used the node
-            self.preload()
+            if not self._forks:  # they would end if the import crashed
+                self.preload()
             if self._failed:
                 raise ForkserverError(self._failed)
         if imports is Imports.RAY:

@@ -35,21 +35,19 @@ class ForkserverClient:
         self.closed = False
 
     async def fork(self, imports: Imports) -> Process:
-        """Request a fork, or another after its end. Raises `ForkserverError`, `WorkerGoneError`, TimeoutError."""
+        """Request a fork, or another after its end. Raises `ForkserverError`, `WorkerGoneError`."""
         if self._writer is not None:
             self._writer.close()
         until = time.monotonic() + CONNECT_SECONDS
-        while not self.closed:
+        while not self.closed and time.monotonic() < until:
             try:
                 reader, self._writer = await _open(self._directory)
             except (FileNotFoundError, ConnectionRefusedError):  # no forkserver listens yet
-                if time.monotonic() > until:
-                    raise TimeoutError(f"the node's forkserver didn't start in {CONNECT_SECONDS:g} s") from None
                 await asyncio.sleep(LOOK_SECONDS)
             else:
                 if not self.closed:
                     self._writer.write(imports.value)
-                    self.ended = asyncio.get_running_loop().create_task(self._hear(reader))
+                    self.ended = asyncio.get_running_loop().create_task(self._hear(reader, self._writer))
                     process: Process = await self.next_answer()
                     return process
                 self._writer.close()
@@ -82,7 +80,7 @@ class ForkserverClient:
         if self._writer is not None:
             self._writer.transport.abort()
 
-    async def _hear(self, reader: asyncio.StreamReader) -> ExitStatus | None:
+    async def _hear(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> ExitStatus | None:
         error: Exception = WorkerGoneError()
         try:
             while True:
@@ -94,7 +92,8 @@ class ForkserverClient:
                     error = message
                     return None
                 self._deliver(message)
-        except Exception:  # the connection has ended, or the fork died within a message
+        except Exception:  # the connection has ended, or a message can't be read
+            writer.close()  # which ends the fork
             return None
         finally:
             while self._answers:

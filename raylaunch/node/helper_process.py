@@ -96,7 +96,7 @@ def say_started() -> None:
 
 
 def worker_log(worker: int) -> str:
-    """Return the name under which the run's folder has the output of a function's worker before it becomes a rank."""
+    """Return the name under which the run's folder has the output of a worker before it becomes a rank."""
     return f"worker-{worker}"
 
 

@@ -5,14 +5,16 @@ from __future__ import annotations
 import abc
 import asyncio
 import os
-from typing import Any
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar
 
 import ray
 
 from raylaunch.command import Entry, RankCommand
 from raylaunch.coordinator.commands import Assignment, Process
 from raylaunch.errors import Ending, EndKind
-from raylaunch.node.forkserver_client import ForkserverClient
+from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.node.forkserver_supervisor import Imports
 from raylaunch.node.helper_process import log_path, printed, worker_log
 from raylaunch.node.numa import binding
@@ -20,6 +22,8 @@ from raylaunch.rank.env import import_env
 from raylaunch.rank.paths import log_root
 from raylaunch.rank.worker_config import RunConfig, WorkerConfig
 from raylaunch.rank.worker_process import ForkOrder, RankSettings, WorkerSettings
+
+T = TypeVar("T")
 
 
 class NodeWorker(abc.ABC):
@@ -36,6 +40,7 @@ class NodeWorker(abc.ABC):
         self._log = worker_log(worker)
         self._process = Process(0, 0)
         self._client = ForkserverClient(directory)
+        self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
 
     @abc.abstractmethod
     async def start(self) -> Process | Ending:
@@ -96,17 +101,23 @@ class NodeWorker(abc.ABC):
     def close(self) -> None:
         """End the worker and all that belongs to it. Its process ends by itself, or the agent kills it."""
         self._client.close()
+        self._thread.shutdown(wait=False)
         log_path(self._directory, self._log).unlink(missing_ok=True)
+
+    async def _in_thread(self, call: Callable[..., T], *arguments: Any) -> T:
+        """Call a function in this worker's own thread. That is for the user's files, whose file system may hang."""
+        if self._client.closed:
+            raise WorkerGoneError
+        return await asyncio.get_running_loop().run_in_executor(self._thread, call, *arguments)
 
     async def _fork(self, imports: Imports) -> Process:
         """Start the worker's process. See `ForkserverClient.fork`."""
         self._process = await self._client.fork(imports)
-        # In a thread, because the user's folder may be on a file system that hangs.
-        self._client.send(await asyncio.to_thread(self._order, fresh_interpreter=imports is Imports.NONE))
+        self._client.send(await self._in_thread(self._order, imports is Imports.NONE))
         await self._client.next_answer()
         return self._process
 
-    def _order(self, *, fresh_interpreter: bool) -> ForkOrder:
+    def _order(self, fresh_interpreter: bool) -> ForkOrder:
         config, log = self._config, str(log_path(self._directory, self._log))
         cwd = self._command.cwd if os.path.isdir(self._command.cwd) else os.getcwd()
         env = {**config.process_env(), "RAYLAUNCH_AGENT": self._directory, "RAYLAUNCH_LEASE": str(config.lease)}

@@ -1,6 +1,6 @@
 """The process of a worker that runs a command. It holds the store, and prepares the order for the rank's own process.
 
-It does all work on the user's files, so that a file system that hangs doesn't block the node's agent.
+It creates the rank's log files, so that a file system that hangs doesn't block the node's agent.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ class CommandStore(WorkerProcess):
         command = self._settings.command
         if missing := command.missing(command.cwd or os.getcwd(), os.environ):
             return unfit(self._settings.host, missing)
-        port = self._open_store()
+        try:
+            port = self._open_store()
+        except (OSError, RuntimeError) as error:
+            return unfit(self._settings.host, f"can't open a store: {error}")
         set_title(f"raylaunch store at port {port}")
         return port
 

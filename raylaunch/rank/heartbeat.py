@@ -30,7 +30,8 @@ def start_heartbeat(worker: int, directory: str, lease: float, last_words: LastW
                     answered_at, over = time.monotonic(), False
             if over:  # after one more try: the process may have been stopped meanwhile
                 reason = f"its lease of {lease:g} s without contact to the coordinator is over"
-                print(f"raylaunch: this worker ends itself: {reason}", file=sys.stderr, flush=True)  # noqa: T201
+                with contextlib.suppress(OSError, ValueError):  # the disk is full, or stderr is closed
+                    print(f"raylaunch: this worker ends itself: {reason}", file=sys.stderr, flush=True)  # noqa: T201
                 last_words.exit(1, reason)
             time.sleep(min(PAUSE_SECONDS, lease / 4))
 

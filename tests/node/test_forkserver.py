@@ -24,10 +24,11 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, EndKind
 from raylaunch.linux import start_time
 from raylaunch.node.command_worker import CommandWorker
-from raylaunch.node.forkserver_client import WorkerGoneError
+from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.node.forkserver_supervisor import (
     ForkserverSettings,
     ForkserverSupervisor,
+    Imports,
     start_forkserver,
 )
 from raylaunch.node.helper_process import HelperError, printed
@@ -502,7 +503,7 @@ def test_a_stopped_rank_is_ended_too(node):
     gone(pids_of(order), 4.0)
 
 
-def test_ranks_may_save_after_their_agents_end(hasty):
+def test_sessions_end_without_agent_and_reaper(hasty):
     _, _, order = hasty.start(CHILDREN, "deaf")
     hasty.agent.close()
     gone([*pids_of(order), hasty.forkserver.pid])
@@ -728,6 +729,28 @@ def test_a_failed_preload_is_tried_again(tmp_path, python):
         node.close()
 
 
+def test_no_preload_is_retried_beside_forks(tmp_path, python):
+    """A crash would end them."""
+    (tmp_path / "flaky.py").write_text("import os\nif hasattr(os, 'tried'):\n    os._exit(1)\nos.tried = 1\n1 / 0\n")
+    node = Node(tmp_path, python, preload=("flaky",), code_path=(str(tmp_path),))
+    client = ForkserverClient(str(node.directory))
+    try:
+        process = node.do(client.fork, Imports.NONE).result()
+        assert "flaky" in node.client().process.message
+        assert runs(process.pid)
+    finally:
+        node.do(client.close).result()
+        node.close()
+
+
+def test_an_unreadable_answer_ends_the_worker(node, monkeypatch):
+    client = node.client()
+    monkeypatch.setattr("raylaunch.node.forkserver_client.pickle", None)
+    with pytest.raises(WorkerGoneError):
+        client.open_store()
+    gone([client.process.pid], 5.0)
+
+
 def test_a_stopped_forkserver_ends_without_delay(node, tmp_path):
     settings = replace(node.settings, directory=str(tmp_path / "other"), stop_seconds=SECONDS)
     supervisor = ForkserverSupervisor(settings, os.environ, pytest.fail)
@@ -742,7 +765,7 @@ def test_only_a_needed_forkserver_is_restarted(node, tmp_path):
     settings = replace(node.settings, directory=str(tmp_path / "other"))
     supervisor = ForkserverSupervisor(settings, os.environ, pytest.fail)
     assert end_process(supervisor._forkserver, SECONDS)
-    supervisor._thread.join(2)  # four times `RESTART_SECONDS`
+    eventually(lambda: supervisor.needed._cond._waiters, "the supervisor waits", SECONDS)
     assert not supervisor.lives()
     supervisor.needed.set()
     eventually(supervisor.lives, "there is another", SECONDS)
