@@ -241,7 +241,7 @@ class DriverLoop:
         finally:
             with self._closing:
                 self._closed = True
-            self._executor.close()
+            self._loop.run_until_complete(self._executor.close())
             self._console.close()
             self._loop.close()
             self._journal.close()

@@ -184,10 +184,13 @@ class Nodes:
                 return None
         return None
 
-    def close(self) -> None:
-        """Accept no more connections."""
+    async def close(self) -> None:
+        """Close all TCP connections, and accept no more."""
         if self._server is not None:
             self._server.close()
+        for connection in tuple(self._by_tcp):
+            connection.close()
+        await asyncio.sleep(0)  # asyncio closes them in its next turn
 
     def show_output(self, node: str) -> None:
         """Start to show the output of a node's ranks."""
@@ -217,9 +220,6 @@ class Nodes:
             self._endings.start(self._end(link, at_once=at_once))
         await self._endings.finish(AGENT_SECONDS + self._config.stop_seconds + END_SECONDS)
         self._background.cancel()
-        for connection in tuple(self._by_tcp):
-            connection.close()
-        await asyncio.sleep(0)  # asyncio closes them in its next turn
 
     # -- one connection ----------------------------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import socket
 from dataclasses import replace
 from typing import Any
@@ -18,7 +19,7 @@ from raylaunch.errors import Ending, EndKind
 from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.node.forkserver_supervisor import ForkserverError, Imports
 from raylaunch.node.process_sessions import RankSession, RankSessions
-from raylaunch.node.processes import end_process, ending_from_status
+from raylaunch.node.processes import Watch, end_process, ending_from_status
 from raylaunch.node.worker import NodeWorker
 from raylaunch.rank.failure_report import explain_ending
 from raylaunch.rank.worker_config import RunConfig, WorkerConfig
@@ -51,6 +52,9 @@ class CommandWorker(NodeWorker):
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """See `NodeWorker`. The rank joins the process group itself; here its files and port are checked."""
+        for process in (self._process, self._rank_process):
+            with Watch(process) as watch:
+                watch.kill(signal.SIGCONT)  # all other ranks would wait for a spare that was stopped
         rank = self._rank(assignment, run)
         order: ForkOrder | Ending = await self._client.call("join", rank, os.getcwd(), self._config.fresh_interpreter)
         if isinstance(order, Ending):

@@ -72,6 +72,8 @@ class Forkserver:
         self._raylet = Watch(settings.raylet)
         self._listener = listener
         self._failed = ""
+        #: The environment variables that preloaded modules have set.
+        self.variables: dict[str, str] = {}
         for file in (0, listener, self._raylet):  # stdin ends with the agent
             self._selector.register(file, selectors.EVENT_READ)
 
@@ -83,6 +85,7 @@ class Forkserver:
         sys.path += [path for path in self._settings.code_path if path not in sys.path and os.path.isdir(path)]
         # If an import hangs, print where, and exit: the next forkserver tries again.
         faulthandler.dump_traceback_later(self._settings.import_seconds, exit=True)
+        before = dict(os.environ)
         gc.disable()  # garbage collection takes a tenth of torch's import time
         try:
             for name in self._settings.preload:
@@ -100,6 +103,8 @@ class Forkserver:
             reason = f"preload={wanted!r} can't be imported there: {type(error).__name__}: {error}"
             self._failed = self._failed or reason  # a second import may fail only because of the first
         faulthandler.cancel_dump_traceback_later()
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if a module ignores it, there are no exit statuses
+        self.variables.update(os.environ.items() - before.items())
         gc.enable()
         gc.freeze()  # otherwise the garbage collector of each fork would copy every page
 
@@ -137,6 +142,7 @@ class Forkserver:
     def _accept(self) -> socket.socket | None:
         """Fork for a new connection. Returns the connection in the fork, and None in the forkserver."""
         connection, _ = self._listener.accept()
+        connection.settimeout(None)  # a preloaded module may have set a default
         try:
             if not is_own_user(connection):
                 raise PermissionError
@@ -240,7 +246,7 @@ def main() -> None:
             asyncio.run(forkserver.end_sessions())
         atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
         os._exit(0)  # Python would take up to a second to unload torch, and the run's end waits for this process
-    become(connection)
+    become(connection, forkserver.variables)
 
 
 def _listen(directory: str) -> socket.socket:

@@ -40,8 +40,11 @@ from raylaunch.rank.worker_process import ForkOrder, WorkerSettings, own_process
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 
 
-def become(connection: socket.socket) -> None:
-    """Report this process to the agent, wait for a `ForkOrder`, and carry it out in a new session."""
+def become(connection: socket.socket, preloaded_env: dict[str, str]) -> None:
+    """Report this process to the agent, wait for a `ForkOrder`, and carry it out in a new session.
+
+    `preloaded_env`: the variables that preloaded modules have set. A command gets them from its store's process.
+    """
     os.setsid()
     set_title("raylaunch spare")
     send(connection, own_process())
@@ -65,6 +68,8 @@ def become(connection: socket.socket) -> None:
         _execute([sys.executable, "-u", "-c", _SERVE.format(str(Path(__file__).parents[2])), str(connection.fileno())])
     if order.fresh_interpreter:
         _execute([sys.executable, "-u", *_INTERPRETED[order.entry], order.target, *order.args])
+    if serves:
+        os.environ.update(preloaded_env)
     if order.title:
         set_title(order.title)
     if order.mark:

@@ -186,6 +186,34 @@ open(f"{sys.argv[1]}/child-{child.pid}", "w").close()
 
 
 @pytest.mark.slow
+def test_a_preload_may_change_its_process(one_node, start_command, script, tmp_path):
+    """Its variables reach the ranks. Its socket timeout and its handling of SIGCHLD don't disturb raylaunch."""
+    module = """
+        import os, signal, socket
+        os.environ["FROM_PRELOAD"] = "1"
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+        socket.setdefaulttimeout(0.001)
+        """
+    script(module, "changes.py")
+    command = RankCommand(Entry.SCRIPT, script("import os; print(os.environ['FROM_PRELOAD'])"))
+    run = start_command(command, preload=("changes",), env={"PYTHONPATH": str(tmp_path)}, max_restarts=0)
+    run.result()
+    assert logs(run)[0][0] == "1\n"
+
+
+@pytest.mark.slow
+def test_stopped_spares_continue_when_promoted(one_node, start_command, script, tmp_path):
+    run = start_command(RankCommand(Entry.SCRIPT, script(STEPS), (str(tmp_path),)), spares=1)
+    rank = psutil.Process(*up(tmp_path, 1, 1))
+    run.running(1, spares=1)
+    for process in rank.parent().children():
+        process.suspend()
+    rank.kill()
+    (tmp_path / "enough").touch()
+    assert run.result(25).restarts == 1
+
+
+@pytest.mark.slow
 def test_a_missing_script_names_node_and_path(one_node, start_command, tmp_path):
     run = start_command(RankCommand(Entry.SCRIPT, "nowhere.py", cwd=str(tmp_path)), num_workers=2)
     error = run.error()

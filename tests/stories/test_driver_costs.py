@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import time
 
@@ -41,7 +42,12 @@ def test_the_driver_keeps_nothing_of_old_generations(one_node, start, monkeypatc
     for generation in (10, 110):
         run.running(generation, seconds=300)
         gc.collect()
-        modules = [str(type(one).__module__) for one in gc.get_objects()]
+        # asyncio keeps up to 100 cancelled timers.
+        modules = [
+            str(type(one).__module__)
+            for one in gc.get_objects()
+            if not (type(one) is asyncio.TimerHandle and one.cancelled())
+        ]
         counts.append(sum(module.startswith(("raylaunch", "asyncio", "_asyncio", "concurrent")) for module in modules))
         one_node.kill_worker(run, 0)
     run.result()

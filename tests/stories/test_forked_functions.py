@@ -103,7 +103,8 @@ def test_endings_are_reported_exactly(launcher, end, code, number):
         if dist.get_rank() == 1:
             end()
             return
-        total()
+        if code != 5:  # exit handlers run after a rank has left the group, so its peer could fail first
+            total()
 
     with pytest.raises(RunFailedError) as failed:
         launcher.run(train, max_restarts=0)

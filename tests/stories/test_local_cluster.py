@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import logging
 import os
 import re
@@ -121,6 +122,7 @@ def test_a_closed_session_ends_its_run(one_node, start, gate):
     one_node.disconnect()
     try:
         assert "ray.shutdown() was called" in str(run.error(5))
+        gc.collect()  # warns of connections that the driver has left open
     finally:
         one_node.connect()
 
@@ -128,7 +130,7 @@ def test_a_closed_session_ends_its_run(one_node, start, gate):
 @pytest.mark.slow
 def test_a_test_can_leave_and_rejoin_the_cluster(one_node, start):
     """This test must be the last in the file: it restores the environment while it is disconnected."""
-    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+    handler = signal.getsignal(signal.SIGTERM)
     address = one_node.address
     assert os.environ["RAY_ADDRESS"] == address
     one_node.disconnect()
@@ -139,6 +141,7 @@ def test_a_test_can_leave_and_rejoin_the_cluster(one_node, start):
     one_node.connect()
     assert one_node.as_new()
     assert len(start(os.getpid, num_workers=1).result()) == 1
+    assert signal.getsignal(signal.SIGTERM) is handler
 
 
 @pytest.mark.slow
