@@ -48,7 +48,7 @@ SURVEY_NODES_PER_SECOND = 200
 #: lease (30 s) expires.
 QUIET_SECONDS = 5.0
 #: How long events are collected after a call to the coordinator, in seconds for each node: 50 ms for 1,000 nodes.
-#: A call takes as much CPU time as 50 events.
+#: A call takes much more CPU time than an event.
 BATCH_SECONDS_PER_NODE = 0.00005
 #: After this many seconds without an event, the loop posts a `Tick`.
 TICK_SECONDS = 60.0

@@ -73,7 +73,7 @@ class Forkserver:
         self._listener = listener
         self._failed = ""
         #: The environment variables that preloaded modules have set.
-        self.variables: dict[str, str] = {}
+        self.preloaded_env: dict[str, str] = {}
         for file in (0, listener, self._raylet):  # stdin ends with the agent
             self._selector.register(file, selectors.EVENT_READ)
 
@@ -104,7 +104,7 @@ class Forkserver:
             self._failed = self._failed or reason  # a second import may fail only because of the first
         faulthandler.cancel_dump_traceback_later()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if a module ignores it, there are no exit statuses
-        self.variables.update(os.environ.items() - before.items())
+        self.preloaded_env.update(os.environ.items() - before.items())
         gc.enable()
         gc.freeze()  # otherwise the garbage collector of each fork would copy every page
 
@@ -246,7 +246,7 @@ def main() -> None:
             asyncio.run(forkserver.end_sessions())
         atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
         os._exit(0)  # Python would take up to a second to unload torch, and the run's end waits for this process
-    become(connection, forkserver.variables)
+    become(connection, forkserver.preloaded_env)
 
 
 def _listen(directory: str) -> socket.socket:
