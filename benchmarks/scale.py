@@ -65,7 +65,7 @@ class SimulatedAgent:
         self._node = node
         self._versions = found
         self._relay = HeartbeatRelay(
-            config.coordinator, coordinator, config.coordinator_node, config.unreachable, lambda _: None
+            config.coordinator, coordinator, config.coordinator_node, config.spec.timeouts.unreachable, lambda _: None
         )
         self._driver = DriverLink(node, incarnation, driver, self._obey)
         self._workers: dict[int, asyncio.Task[None]] = {}

@@ -263,16 +263,16 @@ class Scenario:
 
 
 ALL = tuple(PEERS)
+LAUNCHED = (OURS, WITH_RAY, COMMAND, TORCHRUN)
 SCENARIOS = {
     "import": Scenario(import_it, (OURS,), ("import",)),
     "kill": Scenario(start_and_kill, ALL, ("start", "kill", "memory", "spare")),
     "held": Scenario(held, (OURS,), ("held",)),
     "digits": Scenario(train_digits, (OURS, TORCHRUN), ("digits",)),
     "again": Scenario(kill_again, (OURS, WITH_RAY, UNSHARED), ("again",)),
-    "ddp": Scenario(partial(start_once, what="ddp", task="ddp", ranks=RANKS), (OURS, COMMAND, TORCHRUN), ("ddp",)),
-    "eight": Scenario(
-        partial(start_once, what="eight", task="once", ranks=EIGHT), (OURS, COMMAND, TORCHRUN), ("eight",)
-    ),
+    "four": Scenario(partial(start_once, what="start", task="once", ranks=RANKS), LAUNCHED, ("start",)),
+    "ddp": Scenario(partial(start_once, what="ddp", task="ddp", ranks=RANKS), LAUNCHED, ("ddp",)),
+    "eight": Scenario(partial(start_once, what="eight", task="once", ranks=EIGHT), LAUNCHED, ("eight",)),
     "grow": Scenario(grow, (OURS, COLD), ("grow",)),
     "true": Scenario(end_at_once, (COMMAND, TORCHRUN), ("true",), rounds=2),
     "node": Scenario(lose_node, (OURS, TORCHRUN, UNSHARED, RAY_TRAIN), ("node",), rounds=2),
@@ -314,14 +314,14 @@ ROWS = (
         "eight",
         "the same with 8 ranks",
         "s",
-        (OURS, COMMAND, TORCHRUN),
+        LAUNCHED,
         {OURS: (Goal(0.45, of=TORCHRUN),), COMMAND: (Goal(0.4, of=TORCHRUN),)},
     ),
     Row(
         "ddp",
         "launch on a running cluster -> first step with DDP",
         "s",
-        (OURS, COMMAND, TORCHRUN),
+        LAUNCHED,
         {OURS: (Goal(0.5, of=TORCHRUN),)},
     ),
     Row(

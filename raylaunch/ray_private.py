@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
+import importlib
 import json
 import os
 import re
@@ -28,6 +29,7 @@ import ray._private.services
 import ray._private.state
 import ray._private.utils
 import ray._private.worker
+import ray.util.serialization_addons
 from ray._private.runtime_env.constants import RAY_JOB_CONFIG_JSON_ENV_VAR
 from ray.experimental import internal_kv
 from ray.remote_function import RemoteFunction
@@ -116,10 +118,31 @@ class _WithoutSerializers:
 
 
 def _skip_serializers() -> None:
-    with contextlib.suppress(KeyError, AttributeError):  # in a later release, the start only takes longer
+    with contextlib.suppress(AttributeError):  # in a later release, the start only takes longer
         worker = ray._private.worker.global_worker
         if not worker.actor_id.is_nil() and not worker.actors:  # not in a process that only gets a handle
-            vars(sys.modules["ray.util.serialization_addons"])["apply"] = lambda _: None
+            vars(ray.util.serialization_addons)["apply"] = lambda _: None
+
+
+@contextlib.contextmanager
+def fast_actor_requests() -> Iterator[None]:
+    """In the block, a driver requests its first actors sooner. Their arguments must be plain data. Ray 2.60.
+
+    Ray imports pyarrow and pydantic for its serializers only after the block. It doesn't disassemble the actors'
+    classes for a hash that it never reads.
+    """
+    worker, addons = ray._private.worker.global_worker, ray.util.serialization_addons
+    postponed: list[Any] = []
+    with worker.lock, _replaced(addons, "apply", postponed.append):
+        worker.get_serialization_context()
+    vars(worker.function_actor_manager)["compute_collision_identifier"] = lambda _: b""
+    try:
+        yield
+    finally:
+        vars(worker.function_actor_manager).pop("compute_collision_identifier", None)
+        for context in postponed:
+            with worker.lock:  # Ray calls of other threads wait, as usual
+                addons.apply(context)
 
 
 def unpin(references: Sequence[Any]) -> None:
@@ -255,6 +278,9 @@ def child_env() -> dict[str, str]:
 def import_worker_modules() -> None:
     """Import what `register_worker` needs. Ray 2.61."""
     runpy.run_module(_WORKER_PROGRAM)
+    for name in ("ray._common.pydantic_compat", "pydantic.v1"):  # not pyarrow, which starts a thread
+        with contextlib.suppress(ImportError):
+            importlib.import_module(name)
 
 
 def register_worker(arguments: list[str]) -> None:

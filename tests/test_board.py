@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from raylaunch.board import DEBUGGER, SAVE, SAVED, STOP, Board
 from raylaunch.elastic import Events
 from raylaunch.node.rank_requests import RankRequests
+from raylaunch.spec import make_spec
 from raylaunch.step_file import write_requests
 
 
@@ -45,9 +47,8 @@ def test_the_driver_hears_its_ranks(rank_file: Path):
     driver = Board()
 
     async def agent() -> None:
-        requests = RankRequests(
-            None, 1.0, str(rank_file.parent), lambda news: driver.take(news.values), heartbeat=None, create_actor=None
-        )
+        config = SimpleNamespace(spec=make_spec(), directory=str(rank_file.parent))
+        requests = RankRequests(None, config, lambda news: driver.take(news.values), heartbeat=None, create_actor=None)
         await requests.serve()
         rank = Board(rank_file)
         await asyncio.to_thread(Events(rank).progress, 3, 10)

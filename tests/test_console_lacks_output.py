@@ -23,7 +23,7 @@ class Agent:
 
 def test_output_that_the_console_lacks_is_mentioned(caplog):
     nodes = object.__new__(Nodes)
-    nodes._config = SimpleNamespace(name="my-run", command=None)
+    nodes._config = SimpleNamespace(spec=SimpleNamespace(run_id="my-run"), calls_function=True)
 
     async def story() -> None:
         link = NodeLink("a", 1, Agent())

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 import ray
 
+from raylaunch.command import Entry, RankCommand
 from raylaunch.driver.session import Setup, _why_fresh_interpreter
 
 
@@ -21,6 +22,6 @@ from raylaunch.driver.session import Setup, _why_fresh_interpreter
 )
 def test_the_reason_against_forks_is_told(monkeypatch, preload, own, job, why):
     monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(runtime_env=job))
-    reason = _why_fresh_interpreter(Setup(preload, None, (), own, None), None)
+    reason = _why_fresh_interpreter(Setup(preload, None, (), own, None), RankCommand(Entry.FUNCTION, ""))
     assert why in reason
     assert bool(why) == bool(reason)

@@ -32,7 +32,6 @@ from raylaunch.node.ray_errors import RefusedError, ending_from, is_loss
 from raylaunch.rank.env import without_values
 from raylaunch.rank.paths import log_root, rank_folder
 from raylaunch.rank.worker_config import RunConfig, WorkerConfig
-from raylaunch.spec import RunSpec
 
 logger = logging.getLogger("raylaunch")
 
@@ -49,10 +48,8 @@ PRESTART_AT_ONCE = 32
 class Executor:
     """The placement groups, workers and values of a run. Runs on the driver's loop."""
 
-    def __init__(
-        self, spec: RunSpec, config: WorkerConfig, post: Callable[[e.Event], None], console: Console, board: Board
-    ) -> None:
-        self._spec = spec
+    def __init__(self, config: WorkerConfig, post: Callable[[e.Event], None], console: Console, board: Board) -> None:
+        self._spec = config.spec
         self._config = config
         self._console = console
         self._post = post
@@ -78,6 +75,8 @@ class Executor:
         self._background = Background()
         self._releases = Background()
         self._first_survey = Background()
+        #: Set when the first agents have been requested.
+        self.prestarted = threading.Event()
         self.values: dict[int, Any] = {}
         #: The current run.
         self.run: RunConfig | None = None
@@ -92,6 +91,7 @@ class Executor:
     async def _survey_once(self) -> None:
         with contextlib.suppress(Exception):  # the driver loop tries again
             self.prestart(await asyncio.get_running_loop().run_in_executor(None, placement.survey, self._spec))
+        self.prestarted.set()
 
     def prestart(self, survey: placement.Survey) -> None:
         """Keep agents on the nodes that the run waits for, so that they import torch meanwhile. See ADR 17."""
@@ -269,7 +269,7 @@ class Executor:
             return logger.warning("%s", news.text)
         if isinstance(news, BoardNews):
             return self._board.take(news.values)
-        if isinstance(news, e.WorkerStarted) and self._config.uses_ray:
+        if isinstance(news, e.WorkerStarted) and self._config.namespace is not None:
             ray_private.hidden_workers().append((news.host, news.pid))
         if isinstance(news, e.WorkerLost) and news.certain and self._workers.pop(news.worker, None) in self._released:
             self._leave_unused()

@@ -37,7 +37,6 @@ from raylaunch.errors import ConfigError, EndKind, InternalError, LauncherClosed
 from raylaunch.journal import Journal, short_name
 from raylaunch.node.background import Background
 from raylaunch.rank.worker_config import WorkerConfig
-from raylaunch.spec import RunSpec
 
 logger = logging.getLogger("raylaunch")
 
@@ -60,21 +59,21 @@ NO_SNAPSHOTS = frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.
 NODE_SILENT = frozenset({EndKind.NODE_LOST, EndKind.UNREACHABLE})
 #: How long cancelled tasks may take to end, in seconds.
 CANCEL_SECONDS = 1.0
+#: How long the driver's thread waits until the first agents are requested, in seconds. Its work would delay them.
+PRESTART_SECONDS = 0.5
 
 
 class DriverLoop:
     """Carries out one run or, if `held`, the runs of a launcher, one after the other."""
 
-    def __init__(
-        self, spec: RunSpec, journal: Journal, coordinator: Any, config: WorkerConfig, *, held: bool, board: Board
-    ) -> None:
-        self._spec = spec
+    def __init__(self, config: WorkerConfig, journal: Journal, *, held: bool, board: Board) -> None:
+        self._spec = spec = config.spec
         self._held = held
         self._journal = journal
-        self._coordinator = coordinator
+        self._coordinator = coordinator = config.coordinator
         self._board = board
         self._console = Console(config.logs, os.path.dirname(journal.path))
-        self._executor = Executor(spec, config, self.post, self._console, board)
+        self._executor = Executor(config, self.post, self._console, board)
         self._link = CoordinatorLink(
             coordinator, config.coordinator_node, spec.timeouts.start, self._executor.without_secrets
         )
@@ -110,9 +109,10 @@ class DriverLoop:
     # -- called from the driver's own thread ---------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the loop. A launcher then reserves the resources for its runs."""
+        """Start the loop, and the first agents. A launcher then reserves the resources for its runs."""
         self._main_task = self._loop.create_task(self._main())
         self._thread.start()
+        self._executor.prestarted.wait(PRESTART_SECONDS)
 
     def request(self, run: Run) -> None:
         """Queue a run. Its future gets the result."""

@@ -218,7 +218,7 @@ class Nodes:
         links, self._links = list(self._links.values()), {}
         for link in links:
             self._endings.start(self._end(link, at_once=at_once))
-        await self._endings.finish(AGENT_SECONDS + self._config.stop_seconds + END_SECONDS)
+        await self._endings.finish(AGENT_SECONDS + self._config.spec.timeouts.stop + END_SECONDS)
         self._background.cancel()
 
     # -- one connection ----------------------------------------------------------------------------------------------
@@ -345,8 +345,8 @@ class Nodes:
                 shown += 1
 
     async def _end(self, link: NodeLink, *, at_once: bool) -> None:
-        patient = self._config.command is not None and not at_once
-        seconds = AGENT_SECONDS + (self._config.stop_seconds if patient else 0.0)
+        patient = not self._config.calls_function and not at_once
+        seconds = AGENT_SECONDS + (self._config.spec.timeouts.stop if patient else 0.0)
         try:
             answer = link.actor.end.remote(END_SECONDS, at_once=at_once)
             stubborn = await asyncio.wait_for(self._while_reachable(link.node, answer), seconds)
@@ -361,7 +361,9 @@ class Nodes:
                 type(error).__name__,
             )
         except asyncio.CancelledError:
-            logger.warning("the console lacks the rest of the output: `raylaunch logs %s` shows it", self._config.name)
+            logger.warning(
+                "the console lacks the rest of the output: `raylaunch logs %s` shows it", self._config.spec.run_id
+            )
             raise
         finally:
             if ray.is_initialized():

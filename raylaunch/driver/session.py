@@ -5,6 +5,7 @@ It uses the existing Ray session or connects with `ray.init()`, and never shuts 
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import signal
@@ -41,7 +42,7 @@ from raylaunch.rank.env import check_env, copied_env, machine_env, without_value
 from raylaunch.rank.paths import log_root, make_as_rays_user, session_folder
 from raylaunch.rank.train_function import check_call
 from raylaunch.rank.versions import versions
-from raylaunch.rank.worker_config import RunConfig, WorkerConfig, here
+from raylaunch.rank.worker_config import RunConfig, WorkerConfig
 from raylaunch.result import RunResult
 from raylaunch.spec import RunSpec
 
@@ -167,60 +168,24 @@ class Session:
         for name in placement.unknown_names(spec.exclude_nodes):
             logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", name)
         self._spec = spec = replace(spec, versions=versions())
-        in_ray_worker = ray_private.in_worker()
-        environ, runtime_env = dict(os.environ), dict(setup.runtime_env or {})
-        if in_ray_worker:
-            environ.pop("OMP_NUM_THREADS", None)  # set by Ray for this task or actor only
-        why_fresh_interpreter = _why_fresh_interpreter(setup, command)
-        uses_ray = setup.isolation == "actor" and command is None
-        log_dir = "" if setup.log_dir is None else os.path.abspath(os.path.expanduser(setup.log_dir))
-        coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not in_ray_worker)
-        config = WorkerConfig(
-            name=spec.run_id,
-            token=uuid.uuid4().hex,
-            coordinator=coordinator,
-            ray_options={"num_cpus": 0, "max_restarts": 0, **({"runtime_env": runtime_env} if runtime_env else {})},
-            coordinator_node=raylet_addresses()[ray.get_runtime_context().get_node_id()],
-            code_path=_code_path(),
-            copied_env=copied_env(environ, tuple(setup.copy_env)),
-            home_env={} if _OWN_PYTHON & set(setup.runtime_env or {}) else machine_env(environ, tuple(setup.copy_env)),
-            home=here(),
-            env=dict(setup.env or {}),
-            preload=(*setup.preload, "ray") if uses_ray and _ray_sets_up(setup) else tuple(setup.preload),
-            cpus_per_worker=spec.resources_per_worker.get("CPU", 1.0),
-            use_gpu=bool(spec.gpus_per_worker),
-            gpus_per_bundle=spec.bundle_resources.get("GPU", 0.0),
-            virtual_local_rank=spec.virtual_local_rank,
-            backend=spec.backend,
-            lease=spec.timeouts.lease,
-            unreachable=spec.timeouts.unreachable,
-            hang=spec.timeouts.hang,
-            process_group_seconds=spec.timeouts.process_group,
-            start_seconds=spec.timeouts.start,
-            stop_seconds=spec.timeouts.stop,
-            log_dir=log_dir,
-            log_generations=_log_generations(),
-            logs=logs or Logs(),
-            command=command,
-            fresh_interpreter=bool(why_fresh_interpreter),
-            uses_ray=uses_ray,
-            worker_actors=ray.__version__.startswith(ray_private.HANDOVER_RELEASES),
-            exclude_nodes=spec.exclude_nodes,
-            health_check=pack_check(setup.health_check, ray.cloudpickle.dumps),
-        )
-        folder = os.path.join(log_dir or log_root(), spec.run_id)
-        make_as_rays_user(session_folder(), folder)
-        journal = Journal(folder, spec.run_id, command.target if command else "")
-        kind, cluster = "launcher" if held else "run", ray.get_runtime_context().gcs_address
-        logger.info("%s %s: uses the Ray cluster at %s; journal %s", kind, spec.run_id, cluster, journal.path)
-        if why_fresh_interpreter:
-            journal.note(f"each worker starts a new interpreter: {why_fresh_interpreter}")
-        if uses_ray and not config.worker_actors:
-            journal.note(f"workers use Ray as jobs of their own: actors aren't tested with Ray {ray.__version__}")
-        self._uses_ray = uses_ray
-        self._journal = journal.path
-        self._loop = DriverLoop(spec, journal, coordinator, config, held=held, board=board or Board())
-        self._loop.start()
+        with contextlib.ExitStack() as on_error:
+            with ray_private.fast_actor_requests():
+                coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
+                config = _worker_config(spec, setup, coordinator, command, logs or Logs())
+                folder = os.path.join(config.log_dir or log_root(), spec.run_id)
+                make_as_rays_user(session_folder(), folder)
+                journal = Journal(folder, spec.run_id, config.command.target)
+                kind, cluster = "launcher" if held else "run", ray.get_runtime_context().gcs_address
+                logger.info("%s %s: uses the Ray cluster at %s; journal %s", kind, spec.run_id, cluster, journal.path)
+                self._uses_ray, self._journal = config.namespace is not None, journal.path
+                if reason := _why_fresh_interpreter(setup, config.command):
+                    journal.note(f"each worker starts a new interpreter: {reason}")
+                if self._uses_ray and not config.worker_actors:
+                    journal.note(f"workers use Ray as jobs of their own: Ray {ray.__version__} is untested")
+                self._loop = DriverLoop(config, journal, held=held, board=board or Board())
+                on_error.push(self)
+                self._loop.start()
+            on_error.pop_all()
 
     def request(self, packed: Packed | None, **own: Any) -> Run:
         """Queue a run. Runs are carried out in the order of their requests.
@@ -298,9 +263,39 @@ class Session:
         self._loop.wait(STOP_SLACK_SECONDS)
 
 
-def _why_fresh_interpreter(setup: Setup, command: RankCommand | None) -> str:
+def _worker_config(
+    spec: RunSpec, setup: Setup, coordinator: Any, command: RankCommand | None, logs: Logs
+) -> WorkerConfig:
+    context, environ, runtime_env = ray.get_runtime_context(), dict(os.environ), dict(setup.runtime_env or {})
+    if ray_private.in_worker():
+        environ.pop("OMP_NUM_THREADS", None)  # set by Ray for this task or actor only
+    uses_ray = setup.isolation == "actor" and command is None
+    command = command or RankCommand(Entry.FUNCTION, "")
+    return WorkerConfig(
+        spec=spec,
+        token=uuid.uuid4().hex,
+        coordinator=coordinator,
+        ray_options={"num_cpus": 0, "max_restarts": 0, **({"runtime_env": runtime_env} if runtime_env else {})},
+        coordinator_node=raylet_addresses()[context.get_node_id()],
+        code_path=_code_path(),
+        copied_env=copied_env(environ, tuple(setup.copy_env)),
+        home_env={} if _OWN_PYTHON & set(runtime_env) else machine_env(environ, tuple(setup.copy_env)),
+        home=(context.get_node_id(), os.getuid()),
+        env=dict(setup.env or {}),
+        preload=(*setup.preload, "ray") if uses_ray and _ray_sets_up(setup) else tuple(setup.preload),
+        log_dir="" if setup.log_dir is None else os.path.abspath(os.path.expanduser(setup.log_dir)),
+        log_generations=_log_generations(),
+        logs=logs,
+        command=replace(command, fresh_interpreter=bool(_why_fresh_interpreter(setup, command))),
+        namespace=context.namespace if uses_ray else None,
+        worker_actors=ray.__version__.startswith(ray_private.HANDOVER_RELEASES),
+        health_check=pack_check(setup.health_check, ray.cloudpickle.dumps),
+    )
+
+
+def _why_fresh_interpreter(setup: Setup, command: RankCommand) -> str:
     """Return why each rank needs a new interpreter, or ''."""
-    if command is not None and command.entry is not Entry.FUNCTION:
+    if command.entry is not Entry.FUNCTION:
         return "--no-preload is set" if command.fresh_interpreter else ""
     if not setup.preload:
         return "preload is empty"

@@ -36,7 +36,7 @@ from raylaunch.node.deaths import Deaths
 from raylaunch.node.driver_link import DriverLink
 from raylaunch.node.earlier_agents import claim_folder, end_earlier_agents
 from raylaunch.node.forkserver_client import WorkerGoneError
-from raylaunch.node.forkserver_supervisor import ForkserverSettings, ForkserverSupervisor
+from raylaunch.node.forkserver_supervisor import ForkserverSupervisor
 from raylaunch.node.function_worker import FunctionWorker
 from raylaunch.node.gpu_probe import DeviceProbes
 from raylaunch.node.hang_watch import HangWatch, Watched
@@ -56,6 +56,7 @@ from raylaunch.rank.last_words import REPLACED, token_of
 from raylaunch.rank.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
 from raylaunch.rank.versions import versions
 from raylaunch.rank.worker_config import RunConfig, WorkerConfig
+from raylaunch.rank.worker_process import own_process
 from raylaunch.spec import excluded_as
 from raylaunch.step_file import write_notice, write_requests
 
@@ -76,45 +77,40 @@ class NodeAgent:
     ) -> None:
         #: Each agent of a node has a folder and a token of its own, so that none touches what another has started.
         tokens = [f"{config.token}.{number}" for number in range(1, incarnation)]
-        self._earlier_folders = [run_folder_path(config.name, token) for token in tokens]
-        self._config = config = replace(config, token=f"{config.token}.{incarnation}")
-        self._directory = run_folder(config.name, config.token)
-        raylet, own = (do.Process(pid, start_time(pid) or 0) for pid in (os.getppid(), os.getpid()))
+        self._earlier_folders = [run_folder_path(config.spec.run_id, token) for token in tokens]
+        actor, own = config.coordinator, own_process()
+        self._config = config = _for_this_node(config, node, f"{config.token}.{incarnation}")
+        self._directory, raylet, timeouts = config.directory, config.raylet, config.spec.timeouts
         claim_folder(self._directory, own)
         self._driver = DriverLink(node, incarnation, driver, self._obey)
         self._say = self._driver.say
-        self._node, self._host = node, ray.util.get_node_ip_address()
+        self._node, self._host = node, config.host
         with ThreadPoolExecutor(1) as beside:  # each start takes 0.1 s of CPU time, and ranks wait for the forkserver
             reaper = beside.submit(
-                start_reaper, config.token, self._directory, raylet=raylet, agent=own, lease=config.lease
+                start_reaper, config.token, self._directory, raylet=raylet, agent=own, lease=timeouts.lease
             )
             try:
-                self._forkserver = _start_forkserver(config, self._directory, raylet)
+                self._forkserver = _start_forkserver(config)
                 self._requests = RankRequests(
-                    config.coordinator,
-                    config.lease,
-                    self._directory,
-                    self._say,
-                    heartbeat=self._heartbeat,
-                    create_actor=self._create_actor,
+                    actor, config, self._say, heartbeat=self._heartbeat, create_actor=self._create_actor
                 )
                 reaper.result()
             finally:
                 if reaper.exception() is not None:
                     shutil.rmtree(self._directory, ignore_errors=True)  # nothing else would remove it
-        self._sessions = RankSessions(config.stop_seconds, config.slot_seconds)
+        self._sessions = RankSessions(timeouts.stop, config.slot_seconds)
         self._deaths = Deaths(config.token, self._directory, self._forkserver, self._sessions, self._lost)
         self._relay = HeartbeatRelay(
-            config.coordinator, coordinator, config.coordinator_node, config.unreachable, self._deaths.end_all
+            actor, coordinator, config.coordinator_node, timeouts.unreachable, self._deaths.end_all
         )
-        self._devices = DeviceProbes(config.gpus_per_bundle)
+        self._devices = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))
         self._earlier: asyncio.Task[None] | None = None
         self._workers: dict[int, NodeWorker] = {}
         #: Workers whose rank has failed, with their generation: the driver may ask for the exception.
         self._failed: dict[int, tuple[int, NodeWorker]] = {}
         self._run: RunConfig | None = None
         self._output = OutputReader()
-        self._hangs = HangWatch(config.hang, self._say)
+        self._hangs = HangWatch(timeouts.hang, self._say)
         #: What the driver of an ElasticLauncher asks the ranks for.
         self._asked: tuple[int, ...] = ()
         self._background = Background()
@@ -126,6 +122,7 @@ class NodeAgent:
             do.StopWorkers: self._stop,
             do.KillWorkers: self._kill,
         }
+        self._versions = versions()  # while the forkserver imports
         threading.Thread(target=_end_with, args=(raylet,), name="raylaunch-raylet", daemon=True).start()
 
     # -- called by the driver ----------------------------------------------------------------------------------------
@@ -177,7 +174,7 @@ class NodeAgent:
             worker.close()
         left = await self._deaths.end_workers(seconds)
         with contextlib.suppress(asyncio.TimeoutError):  # `end_others` kills them
-            await asyncio.wait_for(self._sessions.end_older(), 0.0 if at_once else self._config.stop_seconds)
+            await asyncio.wait_for(self._sessions.end_older(), 0.0 if at_once else self._config.spec.timeouts.stop)
         await loop.run_in_executor(None, self._forkserver.end, at_once)
         left += await self._deaths.end_others(seconds)
         shutil.rmtree(self._directory, ignore_errors=True)
@@ -188,7 +185,7 @@ class NodeAgent:
 
     def _obey(self, orders: Orders, run: RunConfig | None) -> None:
         self._run = run or self._run
-        if run is not None and run.imports_ray and self._config.uses_ray:
+        if run is not None and run.imports_ray and self._config.namespace is not None:
             self._preload_ray()
         if orders.requests != self._asked:
             self._asked = orders.requests
@@ -202,11 +199,9 @@ class NodeAgent:
         worker: NodeWorker
         group = orders.groups[command.group]
         if self._config.calls_function:
-            worker = FunctionWorker(
-                command, group, self._config, self._directory, forkserver=self._forkserver, requests=self._requests
-            )
+            worker = FunctionWorker(command, group, self._config, self._forkserver, self._requests)
         else:
-            worker = CommandWorker(command.worker, self._config, self._directory, self._sessions)
+            worker = CommandWorker(command.worker, self._config, self._sessions)
         self._workers[command.worker] = worker
         self._background.start(self._prepare(command, worker, group))
 
@@ -214,7 +209,7 @@ class NodeAgent:
         number = command.worker
         try:
             if self._earlier is None:
-                end = end_earlier_agents(self._earlier_folders, self._config.stop_seconds)
+                end = end_earlier_agents(self._earlier_folders, self._config.spec.timeouts.stop)
                 self._earlier = asyncio.get_running_loop().create_task(end)
             await asyncio.shield(self._earlier)
             await self._requests.serve()
@@ -226,7 +221,7 @@ class NodeAgent:
                 self._say(UserMessage(f"on {socket.gethostname()}: {self._forkserver.warnings.pop(0)}"))
             devices = await self._devices.of(group, command.group, command.bundle)
             pid, started = process.pid, process.started
-            self._say(e.WorkerStarted(0.0, number, self._node, self._host, pid, started, versions(), devices))
+            self._say(e.WorkerStarted(0.0, number, self._node, self._host, pid, started, self._versions, devices))
             port, unfit = await asyncio.gather(worker.prepare(), self._why_unfit(command, process, devices))
         except Exception as error:
             return self._call_failed(number, error)
@@ -239,7 +234,7 @@ class NodeAgent:
     async def _why_unfit(self, command: do.StartWorker, process: do.Process, devices: tuple[str, ...]) -> Ending | None:
         """Return why this node must not be used: the user has excluded it, or its health check fails."""
         config, where = self._config, f"node {short_id(self._node)} ({self._host})"
-        name = excluded_as(config.exclude_nodes, self._node, self._host, socket.gethostname())
+        name = excluded_as(config.spec.exclude_nodes, self._node, self._host, socket.gethostname())
         if name:  # it has joined after the run began
             return Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message=f"{where} is in exclude_nodes, as {name}")
         if not command.check or config.health_check is None:
@@ -249,8 +244,7 @@ class NodeAgent:
             return stuck
         environ = {**config.process_env(), "RAYLAUNCH_TOKEN": token_of(config.token, process)}
         environ["CUDA_VISIBLE_DEVICES"] = ",".join(devices)
-        cwd = "" if config.command is None else config.command.cwd
-        call = functools.partial(run_check, config.health_check, environ, config.code_path, cwd)
+        call = functools.partial(run_check, config.health_check, environ, config.code_path, config.command.cwd)
         try:
             bad = await asyncio.get_running_loop().run_in_executor(None, call)
         except OSError as error:
@@ -275,7 +269,7 @@ class NodeAgent:
         assert self._run is not None, "a run is going on"
         config, generation, run = self._config, command.first.generation, self._run
         self._failed = {number: one for number, one in self._failed.items() if one[0] >= generation - 1}
-        root = config.log_dir or log_root()
+        root = config.log_dir
         for number, assignment in command.assignments():
             if number in self._workers:  # otherwise it has ended, which was reported
                 self._background.start(self._run_rank(number, self._workers[number], assignment, run))
@@ -349,7 +343,7 @@ class NodeAgent:
                 self._workers[number].close()
             elif number in self._workers and not self._config.calls_function:
                 # Don't wait for the end of the worker's store.
-                self._workers[number].stop(self._config.stop_seconds)
+                self._workers[number].stop(self._config.spec.timeouts.stop)
         self._background.start(self._deaths.kill(command.workers, ask=command.ask))
 
     # -- news --------------------------------------------------------------------------------------------------------
@@ -422,36 +416,41 @@ class NodeAgent:
             self._hangs.watch(number, rank)
 
     def _rank_folder(self, assignment: do.Assignment, run: RunConfig) -> str:
-        root = self._config.log_dir or log_root()
-        return rank_folder(root, run.run_id, assignment.generation, assignment.rank)
+        return rank_folder(self._config.log_dir, run.run_id, assignment.generation, assignment.rank)
 
     def _follow(self, assignment: do.Assignment, run: RunConfig) -> None:
         """Follow the output files of a rank that the console shows."""
-        config = self._config
-        role = "default" if config.command is None else config.command.role
         folder = self._rank_folder(assignment, run)
-        for source in sources(config.logs, role, assignment, socket.gethostname()):
+        for source in sources(self._config.logs, self._config.command.role, assignment, socket.gethostname()):
             self._output.follow(source, os.path.join(folder, f"{source.stream}.log"))
 
 
-def _start_forkserver(config: WorkerConfig, directory: str, raylet: do.Process) -> ForkserverSupervisor:
+def _for_this_node(config: WorkerConfig, node: str, token: str) -> WorkerConfig:
+    """Create the agent's folder, and return this node's settings. A process can load them without importing Ray."""
+    ray_env = {} if config.namespace is None else ray_private.child_env()
+    home_env = config.home_env if config.home == (node, os.getuid()) else {}
+    return replace(
+        config,
+        token=token,
+        coordinator=None,
+        ray_options={},
+        copied_env={**ray_env, **config.copied_env, **home_env},
+        log_dir=config.log_dir or log_root(),
+        directory=run_folder(config.spec.run_id, token),
+        host=ray.util.get_node_ip_address(),
+        raylet=do.Process(os.getppid(), start_time(os.getppid()) or 0),
+    )
+
+
+def _start_forkserver(config: WorkerConfig) -> ForkserverSupervisor:
     environ = config.process_env()
     environ.update(import_env(use_gpu=config.use_gpu))  # a fork can't use CUDA if this process has initialised it
     preload: tuple[str, ...] = ()
-    if not (config.calls_function and config.fresh_interpreter):
+    if not (config.calls_function and config.command.fresh_interpreter):
         # The stores need torch.distributed and idna, even if the commands don't. Each rank uses step_loop.
         preload = tuple(dict.fromkeys((*config.preload, "torch.distributed", "raylaunch.step_loop", "encodings.idna")))
-    settings = ForkserverSettings(
-        directory,
-        raylet,
-        0.0 if config.calls_function else config.stop_seconds,
-        config.lease,
-        0.9 * config.start_seconds,  # before the coordinator's time limit, so that it learns which import hangs
-        preload=preload,
-        code_path=config.code_path if config.calls_function else (),
-        calls_function=config.calls_function,
-    )
-    return ForkserverSupervisor(settings, environ, lambda: os._exit(1))  # the next agent reports the reason
+    config = replace(config, preload=preload, code_path=config.code_path if config.calls_function else ())
+    return ForkserverSupervisor(config, environ, lambda: os._exit(1))  # the next agent reports the reason
 
 
 def _end_with(raylet: do.Process) -> None:

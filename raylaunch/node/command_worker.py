@@ -29,10 +29,10 @@ from raylaunch.rank.worker_process import ForkOrder
 class CommandWorker(NodeWorker):
     """One worker."""
 
-    def __init__(self, worker: int, config: WorkerConfig, directory: str, sessions: RankSessions) -> None:
-        super().__init__(worker, config, directory)
+    def __init__(self, worker: int, config: WorkerConfig, sessions: RankSessions) -> None:
+        super().__init__(worker, config)
         self._sessions = sessions
-        self._rank_client = ForkserverClient(directory)
+        self._rank_client = ForkserverClient(config.directory)
         self._rank_process = Process(0, 0)
         self._session: RankSession | None = None
         self._rank_order: ForkOrder
@@ -56,7 +56,7 @@ class CommandWorker(NodeWorker):
             with Watch(process) as watch:
                 watch.kill(signal.SIGCONT)  # all other ranks would wait for a spare that was stopped
         rank = self._rank(assignment, run)
-        order: ForkOrder | Ending = await self._client.call("join", rank, os.getcwd(), self._config.fresh_interpreter)
+        order: ForkOrder | Ending = await self._client.call("join", rank, os.getcwd())
         if isinstance(order, Ending):
             return order
         if self._client.closed:
@@ -102,7 +102,7 @@ class CommandWorker(NodeWorker):
             end_process(self._rank_process, 0.0)
             self._rank_client.close()
         else:  # the connection keeps the session's id from being reused
-            ending = self._sessions.end(self._session, self._config.stop_seconds)
+            ending = self._sessions.end(self._session, self._config.spec.timeouts.stop)
             ending.add_done_callback(lambda _: self._rank_client.close())
 
     def _end_if_spare(self, _: object) -> None:

@@ -15,7 +15,6 @@ import atexit
 import contextlib
 import ctypes
 import faulthandler
-import gc
 import importlib
 import json
 import os
@@ -32,20 +31,14 @@ from typing import Any
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.linux import is_own_user, start_time
-from raylaunch.node.forkserver_supervisor import (
-    SOCKET,
-    UNFIT_FILE,
-    ExitStatus,
-    ForkserverError,
-    ForkserverSettings,
-    Imports,
-)
+from raylaunch.node.forkserver_supervisor import SOCKET, UNFIT_FILE, ExitStatus, ForkserverError, Imports
 from raylaunch.node.helper_process import detach, say_started
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, sign_in
 from raylaunch.rank.fork import become
 from raylaunch.rank.function_file import cloudpickle
-from raylaunch.rank.process_group import import_ddp_module
+from raylaunch.rank.preload import add_code_path, cannot_import, fast_imports, import_ddp_module
+from raylaunch.rank.worker_config import WorkerConfig
 from raylaunch.rank.worker_process import frame
 
 _PR_SET_PDEATHSIG = 1
@@ -64,12 +57,12 @@ class Fork:
 class Forkserver:
     """The event loop of the forkserver. It has one thread, which waits for readable file descriptors."""
 
-    def __init__(self, settings: ForkserverSettings, listener: socket.socket) -> None:
-        self._settings = settings
+    def __init__(self, config: WorkerConfig, listener: socket.socket) -> None:
+        self._config = config
         self._pid = os.getpid()
         self._selector = selectors.DefaultSelector()
         self._forks: set[Fork] = set()
-        self._raylet = Watch(settings.raylet)
+        self._raylet = Watch(config.raylet)
         self._listener = listener
         self._failed = ""
         #: The environment variables that preloaded modules have set.
@@ -77,36 +70,33 @@ class Forkserver:
         for file in (0, listener, self._raylet):  # stdin ends with the agent
             self._selector.register(file, selectors.EVENT_READ)
 
+    @fast_imports()
     def preload(self) -> None:
         """Import the modules that ranks need. If that fails, it is tried again when a fork is needed.
 
         Exit if a module can't be used in forks: the next forkserver doesn't preload it.
         """
-        sys.path += [path for path in self._settings.code_path if path not in sys.path and os.path.isdir(path)]
-        # If an import hangs, print where, and exit: the next forkserver tries again.
-        faulthandler.dump_traceback_later(self._settings.import_seconds, exit=True)
+        add_code_path(self._config.code_path)
+        # If an import hangs, print where, and exit before the coordinator's limit. The next forkserver tries again.
+        faulthandler.dump_traceback_later(0.9 * self._config.spec.timeouts.start, exit=True)
         before = dict(os.environ)
-        gc.disable()  # garbage collection takes a tenth of torch's import time
         try:
-            for name in self._settings.preload:
+            for name in self._config.preload:
                 importlib.import_module(name)
                 if problem := _problem_in_forks():
-                    Path(self._settings.directory, UNFIT_FILE).write_text(json.dumps([name, problem]))
+                    Path(self._config.directory, UNFIT_FILE).write_text(json.dumps([name, problem]))
                     os._exit(0)
-            if self._settings.calls_function:
+            if self._config.calls_function:
                 cloudpickle()
                 import_ddp_module()
             self._failed = ""
         except BaseException as error:  # a module may raise anything, also SystemExit
             traceback.print_exc()
-            wanted = list(self._settings.preload)
-            reason = f"preload={wanted!r} can't be imported there: {type(error).__name__}: {error}"
+            reason = cannot_import(self._config.preload, error)
             self._failed = self._failed or reason  # a second import may fail only because of the first
         faulthandler.cancel_dump_traceback_later()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if a module ignores it, there are no exit statuses
         self.preloaded_env.update(os.environ.items() - before.items())
-        gc.enable()
-        gc.freeze()  # otherwise the garbage collector of each fork would copy every page
 
     def serve(self) -> socket.socket | None:
         """Serve until the agent or the raylet has ended, and return None. In a fork, return its connection.
@@ -133,7 +123,7 @@ class Forkserver:
 
         SIGTERM to all processes of a job ends the reaper too. The ranks then have time to save, until the raylet ends.
         """
-        sessions = RankSessions(self._settings.stop_seconds, patience=1.0)
+        sessions = RankSessions(self._config.spec.timeouts.stop, patience=1.0)
         for fork in self._forks:
             sessions.add(fork.process, generation=0)
         asyncio.get_running_loop().add_reader(self._raylet, sessions.kill_all)
@@ -167,9 +157,8 @@ class Forkserver:
             if self._failed:
                 raise ForkserverError(self._failed)
         if imports is Imports.RAY:
-            with contextlib.suppress(Exception):  # each fork reports the error
+            with fast_imports(), contextlib.suppress(Exception):  # each fork reports the error
                 importlib.import_module("raylaunch.ray_private").import_worker_modules()
-            gc.freeze()
 
     def _report(self, fork: Fork) -> None:
         self._selector.unregister(fork.watch)
@@ -232,17 +221,17 @@ def main() -> None:
     """Run the forkserver. In its forks, carry out the agent's order."""
     if sys.path and sys.path[0] == "":
         del sys.path[0]  # added by -c; a command adds its own entry
-    settings = ForkserverSettings.parse(detach("forkserver"))
+    config: WorkerConfig = detach()
     faulthandler.enable(all_threads=False)  # a preloaded module may crash
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray 2.60 blocks SIGINT in its workers
-    sign_in(settings.directory)  # so that the reaper finds this process
-    listener = _listen(settings.directory)
+    sign_in(config.directory)  # so that the reaper finds this process
+    listener = _listen(config.directory)
     say_started()
-    forkserver = Forkserver(settings, listener)
+    forkserver = Forkserver(config, listener)
     forkserver.preload()
     connection = forkserver.serve()
     if connection is None:
-        if settings.stop_seconds:
+        if not config.calls_function:
             asyncio.run(forkserver.end_sessions())
         atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
         os._exit(0)  # Python would take up to a second to unload torch, and the run's end waits for this process

@@ -9,14 +9,15 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import RaylaunchError
 from raylaunch.node.helper_process import HelperError, printed, start_helper
 from raylaunch.node.processes import Watch, end_process, wait_for_end
+from raylaunch.rank.worker_config import WorkerConfig
 
 logger = logging.getLogger("raylaunch")
 
@@ -46,37 +47,12 @@ class ExitStatus(int):
     """The forkserver's last message about a fork: its raw status, as from os.wait."""
 
 
-@dataclass(frozen=True)
-class ForkserverSettings:
-    """The settings that a forkserver reads when it starts."""
-
-    directory: str
-    raylet: Process
-    #: How long forks may take to end after the agent's death: `timeouts.stop` for commands, 0 for functions.
-    stop_seconds: float
-    #: The run's `timeouts.lease`. A forkserver that is stopped (SIGSTOP) for longer is killed.
-    lease: float
-    #: How long the imports may take.
-    import_seconds: float
-    preload: tuple[str, ...]
-    #: The driver's import paths, for functions. Appended to sys.path.
-    code_path: tuple[str, ...] = ()
-    #: Whether the ranks call functions, not commands.
-    calls_function: bool = False
-
-    @classmethod
-    def parse(cls, parts: dict[str, Any]) -> ForkserverSettings:
-        """Create the settings from parsed JSON."""
-        lists = {name: tuple(parts[name]) for name in ("preload", "code_path")}
-        return cls(**{**parts, "raylet": Process(**parts["raylet"]), **lists})
-
-
-def start_forkserver(settings: ForkserverSettings, environ: Mapping[str, str]) -> tuple[Process, IO[bytes]]:
+def start_forkserver(config: WorkerConfig, environ: Mapping[str, str]) -> tuple[Process, IO[bytes]]:
     """Start a forkserver. Returns its process and a pipe. Once that is closed, it ends its forks and exits.
 
     Raises `HelperError`, OSError.
     """
-    return start_helper("forkserver", asdict(settings), settings.directory, environ, "-u")
+    return start_helper("forkserver", config, config.directory, environ, "-u")
 
 
 class ForkserverSupervisor:
@@ -85,9 +61,9 @@ class ForkserverSupervisor:
     A forkserver that dies is restarted once it is `needed`. `give_up` is called if that fails.
     """
 
-    def __init__(self, settings: ForkserverSettings, environ: Mapping[str, str], give_up: Callable[[], None]) -> None:
+    def __init__(self, config: WorkerConfig, environ: Mapping[str, str], give_up: Callable[[], None]) -> None:
         """Start the first forkserver. Raises `HelperError`, OSError."""
-        self._settings = settings
+        self._config = config
         self._environ = environ
         self._give_up = give_up
         self._ending = False
@@ -97,7 +73,7 @@ class ForkserverSupervisor:
         self.has_forked = False
         #: Messages for the user about modules that are not preloaded.
         self.warnings: list[str] = []
-        self._forkserver, self._pipe = start_forkserver(settings, environ)
+        self._forkserver, self._pipe = start_forkserver(config, environ)
         self._lock = threading.Lock()  # so that `end` and a restart can't overlap
         self._thread = threading.Thread(target=self._keep, name="raylaunch-forkserver", daemon=True)
         self._thread.start()
@@ -109,14 +85,14 @@ class ForkserverSupervisor:
 
     def printed(self) -> str:
         """Return the end of the forkserver's output."""
-        return printed(self._settings.directory, "forkserver")
+        return printed(self._config.directory, "forkserver")
 
     def stop_preloading(self) -> None:
         """Restart the forkserver without `preload`, unless it has died or a function's process has started."""
         with self._lock:
-            if self._settings.preload and not self.has_forked and self.lives():
+            if self._config.preload and not self.has_forked and self.lives():
                 self.warnings.append("preload: forks with these modules die, so each rank imports them itself")
-                self._settings = replace(self._settings, preload=(), calls_function=False)
+                self._config = replace(self._config, preload=())
                 end_process(self._forkserver, END_SECONDS)
 
     def end(self, at_once: bool) -> None:
@@ -134,7 +110,7 @@ class ForkserverSupervisor:
 
     def _keep(self) -> None:
         while True:
-            wait_for_end(self._forkserver, self._settings.lease)  # a stopped forkserver can't handle the end of a rank
+            wait_for_end(self._forkserver, self._config.spec.timeouts.lease)  # if stopped, it reports no rank's end
             self._pipe.close()
             if not (self._ending or self._drop_unfit_module()):
                 time.sleep(RESTART_SECONDS)
@@ -143,7 +119,7 @@ class ForkserverSupervisor:
                 if self._ending:
                     return
                 try:
-                    self._forkserver, self._pipe = start_forkserver(self._settings, self._environ)
+                    self._forkserver, self._pipe = start_forkserver(self._config, self._environ)
                 except (OSError, HelperError):
                     logger.exception("the node's forkserver can't be restarted")
                     self._give_up()
@@ -152,12 +128,12 @@ class ForkserverSupervisor:
     def _drop_unfit_module(self) -> bool:
         """Stop preloading the module that the last forkserver has reported. Returns whether there was one."""
         try:
-            file = Path(self._settings.directory, UNFIT_FILE)
+            file = Path(self._config.directory, UNFIT_FILE)
             name, problem = json.loads(file.read_text())
             file.unlink()
         except (OSError, ValueError):
             return False
-        preload = tuple(module for module in self._settings.preload if module != name)
-        self._settings = replace(self._settings, preload=preload)
+        preload = tuple(module for module in self._config.preload if module != name)
+        self._config = replace(self._config, preload=preload)
         self.warnings.append(f"preload: {name} {problem}, so each rank imports it itself")
         return True

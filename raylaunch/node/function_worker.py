@@ -7,6 +7,7 @@ import functools
 import mmap
 import pickle
 import signal
+from dataclasses import replace
 from typing import Any
 
 import ray
@@ -36,12 +37,10 @@ class FunctionWorker(NodeWorker):
         command: StartWorker,
         group: PlacementGroup,
         config: WorkerConfig,
-        directory: str,
-        *,
         forkserver: ForkserverSupervisor,
         requests: RankRequests,
     ) -> None:
-        super().__init__(command.worker, config, directory)
+        super().__init__(command.worker, config)
         self._bundle = PlacementGroupSchedulingStrategy(group, command.bundle)
         self._is_spare = False
         self._forkserver = forkserver
@@ -50,8 +49,12 @@ class FunctionWorker(NodeWorker):
 
     async def start(self) -> Process | Ending:
         """See `NodeWorker`. If the fork dies at once, a preloaded module may not support forks."""
-        preloaded = Imports.RAY if "ray" in self._preload else Imports.PRELOAD
-        for fresh_interpreter, preloads in ((self._config.fresh_interpreter, True), (True, True), (True, False)):
+        preloaded = Imports.RAY if "ray" in self._config.preload else Imports.PRELOAD
+        for fresh_interpreter, preloads in (
+            (self._config.command.fresh_interpreter, True),
+            (True, True),
+            (True, False),
+        ):
             if not preloads:
                 await asyncio.to_thread(self._forkserver.stop_preloading)
             try:
@@ -74,7 +77,7 @@ class FunctionWorker(NodeWorker):
 
     def preload_ray(self) -> None:
         """Let the process import Ray before it becomes a rank. Does nothing if it is a rank already."""
-        self._preload += ("ray",)
+        self._config = replace(self._config, preload=(*self._config.preload, "ray"))
         if self._is_spare:
             self._client.call("import_ray")
 
@@ -97,7 +100,7 @@ class FunctionWorker(NodeWorker):
         try:
             function = await self._requests.function_file(run)
         except OSError as error:
-            return unfit(self._host, f"train_fn and its arguments can't be written to a file: {error}")
+            return unfit(self._config.host, f"train_fn and its arguments can't be written to a file: {error}")
         joined = self._client.call("join", self._rank(assignment, run, function))
         log_path(self._directory, self._log).unlink(missing_ok=True)  # the rank has logs of its own
         self._ended = self._client.call("run")
@@ -126,7 +129,7 @@ class FunctionWorker(NodeWorker):
         except Exception as error:  # Ray's object store is full
             return cannot_send(error)
         finished = self._client.call("finish")
-        await asyncio.wait({finished}, timeout=self._config.stop_seconds)
+        await asyncio.wait({finished}, timeout=self._config.spec.timeouts.stop)
         if finished.done():
             finished.result()  # raises if a handler has ended the process
         return reference

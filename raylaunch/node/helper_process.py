@@ -7,8 +7,8 @@ Its output goes to a file in the run's folder, for error messages.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
+import pickle
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -29,7 +29,7 @@ class HelperError(RaylaunchError):
 
 
 def start_helper(
-    name: str, settings: Mapping[str, Any], directory: str, environ: Mapping[str, str], *options: str
+    name: str, settings: Any, directory: str, environ: Mapping[str, str], *options: str
 ) -> tuple[Process, IO[bytes]]:
     """Start a helper process, with these options of Python. Returns the process and its stdin.
 
@@ -52,7 +52,7 @@ def start_helper(
     assert starter.stdin is not None
     assert starter.stdout is not None
     with contextlib.suppress(BrokenPipeError):  # it has already ended
-        starter.stdin.write(json.dumps(settings).encode() + b"\n")
+        starter.stdin.write(pickle.dumps((f"{os.path.basename(directory)} {name}", settings)))
     with starter.stdout as told:
         words = told.readline().split()
     code = starter.wait()
@@ -74,16 +74,13 @@ def printed(directory: str, name: str) -> str:
         return ""
 
 
-def detach(name: str) -> dict[str, Any]:
-    """Continue in a fork, and return the settings. Ray 2.60 kills a worker's own children when the worker exits.
-
-    `name`: shown by `ps`, with the name of the run's folder.
-    """
+def detach() -> Any:
+    """Continue in a fork, and return the settings. Ray 2.60 kills a worker's own children when the worker exits."""
     if os.fork():
         os._exit(0)
-    with open(0, encoding="utf-8", closefd=False) as given:  # arguments would be visible to all users
-        settings: dict[str, Any] = json.loads(given.readline())
-    set_title(f"{os.path.basename(settings['directory'])} {name}")
+    with open(0, "rb", closefd=False) as given:  # arguments would be visible to all users
+        title, settings = pickle.load(given)  # noqa: S301 - by the node's agent
+    set_title(title)
     return settings
 
 

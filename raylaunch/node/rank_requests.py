@@ -23,7 +23,7 @@ from raylaunch.linux import is_own_user
 from raylaunch.node.background import Background
 from raylaunch.node.protocol import BoardNews, News, UserMessage
 from raylaunch.rank.function_file import write_function
-from raylaunch.rank.worker_config import RunConfig
+from raylaunch.rank.worker_config import RunConfig, WorkerConfig
 
 #: How long to wait before the next call to a coordinator that is restarting, in seconds.
 RETRY_SECONDS = 0.2
@@ -35,16 +35,15 @@ class RankRequests:
     def __init__(
         self,
         coordinator: Any,
-        lease: float,
-        directory: str,
+        config: WorkerConfig,
         say: Callable[[News], None],
         *,
         heartbeat: Callable[[int], Awaitable[bool]],
         create_actor: Callable[[int, str], Awaitable[bool]],
     ) -> None:
         self._coordinator = coordinator
-        self._lease = lease
-        self._directory = directory
+        self._lease = config.spec.timeouts.lease
+        self._directory = config.directory
         self._say = say
         self._answers: dict[str, Callable[[Any], Awaitable[bool]]] = {
             IS_CURRENT: self._is_current,
@@ -53,7 +52,7 @@ class RankRequests:
             TOLD: self._pass_on,
             NOTICE: self._show,
         }
-        self._listener = _listen(directory)
+        self._listener = _listen(config.directory)
         self._server: asyncio.Task[asyncio.AbstractServer] | None = None
         self._function_file = ""
         #: The ObjectRefs that the function in the file needs.

@@ -12,7 +12,6 @@ import contextlib
 import os
 import select
 import shutil
-from dataclasses import asdict
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.node.helper_process import detach, say_started, start_helper
@@ -27,8 +26,7 @@ def start_reaper(token: str, directory: str, *, raylet: Process, agent: Process,
     """Start the reaper of an agent. `lease`: how long the agent may be stopped. Raises `HelperError`, OSError."""
     # The run's variables would mark the reaper as a process of the run.
     environ = {name: value for name, value in os.environ.items() if not name.startswith("RAYLAUNCH_")}
-    settings = {"token": token, "directory": directory, "raylet": asdict(raylet), "agent": asdict(agent)}
-    _, stdin = start_helper("reaper", {**settings, "lease": lease}, directory, environ, "-S")
+    _, stdin = start_helper("reaper", (token, directory, raylet, agent, lease), directory, environ, "-S")
     stdin.close()
 
 
@@ -64,7 +62,7 @@ def reap(token: str, directory: str, raylet: Process) -> None:
 
 def main() -> None:
     """Run the reaper."""
-    settings = detach("reaper")
+    token, directory, raylet, agent, lease = detach()
     say_started()
-    wait_for_end(Process(**settings["agent"]), settings["lease"])
-    reap(settings["token"], settings["directory"], Process(**settings["raylet"]))
+    wait_for_end(agent, lease)
+    reap(token, directory, raylet)

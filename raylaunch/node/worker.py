@@ -9,9 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
-import ray
-
-from raylaunch.command import Entry, RankCommand
+from raylaunch.command import Entry
 from raylaunch.coordinator.commands import Assignment, Process
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
@@ -19,9 +17,8 @@ from raylaunch.node.forkserver_supervisor import Imports
 from raylaunch.node.helper_process import log_path, printed, worker_log
 from raylaunch.node.numa import binding
 from raylaunch.rank.env import import_env
-from raylaunch.rank.paths import log_root
 from raylaunch.rank.worker_config import RunConfig, WorkerConfig
-from raylaunch.rank.worker_process import ForkOrder, RankSettings, WorkerSettings
+from raylaunch.rank.worker_process import ForkOrder, RankSettings
 
 T = TypeVar("T")
 
@@ -29,17 +26,14 @@ T = TypeVar("T")
 class NodeWorker(abc.ABC):
     """One worker: calls to its process (`rank/worker_process.py`). After its end they raise `WorkerGoneError`."""
 
-    def __init__(self, worker: int, config: WorkerConfig, directory: str) -> None:
+    def __init__(self, worker: int, config: WorkerConfig) -> None:
         self._worker = worker
         self._config = config
-        self._command = config.command or RankCommand(Entry.FUNCTION, "")
-        self._preload = config.preload
-        self._directory = directory
-        self._host = ray.util.get_node_ip_address()
+        self._directory = config.directory
         #: The name of the log for what the process prints before it becomes a rank.
         self._log = worker_log(worker)
         self._process = Process(0, 0)
-        self._client = ForkserverClient(directory)
+        self._client = ForkserverClient(config.directory)
         self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
 
     @abc.abstractmethod
@@ -48,25 +42,7 @@ class NodeWorker(abc.ABC):
 
     async def prepare(self) -> int | Ending:
         """Prepare it as a spare: import what a rank needs, and open a store. Returns the store's port."""
-        config = self._config
-        self._client.send(
-            WorkerSettings(
-                worker=self._worker,
-                directory=self._directory,
-                token=config.token,
-                lease=config.lease,
-                host=self._host,
-                log_root=config.log_dir or log_root(),
-                code_path=config.code_path,
-                preload=self._preload,
-                backend=config.backend,
-                use_gpu=config.use_gpu,
-                virtual_local_rank=config.virtual_local_rank,
-                process_group_seconds=config.process_group_seconds,
-                command=self._command,
-                namespace=ray.get_runtime_context().namespace if config.uses_ray else None,
-            )
-        )
+        self._client.send((self._worker, self._config))
         port: int | Ending = await self._client.call("prepare")
         return port
 
@@ -119,8 +95,9 @@ class NodeWorker(abc.ABC):
 
     def _order(self, fresh_interpreter: bool) -> ForkOrder:
         config, log = self._config, str(log_path(self._directory, self._log))
-        cwd = self._command.cwd if os.path.isdir(self._command.cwd) else os.getcwd()
-        env = {**config.process_env(), "RAYLAUNCH_AGENT": self._directory, "RAYLAUNCH_LEASE": str(config.lease)}
+        cwd = config.command.cwd if os.path.isdir(config.command.cwd) else os.getcwd()
+        env = config.process_env()
+        env.update(RAYLAUNCH_AGENT=self._directory, RAYLAUNCH_LEASE=str(config.spec.timeouts.lease))
         if config.calls_function:
             env.update(import_env(use_gpu=config.use_gpu))
         return ForkOrder(Entry.FUNCTION, "", (), cwd, env, log, log, fresh_interpreter)
@@ -130,5 +107,5 @@ class NodeWorker(abc.ABC):
         return Ending(EndKind.KILLED, message="its process or its forkserver ended while it started", traceback=output)
 
     def _rank(self, assignment: Assignment, run: RunConfig, function: str = "") -> RankSettings:
-        cpus, note = binding(self._command, assignment, use_gpu=self._config.use_gpu)
+        cpus, note = binding(self._config.command, assignment, use_gpu=self._config.use_gpu)
         return RankSettings(assignment, run.run_id, run.max_restarts, function, cpus, note)

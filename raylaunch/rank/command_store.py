@@ -25,25 +25,25 @@ class CommandStore(WorkerProcess):
 
     def prepare(self) -> int | Ending:
         """Check that the command exists, and open a store. Returns its port."""
-        command = self._settings.command
+        command = self._config.command
         if missing := command.missing(command.cwd or os.getcwd(), os.environ):
-            return unfit(self._settings.host, missing)
+            return unfit(self._config.host, missing)
         try:
             port = self._open_store()
         except (OSError, RuntimeError) as error:
-            return unfit(self._settings.host, f"can't open a store: {error}")
+            return unfit(self._config.host, f"can't open a store: {error}")
         set_title(f"raylaunch store at port {port}")
         return port
 
-    def join(self, rank: RankSettings, cwd: str, fresh_interpreter: bool) -> ForkOrder | Ending:
+    def join(self, rank: RankSettings, cwd: str) -> ForkOrder | Ending:
         """Return the order for the rank's process, or why it can't run."""
-        settings, command = self._settings, self._settings.command
+        config, command = self._config, self._config.command
         if command.master_port and rank.assignment.rank == 0 and (problem := self._listen_at(command.master_port)):
-            return unfit(settings.host, f"{problem}; leave --master-port out to use a free port")
+            return unfit(config.host, f"{problem}; leave --master-port out to use a free port")
         try:
             files = self._set_up(rank)
         except OSError as error:
-            return unfit(settings.host, no_logs(settings.log_root, error))
+            return unfit(config.host, no_logs(config.log_dir, error))
         env = {**os.environ, "MASTER_PORT": str(command.master_port or rank.assignment.master_port)}
         return ForkOrder(
             entry=command.entry,
@@ -53,7 +53,7 @@ class CommandStore(WorkerProcess):
             env=env,
             stdout=files.stdout,
             stderr=files.stderr,
-            fresh_interpreter=fresh_interpreter,
+            fresh_interpreter=command.fresh_interpreter,
             mark=str(self._last_words.path),
             cpus=rank.cpus,
             title=rank_title(os.path.basename(command.target), env),

@@ -34,7 +34,7 @@ from raylaunch.rank.function_rank import FunctionRank
 from raylaunch.rank.last_words import note_session
 from raylaunch.rank.progress import high_descriptor, show_progress
 from raylaunch.rank.train_function import ending_before_call
-from raylaunch.rank.worker_process import ForkOrder, WorkerSettings, own_process, receive, send
+from raylaunch.rank.worker_process import ForkOrder, own_process, receive, send
 
 #: A shell's exit codes for a program that doesn't exist, and for one that can't be executed.
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
@@ -103,8 +103,8 @@ def serve(connection: socket.socket) -> NoReturn:
     """Carry out the agent's calls to a `WorkerProcess`. Exit when the connection ends."""
     set_title("raylaunch spare")
     send(connection, None)
-    settings: WorkerSettings = receive(connection)
-    worker = FunctionRank(settings) if settings.command.entry is Entry.FUNCTION else CommandStore(settings)
+    number, config = receive(connection)
+    worker = FunctionRank(number, config) if config.calls_function else CommandStore(number, config)
     while True:
         name, arguments = receive(connection)
         try:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import gc
 import importlib
 import json
 import os
@@ -31,10 +30,12 @@ from raylaunch.rank import env as worker_env
 from raylaunch.rank import process_group
 from raylaunch.rank.function_file import cloudpickle, read_function
 from raylaunch.rank.paths import RankFiles, no_logs
+from raylaunch.rank.preload import add_code_path, cannot_import, fast_imports, import_ddp_module
 from raylaunch.rank.progress import show_progress
 from raylaunch.rank.train_function import NoRetry, ending_before_call, function_name, run_function
 from raylaunch.rank.worker_actor import after_ray_import, connect_to_ray
-from raylaunch.rank.worker_process import RankSettings, WorkerProcess, WorkerSettings, unfit
+from raylaunch.rank.worker_config import WorkerConfig
+from raylaunch.rank.worker_process import RankSettings, WorkerProcess, unfit
 
 #: How long train_fn's threads may continue after its return before the user is told, in seconds.
 NOTICE_SECONDS = 10.0
@@ -43,9 +44,10 @@ NOTICE_SECONDS = 10.0
 class FunctionRank(WorkerProcess):
     """train_fn in a process: its imports, its process group, its call and its value."""
 
-    def __init__(self, settings: WorkerSettings) -> None:
-        super().__init__(settings)
-        sys.path += [path for path in settings.code_path if path not in sys.path and os.path.isdir(path)]
+    def __init__(self, number: int, config: WorkerConfig) -> None:
+        super().__init__(number, config)
+        self._number = number
+        add_code_path(config.code_path)
         self._last_words.leave_when_asked(self._pending_error)
         self._call: Callable[[], Any] | None = None
         self._no_retry: NoRetry = ()
@@ -58,18 +60,16 @@ class FunctionRank(WorkerProcess):
 
     def prepare(self) -> int | Ending:
         """Import what train_fn needs, and open a store for the group. Returns its port. Does not use a GPU."""
-        gc.disable()  # garbage collection takes a tenth of torch's import time
         try:
-            for name in self._settings.preload:
-                importlib.import_module(name)
-            process_group.import_ddp_module()
+            with fast_imports():
+                for name in self._config.preload:
+                    importlib.import_module(name)
+                import_ddp_module()
         except BaseException as error:  # a module may raise anything, also SystemExit
-            text = f"preload={list(self._settings.preload)!r} can't be imported there: {type(error).__name__}: {error}"
-            trace = "".join(traceback.format_exception(error))
+            text, trace = cannot_import(self._config.preload, error), traceback.format_exc()
             return Ending(EndKind.CANNOT_WORK, message=text, traceback=trace, fatal=True)
-        gc.enable()
-        if (namespace := self._settings.namespace) is not None:
-            after_ray_import(lambda: connect_to_ray(self._settings.worker, self._settings.directory, namespace))
+        if (namespace := self._config.namespace) is not None:
+            after_ray_import(lambda: connect_to_ray(self._number, self._config.directory, namespace))
         port = self._open_store()  # imports torch, if `preload` doesn't
         show_progress(self._last_words.path)
         process_group.after_each_step(self._keep_group)
@@ -89,13 +89,13 @@ class FunctionRank(WorkerProcess):
 
     def join(self, rank: RankSettings) -> Ending | None:
         """Set environment, device and function, and join the process group. Returns why that failed, or None."""
-        settings, assignment = self._settings, rank.assignment
+        config, assignment = self._config, rank.assignment
         if self._ray_import is not None:
             self._ray_import.join()
         try:
             _redirect(self._set_up(rank))
         except OSError as error:
-            return unfit(settings.host, no_logs(settings.log_root, error))
+            return unfit(config.host, no_logs(config.log_dir, error))
         self._last_words.note_stderr()
         if rank.cpus:
             os.sched_setaffinity(0, rank.cpus)
@@ -104,10 +104,10 @@ class FunctionRank(WorkerProcess):
             call, self._no_retry = read_function(rank.function)
             process_group.join(
                 assignment,
-                backend=settings.backend,
-                use_gpu=settings.use_gpu,
-                virtual_local_rank=settings.virtual_local_rank,
-                timeout=settings.process_group_seconds,
+                backend=config.spec.backend,
+                use_gpu=config.use_gpu,
+                virtual_local_rank=config.spec.virtual_local_rank,
+                timeout=config.spec.timeouts.process_group,
             )
         except BaseException as error:
             return ending_before_call(error)
@@ -134,7 +134,7 @@ class FunctionRank(WorkerProcess):
 
         Then pickle train_fn's value. Returns the file, which is in this process's memory and not on a disk.
         """
-        notice = threading.Timer(NOTICE_SECONDS, _name_threads, (self._settings.directory,))
+        notice = threading.Timer(NOTICE_SECONDS, _name_threads, (self._config.directory,))
         notice.daemon = True
         notice.start()
         threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
@@ -171,7 +171,7 @@ class FunctionRank(WorkerProcess):
 
         In `try: ... finally: destroy_process_group(); finish_slowly()` peers fail while the exception still propagates.
         """
-        if not self._training or self._settings.backend is None or process_group.is_joined():
+        if not self._training or self._config.spec.backend is None or process_group.is_joined():
             return None
         found: Any = sys._current_exceptions().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
         error = found[1] if isinstance(found, tuple) else found  # a tuple of three before Python 3.12

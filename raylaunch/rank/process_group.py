@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import importlib
 import os
 import re
 import socket
@@ -24,8 +23,6 @@ from raylaunch.rank.env import FAKE_GPUS, visible_devices
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
 
-#: The module that the first DDP model or optimizer of a process imports (torch 2.15).
-DDP_MODULE = "torch._dynamo"
 #: Messages of gloo (torch 2.13) for a lost peer. gloo raises RuntimeErrors that name its source file.
 _GLOO_COLLATERAL = (
     "Connection closed by peer",
@@ -55,17 +52,6 @@ class CannotJoinError(RaylaunchError):
 
 class DeviceHangsError(RaylaunchError):
     """This rank's GPU doesn't answer. Another node may work."""
-
-
-def import_ddp_module() -> None:
-    """Import what DDP and optimizers need, if torch is imported.
-
-    It takes a second, so the forkserver does it for functions. If the import fails, the program gets the error when it
-    needs the module.
-    """
-    if "torch" in sys.modules:
-        with contextlib.suppress(BaseException):
-            importlib.import_module(DDP_MODULE)
 
 
 def open_store(host: str, port: int = 0) -> tuple[TCPStore, int]:

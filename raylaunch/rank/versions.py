@@ -9,7 +9,7 @@ from importlib import metadata
 from raylaunch.version import __version__
 
 
-@functools.cache  # it takes 15 ms, and the agent reports it for each worker
+@functools.cache  # it takes 15 ms
 def versions() -> dict[str, str]:
     """Return the versions in this process, by package. Doesn't import torch."""
     found = {"python": f"{sys.version_info.major}.{sys.version_info.minor}"}

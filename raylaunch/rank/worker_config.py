@@ -6,32 +6,28 @@ import os
 from dataclasses import dataclass
 from typing import Any
 
-import ray
-
-from raylaunch import ray_private
 from raylaunch.command import Entry, Logs, RankCommand
-from raylaunch.coordinator.reachability import Address
+from raylaunch.coordinator.commands import Process
 from raylaunch.rank import env as worker_env
-
-
-def here() -> tuple[str, int]:
-    """Return the node and the user of this process."""
-    return ray.get_runtime_context().get_node_id(), os.getuid()
+from raylaunch.spec import RunSpec
 
 
 @dataclass(frozen=True)
 class WorkerConfig:
-    """The settings of all workers and agents of a session. A launcher's session can have several runs."""
+    """The settings of a session's agents, forkservers and workers. A launcher's session can have several runs.
 
-    #: The run's id, or the launcher's name.
-    name: str
+    Each agent makes a copy for its node, without Ray's objects (`_for_this_node` in `node/agent.py`).
+    """
+
+    #: For a launcher, `run_id` is its name. `RunConfig` has what differs between its runs.
+    spec: RunSpec
     #: Random, to identify the workers' processes: run ids also occur in the environment of other processes.
     token: str
     coordinator: Any
     #: Ray's options for the agents.
     ray_options: dict[str, Any]
     #: The raylet of the coordinator's node. Nodes connect to it to check whether that node can be reached.
-    coordinator_node: Address
+    coordinator_node: tuple[str, int]
     #: The driver's import paths. Appended to sys.path if they exist on the node.
     code_path: tuple[str, ...]
     #: Variables copied from the driver's environment. `home_env`: only for workers on the driver's node, as its user.
@@ -41,68 +37,50 @@ class WorkerConfig:
     home: tuple[str, int]
     env: dict[str, str]
     preload: tuple[str, ...]
-    cpus_per_worker: float
-    use_gpu: bool
-    gpus_per_bundle: float
-    virtual_local_rank: bool
-    backend: str | None
-    lease: float
-    #: The run's `timeouts.unreachable`.
-    unreachable: float
-    #: The run's `timeouts.hang`.
-    hang: float | str | None
-    process_group_seconds: float
-    #: The run's `timeouts.start` and `timeouts.stop`.
-    start_seconds: float
-    stop_seconds: float
     #: The folder of logs on each node. "": in Ray's session folder.
     log_dir: str
     #: The number of generations whose logs are kept.
     log_generations: int
     #: Rank output that is forwarded to the console.
     logs: Logs
-    #: The command that the ranks run, or settings for the processes of functions. None: functions, with defaults.
-    command: RankCommand | None
-    #: Whether each rank runs in a new interpreter, not in a fork of one that has imported `preload`.
-    fresh_interpreter: bool
-    #: Whether functions can use Ray.
-    uses_ray: bool
+    command: RankCommand
+    #: The namespace of the driver's Ray session. None: the ranks aren't connected to Ray.
+    namespace: str | None
     #: Whether a worker that imports Ray becomes an actor. Otherwise it connects as a job of its own.
     worker_actors: bool
-    #: The run's `exclude_nodes`.
-    exclude_nodes: tuple[str, ...] = ()
     #: The user's health check: a command, or a pickled function.
-    health_check: tuple[str, ...] | bytes | None = None
+    health_check: tuple[str, ...] | bytes | None
+    #: In a node's copy: the agent's folder, the address that Ray uses for the node, and its raylet.
+    directory: str = ""
+    host: str = ""
+    raylet: Process = Process(0, 0)  # noqa: RUF009 - it is frozen
 
     @property
     def calls_function(self) -> bool:
         """Whether the ranks call a function, not a command."""
-        return self.command is None or self.command.entry is Entry.FUNCTION
+        return self.command.entry is Entry.FUNCTION
+
+    @property
+    def use_gpu(self) -> bool:
+        """Whether the ranks have GPUs."""
+        return bool(self.spec.gpus_per_worker)
 
     @property
     def slot_seconds(self) -> float:
         """How long a rank waits until its slot is free. It is shorter than the time its peers wait for it."""
-        return min(self.start_seconds, self.process_group_seconds / 2)
-
-    def copied_here(self) -> dict[str, str]:
-        """Return the driver's variables that workers on this node get."""
-        return {**self.copied_env, **(self.home_env if here() == self.home else {})}
+        return min(self.spec.timeouts.start, self.spec.timeouts.process_group / 2)
 
     def process_env(self) -> dict[str, str]:
         """Return the environment of the workers' processes on this node, without the variables of a rank."""
-        cwd = "" if self.command is None else self.command.cwd
-        env = worker_env.process_env(
+        return worker_env.process_env(
             os.environ,
-            run_id=self.name,
-            copied=self.copied_here(),
+            run_id=self.spec.run_id,
+            copied=self.copied_env,
             env=self.env,
-            cpus_per_worker=self.cpus_per_worker,
+            cpus_per_worker=self.spec.resources_per_worker.get("CPU", 1.0),
             use_gpu=self.use_gpu,
-            cwd=cwd if os.path.isdir(cwd) else os.getcwd(),
+            cwd=self.command.cwd if os.path.isdir(self.command.cwd) else os.getcwd(),
         )
-        if self.uses_ray:
-            env = {**ray_private.child_env(), **env}
-        return env
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ import socket
 from dataclasses import dataclass
 from typing import Any
 
-from raylaunch.command import Entry, RankCommand
+from raylaunch.command import Entry
 from raylaunch.coordinator.commands import Assignment, Process
 from raylaunch.errors import UNFIT, Ending, EndKind
 from raylaunch.linux import start_time
@@ -21,6 +21,7 @@ from raylaunch.rank.heartbeat import start_heartbeat
 from raylaunch.rank.last_words import LastWords, token_of
 from raylaunch.rank.network_interface import gloo_interface
 from raylaunch.rank.paths import RankFiles, make_rank_folder
+from raylaunch.rank.worker_config import WorkerConfig
 
 #: How many bytes the size of a message takes.
 SIZE_BYTES = 8
@@ -49,30 +50,6 @@ class ForkOrder:
 
 
 @dataclass(frozen=True)
-class WorkerSettings:
-    """What a worker needs before it has a rank."""
-
-    worker: int
-    #: The agent's folder and token.
-    directory: str
-    token: str
-    lease: float
-    #: The address that Ray uses for this node.
-    host: str
-    #: The folder of all logs on this node.
-    log_root: str
-    code_path: tuple[str, ...]
-    preload: tuple[str, ...]
-    backend: str | None
-    use_gpu: bool
-    virtual_local_rank: bool
-    process_group_seconds: float
-    command: RankCommand
-    #: The namespace of the driver's Ray session. None: the function can't use Ray.
-    namespace: str | None
-
-
-@dataclass(frozen=True)
 class RankSettings:
     """What a worker needs to become a rank."""
 
@@ -90,11 +67,11 @@ class RankSettings:
 class WorkerProcess:
     """Sends heartbeats, holds a store for the process group, and sets up a rank's variables and files."""
 
-    def __init__(self, settings: WorkerSettings) -> None:
-        self._settings = settings
-        os.environ["RAYLAUNCH_TOKEN"] = token_of(settings.token, own_process())
-        self._last_words = LastWords(settings.directory)
-        start_heartbeat(settings.worker, settings.directory, settings.lease, self._last_words)
+    def __init__(self, number: int, config: WorkerConfig) -> None:
+        self._config = config
+        os.environ["RAYLAUNCH_TOKEN"] = token_of(config.token, own_process())
+        self._last_words = LastWords(config.directory)
+        start_heartbeat(number, config.directory, config.spec.timeouts.lease, self._last_words)
         self._stores: list[Any] = []
         #: gloo's interface, by whether the group has several nodes. A spare finds it in advance.
         self._interfaces: dict[bool, str] = {}
@@ -104,15 +81,15 @@ class WorkerProcess:
 
     def _open_store(self, port: int = 0) -> int:
         """Open a store, and return its port."""
-        store, port = process_group.open_store(self._settings.host, port)
+        store, port = process_group.open_store(self._config.host, port)
         self._stores.append(store)
-        self._interfaces = {nodes > 1: gloo_interface(self._settings.host, nodes=nodes) for nodes in (1, 2)}
+        self._interfaces = {nodes > 1: gloo_interface(self._config.host, nodes=nodes) for nodes in (1, 2)}
         return port
 
     def _set_up(self, rank: RankSettings) -> RankFiles:
         """Create the rank's log files, and set its variables in this process. Raises OSError."""
-        settings, assignment = self._settings, rank.assignment
-        files = make_rank_folder(settings.log_root, rank.run_id, assignment.generation, assignment.rank)
+        config, assignment = self._config, rank.assignment
+        files = make_rank_folder(config.log_dir, rank.run_id, assignment.generation, assignment.rank)
         if rank.note:
             with contextlib.suppress(OSError), open(files.stderr, "a", encoding="utf-8") as file:  # the disk is full
                 file.write(f"{rank.note}\n")
@@ -122,9 +99,9 @@ class WorkerProcess:
                 run_id=rank.run_id,
                 max_restarts=rank.max_restarts,
                 error_file=files.error,
-                virtual_local_rank=settings.virtual_local_rank,
-                use_gpu=settings.use_gpu,
-                role=settings.command.role,
+                virtual_local_rank=config.spec.virtual_local_rank,
+                use_gpu=config.use_gpu,
+                role=config.command.role,
                 agent_store=not rank.function,
             )
         )

@@ -26,7 +26,6 @@ from raylaunch.linux import start_time
 from raylaunch.node.command_worker import CommandWorker
 from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.node.forkserver_supervisor import (
-    ForkserverSettings,
     ForkserverSupervisor,
     Imports,
     start_forkserver,
@@ -35,31 +34,40 @@ from raylaunch.node.helper_process import HelperError, printed
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, end_process, ending_from_status, strays
 from raylaunch.rank.last_words import last_words_path
-from raylaunch.rank.process_group import DDP_MODULE
+from raylaunch.rank.preload import DDP_MODULE
 from raylaunch.rank.worker_config import WorkerConfig
 from raylaunch.rank.worker_process import ForkOrder
+from raylaunch.spec import Timeouts, make_spec
 
 SECONDS = 100.0
+
+
+def config_for(directory, raylet, preload=(), code_path=(), entry=Entry.PROGRAM, **timeouts):
+    return replace(
+        WorkerConfig(*[None] * len(WorkerConfig.__match_args__)),
+        spec=replace(make_spec(), timeouts=Timeouts(**{"stop": 5.0, "lease": SECONDS, "start": SECONDS, **timeouts})),
+        token="token",
+        code_path=code_path,
+        copied_env={},
+        env={},
+        preload=preload,
+        log_dir=str(directory.parent),
+        command=RankCommand(entry, ""),
+        directory=str(directory),
+        host="127.0.0.1",
+        raylet=Process(raylet, start_time(raylet)),
+    )
 
 
 class Client:
     """Blocking calls of a `CommandWorker`, whose rank gets the test's order."""
 
     def __init__(self, node, directory):
-        config = replace(
-            WorkerConfig(*[None] * len(WorkerConfig.__match_args__)),
-            token="token",
-            lease=SECONDS,
-            log_dir=str(node.folder),
-            stop_seconds=node.settings.stop_seconds,
-            command=RankCommand(Entry.PROGRAM, "true"),
-        )
-        object.__setattr__(config, "process_env", os.environ.copy)  # the real one needs Ray
-        self.node, self.worker = node, CommandWorker(len(node.clients), config, directory, node.sessions)
+        config = replace(node.settings, directory=directory, command=RankCommand(Entry.PROGRAM, "true"))
+        self.node, self.worker = node, CommandWorker(len(node.clients), config, node.sessions)
         self.process = node.do(self.worker.start).result()
 
     def open_store(self):
-        self.worker._host = "127.0.0.1"
         return self.node.do(self.worker.prepare).result()
 
     def start(self, order, generation=1):
@@ -89,24 +97,14 @@ class Node:
         self.directory = folder / "directory"
         self.python = python
         self.raylet = python("input()")
-        self.settings = ForkserverSettings(
-            str(self.directory),
-            Process(self.raylet.pid, start_time(self.raylet.pid)),
-            **{
-                "stop_seconds": 5.0,
-                "lease": 60.0,
-                "import_seconds": SECONDS,
-                "preload": (),
-                **settings,
-            },
-        )
+        self.settings = config_for(self.directory, self.raylet.pid, **settings)
         self.forkserver, self.agent = start_forkserver(self.settings, {**os.environ, "RAYLAUNCH_RUN_ID": "test"})
         worker = Process(os.getpid(), start_time(os.getpid()))
         self.mark = last_words_path(str(self.directory), worker)
         self.mark.touch()
         self.clients: list[Client] = []
         self.orders = 0
-        self.sessions = RankSessions(self.settings.stop_seconds, 10.0)
+        self.sessions = RankSessions(self.settings.spec.timeouts.stop, 10.0)
         self.loop = asyncio.new_event_loop()
         self.thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self.thread.start()
@@ -184,7 +182,7 @@ def node(tmp_path, python):
 @pytest.fixture
 def hasty(tmp_path, python):
     """A forkserver that gives ranks half a second to end."""
-    made = Node(tmp_path, python, stop_seconds=0.5)
+    made = Node(tmp_path, python, stop=0.5)
     yield made
     made.close()
 
@@ -566,10 +564,9 @@ def test_a_failed_helper_start_gives_its_reason(tmp_path, monkeypatch, python, t
     path.write_text(python)
     path.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(path))
-    own = Process(os.getpid(), start_time(os.getpid()))
     directory = tmp_path / "directory" if python else path / "directory"
     with pytest.raises((HelperError, OSError), match=told):
-        start_forkserver(ForkserverSettings(str(directory), own, 5.0, 60.0, SECONDS, ()), os.environ)
+        start_forkserver(config_for(directory, os.getpid()), os.environ)
 
 
 def test_a_supervisor_gives_up_when_no_forkserver_starts(tmp_path, python, monkeypatch):
@@ -619,7 +616,7 @@ def test_a_module_that_does_not_import_is_named(tmp_path, python):
 def test_an_import_that_hangs_is_named(tmp_path, python):
     """The forkserver ends, and its supervisor starts another one."""
     (tmp_path / "stuck.py").write_text("import time\ntime.sleep(1000)\n")
-    node = Node(tmp_path, python, preload=("stuck",), code_path=(str(tmp_path),), import_seconds=0.5)
+    node = Node(tmp_path, python, preload=("stuck",), code_path=(str(tmp_path),), start=0.5)
     try:
         gone([node.forkserver.pid])
         assert "stuck.py" in printed(str(node.directory), "forkserver")
@@ -711,7 +708,7 @@ assert {DDP_MODULE!r} in sys.modules
 
 
 def test_functions_find_ddps_imports(tmp_path, python):
-    node = Node(tmp_path, python, preload=("torch",), calls_function=True)
+    node = Node(tmp_path, python, preload=("torch",), entry=Entry.FUNCTION)
     try:
         _, out, _ = node.run(f"import sys; print({DDP_MODULE!r} in sys.modules)")
         assert out == "True\n"
@@ -752,13 +749,13 @@ def test_an_unreadable_answer_ends_the_worker(node, monkeypatch):
 
 
 def test_a_stopped_forkserver_ends_without_delay(node, tmp_path):
-    settings = replace(node.settings, directory=str(tmp_path / "other"), stop_seconds=SECONDS)
+    settings = config_for(tmp_path / "other", node.raylet.pid, stop=SECONDS)
     supervisor = ForkserverSupervisor(settings, os.environ, pytest.fail)
     os.kill(supervisor._forkserver.pid, signal.SIGSTOP)
     eventually(lambda: psutil.Process(supervisor._forkserver.pid).status() == "stopped", "it is stopped")
     began = time.monotonic()
     supervisor.end(at_once=False)
-    assert time.monotonic() - began < settings.lease / 2
+    assert time.monotonic() - began < settings.spec.timeouts.lease / 2
 
 
 def test_only_a_needed_forkserver_is_restarted(node, tmp_path):

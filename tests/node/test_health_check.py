@@ -17,6 +17,7 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.errors import ConfigError
 from raylaunch.node.agent import NodeAgent
 from raylaunch.node.health_check import pack_check, run_check
+from raylaunch.spec import make_spec
 
 CHILD = "import subprocess, sys, time; subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(60)'])"
 
@@ -89,8 +90,8 @@ def test_a_check_that_cannot_run_gives_no_answer(check):
 
 def test_a_node_is_used_without_an_answer():
     said: list[Any] = []
-    config = SimpleNamespace(exclude_nodes=(), health_check=("no-such-command",), command=None, token="", code_path=())
-    config.process_env = dict
+    config = SimpleNamespace(spec=make_spec(), health_check=("no-such-command",), token="", code_path=())
+    config.process_env, config.command = dict, SimpleNamespace(cwd="")
     agent: Any = SimpleNamespace(_config=config, _free_slot=AsyncMock(return_value=None), _say=said.append)
     agent._node, agent._host = "a", "gpu-12"
     order: Any = SimpleNamespace(check=True, predecessors=())

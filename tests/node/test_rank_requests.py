@@ -5,15 +5,19 @@ from __future__ import annotations
 import fcntl
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from raylaunch.node.rank_requests import RankRequests
+from raylaunch.spec import make_spec
 
 
 def test_systemd_does_not_delete_the_folder(tmp_path: Path):
     """systemd-tmpfiles skips a folder that it can't lock."""
-    requests = RankRequests(None, 1.0, str(tmp_path), None, heartbeat=None, create_actor=None)
+    requests = RankRequests(
+        None, SimpleNamespace(spec=make_spec(), directory=str(tmp_path)), None, heartbeat=None, create_actor=None
+    )
     folder = os.open(tmp_path, os.O_RDONLY)
     with pytest.raises(BlockingIOError):
         fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -22,6 +22,7 @@ from raylaunch import ConfigError, LauncherClosedError, RunFailedError, Timeouts
 from raylaunch.coordinator.actor import NAMESPACE
 from raylaunch.coordinator.run_status import Activity
 from raylaunch.driver.executor import Executor
+from raylaunch.driver.loop import DriverLoop
 from raylaunch.driver.session import Session, Setup
 from raylaunch.driver.signals import ONE_REQUEST_SECONDS
 from raylaunch.driver.status_publisher import published
@@ -270,6 +271,21 @@ def test_a_cancelled_run_leaves_nothing(two_nodes, tmp_path):
     with Session(spec, setup, held=False):  # as after an interrupt between the run's request and its beginning
         began = time.monotonic()
     assert time.monotonic() - began < spec.timeouts.stop
+    nothing_is_left(tmp_path / "runs")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("held", [False, True])
+def test_an_interrupted_start_leaves_nothing(two_nodes, tmp_path, monkeypatch, held):
+    start = DriverLoop.start
+
+    def interrupted(loop):
+        start(loop)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(DriverLoop, "start", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        Session(make_spec(num_workers=4), Setup((), None, (), None, tmp_path / "runs"), held=held)
     nothing_is_left(tmp_path / "runs")
 
 

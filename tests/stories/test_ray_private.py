@@ -169,3 +169,24 @@ def test_lean_actors_import_no_serializers(one_node):
     apply = ray.util.serialization_addons.apply
     ray.get(ray.put(actors[0]))
     assert ray.util.serialization_addons.apply is apply, "a handle doesn't change the process that gets it"
+
+
+NEW_DRIVER = """
+import sys, ray
+from raylaunch import ray_private
+
+class Echo:
+    def echo(self, value):
+        return value
+
+ray.init(sys.argv[1])
+with ray_private.fast_actor_requests():
+    actor = ray.remote(num_cpus=0)(Echo).remote()
+    assert ray.get(actor.echo.remote(7)) == 7
+    assert "pyarrow" not in sys.modules
+assert sys.modules["pyarrow"].Table in ray.cloudpickle.CloudPickler.dispatch
+"""
+
+
+def test_serializers_come_after_the_first_actors(one_node):
+    subprocess.run([sys.executable, "-c", NEW_DRIVER, ray.get_runtime_context().gcs_address], check=True)
