@@ -29,7 +29,6 @@ import ray._private.services
 import ray._private.state
 import ray._private.utils
 import ray._private.worker
-import ray.util.serialization_addons
 from ray._private.runtime_env.constants import RAY_JOB_CONFIG_JSON_ENV_VAR
 from ray.experimental import internal_kv
 from ray.remote_function import RemoteFunction
@@ -118,31 +117,37 @@ class _WithoutSerializers:
 
 
 def _skip_serializers() -> None:
-    with contextlib.suppress(AttributeError):  # in a later release, the start only takes longer
+    with contextlib.suppress(KeyError, AttributeError):  # in a later release, the start only takes longer
         worker = ray._private.worker.global_worker
         if not worker.actor_id.is_nil() and not worker.actors:  # not in a process that only gets a handle
-            vars(ray.util.serialization_addons)["apply"] = lambda _: None
+            vars(sys.modules["ray.util.serialization_addons"])["apply"] = lambda _: None
 
 
 @contextlib.contextmanager
 def fast_actor_requests() -> Iterator[None]:
-    """In the block, a driver requests its first actors sooner. Their arguments must be plain data. Ray 2.60.
+    """Let a driver request its first actors sooner. Ray 2.61.
 
-    Ray imports pyarrow and pydantic for its serializers only after the block. It doesn't disassemble the actors'
-    classes for a hash that it never reads.
+    Ray's serializers import some libraries. Postpone that until the block ends, unless other threads may have objects
+    of these libraries. Also skip a hash of the actors' classes, which Ray computes and never reads.
     """
-    worker, addons = ray._private.worker.global_worker, ray.util.serialization_addons
+    worker = ray._private.worker.global_worker
+    addons: Any = sys.modules.get("ray.util.serialization_addons")
     postponed: list[Any] = []
-    with worker.lock, _replaced(addons, "apply", postponed.append):
-        worker.get_serialization_context()
-    vars(worker.function_actor_manager)["compute_collision_identifier"] = lambda _: b""
     try:
+        if hasattr(addons, "apply") and not any(name in sys.modules for name in ("pyarrow", "pydantic", "starlette")):
+            with worker.lock, _replaced(addons, "apply", postponed.append):
+                worker.get_serialization_context()
+        vars(worker.function_actor_manager)["compute_collision_identifier"] = lambda _: b""
         yield
     finally:
         vars(worker.function_actor_manager).pop("compute_collision_identifier", None)
         for context in postponed:
-            with worker.lock:  # Ray calls of other threads wait, as usual
-                addons.apply(context)
+            with worker.lock:
+                try:
+                    addons.apply(context)
+                except BaseException:  # Ctrl-C: Ray's next call creates a complete context
+                    worker.serialization_context_map.clear()
+                    raise
 
 
 def unpin(references: Sequence[Any]) -> None:

@@ -211,21 +211,28 @@ def make_spec(
             f" {shared:g} GPUs on each node: must be a whole number, or at most one"
         )
     return RunSpec(
-        run_id=_run_id(run_id, "run_id") if name is None else _run_id(name, "name"),
+        run_id=plain(_run_id(run_id, "run_id") if name is None else _run_id(name, "name")),
         bounds=bounds,
-        resources_per_worker=resources,
-        placement_strategy="STRICT_SPREAD" if workers_per_node is not None else placement_strategy,
-        label_selector=_labels(label_selector),
-        exclude_nodes=_node_names(exclude_nodes),
+        resources_per_worker=plain(resources),
+        placement_strategy="STRICT_SPREAD" if workers_per_node is not None else plain(placement_strategy),
+        label_selector=plain(_labels(label_selector)),
+        exclude_nodes=tuple(plain(_node_names(exclude_nodes))),
         health_check=_has_check(health_check),
         backend=chosen,
         max_restarts=check_max_restarts(max_restarts),
         no_progress=_no_progress(no_progress),
         grow=grow,
         spares=_spares(spares),
-        timeouts=timeouts or Timeouts(),
+        timeouts=Timeouts(**{one.name: getattr(timeouts, one.name) for one in fields(Timeouts) if timeouts}),
         virtual_local_rank=virtual_local_rank,
     )
+
+
+def plain(value: Any) -> Any:
+    """Return a copy with built-in types only. Other processes may be unable to import the user's enums."""
+    import json  # keeps `import raylaunch` fast
+
+    return json.loads(json.dumps(value))
 
 
 def check_max_restarts(max_restarts: Any) -> int:
@@ -303,7 +310,7 @@ def _backend(backend: Any, use_gpu: bool) -> str | None:
         )
     if "nccl" in parts and not use_gpu:
         raise ConfigError(f"backend={backend!r}: nccl needs use_gpu=True; on CPUs use 'gloo'")
-    return str(backend)
+    return str(plain(backend))
 
 
 def _check_gpus(gpus: float, backend: str | None, virtual_local_rank: bool) -> None:

@@ -8,7 +8,7 @@ spares are ready and the ranks have left (`leaving.py`). So it takes no longer t
 from __future__ import annotations
 
 from raylaunch.coordinator import exclusion, failures, formation, leaving
-from raylaunch.coordinator.cluster_state import Bundle, BundleState, Node, WorkerState
+from raylaunch.coordinator.cluster_state import Bundle, BundleState, WorkerState
 from raylaunch.coordinator.commands import Level
 from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.run_state import PlannedChange, RunState
@@ -226,7 +226,6 @@ def _warm(c: RunState, plan: PlannedChange) -> bool:
     while plan.awaited:
         worker = c.cluster.workers.get(next(iter(plan.awaited)))
         starting = worker is not None and worker.state in (WorkerState.STARTING, WorkerState.WARMING)
-        # On a draining node Ray may never start it.
         if worker is not None and starting and worker.slot.bundle.placed and _stays(c, worker.slot.bundle):
             return False
         plan.awaited.pop()
@@ -282,13 +281,9 @@ def _fill(c: RunState) -> None:
     """Start spares in occupied slots that have none, up to each node's limit."""
     for node in c.cluster.nodes.values():
         slots = [slot for bundle in node.bundles.values() for slot in bundle.slots]
-        allowed = min(_allowed(c, node), len(slots)) - sum(slot.spare is not None for slot in slots)
+        limit = c.spec.spares if c.spec.spares >= 0 else len(slots)
+        allowed = limit - sum(slot.spare is not None for slot in slots)
         for slot in slots:
             if allowed > 0 and slot.spare is None and slot.member is not None and _stays(c, slot.bundle):
                 c.start_worker(slot)
                 allowed -= 1
-
-
-def _allowed(c: RunState, node: Node) -> int:
-    """Return how many spares a node may have: `spares`, or one for each slot."""
-    return c.spec.spares if c.spec.spares >= 0 else len(node.bundles) * c.spec.bounds.unit

@@ -75,7 +75,7 @@ class Executor:
         self._background = Background()
         self._releases = Background()
         self._first_survey = Background()
-        #: Set when the first agents have been requested.
+        #: Set after the first attempt to start agents.
         self.prestarted = threading.Event()
         self.values: dict[int, Any] = {}
         #: The current run.
@@ -301,8 +301,8 @@ class Executor:
                     if is_loss(error):  # either the worker is lost, which its agent reports, or only the value
                         await asyncio.sleep(RETRY_SECONDS)
                         continue
-                    # The value can't be pickled there or loaded here, and a retry can't help.
-                    reason = getattr(error, "cause", None) or getattr(error, "client_exc", None) or error
+                    # The value can't be loaded here, and a retry can't help.
+                    reason = getattr(error, "client_exc", None) or error
                     message = f"its return value can't be sent to the driver: {reason!r}"
                     result = Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), fatal=True)
             now = time.monotonic()

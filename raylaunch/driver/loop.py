@@ -59,7 +59,7 @@ NO_SNAPSHOTS = frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.
 NODE_SILENT = frozenset({EndKind.NODE_LOST, EndKind.UNREACHABLE})
 #: How long cancelled tasks may take to end, in seconds.
 CANCEL_SECONDS = 1.0
-#: How long the driver's thread waits until the first agents are requested, in seconds. Its work would delay them.
+#: How long `start` waits until the first agents are requested, in seconds. The caller's imports would delay them.
 PRESTART_SECONDS = 0.5
 
 
@@ -111,8 +111,12 @@ class DriverLoop:
     def start(self) -> None:
         """Start the loop, and the first agents. A launcher then reserves the resources for its runs."""
         self._main_task = self._loop.create_task(self._main())
-        self._thread.start()
-        self._executor.prestarted.wait(PRESTART_SECONDS)
+        try:
+            self._thread.start()
+            self._executor.prestarted.wait(PRESTART_SECONDS)
+        except BaseException:  # Ctrl-C
+            self.abandon()
+            raise
 
     def request(self, run: Run) -> None:
         """Queue a run. Its future gets the result."""

@@ -44,7 +44,7 @@ from raylaunch.rank.train_function import check_call
 from raylaunch.rank.versions import versions
 from raylaunch.rank.worker_config import RunConfig, WorkerConfig
 from raylaunch.result import RunResult
-from raylaunch.spec import RunSpec
+from raylaunch.spec import RunSpec, plain
 
 logger = logging.getLogger("raylaunch")
 
@@ -171,6 +171,7 @@ class Session:
         with contextlib.ExitStack() as on_error:
             with ray_private.fast_actor_requests():
                 coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
+                on_error.callback(ray.kill, coordinator)
                 config = _worker_config(spec, setup, coordinator, command, logs or Logs())
                 folder = os.path.join(config.log_dir or log_root(), spec.run_id)
                 make_as_rays_user(session_folder(), folder)
@@ -183,8 +184,8 @@ class Session:
                 if self._uses_ray and not config.worker_actors:
                     journal.note(f"workers use Ray as jobs of their own: Ray {ray.__version__} is untested")
                 self._loop = DriverLoop(config, journal, held=held, board=board or Board())
-                on_error.push(self)
                 self._loop.start()
+                on_error.push(self)
             on_error.pop_all()
 
     def request(self, packed: Packed | None, **own: Any) -> Run:
@@ -270,6 +271,7 @@ def _worker_config(
     if ray_private.in_worker():
         environ.pop("OMP_NUM_THREADS", None)  # set by Ray for this task or actor only
     uses_ray = setup.isolation == "actor" and command is None
+    preload = tuple(plain(setup.preload))
     command = command or RankCommand(Entry.FUNCTION, "")
     return WorkerConfig(
         spec=spec,
@@ -281,8 +283,8 @@ def _worker_config(
         copied_env=copied_env(environ, tuple(setup.copy_env)),
         home_env={} if _OWN_PYTHON & set(runtime_env) else machine_env(environ, tuple(setup.copy_env)),
         home=(context.get_node_id(), os.getuid()),
-        env=dict(setup.env or {}),
-        preload=(*setup.preload, "ray") if uses_ray and _ray_sets_up(setup) else tuple(setup.preload),
+        env=plain(dict(setup.env or {})),
+        preload=(*preload, "ray") if uses_ray and _ray_sets_up(setup) else preload,
         log_dir="" if setup.log_dir is None else os.path.abspath(os.path.expanduser(setup.log_dir)),
         log_generations=_log_generations(),
         logs=logs,

@@ -78,6 +78,7 @@ class NodeAgent:
         #: Each agent of a node has a folder and a token of its own, so that none touches what another has started.
         tokens = [f"{config.token}.{number}" for number in range(1, incarnation)]
         self._earlier_folders = [run_folder_path(config.spec.run_id, token) for token in tokens]
+        self._health_check = config.health_check
         actor, own = config.coordinator, own_process()
         self._config = config = _for_this_node(config, node, f"{config.token}.{incarnation}")
         self._directory, raylet, timeouts = config.directory, config.raylet, config.spec.timeouts
@@ -106,8 +107,8 @@ class NodeAgent:
         self._devices = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))
         self._earlier: asyncio.Task[None] | None = None
         self._workers: dict[int, NodeWorker] = {}
-        #: Workers whose rank has failed, with their generation: the driver may ask for the exception.
-        self._failed: dict[int, tuple[int, NodeWorker]] = {}
+        #: The generation and the pickled exception of each worker whose rank has failed.
+        self._failed: dict[int, tuple[int, bytes | None]] = {}
         self._run: RunConfig | None = None
         self._output = OutputReader()
         self._hangs = HangWatch(timeouts.hang, self._say)
@@ -157,8 +158,7 @@ class NodeAgent:
 
     async def exception(self, worker: int) -> bytes | None:
         """Return the pickled exception of a rank of the last two generations, if there is one."""
-        _, failed = self._failed.get(worker, (0, None))
-        return None if failed is None else await failed.exception()
+        return self._failed.get(worker, (0, None))[1]
 
     async def next_output(self, shown: int) -> Output | None:
         """Wait for output of the ranks that the console shows. See `OutputReader.next`."""
@@ -215,7 +215,7 @@ class NodeAgent:
             await self._requests.serve()
             process = await worker.start()
             if isinstance(process, Ending):
-                return self._unwatched_lost(number, process)
+                return self._lost(number, process)
             self._deaths.watch(number, process)
             while self._forkserver.warnings:
                 self._say(UserMessage(f"on {socket.gethostname()}: {self._forkserver.warnings.pop(0)}"))
@@ -237,14 +237,14 @@ class NodeAgent:
         name = excluded_as(config.spec.exclude_nodes, self._node, self._host, socket.gethostname())
         if name:  # it has joined after the run began
             return Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message=f"{where} is in exclude_nodes, as {name}")
-        if not command.check or config.health_check is None:
+        if not command.check or self._health_check is None:
             return None
         stuck = await self._free_slot(command.predecessors, f"the health check on {socket.gethostname()}")
         if stuck is not None:
             return stuck
         environ = {**config.process_env(), "RAYLAUNCH_TOKEN": token_of(config.token, process)}
         environ["CUDA_VISIBLE_DEVICES"] = ",".join(devices)
-        call = functools.partial(run_check, config.health_check, environ, config.code_path, config.command.cwd)
+        call = functools.partial(run_check, self._health_check, environ, config.code_path, config.command.cwd)
         try:
             bad = await asyncio.get_running_loop().run_in_executor(None, call)
         except OSError as error:
@@ -293,7 +293,7 @@ class NodeAgent:
         steps = self._hangs.forget(number)
         if ending.kind is EndKind.RETURNED:
             return self._say(e.WorkerReturned(0.0, number, generation, left=steps.left))
-        self._failed[number] = generation, worker
+        self._failed[number] = generation, worker.exception
         return self._say(e.WorkerFailed(0.0, number, generation, ending))
 
     async def _free_slot(self, predecessors: Sequence[do.Process], waiting: str) -> Ending | None:
@@ -348,9 +348,11 @@ class NodeAgent:
 
     # -- news --------------------------------------------------------------------------------------------------------
 
-    def _lost(self, number: int, ending: Ending, killed: bool) -> None:
+    def _lost(self, number: int, ending: Ending, killed: bool | None = None) -> None:
         """Report that a worker's process has ended."""
-        self._forget(number)
+        self._hangs.forget(number)
+        if number in self._workers:
+            self._workers.pop(number).close()
         self._say(e.WorkerLost(0.0, number, ending, killed=killed))
 
     def _call_failed(self, number: int, error: Exception) -> None:
@@ -360,18 +362,7 @@ class NodeAgent:
             if not isinstance(error, WorkerGoneError):  # the process still runs, or is about to end
                 self._say(e.WorkerLost(0.0, number, ending, certain=False))
         elif number in self._workers:
-            self._unwatched_lost(number, ending)
-
-    def _unwatched_lost(self, number: int, ending: Ending) -> None:
-        """Report the end of a worker whose process isn't watched."""
-        self._forget(number)
-        self._say(e.WorkerLost(0.0, number, ending))
-
-    def _forget(self, number: int) -> None:
-        worker = self._workers.pop(number, None)
-        self._hangs.forget(number)
-        if worker is not None:
-            worker.close()
+            self._lost(number, ending)
 
     # -- actors ------------------------------------------------------------------------------------------------------
 
@@ -434,6 +425,7 @@ def _for_this_node(config: WorkerConfig, node: str, token: str) -> WorkerConfig:
         token=token,
         coordinator=None,
         ray_options={},
+        health_check=None,
         copied_env={**ray_env, **config.copied_env, **home_env},
         log_dir=config.log_dir or log_root(),
         directory=run_folder(config.spec.run_id, token),

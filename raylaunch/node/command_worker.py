@@ -86,10 +86,6 @@ class CommandWorker(NodeWorker):
         """See `NodeWorker`. A command has no value."""
         return await asyncio.to_thread(ray.put, (None,))
 
-    async def exception(self) -> bytes | None:
-        """See `NodeWorker`."""
-        return None
-
     def stop(self, seconds: float) -> None:
         """See `NodeWorker`."""
         if self._session is not None:

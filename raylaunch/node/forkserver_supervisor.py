@@ -110,7 +110,8 @@ class ForkserverSupervisor:
 
     def _keep(self) -> None:
         while True:
-            wait_for_end(self._forkserver, self._config.spec.timeouts.lease)  # if stopped, it reports no rank's end
+            # This kills a forkserver that stays stopped, since it can't report the end of a rank.
+            wait_for_end(self._forkserver, self._config.spec.timeouts.lease)
             self._pipe.close()
             if not (self._ending or self._drop_unfit_module()):
                 time.sleep(RESTART_SECONDS)

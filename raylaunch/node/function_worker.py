@@ -110,7 +110,7 @@ class FunctionWorker(NodeWorker):
     async def run(self) -> Ending:
         """See `NodeWorker`."""
         assert self._ended is not None, "it has joined"
-        ending, _ = await self._ended
+        ending, self.exception = await self._ended
         return ending
 
     def rank_pid(self) -> int:
@@ -133,13 +133,6 @@ class FunctionWorker(NodeWorker):
         if finished.done():
             finished.result()  # raises if a handler has ended the process
         return reference
-
-    async def exception(self) -> bytes | None:
-        """See `NodeWorker`."""
-        if self._ended is None:  # it has failed before its function was called
-            return None
-        _, pickled = await self._ended
-        return pickled
 
     def stop(self, seconds: float) -> None:  # noqa: ARG002 - the coordinator kills it
         """See `NodeWorker`."""

@@ -33,6 +33,8 @@ class NodeWorker(abc.ABC):
         #: The name of the log for what the process prints before it becomes a rank.
         self._log = worker_log(worker)
         self._process = Process(0, 0)
+        #: The pickled exception that has ended the rank, if there is one.
+        self.exception: bytes | None = None
         self._client = ForkserverClient(config.directory)
         self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
 
@@ -65,10 +67,6 @@ class NodeWorker(abc.ABC):
     @abc.abstractmethod
     async def result(self) -> Any:
         """Return a reference to a tuple with the function's value, or an `Ending` if the process has failed since."""
-
-    @abc.abstractmethod
-    async def exception(self) -> bytes | None:
-        """Return the pickled exception that ended the rank, if there is one."""
 
     @abc.abstractmethod
     def stop(self, seconds: float) -> None:

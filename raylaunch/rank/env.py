@@ -48,6 +48,8 @@ DEFAULT_COPY_ENV: tuple[str, ...] = (
 
 #: Set on nodes with fake GPUs (`raylaunch.testing`): ranks there don't use CUDA.
 FAKE_GPUS = "RAYLAUNCH_FAKE_GPUS"
+#: MAX_ARG_STRLEN, without "=" and the final zero byte.
+_LONGEST_VARIABLE = 128 * 1024 - 2
 #: Set by `rank_env` for each rank, so not allowed in `env=`.
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_*", "ROLE_*", "NODE_RANK", "MASTER_*")
 _RUN_VARIABLES = ("TORCHELASTIC_*", "RAYLAUNCH_*")
@@ -112,9 +114,13 @@ def check_env(name: str, mapping: Any) -> None:
                 f"{shown}: a name can't be empty or contain '='; neither it nor its value may contain a zero byte"
             )
         try:
-            os.fsencode(key + value)
+            size = len(os.fsencode(key + value))
         except UnicodeEncodeError:
             raise ConfigError(f"{shown}: can't be encoded for the operating system") from None
+        if size > _LONGEST_VARIABLE:
+            raise ConfigError(
+                f"{shown}: has {size} bytes, but Linux allows {_LONGEST_VARIABLE}; pass it in args or a file"
+            )
         if _matches(key, _DEVICE_VARIABLES):
             raise ConfigError(
                 f"{shown}: the GPUs that a worker sees are those that Ray reserved for it; use use_gpu=True"

@@ -1,4 +1,4 @@
-"""Imports the modules in `preload`: in the node's forkserver, or in a worker that has a new interpreter."""
+"""Helpers for importing `preload`: in the node's forkserver, or in a worker that has a new interpreter."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def fast_imports() -> Iterator[None]:
     """
     search = inspect.getmodule
 
-    def getmodule(value: Any, _filename: str | None = None) -> Any:
-        if inspect.isframe(value):
-            module = sys.modules.get(value.f_globals.get("__name__", ""))
-            if getattr(module, "__file__", None) == value.f_code.co_filename:
+    def getmodule(object: Any, _filename: str | None = None) -> Any:  # noqa: A002 - the original's name
+        if inspect.isframe(object):
+            module = sys.modules.get(object.f_globals.get("__name__", ""))
+            if getattr(module, "__file__", None) == object.f_code.co_filename:
                 return module
-        return search(value, _filename)
+        return search(object, _filename)
 
     gc.disable()
     vars(inspect)["getmodule"] = getmodule
@@ -47,7 +47,7 @@ def add_code_path(paths: Sequence[str]) -> None:
 
 
 def import_ddp_module() -> None:
-    """Import what DDP and optimizers need, if torch is imported (ADR 15). A program that needs it gets any error."""
+    """Import what DDP and optimizers need, if torch is imported (ADR 15). Ignore errors."""
     if "torch" in sys.modules:
         with contextlib.suppress(BaseException):
             importlib.import_module(DDP_MODULE)

@@ -16,7 +16,7 @@ from raylaunch.spec import RunSpec
 class WorkerConfig:
     """The settings of a session's agents, forkservers and workers. A launcher's session can have several runs.
 
-    Each agent makes a copy for its node, without Ray's objects (`_for_this_node` in `node/agent.py`).
+    Each agent makes a copy for its node, without Ray's objects and the health check (`node/agent.py`).
     """
 
     #: For a launcher, `run_id` is its name. `RunConfig` has what differs between its runs.
@@ -31,6 +31,7 @@ class WorkerConfig:
     #: The driver's import paths. Appended to sys.path if they exist on the node.
     code_path: tuple[str, ...]
     #: Variables copied from the driver's environment. `home_env`: only for workers on the driver's node, as its user.
+    #: In a node's copy, `copied_env` has all that apply there, and those for connecting to Ray.
     copied_env: dict[str, str]
     home_env: dict[str, str]
     #: The driver's node and user.

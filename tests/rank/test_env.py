@@ -263,3 +263,9 @@ def test_nothing_here_changes_the_environment():
     spare()
     env_of(ASSIGNMENT)
     assert dict(os.environ) == before
+
+
+def test_a_variable_that_is_too_long_is_refused():
+    check_env("env", {"A": "x" * 100_000})
+    with pytest.raises(ConfigError, match="'A'"):
+        check_env("env", {"A": "x" * 200_000})

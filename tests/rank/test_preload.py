@@ -19,7 +19,7 @@ with contextlib.suppress(ImportError), fast_imports():
 assert inspects and inspect.getmodule is before and gc.isenabled()
 """
 INSPECTS = """import inspect
-module = inspect.getmodule(inspect.currentframe())
+module = inspect.getmodule(object=inspect.currentframe())
 line = inspect.getframeinfo(inspect.currentframe()).lineno
 """
 

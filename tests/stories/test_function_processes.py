@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import json
 import os
 import signal
 import threading
+import zipfile
 
 import psutil
 import pytest
@@ -104,3 +106,28 @@ def test_workers_start_without_a_fork(one_node, start, tmp_path, monkeypatch, ho
     assert all(memory > 100 for _, memory in run.result())
     notes = [line["note"] for line in journal_lines(run.journal) if "note" in line]
     assert bool(notes) == (how == "nothing to preload"), json.dumps(notes)
+
+
+@pytest.mark.slow
+def test_a_preload_with_threads_is_named(one_node, start, tmp_path, caplog):
+    """The module comes from the run's working_dir."""
+    source = "import threading; thread = threading.Timer(1000, int); thread.daemon = True; thread.start()"
+    with zipfile.ZipFile(tmp_path / "project.zip", "w") as archive:
+        archive.writestr("project/has_thread.py", source)
+
+    def train():
+        import has_thread
+
+        return has_thread.thread.is_alive(), os.path.exists("has_thread.py")
+
+    runtime_env = {"working_dir": (tmp_path / "project.zip").as_uri()}
+    assert list(start(train, preload=("torch", "has_thread"), runtime_env=runtime_env).result()) == [(True, True)]
+    assert "has_thread" in caplog.text
+
+
+@pytest.mark.slow
+def test_options_may_be_the_users_enums(one_node, start):
+    own = enum.Enum("Own", {name: name for name in ("torch", "gloo", "PACK", "CPU")}, type=str)
+    options = {"backend": own.gloo, "placement_strategy": own.PACK, "resources_per_worker": {own.CPU: 1}}
+    run = start(lambda: os.environ["CPU"], env={own.CPU: own.gloo}, preload=(own.torch,), **options)
+    assert list(run.result()) == ["gloo"]

@@ -7,6 +7,7 @@ import contextlib
 import functools
 import os
 import signal
+import threading
 import time
 from concurrent.futures import CancelledError
 from pathlib import Path
@@ -22,7 +23,6 @@ from raylaunch import ConfigError, LauncherClosedError, RunFailedError, Timeouts
 from raylaunch.coordinator.actor import NAMESPACE
 from raylaunch.coordinator.run_status import Activity
 from raylaunch.driver.executor import Executor
-from raylaunch.driver.loop import DriverLoop
 from raylaunch.driver.session import Session, Setup
 from raylaunch.driver.signals import ONE_REQUEST_SECONDS
 from raylaunch.driver.status_publisher import published
@@ -275,17 +275,22 @@ def test_a_cancelled_run_leaves_nothing(two_nodes, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("held", [False, True])
-def test_an_interrupted_start_leaves_nothing(two_nodes, tmp_path, monkeypatch, held):
-    start = DriverLoop.start
+@pytest.mark.parametrize("moment", ["journal", "first agents", "serializers"])
+def test_an_interrupted_start_leaves_nothing(two_nodes, tmp_path, monkeypatch, moment):
+    def interrupt(*_):
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
-    def interrupted(loop):
-        start(loop)
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(DriverLoop, "start", interrupted)
+    at_the_end = contextlib.ExitStack()
+    at_the_end.callback(interrupt)
+    name, replacement = {
+        "journal": ("driver.session.Journal", interrupt),
+        "first agents": ("driver.executor.Executor.prestart", interrupt),
+        "serializers": ("ray_private.fast_actor_requests", lambda: at_the_end),
+    }[moment]
+    monkeypatch.setattr(f"raylaunch.{name}", replacement)
+    monkeypatch.setattr("raylaunch.driver.loop.PRESTART_SECONDS", 60)
     with pytest.raises(KeyboardInterrupt):
-        Session(make_spec(num_workers=4), Setup((), None, (), None, tmp_path / "runs"), held=held)
+        Session(make_spec(num_workers=4), Setup((), None, (), None, tmp_path / "runs"), held=moment == "serializers")
     nothing_is_left(tmp_path / "runs")
 
 

@@ -172,21 +172,38 @@ def test_lean_actors_import_no_serializers(one_node):
 
 
 NEW_DRIVER = """
-import sys, ray
+import contextlib, sys, ray
 from raylaunch import ray_private
 
 class Echo:
     def echo(self, value):
         return value
 
-ray.init(sys.argv[1])
-with ray_private.fast_actor_requests():
+class Interrupt:
+    def find_spec(self, name, *_):
+        if name == "pyarrow":
+            sys.meta_path.remove(self)
+            raise KeyboardInterrupt
+
+def slices_are_small():
+    import pyarrow
+    row = ray.get(ray.put(pyarrow.table({"x": range(100_000)}).slice(0, 1)))
+    return row.get_total_buffer_size() < 1000
+
+_, address, case = sys.argv
+ray.init(address)
+if case == "in use":
+    import pyarrow
+if case == "interrupted":
+    sys.meta_path.insert(0, Interrupt())
+with contextlib.suppress(KeyboardInterrupt), ray_private.fast_actor_requests():
     actor = ray.remote(num_cpus=0)(Echo).remote()
     assert ray.get(actor.echo.remote(7)) == 7
-    assert "pyarrow" not in sys.modules
-assert sys.modules["pyarrow"].Table in ray.cloudpickle.CloudPickler.dispatch
+    assert slices_are_small() if case == "in use" else "pyarrow" not in sys.modules
+assert slices_are_small()
 """
 
 
-def test_serializers_come_after_the_first_actors(one_node):
-    subprocess.run([sys.executable, "-c", NEW_DRIVER, ray.get_runtime_context().gcs_address], check=True)
+@pytest.mark.parametrize("case", ["postponed", "in use", "interrupted"])
+def test_a_driver_gets_its_serializers_in_time(one_node, case):
+    subprocess.run([sys.executable, "-c", NEW_DRIVER, ray.get_runtime_context().gcs_address, case], check=True)

@@ -212,3 +212,25 @@ def test_ray_works_at_once_on_drained_nodes(one_node, start, gate):
     drained.touch()
     assert list(run.result()) == [7]
     one_node.kill_node(node)
+
+
+@pytest.mark.slow
+def test_a_death_during_the_handover_is_noticed(one_node, start, tmp_path, monkeypatch):
+    """The first worker dies when it has Ray's command line. Ray itself would wait 60 s for its registration."""
+    died = tmp_path / "died"
+    (tmp_path / "dies_once.py").write_text(f"""
+import os
+from raylaunch import ray_private
+
+def register(arguments, register=ray_private.register_worker):
+    if not os.path.exists("{died}"):
+        os.mkdir("{died}")
+        os.kill(os.getpid(), 9)
+    register(arguments)
+
+ray_private.register_worker = register
+""")
+    monkeypatch.syspath_prepend(tmp_path)
+    (actor,) = start(lambda: ray.get_runtime_context().get_actor_id(), preload=("torch", "dies_once")).result()
+    assert actor
+    assert time.time() - died.stat().st_mtime < 30
