@@ -307,6 +307,7 @@ ROWS = (
         ALL,
         {
             OURS: (Goal(0.6, of=TORCHRUN), Goal(1 / 3, of=RAY_TRAIN)),
+            WITH_RAY: (Goal(0.6, of=TORCHRUN),),
             COMMAND: (Goal(0.68, of=TORCHRUN),),
         },
     ),
@@ -315,14 +316,14 @@ ROWS = (
         "the same with 8 ranks",
         "s",
         LAUNCHED,
-        {OURS: (Goal(0.45, of=TORCHRUN),), COMMAND: (Goal(0.4, of=TORCHRUN),)},
+        {**dict.fromkeys((OURS, WITH_RAY), (Goal(0.45, of=TORCHRUN),)), COMMAND: (Goal(0.4, of=TORCHRUN),)},
     ),
     Row(
         "ddp",
         "launch on a running cluster -> first step with DDP",
         "s",
         LAUNCHED,
-        {OURS: (Goal(0.5, of=TORCHRUN),)},
+        dict.fromkeys((OURS, WITH_RAY), (Goal(0.5, of=TORCHRUN),)),
     ),
     Row(
         "true",

@@ -77,6 +77,14 @@ def stat_fields(pid: int) -> list[bytes]:
     return data[data.rindex(b")") + 2 :].split()  # the command's name may contain spaces and parentheses
 
 
+def command_line(pid: int) -> list[str]:
+    """Return a process's command line, or an empty list if it has ended or belongs to another user."""
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
+        if os.fstat(file.fileno()).st_uid == os.geteuid():
+            return os.fsdecode(file.read()).removesuffix("\0").split("\0")
+    return []
+
+
 def open_files(pid: int) -> Iterator[str]:
     """Iterate over the paths of a process's open files. If it has ended or belongs to another user, there are none."""
     with contextlib.suppress(OSError):

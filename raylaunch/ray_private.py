@@ -283,9 +283,21 @@ def child_env() -> dict[str, str]:
 def import_worker_modules() -> None:
     """Import what `register_worker` needs. Ray 2.61."""
     runpy.run_module(_WORKER_PROGRAM)
-    for name in ("ray._common.pydantic_compat", "pydantic.v1"):  # not pyarrow, which starts a thread
+    # pyarrow starts a thread for jemalloc, which supports forks.
+    for name in ("ray._common.usage.usage_lib", "ray._common.pydantic_compat", "pydantic.v1", "pyarrow.json"):
         with contextlib.suppress(ImportError):
             importlib.import_module(name)
+
+
+def worker_arguments(command: list[str], mark: str) -> list[str]:
+    """Return the arguments for `register_worker`, if this command sets up a worker with this mark, else []. Ray 2.61.
+
+    Ray runs setup_worker.py, which imports Ray and then executes the worker's program without its own options.
+    """
+    own = ("--serialized-runtime-env-context=", "--language=")
+    if not any(word.startswith(own[0]) and mark in word for word in command):
+        return []
+    return [word for word in command[2:] if not word.startswith(own)]
 
 
 def register_worker(arguments: list[str]) -> None:

@@ -9,12 +9,13 @@ import io
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from types import FunctionType
+from types import FunctionType, ModuleType
 from typing import Any
 
 import ray
 from ray.cloudpickle import CloudPickler
 
+from raylaunch.driver.training_code import may_train
 from raylaunch.rank import train_function
 
 
@@ -27,14 +28,17 @@ class Packed:
     references: list[Any] = field(default_factory=list)
     #: Whether it is known that unpickling imports Ray. Each node then imports Ray once, before it forks.
     imports_ray: bool = False
+    #: Whether the call may train a model.
+    may_train: bool = False
 
 
 class _Pickler(CloudPickler):  # type: ignore[misc]
-    """cloudpickle, but it records ObjectRefs and other uses of Ray in `packed`."""
+    """cloudpickle, but it records ObjectRefs, and what the call will import, in `packed`."""
 
     def __init__(self, file: io.BytesIO, packed: Packed) -> None:
         super().__init__(file)
         self._packed = packed
+        self._seen: set[FunctionType] = set()
 
     def persistent_id(self, value: Any) -> int | None:
         if not isinstance(value, ray.ObjectRef):
@@ -48,6 +52,8 @@ class _Pickler(CloudPickler):  # type: ignore[misc]
         by_name = reduced is NotImplemented and isinstance(value, (type, FunctionType))
         if value is ray or (by_name and _imports_ray(value.__module__ or "")):
             self._packed.imports_ray = True
+        if not self._packed.may_train and (callable(value) or isinstance(value, ModuleType)):  # other objects: by class
+            self._packed.may_train = may_train(value, self._seen)
         return reduced
 
 

@@ -125,7 +125,7 @@ def launch(
     packed = job.pack()
     if command is None:  # otherwise `torchrun/execution.py` has announced the run before it connected
         announce("run", spec.run_id)
-    with Session(spec, setup, held=False, command=command, logs=logs) as session:
+    with Session(spec, setup, held=False, command=command, logs=logs, may_train=packed.may_train) as session:
         return session.result(session.request(packed))
 
 
@@ -162,6 +162,7 @@ class Session:
         command: RankCommand | None = None,
         logs: Logs | None = None,
         board: Board | None = None,
+        may_train: bool = True,
     ) -> None:
         connect()
         check_with_ray(spec, setup)
@@ -172,7 +173,7 @@ class Session:
             with ray_private.fast_actor_requests():
                 coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
                 on_error.callback(ray.kill, coordinator)
-                config = _worker_config(spec, setup, coordinator, command, logs or Logs())
+                config = _worker_config(spec, setup, coordinator, command, logs or Logs(), may_train=may_train)
                 folder = os.path.join(config.log_dir or log_root(), spec.run_id)
                 make_as_rays_user(session_folder(), folder)
                 journal = Journal(folder, spec.run_id, config.command.target)
@@ -265,7 +266,7 @@ class Session:
 
 
 def _worker_config(
-    spec: RunSpec, setup: Setup, coordinator: Any, command: RankCommand | None, logs: Logs
+    spec: RunSpec, setup: Setup, coordinator: Any, command: RankCommand | None, logs: Logs, *, may_train: bool
 ) -> WorkerConfig:
     context, environ, runtime_env = ray.get_runtime_context(), dict(os.environ), dict(setup.runtime_env or {})
     if ray_private.in_worker():
@@ -285,6 +286,7 @@ def _worker_config(
         home=(context.get_node_id(), os.getuid()),
         env=plain(dict(setup.env or {})),
         preload=(*preload, "ray") if uses_ray and _ray_sets_up(setup) else preload,
+        may_train=may_train and command.entry is Entry.FUNCTION,
         log_dir="" if setup.log_dir is None else os.path.abspath(os.path.expanduser(setup.log_dir)),
         log_generations=_log_generations(),
         logs=logs,

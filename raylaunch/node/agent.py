@@ -62,6 +62,8 @@ from raylaunch.step_file import write_notice, write_requests
 
 #: After this many seconds the user is told that a rank waits for an earlier process of its slot.
 NOTICE_SECONDS = 5.0
+#: How long Ray may take to create a worker's actor, in seconds.
+ACTOR_SECONDS = 30.0
 
 
 class NodeAgent:
@@ -376,19 +378,29 @@ class NodeAgent:
             for worker in self._function_workers().values():
                 worker.preload_ray()
 
-    async def _create_actor(self, number: int, address: str) -> bool:
-        """Create the actor of a worker that has imported Ray. Returns False if workers can't be actors."""
+    async def _create_actor(self, number: int, mark: str) -> bool:
+        """Create the actor of a worker that has imported Ray. Returns whether the worker is that actor now."""
         self._preload_ray()  # the next generation will need it too
         draining = await asyncio.get_running_loop().run_in_executor(None, ray_private.draining_nodes)
         if not self._config.worker_actors or self._node in draining:  # Ray 2.60 starts no actor on a draining node
             return False
-        self._background.start(self._watch_actor(number, self._function_workers()[number], address))
+        worker = self._function_workers()[number]
+        try:
+            actor = await asyncio.wait_for(worker.create_actor(mark), ACTOR_SECONDS)
+        except Exception as error:
+            if worker.lives():
+                why = str(error) or f"Ray hasn't created it in {ACTOR_SECONDS:g} s"
+                self._say(UserMessage(f"on {socket.gethostname()}: a worker uses Ray without being an actor: {why}"))
+            return False
+        self._background.start(self._hold_actor(number, actor))
         return True
 
-    async def _watch_actor(self, number: int, worker: FunctionWorker, address: str) -> None:
-        ending = await worker.run_actor(address)
-        if ending.kind is EndKind.OUT_OF_MEMORY:  # the kernel only reports SIGKILL
-            self._say(e.WorkerLost(0.0, number, ending, certain=False))
+    async def _hold_actor(self, number: int, actor: Any) -> None:
+        try:
+            await actor.hold.remote()
+        except Exception as error:
+            if (ending := ending_from(error)).kind is EndKind.OUT_OF_MEMORY:  # the kernel only reports SIGKILL
+                self._say(e.WorkerLost(0.0, number, ending, certain=False))
 
     # -- heartbeats --------------------------------------------------------------------------------------------------
 

@@ -88,6 +88,7 @@ class Forkserver:
                     os._exit(0)
             if self._config.calls_function:
                 cloudpickle()
+            if self._config.may_train:
                 import_ddp_module()
             self._failed = ""
         except BaseException as error:  # a module may raise anything, also SystemExit

@@ -21,12 +21,14 @@ from raylaunch.node.forkserver_supervisor import ForkserverError, ForkserverSupe
 from raylaunch.node.helper_process import log_path
 from raylaunch.node.processes import Watch
 from raylaunch.node.rank_requests import RankRequests
-from raylaunch.node.ray_errors import ending_from
 from raylaunch.node.worker import NodeWorker
 from raylaunch.rank.function_rank import cannot_send
-from raylaunch.rank.worker_actor import WorkerActor, handover_env, report_outcome
+from raylaunch.rank.worker_actor import MARK, WorkerActor
 from raylaunch.rank.worker_config import RunConfig, WorkerConfig
 from raylaunch.rank.worker_process import unfit
+
+#: How many actors are created for a worker. One that gets no CPU time may miss the process that Ray starts.
+ACTOR_ATTEMPTS = 3
 
 
 class FunctionWorker(NodeWorker):
@@ -81,18 +83,21 @@ class FunctionWorker(NodeWorker):
         if self._is_spare:
             self._client.call("import_ray")
 
-    async def run_actor(self, address: str) -> Ending:
-        """Create the actor for which the process waits at this address. Returns how the actor ended."""
-        inherited = ray.get_runtime_context().runtime_env.get("env_vars", {})
-        runtime_env = {"env_vars": handover_env(address, inherited)}
-        try:
-            actor = _actor_class().options(scheduling_strategy=self._bundle, runtime_env=runtime_env).remote()
-            await actor.hold.remote(address, self._process.pid)
-        except Exception as error:
-            report_outcome(address, repr(error))
-            return ending_from(error)
-        report_outcome(address, "Ray's workers ignore PYTHONPATH, or find another sitecustomize.py first")
-        return Ending(EndKind.RETURNED)
+    async def create_actor(self, mark: str) -> Any:
+        """Create the actor for which the process waits, and return it. Raises Ray's errors, and ConnectionError."""
+        for _ in range(ACTOR_ATTEMPTS):
+            options = {"scheduling_strategy": self._bundle, "runtime_env": {"env_vars": {MARK: mark}}}
+            actor = _actor_class().options(**options).remote()
+            if await actor.pid.remote() == self._process.pid:
+                return actor
+            if not self.lives():
+                break
+        raise ConnectionError("it can't find or stop the process that Ray starts for the actor")
+
+    def lives(self) -> bool:
+        """Whether the process runs, and isn't ending."""
+        with Watch(self._process) as watch:
+            return not watch.doomed()
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """See `NodeWorker`. Also calls `run`, so that train_fn starts right after joining."""

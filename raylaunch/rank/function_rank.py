@@ -64,7 +64,8 @@ class FunctionRank(WorkerProcess):
             with fast_imports():
                 for name in self._config.preload:
                     importlib.import_module(name)
-                import_ddp_module()
+                if self._config.may_train:
+                    import_ddp_module()
         except BaseException as error:  # a module may raise anything, also SystemExit
             text, trace = cannot_import(self._config.preload, error), traceback.format_exc()
             return Ending(EndKind.CANNOT_WORK, message=text, traceback=trace, fatal=True)

@@ -1,11 +1,11 @@
 """Turns a worker's process into a Ray actor in its bundle, when the process imports Ray. ADR 16 has the reasons.
 
-1. The worker listens at a socket, and asks its agent for an actor (`node/function_worker.py`).
-2. Ray starts a process for the actor. It sends its command line to the socket (`handover/sitecustomize.py`).
-3. The worker registers with Ray by that command line, and the other process exits.
+1. The worker asks its agent for an actor that has a random mark in its runtime_env (`node/function_worker.py`).
+2. Ray starts a process for the actor. The worker finds it by the mark, and stops it before it has imported Ray.
+3. The worker registers with Ray by the command line of that process, and kills the process.
 4. Ray calls `WorkerActor.hold` in a thread of the worker. The main thread stays free for train_fn.
 
-If no command line arrives, the worker connects to the cluster as a job of its own.
+If the agent has no actor for it, the worker connects to the cluster as a job of its own.
 """
 
 from __future__ import annotations
@@ -13,22 +13,25 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import socket
+import queue
+import signal
+import subprocess
 import sys
 import threading
+import time
 import types
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any
 
-from raylaunch.agent_socket import ACTOR, NOTICE, ask_agent
-from raylaunch.linux import is_own_user, set_title
+from raylaunch.agent_socket import ACTOR, ask_agent
+from raylaunch.linux import command_line, open_pidfd, send_signal, set_title
 
-#: How long Ray may take to start a process for the actor, and then to create the actor, in seconds.
-ACTOR_SECONDS = 30.0
-#: The variable with the address at which the worker waits.
-_ADDRESS = "RAYLAUNCH_HANDOVER"
+#: The variable with the mark.
+MARK = "RAYLAUNCH_HANDOVER"
+#: How often to look for Ray's process, in seconds. It can be replaced until it has imported Ray, for about 0.3 s.
+LOOK_SECONDS = 0.005
 #: The name of the thread that executes Ray's calls.
 _THREAD = "raylaunch-actor"
 
@@ -36,32 +39,13 @@ _THREAD = "raylaunch-actor"
 class WorkerActor:
     """The actor of a worker."""
 
-    def hold(self, address: str, pid: int) -> None:
-        """Tell the worker that it is an actor now, and wait forever. Return if Ray has used another process.
+    def pid(self) -> int:
+        """Return the actor's pid. It is another than the worker's if the worker has missed Ray's process."""
+        return os.getpid()
 
-        An actor without a running call polls for signals, which takes the GIL from train_fn (Ray 2.60).
-        """
-        if os.getpid() == pid:
-            report_outcome(address, "")
-            threading.Event().wait()
-
-
-def handover_env(address: str, env_vars: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables for the actor's runtime_env. `env_vars`: those that it inherits."""
-    paths = [str(Path(__file__).with_name("handover"))]
-    if os.environ.get("PYTHONPATH"):
-        # Ray 2.60 doesn't expand variables for podman, which sets `container`. Tasks would lose the image's path.
-        usual = os.environ["PYTHONPATH"] if "container" in os.environ else "${PYTHONPATH}"
-        paths.append(env_vars.get("PYTHONPATH", usual))
-    return {"PYTHONPATH": os.pathsep.join(paths), _ADDRESS: address}
-
-
-def report_outcome(address: str, problem: str) -> None:
-    """Send the outcome to the worker that waits at this address: an error, or "" for success."""
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
-        connection.setblocking(False)
-        connection.connect(f"\0{address}")
-        connection.sendall(json.dumps(problem).encode() + b"\n")
+    def hold(self) -> None:
+        """Wait forever. An actor without a call polls for signals, which takes the GIL from train_fn (Ray 2.60)."""
+        threading.Event().wait()
 
 
 def after_ray_import(connect: Callable[[], None]) -> None:
@@ -76,53 +60,50 @@ def connect_to_ray(worker: int, directory: str, namespace: str) -> None:
     """Become an actor, or else a driver in this namespace. `directory`: the agent's folder. Raises ConnectionError."""
     from raylaunch import ray_private  # imports Ray
 
-    address = f"raylaunch-{os.urandom(16).hex()}"
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(f"\0{address}")
-        listener.listen()
-        listener.settimeout(ACTOR_SECONDS)
-        if ask_agent(directory, f"{ACTOR} {json.dumps([worker, address])}", None):
-            problem = _become_actor(listener)
-            if not problem:
+    mark, older = os.urandom(16).hex(), set(os.listdir("/proc"))
+    is_actor: queue.SimpleQueue[bool] = queue.SimpleQueue()
+    question = f"{ACTOR} {json.dumps([worker, mark])}"
+    threading.Thread(target=lambda: is_actor.put(ask_agent(directory, question, None)), daemon=True).start()
+    with _process_kept():
+        while is_actor.empty():
+            if any(_replace(int(name), mark) for name in set(os.listdir("/proc")) - older if name.isdigit()):
+                ray_private.clear_in_tasks(MARK)  # only tasks with equal variables share Ray's processes
+                threading.Thread(target=ray_private.execute_calls, name=_THREAD, daemon=True).start()
+                if not is_actor.get():
+                    raise ConnectionError("this worker can't become a Ray actor: the driver's log has the reason")
                 return
-            text = f"on {socket.gethostname()}: a worker uses Ray as a job of its own, not as an actor: {problem}"
-            ask_agent(directory, f"{NOTICE} {json.dumps(text)}", 0)
+            time.sleep(LOOK_SECONDS)
     ray_private.connect_as_driver(namespace)
 
 
-def _become_actor(listener: socket.socket) -> str:
-    """Register with Ray, and wait until the actor exists. Returns why no command line has arrived, or ""."""
+def _replace(pid: int, mark: str) -> bool:
+    """Register with Ray in place of this process, if Ray is starting it for the marked actor. Return whether it is."""
     from raylaunch import ray_private
 
-    with _process_kept():
-        with _received(listener) as arguments:
-            if isinstance(arguments, str):
-                return arguments
-            ray_private.register_worker(arguments)
-        ray_private.clear_in_tasks(_ADDRESS)  # only tasks with equal variables share Ray's processes
-        threading.Thread(target=ray_private.execute_calls, name=_THREAD, daemon=True).start()
-        with _received(listener) as problem:
-            if problem:
-                raise ConnectionError(f"this worker can't become a Ray actor: {problem}")
-    return ""
-
-
-@contextlib.contextmanager
-def _received(listener: socket.socket) -> Iterator[list[str] | str]:
-    """Yield the next message: a command line, or an outcome. Confirm it after the block."""
+    if not ray_private.worker_arguments(command_line(pid), mark):
+        return False
     with contextlib.ExitStack() as stack:
-        line = b""
-        while not line:
-            try:
-                connection = stack.enter_context(listener.accept()[0])
-            except TimeoutError:
-                yield f"Ray hasn't created the actor in {ACTOR_SECONDS:g} s"
-                return
-            if is_own_user(connection):
-                line = stack.enter_context(connection.makefile("rb")).readline()
-        yield json.loads(line)
-        with contextlib.suppress(OSError):  # only the sender of a command line waits for this
-            connection.send(b"1")
+        try:
+            stack.callback(os.close, process := open_pidfd(pid))
+            # If this worker dies before it has registered, a shell lets the process continue. Otherwise Ray 2.60 would
+            # wait 60 s for the registration, and start fewer other workers meanwhile.
+            guard = ["/bin/sh", "-c", f"read _; kill -CONT {pid}"]
+            shell = stack.enter_context(subprocess.Popen(guard, stdin=subprocess.PIPE, env={}, start_new_session=True))
+            stack.callback(shell.kill)
+            stack.callback(_signal, process, signal.SIGCONT)
+            send_signal(process, signal.SIGSTOP)
+        except OSError:
+            return False
+        arguments = ray_private.worker_arguments(command_line(pid), mark)  # it may have gone on meanwhile
+        if arguments:
+            ray_private.register_worker(arguments)
+            _signal(process, signal.SIGKILL)
+        return bool(arguments)
+
+
+def _signal(pidfd: int, number: int) -> None:
+    with contextlib.suppress(OSError):  # it has ended
+        send_signal(pidfd, number)
 
 
 @contextlib.contextmanager

@@ -38,6 +38,8 @@ class WorkerConfig:
     home: tuple[str, int]
     env: dict[str, str]
     preload: tuple[str, ...]
+    #: Whether the ranks call a function that may train a model. Then `torch._dynamo` is preloaded too.
+    may_train: bool
     #: The folder of logs on each node. "": in Ray's session folder.
     log_dir: str
     #: The number of generations whose logs are kept.

@@ -7,6 +7,7 @@ import enum
 import json
 import os
 import signal
+import sys
 import threading
 import zipfile
 
@@ -131,3 +132,14 @@ def test_options_may_be_the_users_enums(one_node, start):
     options = {"backend": own.gloo, "placement_strategy": own.PACK, "resources_per_worker": {own.CPU: 1}}
     run = start(lambda: os.environ["CPU"], env={own.CPU: own.gloo}, preload=(own.torch,), **options)
     assert list(run.result()) == ["gloo"]
+
+
+def test_only_training_waits_for_dynamo(one_node, start):
+    def adds_up():
+        return "torch._dynamo" in sys.modules
+
+    def trains():
+        return adds_up(), torch.optim.SGD.__name__
+
+    assert start(adds_up, spares=0).result()[0] is False
+    assert start(trains, spares=0).result()[0] == (True, "SGD")

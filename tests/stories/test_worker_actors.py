@@ -20,7 +20,7 @@ from harness import journal_lines
 
 import raylaunch
 from raylaunch import ray_private
-from raylaunch.rank.worker_actor import handover_env
+from raylaunch.rank.worker_actor import MARK
 
 
 @pytest.mark.matrix
@@ -68,6 +68,7 @@ def test_importing_ray_makes_a_rank_an_actor(one_node, start):
     assert set(jobs) == {ray.get_runtime_context().get_job_id()}
     assert len(set(actors) - {None}) == 2
     assert settings == ("on", "on")
+    assert not rays_processes()
 
 
 @pytest.mark.matrix
@@ -116,7 +117,7 @@ assert raylaunch.run(lambda: logging.getLogger().level, spares=0)[0] == logging.
 
 @pytest.mark.slow
 def test_tasks_of_all_ranks_have_one_environment(one_node, start, tmp_path):
-    """Otherwise they couldn't share Ray's processes. It has the user's path and sitecustomize."""
+    """Otherwise they couldn't share Ray's processes. It has the user's variables."""
     (tmp_path / "sitecustomize.py").write_text("import sys; sys.customized = True")
 
     def train():
@@ -129,21 +130,63 @@ def test_tasks_of_all_ranks_have_one_environment(one_node, start, tmp_path):
     assert one == other == [one[0], {**one[0], "OWN": "1"}]
 
 
+@pytest.fixture
+def preload_with(tmp_path, monkeypatch):
+    """Return a function that returns `preload` with a module of this code, which can disturb the handover."""
+
+    def preload_with(code):
+        (tmp_path / "disturbs.py").write_text(f"import os\nfrom raylaunch import ray_private\n{code}")
+        monkeypatch.syspath_prepend(tmp_path)
+        return ("torch", "disturbs")
+
+    return preload_with
+
+
+def rays_processes():
+    """Return the states of the processes that Ray has started for workers' actors, and that haven't registered."""
+    found = psutil.process_iter(["cmdline", "status", "ppid"])
+    ours = {child.pid for child in psutil.Process().children()}  # the raylets
+    return [one.info["status"] for one in found if one.info["ppid"] in ours and MARK in str(one.info["cmdline"])]
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("one_node")
 @pytest.mark.parametrize("why", ["untested release", "no handover"])
-def test_otherwise_a_rank_connects_as_a_driver(one_node, start, monkeypatch, caplog, why):
+def test_otherwise_a_rank_connects_as_a_driver(start, monkeypatch, caplog, preload_with, why):
     def train(data):
         return ray.get(data), ray.get_runtime_context().get_actor_id()
 
-    runtime_env = {}
+    preload = ("torch",)
     if why == "untested release":
         monkeypatch.setattr(ray_private, "HANDOVER_RELEASES", ())
     else:
-        runtime_env["py_executable"] = f"{sys.executable} -E"  # ignores PYTHONPATH
-    run = start(train, args=(ray.put(7),), runtime_env=runtime_env, spares=0, max_restarts=0)
+        preload = preload_with("ray_private.worker_arguments = lambda *_: []")
+    run = start(train, args=(ray.put(7),), preload=preload, spares=0, max_restarts=0)
     assert list(run.result()) == [(7, None)]
     notes = "".join(line.get("note", "") for line in journal_lines(run.journal))
     assert ray.__version__ in notes if why == "untested release" else "actor" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_worker_that_misses_rays_process_gets_another(one_node, start, preload_with):
+    """It may get no CPU time until that process has become the actor."""
+    preload = preload_with("""
+missed = []
+
+def arguments(command, mark, arguments=ray_private.worker_arguments):
+    found = arguments(command, mark)
+    missed.extend([found] if found else [])
+    return [] if found in missed[:1] else found
+
+ray_private.worker_arguments = arguments
+""")
+
+    def train():
+        return ray.get_runtime_context().get_actor_id(), len(set(map(tuple, sys.modules["disturbs"].missed)))
+
+    ((actor, processes),) = start(train, preload=preload, spares=0, max_restarts=0).result()
+    assert actor
+    assert processes == 2
 
 
 @pytest.mark.slow
@@ -161,13 +204,6 @@ def test_ranks_with_pip_packages_are_forked_actors(one_node, start, tmp_path):
         return ray.get_runtime_context().get_actor_id()
 
     assert all(start(train, runtime_env={"pip": [str(wheel)]}, spares=0, max_restarts=0).result(400))
-
-
-def test_tasks_keep_the_pythonpath_of_an_image(monkeypatch):
-    """Ray passes variables to podman as they are, without expanding ${PYTHONPATH}."""
-    monkeypatch.setenv("container", "podman")
-    monkeypatch.setenv("PYTHONPATH", "/app")
-    assert handover_env("address", {})["PYTHONPATH"].split(os.pathsep)[1:] == ["/app"]
 
 
 @pytest.mark.proof
@@ -194,12 +230,11 @@ def test_ray_data_feeds_every_generation(one_node, start):
 
 
 @pytest.mark.slow
-def test_ray_works_at_once_on_drained_nodes(one_node, start, gate):
+def test_ray_works_at_once_on_drained_nodes(one_node, start, gate, caplog):
     """Ray starts no actor there, and a rank that saves has no time to wait for one."""
     node, drained = one_node.add_node(resources={"spot": 1}), gate("drained")
 
     def train():
-        sys.modules["raylaunch.rank.worker_actor"].ACTOR_SECONDS = 3600
         while not drained.exists():
             time.sleep(0.01)
         import ray
@@ -211,17 +246,15 @@ def test_ray_works_at_once_on_drained_nodes(one_node, start, gate):
     one_node.drain_node(node, seconds=600)
     drained.touch()
     assert list(run.result()) == [7]
+    assert "actor" not in caplog.text, "the agent has waited for one, and has given up"
     one_node.kill_node(node)
 
 
 @pytest.mark.slow
-def test_a_death_during_the_handover_is_noticed(one_node, start, tmp_path, monkeypatch):
-    """The first worker dies when it has Ray's command line. Ray itself would wait 60 s for its registration."""
+def test_a_death_during_the_handover_is_noticed(one_node, start, tmp_path, preload_with):
+    """The first worker dies when it has stopped Ray's process. Ray itself would wait 60 s for the registration."""
     died = tmp_path / "died"
-    (tmp_path / "dies_once.py").write_text(f"""
-import os
-from raylaunch import ray_private
-
+    preload = preload_with(f"""
 def register(arguments, register=ray_private.register_worker):
     if not os.path.exists("{died}"):
         os.mkdir("{died}")
@@ -230,7 +263,7 @@ def register(arguments, register=ray_private.register_worker):
 
 ray_private.register_worker = register
 """)
-    monkeypatch.syspath_prepend(tmp_path)
-    (actor,) = start(lambda: ray.get_runtime_context().get_actor_id(), preload=("torch", "dies_once")).result()
+    (actor,) = start(lambda: ray.get_runtime_context().get_actor_id(), preload=preload).result()
     assert actor
     assert time.time() - died.stat().st_mtime < 30
+    assert psutil.STATUS_STOPPED not in rays_processes()
