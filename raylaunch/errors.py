@@ -50,7 +50,6 @@ class EndKind(str, enum.Enum):
     OUT_OF_MEMORY = "out_of_memory"  # Ray's memory monitor killed it or its node's agent (`node/ray_errors.py`)
     KILLED = "killed"  # the process is gone, and it is not known how it ended
     LEFT = "left"  # train_fn destroyed the process group and continued
-    UNREACHABLE = "unreachable"  # Ray lost contact; the process may still be alive
     NODE_LOST = "node_lost"  # its whole node was lost
     UNRESPONSIVE = "unresponsive"  # its process runs, but sent no heartbeat for `timeouts.unresponsive`
     HUNG = "hung"  # alive, but neither this rank nor any other has made progress for `timeouts.hang`
@@ -108,7 +107,6 @@ _PLAIN = {
     EndKind.OUT_OF_MEMORY: "killed: the node ran out of memory",
     EndKind.KILLED: "died (it is not known how)",
     EndKind.LEFT: "destroyed its process group and went on in train_fn",
-    EndKind.UNREACHABLE: "unreachable: Ray lost contact with it",
     EndKind.NODE_LOST: "lost with its node",
     EndKind.UNRESPONSIVE: "unresponsive",
     EndKind.HUNG: "hung",

@@ -126,7 +126,7 @@ class WorkerFailed(Event):
 
 @dataclass
 class WorkerLost(Event):
-    """A worker's process is gone or unreachable. If `ending.kind` is UNREACHABLE, it may still be alive.
+    """A worker's process is gone, or can't be used any more.
 
     The node's agent reports this. If the agent is lost, the driver does.
     """

@@ -193,7 +193,7 @@ def worker_failed(c: RunState, event: e.WorkerFailed) -> None:
 
 def worker_lost(c: RunState, event: e.WorkerLost) -> None:
     worker = c.cluster.workers.get(event.worker)
-    silent = event.ending.kind in (EndKind.UNREACHABLE, EndKind.NODE_LOST)
+    silent = event.ending.kind is EndKind.NODE_LOST
     if worker is not None and silent:
         c.cluster.suspect(worker.node or worker.slot.bundle.node, suspect=True)
     if worker is None or worker.state is WorkerState.DYING:
@@ -208,8 +208,7 @@ def worker_lost(c: RunState, event: e.WorkerLost) -> None:
     else:
         starts.spare_failed(c, worker, event.ending)
     # A process that may still be alive has been killed. It stays among its slot's predecessors.
-    gone = event.certain and event.ending.kind is not EndKind.UNREACHABLE
-    if worker is not None and worker.state is not WorkerState.GONE and gone:
+    if worker is not None and worker.state is not WorkerState.GONE and event.certain:
         c.cluster.set_state(worker, WorkerState.GONE)
 
 
@@ -251,7 +250,7 @@ def node_unreachable(c: RunState, event: e.NodeUnreachable) -> None:
     slots = [slot for bundle in node.bundles.values() for slot in bundle.slots]
     for slot in slots:
         if slot.spare is not None and slot.spare.process is not None:
-            starts.spare_failed(c, slot.spare, Ending(EndKind.UNREACHABLE))
+            starts.spare_failed(c, slot.spare, Ending(EndKind.NODE_LOST))
     c.cluster.suspect(node.id, suspect=True)
     why = "its raylet has ended" if event.refused else f"unreachable for {event.seconds:.0f} s"
     for slot in slots:

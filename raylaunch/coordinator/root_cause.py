@@ -29,7 +29,6 @@ _STRENGTH = {
     EndKind.EXITED: 2,
     EndKind.UNRESPONSIVE: 2,
     EndKind.HUNG: 2,
-    EndKind.UNREACHABLE: 3,
     EndKind.KILLED: 4,
     EndKind.LEFT: 4,
     EndKind.TIMED_OUT: 5,
@@ -38,7 +37,6 @@ _STRENGTH = {
 _COLLATERAL = 5
 #: SIGABRT may be a cause. But torch's watchdog (2.13) also uses it to end ranks that have lost a peer with NCCL.
 _ABORTED = 4
-_UNREACHABLE = (EndKind.UNREACHABLE, EndKind.NODE_LOST)
 #: At this strength or below, a failure is a cause by itself.
 _CAUSE = 2
 
@@ -89,7 +87,7 @@ class Incident:
                 return
             failure = replace(known, ending=failure.ending, pid=failure.pid)
         self.failures[worker] = failure
-        if self._strength(failure) <= _STRENGTH[EndKind.UNREACHABLE]:
+        if self._strength(failure) <= _CAUSE:
             self.settle_at = min(self.settle_at, now + WINDOW)
 
     def lose_node(self, node: str, now: float) -> None:
@@ -111,8 +109,8 @@ class Incident:
     def cause(self) -> tuple[int, Failure]:
         """Return the root cause that is known so far: (worker id, failure). Of equal ones, the first to arrive."""
         found = self.failures
-        if lost := self._all_lost_nodes():
-            found = {worker: _with_node_loss(failure, lost) for worker, failure in found.items()}
+        if self.lost_nodes:
+            found = {worker: _with_node_loss(failure, self.lost_nodes) for worker, failure in found.items()}
         return min(found.items(), key=lambda candidate: self._strength(candidate[1]))
 
     def blamed_node(self) -> str:
@@ -120,14 +118,6 @@ class Incident:
         _, cause = self.cause()
         nodes = {failure.node for failure in self.failures.values() if is_cause(failure.ending)} | {cause.node}
         return cause.node if len(nodes) == 1 and strength(cause.ending) < _COLLATERAL else ""
-
-    def _all_lost_nodes(self) -> set[str]:
-        """Return the nodes that are known to be lost, and those whose ranks are all unreachable."""
-        silent = {worker for worker, failure in self.failures.items() if failure.ending.kind in _UNREACHABLE}
-        if not silent:
-            return self.lost_nodes
-        reached = {member.node for worker, member in self.members.items() if worker not in silent}
-        return self.lost_nodes | {member.node for member in self.members.values()} - reached
 
     def _strength(self, failure: Failure) -> int:
         """Return a failure's strength. In a later generation, only a lost node or a fatal failure can be the cause."""
@@ -194,7 +184,7 @@ def is_cause(ending: Ending) -> bool:
 
 def may_be_lost_node(ending: Ending) -> bool:
     """Return whether a first failure with this ending may mean that a node is lost."""
-    silent = ending.kind in (EndKind.UNREACHABLE, EndKind.NODE_LOST, EndKind.UNRESPONSIVE)
+    silent = ending.kind in (EndKind.NODE_LOST, EndKind.UNRESPONSIVE)
     return silent or ending.collateral or _aborted(ending) or _unexplained(ending)
 
 

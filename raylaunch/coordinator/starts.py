@@ -64,7 +64,7 @@ def spare_failed(c: RunState, worker: Worker, ending: Ending) -> None:
         c.cluster.set_unfit(c.cluster.node(failure.node), ending.describe())
         return c.tell(f"{ending.describe()}; the run goes on without that node", Level.WARNING)
     slot.failed_starts += 1
-    if ending.kind not in (EndKind.UNREACHABLE, EndKind.NODE_LOST):
+    if ending.kind is not EndKind.NODE_LOST:
         slot.failed = worker, failure
         if gathering and slot.given_up and not c.generation:
             why = f"{slot.failed_starts} starts in a row failed there; repair that node or exclude it"

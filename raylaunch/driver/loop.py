@@ -55,8 +55,6 @@ TICK_SECONDS = 60.0
 SHORTAGE_SECONDS = 5.0
 #: Phases in which a snapshot would delay the next group: with 8,000 ranks it takes half a second.
 NO_SNAPSHOTS = frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.DONE})
-#: If a run ends for one of these reasons, the node that had the root cause doesn't answer.
-NODE_SILENT = frozenset({EndKind.NODE_LOST, EndKind.UNREACHABLE})
 #: How long cancelled tasks may take to end, in seconds.
 CANCEL_SECONDS = 1.0
 #: How long `start` waits until the first agents are requested, in seconds. The caller's imports would delay them.
@@ -205,7 +203,7 @@ class DriverLoop:
 
     async def _deliver(self, run: Run, finish: do.Finish, values: list[Any], shortage: str) -> None:
         exception = None
-        if finish.root_cause is not None and finish.root_cause.ending.kind not in NODE_SILENT:
+        if finish.root_cause is not None and finish.root_cause.ending.kind is not EndKind.NODE_LOST:
             exception = await self._executor.exception(finish.root_cause.node, finish.culprit)
         # In a separate thread: it unpickles the user's exception, and runs the future's callbacks.
         await self._loop.run_in_executor(None, run.finish, finish, values, exception, shortage)

@@ -1,7 +1,7 @@
 """Converts Ray's exceptions into `Ending`s. All of this applies to Ray 2.60.
 
-`ActorUnavailableError` does not mean that the process has ended. `ActorDiedError` means that Ray has given up the
-actor, but its process may still run. Neither says how a process ended, unless Ray killed it itself.
+`ActorDiedError` means that Ray has given up the actor, but its process may still run. It doesn't say how a process
+ended, unless Ray killed it itself.
 """
 
 from __future__ import annotations
@@ -42,8 +42,6 @@ def ending_from(error: BaseException) -> Ending:
     text = _first_lines(error)
     if isinstance(error, RefusedError):
         return Ending(EndKind.CANNOT_WORK, message=text, fatal=True)
-    if isinstance(error, rx.ActorUnavailableError):
-        return Ending(EndKind.UNREACHABLE)
     if isinstance(error, rx.RuntimeEnvSetupError):
         message = f"the runtime_env can't be set up there: {_last_line(str(error))}"
         return Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), fatal=True)

@@ -6,7 +6,7 @@ import re
 
 import pytest
 from facts import facts
-from story_driver import CLOSED, FATAL, KILLED, RAISED, SIGKILL, UNREACHABLE, Story
+from story_driver import CLOSED, FATAL, KILLED, NODE_LOST, RAISED, SIGKILL, Story
 
 from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
@@ -371,7 +371,7 @@ def test_release_lets_an_ending_run_end(phase: Phase):
 def test_an_answer_ends_the_suspicion_of_a_node():
     story = after_a_run(max_restarts=0)
     spares = (story.spare_of(0), story.spare_of(1))
-    story.lose(story.rank(1), UNREACHABLE)
+    story.lose(story.rank(1), NODE_LOST)
     story.wait(5)
     story.request()
     assert story.phase is Phase.PINGING

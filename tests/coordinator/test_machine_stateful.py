@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from simulator.invariants import check
 from simulator.witness import Witness
-from story_driver import CLOSED, FATAL, KILLED, NODE_LOST, OUT_OF_MEMORY, RAISED, SIGKILL, UNREACHABLE
+from story_driver import CLOSED, FATAL, KILLED, NODE_LOST, OUT_OF_MEMORY, RAISED, SIGKILL
 
 from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
@@ -25,7 +25,7 @@ from raylaunch.spec import Bounds, RunSpec, Timeouts
 
 BAD_NODE = Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message="GPU 3 computes wrong results")
 FAILURES = st.sampled_from([RAISED, CLOSED, CLOSED, FATAL, BAD_NODE, Ending(EndKind.EXITED, exit_code=3)])
-LOSSES = st.sampled_from([SIGKILL, KILLED, KILLED, UNREACHABLE, NODE_LOST, OUT_OF_MEMORY])
+LOSSES = st.sampled_from([SIGKILL, KILLED, KILLED, NODE_LOST, OUT_OF_MEMORY])
 NODES = ("a", "b", "c", "d", "e")
 
 TIMEOUTS = st.builds(

@@ -15,7 +15,6 @@ from story_driver import (
     RAISED,
     SIGABRT,
     SIGKILL,
-    UNREACHABLE,
     Story,
     in_phase,
 )
@@ -293,7 +292,7 @@ def test_a_living_predecessor_is_named_to_its_successor():
     story.devices = {(1, 0): ("0",), (1, 1): ("0",)}
     story.run("a", "b").warm()
     lost = story.rank(1)
-    story.lose(lost, UNREACHABLE)
+    story.send(e.WorkerLost, lost, KILLED, None, False)
     story.answer(story.spare_of(0), story.spare_of(1))
     assert story.phase is Phase.FORMING
     assert c.Process(1000 + lost, 7) in story.assignment(1).predecessors
@@ -503,8 +502,8 @@ def test_two_nodes_lost_at_once_are_one_recovery():
     story.warm()
     keeper = story.spare_of(0)
     lost = [story.rank(1), story.rank(2)]
-    story.lose(lost[0], UNREACHABLE)
-    story.lose(lost[1], UNREACHABLE, after=0.05)
+    story.lose(lost[0], NODE_LOST)
+    story.lose(lost[1], NODE_LOST, after=0.05)
     story.answer(keeper)
     story.wait(0.5)
     story.send(e.NodeLost, "b")
@@ -532,7 +531,7 @@ def test_a_lost_node_shrinks_an_elastic_run():
     assert story.now - before < 0.7
     assert story.coordinator.world_size == 2
     story.join()
-    story.lose(3, UNREACHABLE, after=1.0)
+    story.lose(3, NODE_LOST, after=1.0)
     story.wait(5)
     assert "node c was lost" in story.told()
     assert story.succeed().restarts == 1
@@ -623,7 +622,7 @@ def test_rank_0_stays_on_its_node():
 
 def test_below_the_minimum_a_run_waits_for_room():
     story = Story(2, timeouts={"placement": 100}).run("a", "b").warm()
-    story.lose(story.rank(1), UNREACHABLE)
+    story.lose(story.rank(1), NODE_LOST)
     story.answer(story.spare_of(0))
     story.send(e.NodeLost, "b", after=1)
     del story.where[1, 1]
@@ -777,7 +776,7 @@ def test_a_lost_unit_of_growth_is_requested_again():
 
 def test_a_worker_queued_on_a_lost_node_restarts():
     story = Story(2, spares=0).run("a", "b")
-    story.lose(story.rank(1), UNREACHABLE)
+    story.lose(story.rank(1), NODE_LOST)
     doomed = max(story.starts)
     story.send(e.NodeLost, "b", after=2)
     story.lose(doomed, NODE_LOST, after=0.01)
@@ -1250,7 +1249,7 @@ def test_an_unreachable_worker_is_fenced():
     story.join()
     story.warm()
     keeper = story.spare_of(0)
-    story.lose(story.rank(1), UNREACHABLE)
+    story.lose(story.rank(1), NODE_LOST)
     assert story.phase is Phase.PINGING
     assert not story.coordinator.members
     story.answer(keeper)

@@ -277,12 +277,12 @@ class FakeFaults:
         self.cluster.placement.change()
 
     def cut(self, fault: Fault) -> bool:
-        """Let Ray lose contact with a live worker, which trains on, and ends itself when its lease is over."""
+        """Let a call to a live worker fail. It trains on, and ends itself when its lease is over."""
         worker = self._worker(fault, "spare", *_RANKED)
         if worker is None or worker.cut:
             return False
         worker.cut = True
-        self.clock.post(self.clock.any(0.01, 0.05), e.WorkerLost, worker.id, Ending(EndKind.UNREACHABLE))
+        self.clock.post(self.clock.any(0.01, 0.05), e.WorkerLost, worker.id, Ending(EndKind.KILLED), None, False)
         self._heartbeat(worker, self.clock.now)
         lease = self.cluster.spec.timeouts.lease
         self.clock.after(min(fault.amount, lease), self._mend, worker, fault.amount >= lease)
@@ -328,7 +328,7 @@ class FakeFaults:
                 broken += [] if worker.generation.broken else [worker.generation]
                 self.cluster.break_up(worker.generation)
             if not gracefully and self.clock.rng.random() < 0.8:
-                ending = Ending(EndKind.UNREACHABLE)
+                ending = Ending(EndKind.NODE_LOST)
                 self.clock.post(self.clock.any(1.3, 1.9), e.WorkerLost, worker.id, ending)
         if not gracefully:
             noticed = self.clock.any(0.5, 2.5)

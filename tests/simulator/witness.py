@@ -227,7 +227,7 @@ class Witness:
             seen.collected = True
         elif isinstance(event, e.WorkerLost):
             seen.lost = True
-            seen.gone = seen.gone or (event.certain and event.ending.kind is not EndKind.UNREACHABLE)
+            seen.gone = seen.gone or event.certain
 
     # -- commands ----------------------------------------------------------------------------------------------------
 
