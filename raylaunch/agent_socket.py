@@ -12,7 +12,7 @@ AGENT_SOCKET = "agent.sock"
 IS_CURRENT = "is_current"
 #: Says that the worker with this number is alive. The agent answers when the coordinator has confirmed it.
 HEARTBEAT = "heartbeat"
-#: Asks for a Ray actor, with the worker's number and mark (`rank/worker_actor.py`). Yes: the worker is that actor now.
+#: Asks for a Ray actor, with the worker's number and mark. The agent answers yes when the worker has become that actor.
 ACTOR = "actor"
 #: Carries values for the driver (`board.py`).
 TOLD = "told"

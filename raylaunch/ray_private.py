@@ -10,6 +10,7 @@ import atexit
 import contextlib
 import functools
 import importlib
+import itertools
 import json
 import os
 import re
@@ -283,7 +284,7 @@ def child_env() -> dict[str, str]:
 def import_worker_modules() -> None:
     """Import what `register_worker` needs. Ray 2.61."""
     runpy.run_module(_WORKER_PROGRAM)
-    # pyarrow starts a thread for jemalloc, which supports forks.
+    # Forks lack the thread of pyarrow's jemalloc pool, so that pool returns free memory only while it is in use.
     for name in ("ray._common.usage.usage_lib", "ray._common.pydantic_compat", "pydantic.v1", "pyarrow.json"):
         with contextlib.suppress(ImportError):
             importlib.import_module(name)
@@ -297,7 +298,9 @@ def worker_arguments(command: list[str], mark: str) -> list[str]:
     own = ("--serialized-runtime-env-context=", "--language=")
     if not any(word.startswith(own[0]) and mark in word for word in command):
         return []
-    return [word for word in command[2:] if not word.startswith(own)]
+    # Options of Python, such as -s, may come before the program.
+    program = itertools.dropwhile(lambda word: not word.endswith("default_worker.py"), command)
+    return [word for word in program if not word.startswith(own)]
 
 
 def register_worker(arguments: list[str]) -> None:

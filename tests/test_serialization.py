@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import json
+import sys
+import types
 
 import pytest
 import ray
@@ -59,6 +61,17 @@ def imports_a_wrapper():
     return Wrapper
 
 
+def imports_a_sibling():
+    from .code import main
+
+    main()
+
+
+@functools.singledispatch
+def dispatches(model):
+    optimizes(model)
+
+
 def has_a_default(*, step=optimizes):
     step([])
 
@@ -85,7 +98,10 @@ def test_plain_collectives_dont_train(value):
         calls_a_helper,
         imports_a_framework,
         imports_a_wrapper,
+        imports_a_sibling,
         has_a_default,
+        dispatches,
+        lambda stage: torch.distributed.pipelining.ScheduleGPipe(stage, 4),
         lambda model: DistributedDataParallel(model, static_graph=True),
         lambda loss: loss.backward(),
         lambda model: torch.compile(model, dynamic=True),
@@ -100,3 +116,31 @@ def test_plain_collectives_dont_train(value):
 )
 def test_training_and_unknown_code_may_train(value):
     assert pack(id, (value,), None, ()).may_train
+
+
+class Proxy:
+    @property
+    def __class__(self):
+        sys.exit("it was resolved")
+
+
+class LazyModule(types.ModuleType):
+    def __getattribute__(self, name):
+        sys.exit("it was imported")
+
+
+LAZY = None
+
+
+def uses_a_lazy_global():
+    return LAZY
+
+
+@pytest.mark.parametrize("make", [Proxy, lambda: LazyModule("json")])
+def test_lazy_globals_stay_lazy(make, monkeypatch):
+    monkeypatch.setitem(globals(), "LAZY", make())
+    assert pack(uses_a_lazy_global, (), None, ()).may_train
+
+
+def test_much_code_isnt_inspected():
+    assert pack(id, ([lambda: None for _ in range(20_000)],), None, ()).may_train

@@ -15,7 +15,7 @@ from typing import Any
 import ray
 from ray.cloudpickle import CloudPickler
 
-from raylaunch.driver.training_code import may_train
+from raylaunch.driver.training_code import TrainingCheck
 from raylaunch.rank import train_function
 
 
@@ -38,7 +38,7 @@ class _Pickler(CloudPickler):  # type: ignore[misc]
     def __init__(self, file: io.BytesIO, packed: Packed) -> None:
         super().__init__(file)
         self._packed = packed
-        self._seen: set[FunctionType] = set()
+        self._check = TrainingCheck()
 
     def persistent_id(self, value: Any) -> int | None:
         if not isinstance(value, ray.ObjectRef):
@@ -52,8 +52,9 @@ class _Pickler(CloudPickler):  # type: ignore[misc]
         by_name = reduced is NotImplemented and isinstance(value, (type, FunctionType))
         if value is ray or (by_name and _imports_ray(value.__module__ or "")):
             self._packed.imports_ray = True
-        if not self._packed.may_train and (callable(value) or isinstance(value, ModuleType)):  # other objects: by class
-            self._packed.may_train = may_train(value, self._seen)
+        # Other objects need no check, because their classes are pickled too.
+        if not self._packed.may_train and (callable(value) or isinstance(value, ModuleType)):
+            self._packed.may_train = self._check.may_train(value)
         return reduced
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dis
 import sys
-from collections.abc import Iterator
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -15,48 +14,59 @@ from typing import Any
 _KNOWN = frozenset({*sys.stdlib_module_names, "numpy", "ray", "raylaunch", "torch"})
 _SIGNS = frozenset(
     {
-        *("backward", "train", "optim", "parallel", "fsdp", "checkpoint", "compile", "export", "_dynamo"),
-        *("importlib", "__import__", "runpy", "exec", "eval", "load", "loads"),  # these can run any code
+        *("backward", "train", "optim", "parallel", "fsdp", "pipelining", "func", "checkpoint", "rllib"),
+        *("compile", "export", "_dynamo"),
+        *("importlib", "__import__", "runpy", "exec", "eval", "getattr", "load", "loads"),  # these can reach any code
     }
 )
+#: How much bytecode is inspected for one call, in bytes. Upper limit; keeps the inspection short.
+_MOST_BYTES = 50_000
 
 
-def may_train(value: Any, seen: set[FunctionType]) -> bool:
-    """Return whether using a value may train a model. `seen`: the functions that were inspected before."""
-    try:
-        if isinstance(value, ModuleType):
-            return _is_unknown(value.__name__)
-        if isinstance(value, (type, FunctionType, BuiltinFunctionType)):
-            if not _is_unknown(value.__module__ or ""):
-                return False
-            return not isinstance(value, FunctionType) or _inspect(value, seen)
-        return not (value is None or isinstance(value, (str, bytes, int, float)))
-    except Exception:  # a proxy may raise anything, and a closure's variable may have no value
-        return True
+class TrainingCheck:
+    """Inspects the values of one call. It uses `type`, not `isinstance`, which would resolve lazy proxies."""
 
+    def __init__(self) -> None:
+        self._seen: set[FunctionType] = set()
+        self._bytes = 0
 
-def _inspect(function: FunctionType, seen: set[FunctionType]) -> bool:
-    """Return whether a function's code, or a value that it refers to, may train."""
-    if function in seen:
-        return False
-    seen.add(function)
-    used = [cell.cell_contents for cell in function.__closure__ or ()]
-    used += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-    for code in _with_nested(function.__code__):
-        imports = (one.argval for one in dis.get_instructions(code) if one.opname == "IMPORT_NAME")
-        if not _SIGNS.isdisjoint(code.co_names) or any(map(_is_unknown, imports)):
+    def may_train(self, value: Any) -> bool:
+        """Return whether using a value may train a model."""
+        kind = type(value)
+        try:
+            if kind is ModuleType:
+                return not _is_harmless(value.__name__)
+            if kind is FunctionType:
+                return not _is_harmless(value.__module__) and self._function_may_train(value)
+            if issubclass(kind, (type, BuiltinFunctionType)):
+                return not _is_harmless(value.__module__)
+        except (AttributeError, ValueError, RecursionError):  # ValueError: a closure's variable has no value
             return True
-        used += map(function.__globals__.get, code.co_names)
-    return any(may_train(value, seen) for value in used)
+        return not (value is None or issubclass(kind, (str, bytes, int, float)))
+
+    def _function_may_train(self, function: FunctionType) -> bool:
+        if function in self._seen:
+            return False
+        self._seen.add(function)
+        used = [cell.cell_contents for cell in function.__closure__ or ()]
+        used += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values(), *vars(function).values()]
+        codes = [function.__code__]
+        for code in codes:  # it grows by the nested functions
+            self._bytes += len(code.co_code)
+            if self._bytes > _MOST_BYTES or not _SIGNS.isdisjoint(code.co_names) or not _imports_are_harmless(code):
+                return True
+            codes += [constant for constant in code.co_consts if type(constant) is CodeType]
+            used += map(function.__globals__.get, code.co_names)
+        return any(map(self.may_train, used))
 
 
-def _is_unknown(module: str) -> bool:
+def _is_harmless(module: str) -> bool:
     parts = module.split(".")
-    return parts[0] not in _KNOWN or not _SIGNS.isdisjoint(parts)
+    return parts[0] in _KNOWN and _SIGNS.isdisjoint(parts)
 
 
-def _with_nested(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _with_nested(constant)
+def _imports_are_harmless(code: CodeType) -> bool:
+    """Return whether all imports in this code are absolute and harmless."""
+    steps = list(dis.get_instructions(code))
+    imports = [(steps[at - 2].argval, step.argval) for at, step in enumerate(steps) if step.opname == "IMPORT_NAME"]
+    return all(level == 0 and _is_harmless(name) for level, name in imports)

@@ -55,6 +55,7 @@ from raylaunch.rank.env import import_env
 from raylaunch.rank.last_words import REPLACED, token_of
 from raylaunch.rank.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
 from raylaunch.rank.versions import versions
+from raylaunch.rank.worker_actor import no_actor
 from raylaunch.rank.worker_config import RunConfig, WorkerConfig
 from raylaunch.rank.worker_process import own_process
 from raylaunch.spec import excluded_as
@@ -62,8 +63,6 @@ from raylaunch.step_file import write_notice, write_requests
 
 #: After this many seconds the user is told that a rank waits for an earlier process of its slot.
 NOTICE_SECONDS = 5.0
-#: How long Ray may take to create a worker's actor, in seconds.
-ACTOR_SECONDS = 30.0
 
 
 class NodeAgent:
@@ -379,18 +378,17 @@ class NodeAgent:
                 worker.preload_ray()
 
     async def _create_actor(self, number: int, mark: str) -> bool:
-        """Create the actor of a worker that has imported Ray. Returns whether the worker is that actor now."""
+        """Create the actor of a worker that has imported Ray. Returns whether the worker has become that actor."""
         self._preload_ray()  # the next generation will need it too
         draining = await asyncio.get_running_loop().run_in_executor(None, ray_private.draining_nodes)
         if not self._config.worker_actors or self._node in draining:  # Ray 2.60 starts no actor on a draining node
             return False
         worker = self._function_workers()[number]
         try:
-            actor = await asyncio.wait_for(worker.create_actor(mark), ACTOR_SECONDS)
+            actor = await worker.create_actor(mark)
         except Exception as error:
             if worker.lives():
-                why = str(error) or f"Ray hasn't created it in {ACTOR_SECONDS:g} s"
-                self._say(UserMessage(f"on {socket.gethostname()}: a worker uses Ray without being an actor: {why}"))
+                self._say(UserMessage(no_actor(str(error))))
             return False
         self._background.start(self._hold_actor(number, actor))
         return True

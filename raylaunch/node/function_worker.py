@@ -27,7 +27,7 @@ from raylaunch.rank.worker_actor import MARK, WorkerActor
 from raylaunch.rank.worker_config import RunConfig, WorkerConfig
 from raylaunch.rank.worker_process import unfit
 
-#: How many actors are created for a worker. One that gets no CPU time may miss the process that Ray starts.
+#: How many actors are created for a worker. A worker that gets no CPU time may miss the process that Ray starts.
 ACTOR_ATTEMPTS = 3
 
 
@@ -92,7 +92,7 @@ class FunctionWorker(NodeWorker):
                 return actor
             if not self.lives():
                 break
-        raise ConnectionError("it can't find or stop the process that Ray starts for the actor")
+        raise ConnectionError("it can't find or stop Ray's process in time, so it connects as a job of its own")
 
     def lives(self) -> bool:
         """Whether the process runs, and isn't ending."""

@@ -15,6 +15,7 @@ import json
 import os
 import queue
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -25,11 +26,13 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any
 
-from raylaunch.agent_socket import ACTOR, ask_agent
+from raylaunch.agent_socket import ACTOR, NOTICE, ask_agent
 from raylaunch.linux import command_line, open_pidfd, send_signal, set_title
 
 #: The variable with the mark.
 MARK = "RAYLAUNCH_HANDOVER"
+#: How long Ray may take to start a process for the actor, in seconds.
+ACTOR_SECONDS = 30.0
 #: How often to look for Ray's process, in seconds. It can be replaced until it has imported Ray, for about 0.3 s.
 LOOK_SECONDS = 0.005
 #: The name of the thread that executes Ray's calls.
@@ -40,7 +43,7 @@ class WorkerActor:
     """The actor of a worker."""
 
     def pid(self) -> int:
-        """Return the actor's pid. It is another than the worker's if the worker has missed Ray's process."""
+        """Return the actor's pid. It differs from the worker's if the worker has missed Ray's process."""
         return os.getpid()
 
     def hold(self) -> None:
@@ -64,8 +67,9 @@ def connect_to_ray(worker: int, directory: str, namespace: str) -> None:
     is_actor: queue.SimpleQueue[bool] = queue.SimpleQueue()
     question = f"{ACTOR} {json.dumps([worker, mark])}"
     threading.Thread(target=lambda: is_actor.put(ask_agent(directory, question, None)), daemon=True).start()
+    until = time.monotonic() + ACTOR_SECONDS
     with _process_kept():
-        while is_actor.empty():
+        while is_actor.empty() and time.monotonic() < until:
             if any(_replace(int(name), mark) for name in set(os.listdir("/proc")) - older if name.isdigit()):
                 ray_private.clear_in_tasks(MARK)  # only tasks with equal variables share Ray's processes
                 threading.Thread(target=ray_private.execute_calls, name=_THREAD, daemon=True).start()
@@ -73,11 +77,19 @@ def connect_to_ray(worker: int, directory: str, namespace: str) -> None:
                     raise ConnectionError("this worker can't become a Ray actor: the driver's log has the reason")
                 return
             time.sleep(LOOK_SECONDS)
+    if is_actor.empty():
+        text = no_actor(f"Ray has started no process for it in {ACTOR_SECONDS:g} s")
+        ask_agent(directory, f"{NOTICE} {json.dumps(text)}", 0)
     ray_private.connect_as_driver(namespace)
 
 
+def no_actor(reason: str) -> str:
+    """Return the message about a worker that hasn't become an actor."""
+    return f"on {socket.gethostname()}: a worker can't become a Ray actor: {reason}"
+
+
 def _replace(pid: int, mark: str) -> bool:
-    """Register with Ray in place of this process, if Ray is starting it for the marked actor. Return whether it is."""
+    """If this is Ray's process for the marked actor, register in its place and return True."""
     from raylaunch import ray_private
 
     if not ray_private.worker_arguments(command_line(pid), mark):

@@ -168,6 +168,34 @@ def test_otherwise_a_rank_connects_as_a_driver(start, monkeypatch, caplog, prelo
 
 
 @pytest.mark.slow
+def test_only_rays_process_has_a_time_limit(one_node, start, preload_with):
+    """The registration includes the job's setup hook, which may take long."""
+    preload = preload_with("""
+import time
+from raylaunch.rank import worker_actor
+
+def register(arguments, register=ray_private.register_worker):
+    time.sleep(worker_actor.ACTOR_SECONDS)
+    register(arguments)
+
+worker_actor.ACTOR_SECONDS, ray_private.register_worker = 5, register
+""")
+    assert start(lambda: ray.get_runtime_context().get_actor_id(), preload=preload, spares=0).result()[0]
+
+
+@pytest.mark.slow
+@pytest.mark.matrix
+def test_rays_python_may_have_options():
+    """With this variable, Ray adds -s to the command line of its workers."""
+    program = """
+import ray, raylaunch
+ray.init("local", num_cpus=1, include_dashboard=False)
+assert raylaunch.run(lambda: ray.get_runtime_context().get_actor_id(), spares=0)[0]
+"""
+    subprocess.run([sys.executable, "-c", program], env={**os.environ, "PYTHONNOUSERSITE": "1"}, check=True)
+
+
+@pytest.mark.slow
 def test_a_worker_that_misses_rays_process_gets_another(one_node, start, preload_with):
     """It may get no CPU time until that process has become the actor."""
     preload = preload_with("""
@@ -230,11 +258,12 @@ def test_ray_data_feeds_every_generation(one_node, start):
 
 
 @pytest.mark.slow
-def test_ray_works_at_once_on_drained_nodes(one_node, start, gate, caplog):
+def test_ray_works_at_once_on_drained_nodes(one_node, start, gate):
     """Ray starts no actor there, and a rank that saves has no time to wait for one."""
     node, drained = one_node.add_node(resources={"spot": 1}), gate("drained")
 
     def train():
+        sys.modules["raylaunch.rank.worker_actor"].ACTOR_SECONDS = 3600
         while not drained.exists():
             time.sleep(0.01)
         import ray
@@ -246,7 +275,6 @@ def test_ray_works_at_once_on_drained_nodes(one_node, start, gate, caplog):
     one_node.drain_node(node, seconds=600)
     drained.touch()
     assert list(run.result()) == [7]
-    assert "actor" not in caplog.text, "the agent has waited for one, and has given up"
     one_node.kill_node(node)
 
 
