@@ -14,8 +14,8 @@ from typing import Any
 _KNOWN = frozenset({*sys.stdlib_module_names, "numpy", "ray", "raylaunch", "torch"})
 _SIGNS = frozenset(
     {
-        *("backward", "train", "optim", "parallel", "fsdp", "pipelining", "func", "checkpoint", "rllib"),
-        *("compile", "export", "_dynamo"),
+        *("backward", "train", "optim", "parallel", "fsdp", "pipelining", "_composable", "func", "checkpoint"),
+        *("compile", "export", "_dynamo", "rllib"),
         *("importlib", "__import__", "runpy", "exec", "eval", "getattr", "load", "loads"),  # these can reach any code
     }
 )
