@@ -110,7 +110,7 @@ def follow(run_id: str, before: End | None) -> int | None:
     while True:
         try:
             coordinator = ray.get_actor(actor_name(run_id), namespace=NAMESPACE)
-            ray.get(coordinator.over.remote())
+            coordinator.over.remote().future().result()  # ray.get (2.60) would turn a signal's exit code into 1
         except ValueError:  # the coordinator is gone
             break
         except ray.exceptions.RayActorError:

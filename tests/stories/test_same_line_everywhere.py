@@ -72,8 +72,11 @@ def test_a_stopped_follower_leaves_the_run_alone(one_node, command):
     first.wait_for("up")
     second = command(LINE.format("b"), WAITS)
     eventually(lambda: "following it" in second.stderr, "the second follows")
-    second.signal(signal.SIGTERM)
-    assert second.exit_code() == 143
+    later = command(LINE.format("b"), WAITS)  # meanwhile the second begins to wait in a call to Ray
+    eventually(lambda: "following it" in later.stderr, "the later one follows")
+    for follower in (later, second):
+        follower.signal(signal.SIGTERM)
+    assert (later.exit_code(), second.exit_code()) == (143, 143)
     (first.out / "enough").write_text("0")
     assert first.exit_code() == 0, first.stderr
     third = command(LINE.format("b"), WAITS)  # a new job of the same name
