@@ -157,5 +157,5 @@ def replace_silent(c: RunState) -> None:
     if c.now < oldest + SILENT_SECONDS:
         return c.wake(oldest + SILENT_SECONDS)
     for worker in [w for w in c.cluster.silent.values() if w.silent_since + SILENT_SECONDS <= c.now]:
-        starts.spare_failed(c, worker, Ending(EndKind.NODE_LOST))
+        starts.spare_failed(c, worker, Ending(EndKind.NODE_LOST))  # its whole node may be gone
     return start_due_workers(c)

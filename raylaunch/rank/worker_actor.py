@@ -5,7 +5,7 @@
 3. The worker registers with Ray by the command line of that process, and kills the process.
 4. Ray calls `WorkerActor.hold` in a thread of the worker. The main thread stays free for train_fn.
 
-If the agent has no actor for it, the worker connects to the cluster as a job of its own.
+If the actor can't be created, the worker connects to the cluster as a job of its own.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def _replace(pid: int, mark: str) -> bool:
             send_signal(process, signal.SIGSTOP)
         except OSError:
             return False
-        arguments = ray_private.worker_arguments(command_line(pid), mark)  # it may have gone on meanwhile
+        arguments = ray_private.worker_arguments(command_line(pid), mark)  # it may have left setup_worker.py by now
         if arguments:
             ray_private.register_worker(arguments)
             _signal(process, signal.SIGKILL)

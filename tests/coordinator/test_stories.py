@@ -292,7 +292,7 @@ def test_a_living_predecessor_is_named_to_its_successor():
     story.devices = {(1, 0): ("0",), (1, 1): ("0",)}
     story.run("a", "b").warm()
     lost = story.rank(1)
-    story.send(e.WorkerLost, lost, KILLED, None, False)
+    story.send(e.WorkerLost, lost, KILLED, None, False)  # not certain: its process may still run
     story.answer(story.spare_of(0), story.spare_of(1))
     assert story.phase is Phase.FORMING
     assert c.Process(1000 + lost, 7) in story.assignment(1).predecessors
@@ -1241,7 +1241,7 @@ def test_messages_of_an_old_generation_are_ignored(ending: Ending):
     assert story.phase is Phase.RUNNING
 
 
-def test_an_unreachable_worker_is_fenced():
+def test_a_lost_nodes_worker_is_fenced():
     story = Story((1, 2))
     story.place(1, "a")
     story.place(2, "b")

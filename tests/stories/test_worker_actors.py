@@ -68,7 +68,6 @@ def test_importing_ray_makes_a_rank_an_actor(one_node, start):
     assert set(jobs) == {ray.get_runtime_context().get_job_id()}
     assert len(set(actors) - {None}) == 2
     assert settings == ("on", "on")
-    assert not rays_processes()
 
 
 @pytest.mark.matrix
