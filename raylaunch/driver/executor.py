@@ -55,7 +55,7 @@ class Executor:
         self._post = post
         job_env = ray.get_runtime_context().runtime_env
         own_env = config.ray_options.get("runtime_env", {})
-        self._variables = {**job_env.get("env_vars", {}), **own_env.get("env_vars", {})}
+        self._variables = {**job_env.get("env_vars", {}), **(own_env.get("env_vars") or {})}
         self._board = board
         self._nodes = Nodes(config, self._heard, self._agent_lost, console, board)
         self.exception = self._nodes.exception

@@ -138,7 +138,7 @@ def launch_command(spec: RunSpec, setup: Setup, command: RankCommand, logs: Logs
     """
     setup.check()
     runtime_env = dict(setup.runtime_env or {})
-    env = {**runtime_env.get("env_vars", {}), **(setup.env or {})}
+    env = {**(runtime_env.get("env_vars") or {}), **(setup.env or {})}
     if "working_dir" in runtime_env:  # the commands run in that folder
         command = replace(command, cwd="")
     setup = replace(setup, env=env, copy_env=("*", *setup.copy_env))

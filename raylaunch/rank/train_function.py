@@ -37,6 +37,8 @@ def check_call(fn: Any, args: Any = (), kwargs: Any = None) -> None:
     if not callable(fn):
         raise ConfigError(f"train_fn={fn!r}: must be callable")
     name = function_name(fn)
+    if type(fn).__module__ == "ray.remote_function":  # without importing Ray
+        raise ConfigError(f"train_fn={name}: is a Ray task; pass the function without `ray.remote`")
     if _is(inspect.iscoroutinefunction, fn) or _is(inspect.isasyncgenfunction, fn):
         raise ConfigError(f"train_fn={name}: is a coroutine function; pass `lambda: asyncio.run({name}())` or the like")
     if _is(inspect.isgeneratorfunction, fn):

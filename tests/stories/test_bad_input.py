@@ -7,6 +7,7 @@ import re
 import threading
 
 import pytest
+import ray
 from facts import facts
 
 import raylaunch
@@ -185,6 +186,7 @@ def test_an_impossible_timeout_is_named(arguments, words):
     [
         ("train.py", {}, "train_fn='train.py': must be callable"),
         (trains_asynchronously, {}, "train_fn=trains_asynchronously: ... coroutine ... asyncio"),
+        (ray.remote(trains), {}, "train_fn= ... ray.remote"),
         (trains_lazily, {}, "train_fn=trains_lazily: ... generator"),
         (
             takes_two,

@@ -143,3 +143,9 @@ def test_only_training_waits_for_dynamo(one_node, start):
 
     assert start(adds_up, spares=0).result()[0] is False
     assert start(trains, spares=0).result()[0] == (True, "SGD")
+
+
+@pytest.mark.slow
+def test_env_vars_may_be_none(one_node, start):
+    """As in Ray."""
+    assert start(lambda: ray.get(ray.put(7)), runtime_env={"env_vars": None}, spares=0).result()[0] == 7
