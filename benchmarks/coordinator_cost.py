@@ -17,7 +17,7 @@ from raylaunch.coordinator import events as e
 from raylaunch.coordinator.machine import Coordinator
 from raylaunch.coordinator.phase import Phase
 from raylaunch.errors import Ending, EndKind
-from raylaunch.spec import make_spec
+from raylaunch.options import make_spec
 
 PER_NODE = 8
 

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import raylaunch
 from raylaunch.coordinator.root_cause import LONGEST_WINDOW
-from raylaunch.rank.env import FAKE_GPUS
+from raylaunch.protocol.env import FAKE_GPUS
 
 if TYPE_CHECKING:
     from raylaunch.testing import BackgroundRun, LocalCluster

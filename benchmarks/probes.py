@@ -53,7 +53,8 @@ def clock(owner: Any, name: str, before: str = "", after: str = "") -> None:
 
 
 def set_clocks_in_worker() -> None:
-    from raylaunch.rank import env, function_rank, process_group
+    from raylaunch.protocol import env
+    from raylaunch.rank import function_rank, process_group
 
     clock(env, "rank_env", before="message arrived")
     clock(function_rank, "read_function", after="function unpacked")
@@ -62,8 +63,8 @@ def set_clocks_in_worker() -> None:
 
 def set_clocks_in_driver() -> None:
     from raylaunch.coordinator.events import Event
+    from raylaunch.coordinator.journal import Journal
     from raylaunch.driver.nodes import Nodes
-    from raylaunch.journal import Journal
 
     record, send = Journal.record, Nodes.send
 

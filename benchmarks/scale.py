@@ -33,10 +33,10 @@ from raylaunch.driver.session import Job, Session, Setup
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.driver_link import DriverLink
 from raylaunch.node.heartbeat_relay import HeartbeatRelay
-from raylaunch.node.protocol import AgentReport, News, Orders
-from raylaunch.rank.versions import versions
-from raylaunch.rank.worker_config import RunConfig, WorkerConfig
-from raylaunch.spec import Timeouts, make_spec
+from raylaunch.options import Timeouts, make_spec
+from raylaunch.protocol.config import RunConfig, WorkerConfig
+from raylaunch.protocol.messages import AgentReport, News, Orders
+from raylaunch.protocol.versions import versions
 
 RANKS_PER_NODE = 8
 #: The number of processes that simulate agents.

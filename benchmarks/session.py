@@ -27,7 +27,7 @@ ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 #: The environment variable that marks the run's processes. raylaunch must not strip it from the ranks.
 MARK = "BENCHMARK_SESSION"
 #: How often the files are read, in seconds. The times are in the files, so this doesn't affect accuracy.
-LOOK_SECONDS = 0.05
+POLL_INTERVAL = 0.05
 
 T = TypeVar("T")
 
@@ -106,7 +106,7 @@ class Session:
                 raise Failed(f"{what}: it ended with code {ended} instead")
             if time.monotonic() > until:
                 raise Failed(f"{what}: not within {seconds:g} s")
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_INTERVAL)
 
     def group(self, size: int, after: float = 0.0, folder: str = "") -> list[Note] | None:
         """Return the ranks of a complete group of this size whose first all-reduces were after this time, else None."""

@@ -18,7 +18,7 @@ from sphinx.application import Sphinx
 
 from raylaunch import cli
 from raylaunch.driver.metrics import GAUGES
-from raylaunch.version import __version__
+from raylaunch.protocol.versions import __version__
 
 project = "raylaunch"
 author = "the raylaunch authors"

@@ -34,9 +34,9 @@ from raylaunch.errors import (
     RunInUseError,
     RunStoppedError,
 )
+from raylaunch.options import Timeouts
+from raylaunch.protocol.versions import __version__
 from raylaunch.result import RunResult
-from raylaunch.spec import Timeouts
-from raylaunch.version import __version__
 
 if TYPE_CHECKING:
     from raylaunch import elastic as elastic

@@ -8,9 +8,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from raylaunch.errors import LauncherClosedError
-from raylaunch.rank.env import DEFAULT_COPY_ENV
+from raylaunch.options import Timeouts, check_max_restarts, make_spec, spelling_checked
+from raylaunch.protocol.env import DEFAULT_COPY_ENV
 from raylaunch.result import RunResult
-from raylaunch.spec import Timeouts, check_max_restarts, make_spec, spelling_checked
 
 if TYPE_CHECKING:
     from concurrent import futures
@@ -269,7 +269,7 @@ class Launcher:
         """Start to reserve workers."""
         if self._session is not None or self._left:
             raise LauncherClosedError(f"launcher {self.name} can be entered only once; create another one")
-        from raylaunch.console_logging import announce
+        from raylaunch.driver.console_logging import announce
         from raylaunch.driver.session import Session
 
         announce("launcher", self.name)

@@ -15,25 +15,20 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from raylaunch.agent_socket import IS_CURRENT, ask_agent
 from raylaunch.errors import ConfigError
+from raylaunch.protocol.agent_socket import IS_CURRENT, ask_agent
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raylaunch.step_loop import StepLoop
+    from raylaunch.rank.step_loop import StepLoop
 
-#: Step numbers must be lower than this, so that a step and a rank together fit into 64 bits (`step_loop.py`).
+#: Step numbers must be lower than this, so that a step and a rank together fit into 64 bits (`rank/step_loop.py`).
 STEPS_LIMIT = 10**14
 
 
 def _always() -> bool:
     return True
-
-
-def step_path(last_words: Path) -> Path:
-    """Return the file with a rank's steps (`step_file.py`). `last_words`: its worker's file of last words."""
-    return last_words.with_suffix(".steps")
 
 
 @dataclass(frozen=True)
@@ -156,8 +151,8 @@ class Context:
 @functools.cache
 def step_loop(path: Path) -> StepLoop:
     """Return the loop of the rank with this file. It isn't part of the context, which programs may copy and pickle."""
-    from raylaunch.board import Board  # these imports take longer than `import raylaunch`
-    from raylaunch.step_loop import StepLoop
+    from raylaunch.protocol.board import Board  # these imports take longer than `import raylaunch`
+    from raylaunch.rank.step_loop import StepLoop
 
     return StepLoop(Board(path))
 
@@ -208,6 +203,8 @@ def context_in(environ: Mapping[str, str]) -> Context:
     )
     if "RAYLAUNCH_AGENT" not in environ:
         return of_torchrun
+    from raylaunch.protocol.control_page import control_page_path  # keeps `import raylaunch` fast
+
     generation, lease = int(environ["RAYLAUNCH_GENERATION"]), float(environ["RAYLAUNCH_LEASE"])
     directory = environ["RAYLAUNCH_AGENT"]
     return replace(
@@ -215,12 +212,12 @@ def context_in(environ: Mapping[str, str]) -> Context:
         run_id=environ["RAYLAUNCH_RUN_ID"],
         generation=generation,
         _ask=lambda: ask_agent(directory, f"{IS_CURRENT} {generation}", lease),
-        rank_file=step_path(_own_last_words(environ)),
+        rank_file=control_page_path(_own_exit_record(environ)),
     )
 
 
-def _own_last_words(environ: Mapping[str, str]) -> Path:
-    """Return the file of last words of the rank's worker. See `token_of` in `rank/last_words.py`."""
+def _own_exit_record(environ: Mapping[str, str]) -> Path:
+    """Return the exit record of the rank's worker. See `token_of` in `protocol/exit_record.py`."""
     from pathlib import Path  # here, because it takes a tenth of the time of `import raylaunch`
 
     _, pid, started = environ["RAYLAUNCH_TOKEN"].rsplit("-", 2)

@@ -30,7 +30,7 @@ from typing import Any
 SIGABRT, SIGTERM = int(_signal.SIGABRT), int(_signal.SIGTERM)
 
 #: `Ending.error_type` if the node is at fault: it has other versions than the driver, or no rank can begin there.
-UNFIT = "Unfit"
+UNHEALTHY = "Unhealthy"
 
 #: Maximum length of an `Ending`'s message and traceback, in characters. Longer ones are cut. The exception itself is
 #: sent to the driver separately and is not cut.

@@ -44,7 +44,7 @@ class RunResult(Sequence[Any]):
 
     def _repr_html_(self) -> str | None:
         """Return the run's report for a notebook, or None if it can't be made on this machine."""
-        from raylaunch.monitor.report import framed
+        from raylaunch.cli.report import framed
 
         return framed(self.journal)
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from raylaunch.linux import TCP_USER_TIMEOUT
+from raylaunch.protocol.linux import TCP_USER_TIMEOUT
 
 #: How long connecting may take, in seconds.
 CONNECT_SECONDS = 5.0

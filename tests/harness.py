@@ -15,8 +15,8 @@ from typing import Any
 
 import psutil
 
-from raylaunch.command import Logs, RankCommand
-from raylaunch.spec import make_spec
+from raylaunch.options import make_spec
+from raylaunch.protocol.command import Logs, RankCommand
 from raylaunch.testing import BackgroundRun
 from raylaunch.testing.background_run import PATIENCE_SECONDS as LONGEST
 

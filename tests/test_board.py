@@ -9,11 +9,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from raylaunch.board import DEBUGGER, SAVE, SAVED, STOP, Board
 from raylaunch.elastic import Events
 from raylaunch.node.rank_requests import RankRequests
-from raylaunch.spec import make_spec
-from raylaunch.step_file import write_requests
+from raylaunch.options import make_spec
+from raylaunch.protocol.board import DEBUGGER, SAVE, SAVED, STOP, Board
+from raylaunch.protocol.control_page import write_requests
 
 
 @pytest.fixture

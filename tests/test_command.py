@@ -8,10 +8,10 @@ import sys
 
 import pytest
 
-from raylaunch.command import Logs, Streams
 from raylaunch.coordinator.commands import Assignment
 from raylaunch.driver.console import Console
 from raylaunch.node.rank_output import sources
+from raylaunch.protocol.command import Logs, Streams
 
 NONE, OUT, ERR, BOTH = Streams.NONE, Streams.OUT, Streams.ERR, Streams.BOTH
 

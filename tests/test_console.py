@@ -12,13 +12,13 @@ from dataclasses import replace
 
 import pytest
 
-from raylaunch import console_logging
-from raylaunch.command import Logs, Streams
 from raylaunch.coordinator.costs import Costs
 from raylaunch.coordinator.run_status import Activity, RunStatus, StatusMessage
+from raylaunch.driver import console_logging
 from raylaunch.driver.consequences import Consequences
 from raylaunch.driver.console import Console
 from raylaunch.node.rank_output import Source
+from raylaunch.protocol.command import Logs, Streams
 
 OUT = Source(1, 0, "stderr")
 GLOO = "RuntimeError: [/gloo/transport/tcp/pair.cc:553] Connection closed by peer [10.0.0.1]:1. This is typical."

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import yaml  # Ray depends on it
 
-from raylaunch.spec import make_spec
+from raylaunch.options import make_spec
 
 EXAMPLES = Path(__file__).parent.parent / "examples"
 

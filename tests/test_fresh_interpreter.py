@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 import ray
 
-from raylaunch.command import Entry, RankCommand
 from raylaunch.driver.session import Setup, _why_fresh_interpreter
+from raylaunch.protocol.command import Entry, RankCommand
 
 
 @pytest.mark.parametrize(

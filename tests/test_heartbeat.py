@@ -6,7 +6,7 @@ import pytest
 
 from raylaunch.coordinator.cluster_state import Bundle, Group, Slot, Worker, WorkerState
 from raylaunch.coordinator.heartbeats import HeartbeatMonitor
-from raylaunch.spec import Timeouts
+from raylaunch.options import Timeouts
 
 
 def workers(**states: WorkerState) -> dict[int, Worker]:

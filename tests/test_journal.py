@@ -7,7 +7,7 @@ import threading
 import time
 
 from raylaunch.coordinator.events import Tick
-from raylaunch.journal import Journal, read, read_header
+from raylaunch.coordinator.journal import Journal, read, read_header
 
 
 def test_a_slow_file_delays_nothing(tmp_path, monkeypatch):

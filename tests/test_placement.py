@@ -16,7 +16,7 @@ from raylaunch.driver import placement
 from raylaunch.driver.executor import Executor
 from raylaunch.driver.placement import _fits, _growth_of, node_condition, survey
 from raylaunch.node.background import Background
-from raylaunch.spec import count_fitting, excluded_as, make_spec
+from raylaunch.options import count_fitting, excluded_as, make_spec
 
 
 @pytest.mark.parametrize(

@@ -15,10 +15,11 @@ import pytest
 from facts import facts
 
 import raylaunch
-from raylaunch import cli, journal
+from raylaunch import cli
+from raylaunch.coordinator import journal
 from raylaunch.coordinator.events import BundlesPlaced, RunRequested, Tick
 from raylaunch.coordinator.machine import Coordinator
-from raylaunch.spec import make_spec
+from raylaunch.options import make_spec
 
 PACKAGE = Path(raylaunch.__file__).parent
 MODULES = sorted(PACKAGE.rglob("*.py"))

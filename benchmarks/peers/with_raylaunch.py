@@ -20,7 +20,7 @@ from raylaunch.coordinator.actor import NAMESPACE, actor_name
 
 RUN_ID = "bench"
 #: How often the coordinator is asked for the number of spares, in seconds. Each call costs it some time.
-LOOK_SECONDS = 0.3
+POLL_INTERVAL = 0.3
 
 
 def main(folder: str) -> Any:
@@ -55,7 +55,7 @@ def occupy_a_node(order: Order) -> None:
 
     def free() -> None:
         while not os.path.exists(os.path.join(order.folder, "go")):
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_INTERVAL)
         order.tell("freed", time.monotonic())
         ray.util.remove_placement_group(group)
 
@@ -76,7 +76,7 @@ def held(order: Order) -> None:
 def wait_until_warm(run_id: str, processes: int) -> None:
     """Wait until this number of warm processes is ready for the next run."""
     while status_of(run_id).ready_spares < processes:
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_INTERVAL)
     wait_until_quiet()
 
 
@@ -84,7 +84,7 @@ def tell_when_armed(order: Order, spares: bool, victim: int | None) -> None:
     """Write the ranks' pids whenever the run is ready for a kill: with spares, one for each rank must be warm."""
     told: list[int] = []
     while True:
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_INTERVAL)
         with contextlib.suppress(Exception):  # the coordinator has not started yet, or has ended
             status = status_of(RUN_ID)
             pids = sorted(member.process.pid for member in status.members.values())

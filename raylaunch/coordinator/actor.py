@@ -36,8 +36,8 @@ from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.reachability import Reachability
 from raylaunch.coordinator.run_status import RunStatus, status_of
 from raylaunch.errors import InternalError, RunInUseError
-from raylaunch.linux import open_pidfd
-from raylaunch.spec import Timeouts
+from raylaunch.options import Timeouts
+from raylaunch.protocol.linux import open_pidfd
 
 NAMESPACE = "raylaunch"
 #: The number of allocations that starts a garbage collection. With 700, Python 3.10's default, a run with thousands of

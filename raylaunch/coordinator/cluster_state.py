@@ -163,8 +163,8 @@ class Node:
     saves: int = 0
     lost: bool = False
     suspect: bool = False
-    unfit: str = ""  # why no rank may start there, such as wrong versions; "": ranks may start
-    unfit_until: float = math.inf
+    unhealthy: str = ""  # why no rank may start there, such as wrong versions; "": ranks may start
+    unhealthy_until: float = math.inf
     exclusions: int = 0  # how often it was left out because of repeated failures
     bundles: dict[tuple[int, int], Bundle] = field(default_factory=dict)
 
@@ -185,7 +185,7 @@ class ClusterState:
         self.unoccupied: Counter[BundleState] = Counter()
         self.silent: dict[int, Worker] = {}
         self.draining: set[str] = set()
-        self.unfit: set[str] = set()
+        self.unhealthy: set[str] = set()
         #: Whether the run's nodes, or their fitness, have changed. `scaling.ask_for_growth` resets it.
         self.moved = False
         #: Number of bundles of the minimum group that are not reserved.
@@ -272,7 +272,7 @@ class ClusterState:
         if not bundle.placed:
             return BundleState.PENDING
         node = self.nodes.get(bundle.node)
-        if node is not None and (node.draining or node.lost or node.unfit):
+        if node is not None and (node.draining or node.lost or node.unhealthy):
             return BundleState.BLOCKED
         for slot in bundle.slots:  # a plain loop is faster, and this runs for most events
             if slot.spare is None or slot.spare.state is not WorkerState.READY:
@@ -314,10 +314,10 @@ class ClusterState:
             record.suspect = suspect
             self._refresh_bundles(record)
 
-    def set_unfit(self, node: Node, why: str, until: float = math.inf) -> None:
+    def set_unhealthy(self, node: Node, why: str, until: float = math.inf) -> None:
         """Set why no rank may start on a node, and until when. An empty `why` allows ranks again."""
-        node.unfit, node.unfit_until = why, until
-        (self.unfit.add if why else self.unfit.discard)(node.id)
+        node.unhealthy, node.unhealthy_until = why, until
+        (self.unhealthy.add if why else self.unhealthy.discard)(node.id)
         self.refresh_node(node)
 
     def refresh_node(self, node: Node) -> None:

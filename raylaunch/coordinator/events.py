@@ -13,7 +13,7 @@ import enum
 from dataclasses import dataclass
 
 from raylaunch.errors import Ending
-from raylaunch.spec import RunSpec
+from raylaunch.options import RunSpec
 
 
 @dataclass

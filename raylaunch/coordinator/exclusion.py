@@ -1,6 +1,6 @@
 """Temporarily leaves out nodes on which ranks keep failing or can't start.
 
-Such a node counts as unfit for half an hour, the next time for an hour, and so on, up to 16 hours: no rank starts
+Such a node counts as unhealthy for half an hour, the next time for an hour, and so on, up to 16 hours: no rank starts
 there, and growth avoids it. Its bundles of the minimum stay reserved, and the run requests others in their place. If
 the minimum can't be held in this way, the node is used again at once.
 
@@ -31,7 +31,7 @@ REPLACED_SECONDS = 0.3
 def blame(c: RunState, incident: Incident) -> None:
     """Count a settled incident against its node, and leave the node out if it was the cause too often."""
     node = c.cluster.nodes.get(incident.blamed_node())
-    if node is None or node.lost or node.draining or node.unfit or not incident.charged:
+    if node is None or node.lost or node.draining or node.unhealthy or not incident.charged:
         return
     if incident.opened_at < c.progress_at:
         return
@@ -44,12 +44,12 @@ def blame(c: RunState, incident: Incident) -> None:
 
 def leave_out(c: RunState, node: Node, why: str) -> None:
     """Leave a node out for a while if others could replace it. `why`: a clause about it."""
-    if node.lost or node.draining or node.unfit or not _can_replace_nodes(c):
+    if node.lost or node.draining or node.unhealthy or not _can_replace_nodes(c):
         return
     seconds = FIRST_SECONDS * 2 ** min(node.exclusions, MAX_DOUBLINGS)
     node.exclusions += 1
     why = f"node {short_id(node.id)} {why}"
-    c.cluster.set_unfit(node, why, until=c.now + seconds)
+    c.cluster.set_unhealthy(node, why, until=c.now + seconds)
     c.tell(f"{why}: it is left out for {seconds / 60:.0f} minutes", Level.WARNING)
 
 
@@ -64,15 +64,15 @@ def _can_replace_nodes(c: RunState) -> bool:
 
 
 def left_out(c: RunState) -> list[Node]:
-    """Return the nodes that are left out for a while. Nodes that are unfit for other reasons stay so."""
-    nodes = [c.cluster.nodes[node] for node in sorted(c.cluster.unfit)]
-    return [node for node in nodes if node.unfit_until < math.inf]
+    """Return the nodes that are left out for a while. Nodes that are unhealthy for other reasons stay so."""
+    nodes = [c.cluster.nodes[node] for node in sorted(c.cluster.unhealthy)]
+    return [node for node in nodes if node.unhealthy_until < math.inf]
 
 
 def use_again(c: RunState, nodes: list[Node], why: str) -> None:
     """Use nodes again that were left out."""
     for node in nodes:
-        c.cluster.set_unfit(node, "")
+        c.cluster.set_unhealthy(node, "")
         c.tell(f"node {short_id(node.id)} is used again: {why}", Level.WARNING)
     if nodes and c.phase is Phase.RUNNING and c.spec.spares:
         c.spares_due = c.now
@@ -80,13 +80,13 @@ def use_again(c: RunState, nodes: list[Node], why: str) -> None:
 
 def review(c: RunState) -> None:
     """Use nodes again if their exclusion has expired, or if the minimum needs them."""
-    if c.cluster.unfit:
-        use_again(c, [node for node in left_out(c) if c.now >= node.unfit_until], "its exclusion has expired")
+    if c.cluster.unhealthy:
+        use_again(c, [node for node in left_out(c) if c.now >= node.unhealthy_until], "its exclusion has expired")
         short = c.phase is Phase.RENDEZVOUS and c.gathering.short_of == "room"
         if short and c.now >= c.gathering.short_since + REPLACED_SECONDS:
             use_again(c, left_out(c), "the minimum can't be held without it")
         for node in left_out(c):
-            c.wake(node.unfit_until)
+            c.wake(node.unhealthy_until)
     # Release unused bundles above the maximum, which were requested in the place of others.
     bounds = c.spec.bounds
     surplus = len(c.members) // bounds.unit + c.cluster.unoccupied[BundleState.USABLE] - bounds.max_units
@@ -100,8 +100,8 @@ def _is_ready(bundle: Bundle) -> bool:
 
 
 def replaceable(c: RunState) -> int:
-    """Return the number of reserved bundles on unfit nodes. Others are requested in their place."""
+    """Return the number of reserved bundles on unhealthy nodes. Others are requested in their place."""
     if c.spec.placement_strategy == "STRICT_PACK":  # growth must be on the same node
         return 0
-    bundles = [bundle for node in c.cluster.unfit for bundle in c.cluster.nodes[node].bundles.values()]
+    bundles = [bundle for node in c.cluster.unhealthy for bundle in c.cluster.nodes[node].bundles.values()]
     return sum(not bundle.occupied for bundle in bundles)

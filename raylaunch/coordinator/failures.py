@@ -14,7 +14,7 @@ from raylaunch.coordinator.commands import CollectResult, Finish, Level, Outcome
 from raylaunch.coordinator.costs import Recovery
 from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.run_state import RunState
-from raylaunch.errors import SIGTERM, UNFIT, Ending, EndKind, Failure
+from raylaunch.errors import SIGTERM, UNHEALTHY, Ending, EndKind, Failure
 
 #: How long spares may take to answer a ping, in seconds (measured: at most 40 ms), and how much longer for each node.
 PING_SECONDS = 0.15
@@ -79,7 +79,7 @@ def _ends_run(c: RunState, failure: Failure) -> bool:
     A rank that can't begin ends the run only in the first generation. Later its node is left out instead.
     """
     ending = failure.ending
-    if ending.error_type == UNFIT and failure.generation > c.earlier_generation + 1:
+    if ending.error_type == UNHEALTHY and failure.generation > c.earlier_generation + 1:
         exclusion.leave_out(c, c.cluster.node(failure.node), "can't run a rank")
         return False
     return ending.fatal

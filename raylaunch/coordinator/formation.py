@@ -22,7 +22,7 @@ from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.ranks import assign
 from raylaunch.coordinator.run_state import Gathering, RunState
 from raylaunch.errors import short_id
-from raylaunch.spec import describe_resources
+from raylaunch.options import describe_resources
 
 #: The user is told what a rendezvous waits for after this many seconds, and then at doubling intervals.
 FIRST_TELL_SECONDS = 10.0
@@ -96,7 +96,7 @@ def fill_slots(c: RunState, *, given_up: bool) -> None:
         c.kill([spare for spare in spares if spare is not None and not spare.checks])
     for bundle in c.cluster.bundles():
         node = c.cluster.nodes[bundle.node] if bundle.node else None
-        if node is not None and (node.lost or (node.unfit and node.unfit_until == math.inf)):
+        if node is not None and (node.lost or (node.unhealthy and node.unhealthy_until == math.inf)):
             continue
         for slot in bundle.slots:
             if slot.spare is not None:
@@ -226,10 +226,10 @@ def _give_up(c: RunState, spent: float, room: int) -> GiveUp:
         )
         if too_small := _too_small(c):
             text += f"; {too_small}"
-        unfit = sorted(node.unfit for node in c.cluster.nodes.values() if node.unfit)
-        if unfit:
-            more = f"; and {len(unfit) - SHOWN_NODES} more nodes" if len(unfit) > SHOWN_NODES else ""
-            text += f"; not used: {'; '.join(unfit[:SHOWN_NODES])}{more}"
+        unhealthy = sorted(node.unhealthy for node in c.cluster.nodes.values() if node.unhealthy)
+        if unhealthy:
+            more = f"; and {len(unhealthy) - SHOWN_NODES} more nodes" if len(unhealthy) > SHOWN_NODES else ""
+            text += f"; not used: {'; '.join(unhealthy[:SHOWN_NODES])}{more}"
         if g.refusal:
             text += f"; Ray: {g.refusal}"
         return GiveUp(Outcome.NO_ROOM, text)

@@ -15,8 +15,8 @@ from raylaunch.coordinator.cluster_state import MEMBER_STATES, Bundle, ClusterSt
 from raylaunch.coordinator.commands import CollectResult, Level, Outcome, Process
 from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.run_state import Gathering, RunState
-from raylaunch.errors import UNFIT, Ending, EndKind, short_id
-from raylaunch.spec import RunSpec
+from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
+from raylaunch.options import RunSpec
 
 #: Ranks that can't reach the coordinator's node end themselves after `timeouts.unreachable`. The others re-form this
 #: many seconds later: both sides check at least once a second.
@@ -106,7 +106,7 @@ def worker_started(c: RunState, event: e.WorkerStarted) -> None:
     if wrong:
         ending = Ending(
             EndKind.CANNOT_WORK,
-            error_type=UNFIT,
+            error_type=UNHEALTHY,
             message=f"node {short_id(event.node)} has {wrong}",
             fatal=True,
         )
@@ -219,7 +219,7 @@ def node_lost(c: RunState, event: e.NodeLost) -> None:
         return c.because("the run doesn't use this node")
     failures.node_explains(c, node.id)
     node.lost = True
-    c.cluster.unfit.discard(node.id)
+    c.cluster.unhealthy.discard(node.id)
     slots = [slot for bundle in node.bundles.values() for slot in bundle.slots]
     c.kill([slot.spare for slot in slots if slot.spare is not None])
     for slot in slots:

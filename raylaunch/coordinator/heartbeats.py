@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 
 from raylaunch.coordinator.cluster_state import Worker, WorkerState
-from raylaunch.spec import Timeouts
+from raylaunch.options import Timeouts
 
 #: A node's heartbeat interval grows by this many seconds per node. By TCP, a heartbeat takes the coordinator about 0.1
 #: ms of CPU time. So all of them together use one or two percent of a core.

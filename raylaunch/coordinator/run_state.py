@@ -23,7 +23,7 @@ from raylaunch.coordinator.commands import (
 from raylaunch.coordinator.costs import Costs, StepCount
 from raylaunch.coordinator.events import ClusterMeasured, RankIdle, StepReached
 from raylaunch.coordinator.phase import LIVE_PHASES, Phase
-from raylaunch.spec import RunSpec
+from raylaunch.options import RunSpec
 
 
 @dataclass(slots=True, eq=False)

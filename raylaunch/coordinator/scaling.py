@@ -64,7 +64,7 @@ def ask_for_growth(c: RunState) -> None:
 def _is_complete(c: RunState) -> bool:
     """Return whether the run has all bundles that it may have, on usable nodes. This is the usual case."""
     cluster = c.cluster
-    changing = cluster.moved or cluster.draining or cluster.unfit or c.gathering.ask_at is not None
+    changing = cluster.moved or cluster.draining or cluster.unhealthy or c.gathering.ask_at is not None
     return not changing and cluster.reserved == cluster.asked == c.spec.bounds.max_units
 
 
@@ -83,10 +83,10 @@ def _nodes_for_growth(c: RunState) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 
 def _release_unused(c: RunState) -> None:
-    """Release unused growth bundles on unfit nodes, and on draining nodes, which can end sooner then."""
-    if not c.cluster.draining and not c.cluster.unfit:
+    """Release unused growth bundles on unhealthy nodes, and on draining nodes, which can end sooner then."""
+    if not c.cluster.draining and not c.cluster.unhealthy:
         return
-    nodes = [c.cluster.nodes[node] for node in sorted(c.cluster.draining | c.cluster.unfit)]
+    nodes = [c.cluster.nodes[node] for node in sorted(c.cluster.draining | c.cluster.unhealthy)]
     bundles = [bundle for node in nodes for bundle in node.bundles.values()]
     c.release_groups([bundle.group for bundle in bundles if not bundle.group.minimum and not bundle.occupied])
 
@@ -109,8 +109,8 @@ def _release_doubled(c: RunState) -> None:
 
 
 def _nodes_to_avoid(c: RunState) -> tuple[str, ...]:
-    """Return the nodes that must not be used, because they are draining or unfit."""
-    return tuple(sorted(n.id for n in c.cluster.nodes.values() if not n.lost and (n.unfit or n.draining)))
+    """Return the nodes that must not be used, because they are draining or unhealthy."""
+    return tuple(sorted(n.id for n in c.cluster.nodes.values() if not n.lost and (n.unhealthy or n.draining)))
 
 
 # -- planned changes -------------------------------------------------------------------------------------------------
@@ -192,7 +192,7 @@ def _reason_to_leave(c: RunState) -> str:
 
 def _stays(c: RunState, bundle: Bundle) -> bool:
     node = c.cluster.nodes[bundle.node]
-    return not (node.draining or node.lost or node.unfit)
+    return not (node.draining or node.lost or node.unhealthy)
 
 
 def _next_size(c: RunState) -> int:

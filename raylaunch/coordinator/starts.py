@@ -15,7 +15,7 @@ from raylaunch.coordinator.cluster_state import MAX_FAILED_STARTS, BundleState, 
 from raylaunch.coordinator.commands import Level
 from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.run_state import RunState
-from raylaunch.errors import UNFIT, Ending, EndKind, Failure
+from raylaunch.errors import UNHEALTHY, Ending, EndKind, Failure
 
 #: Pauses before failed starts are repeated, in seconds: after the first one, the second one, and so on.
 RETRY_SECONDS = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)
@@ -60,8 +60,8 @@ def spare_failed(c: RunState, worker: Worker, ending: Ending) -> None:
             slot.failed_starts = MAX_FAILED_STARTS
             return c.tell(failure.describe(), Level.WARNING)
         return _cannot_start(c, worker, failure, failures.fatal_sentence(ending))
-    if ending.error_type == UNFIT and failure.node:  # it isn't known yet where a lost bundle was placed again
-        c.cluster.set_unfit(c.cluster.node(failure.node), ending.describe())
+    if ending.error_type == UNHEALTHY and failure.node:  # it isn't known yet where a lost bundle was placed again
+        c.cluster.set_unhealthy(c.cluster.node(failure.node), ending.describe())
         return c.tell(f"{ending.describe()}; the run goes on without that node", Level.WARNING)
     slot.failed_starts += 1
     if ending.kind is not EndKind.NODE_LOST:

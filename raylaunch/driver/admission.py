@@ -13,7 +13,7 @@ from pathlib import Path
 
 from raylaunch import ray_private
 from raylaunch.errors import ConfigError
-from raylaunch.rank.paths import make_as_rays_user
+from raylaunch.protocol.paths import make_as_rays_user
 
 _SOCKET = b"--raylet_socket_name="
 

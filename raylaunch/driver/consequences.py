@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable
 
 from raylaunch.node.rank_output import CHUNK, Output, Source
-from raylaunch.rank.process_group import is_collateral_text
+from raylaunch.protocol.collateral import is_collateral_text
 
 #: One traceback, up to the line that names the exception. torch (2.13) may add a prefix to each line.
 _ONE = rb"(?P=who)Traceback \(most recent call last\):\n(?:(?P=who) .*\n)+(?P=who)\S.*\n"

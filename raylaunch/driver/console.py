@@ -15,12 +15,12 @@ from collections.abc import Callable
 from concurrent import futures
 from typing import IO
 
-from raylaunch.command import Logs
-from raylaunch.console_logging import ERASE, is_terminal
 from raylaunch.coordinator.run_status import Activity, RunStatus
 from raylaunch.driver.consequences import Consequences
+from raylaunch.driver.console_logging import ERASE, is_terminal
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.rank_output import Filter, Merger, Output, Source
+from raylaunch.protocol.command import Logs
 
 logger = logging.getLogger("raylaunch")
 

@@ -19,7 +19,6 @@ import ray.exceptions
 from ray.util.placement_group import PlacementGroup, remove_placement_group
 
 from raylaunch import ray_private
-from raylaunch.board import Board
 from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
 from raylaunch.driver import placement
@@ -27,11 +26,12 @@ from raylaunch.driver.console import Console
 from raylaunch.driver.nodes import RETRY_SECONDS, Nodes
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.background import Background
-from raylaunch.node.protocol import BoardNews, News, UserMessage
 from raylaunch.node.ray_errors import RefusedError, ending_from, is_loss
-from raylaunch.rank.env import without_values
-from raylaunch.rank.paths import log_root, rank_folder
-from raylaunch.rank.worker_config import RunConfig, WorkerConfig
+from raylaunch.protocol.board import Board
+from raylaunch.protocol.config import RunConfig, WorkerConfig
+from raylaunch.protocol.env import without_values
+from raylaunch.protocol.messages import BoardNews, News, UserMessage
+from raylaunch.protocol.paths import log_root, rank_folder
 
 logger = logging.getLogger("raylaunch")
 

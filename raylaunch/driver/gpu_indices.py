@@ -19,7 +19,7 @@ from ray.util.placement_group import PlacementGroup, placement_group, remove_pla
 from raylaunch.driver import placement
 from raylaunch.errors import ConfigError, short_id
 from raylaunch.node.gpu_probe import probe_devices
-from raylaunch.spec import RunSpec
+from raylaunch.options import RunSpec
 
 #: How long Ray may take to reserve the free GPUs and to report their indices, in seconds.
 CLAIM_SECONDS = 30.0
@@ -27,7 +27,7 @@ CLAIM_SECONDS = 30.0
 SETTLE_SECONDS = 3.0
 AGAIN_SECONDS = 0.5
 #: How often to check where the run's bundles are placed, in seconds. Ray only notifies their owner.
-LOOK_SECONDS = 0.25
+POLL_INTERVAL = 0.25
 #: How long the thread that does this may take to end, in seconds.
 END_SECONDS = 10.0
 
@@ -147,7 +147,7 @@ def _refusal(spec: RunSpec, indices: tuple[int, ...], claims: list[Claim]) -> st
 
 def _release_when_placed(claims: list[Claim], run_id: str, over: threading.Event) -> None:
     """Release the claims on a node as soon as a bundle of the run is placed there."""
-    while any(claim.groups for claim in claims) and not over.wait(LOOK_SECONDS):
+    while any(claim.groups for claim in claims) and not over.wait(POLL_INTERVAL):
         try:
             nodes = placement.nodes_of_run(run_id)
         except Exception:  # noqa: S112 - Ray doesn't answer: the end of the block releases everything

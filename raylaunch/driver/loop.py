@@ -22,9 +22,9 @@ from typing import Any
 import ray
 import ray.exceptions
 
-from raylaunch.board import Board, GroupStatus
 from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
+from raylaunch.coordinator.journal import Journal, short_name
 from raylaunch.coordinator.phase import Phase
 from raylaunch.driver import placement
 from raylaunch.driver.console import Console
@@ -34,9 +34,9 @@ from raylaunch.driver.nodes import EXCEPTION_SECONDS
 from raylaunch.driver.run import Run
 from raylaunch.driver.status_publisher import StatusPublisher
 from raylaunch.errors import ConfigError, EndKind, InternalError, LauncherClosedError
-from raylaunch.journal import Journal, short_name
 from raylaunch.node.background import Background
-from raylaunch.rank.worker_config import WorkerConfig
+from raylaunch.protocol.board import Board, GroupStatus
+from raylaunch.protocol.config import WorkerConfig
 
 logger = logging.getLogger("raylaunch")
 

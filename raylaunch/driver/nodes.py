@@ -24,16 +24,16 @@ from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private, tcp
-from raylaunch.board import Board
 from raylaunch.coordinator.commands import Command
 from raylaunch.coordinator.reachability import Address, connect, raylet_addresses
 from raylaunch.driver.console import Console
 from raylaunch.errors import Ending, EndKind, short_id
 from raylaunch.node.agent import NodeAgent
 from raylaunch.node.background import Background
-from raylaunch.node.protocol import AgentReport, Greeting, News, Orders, Received
 from raylaunch.node.ray_errors import AGENT_LOST, RefusedError, ending_of_agent
-from raylaunch.rank.worker_config import RunConfig, WorkerConfig
+from raylaunch.protocol.board import Board
+from raylaunch.protocol.config import RunConfig, WorkerConfig
+from raylaunch.protocol.messages import AgentReport, Greeting, News, Orders, Received
 
 logger = logging.getLogger("raylaunch")
 
@@ -51,7 +51,7 @@ EXCEPTION_SECONDS = 10.0
 #: After this many messages from an agent, the driver acknowledges them. Until then the agent keeps them.
 KEPT_NEWS = 100
 #: How often to check whether a silent node can be reached, in seconds.
-LOOK_SECONDS = 1.0
+POLL_INTERVAL = 1.0
 
 
 @dataclass(eq=False)
@@ -281,7 +281,7 @@ class Nodes:
     async def _watch(self) -> None:
         """Acknowledge messages, and find agents that don't confirm their orders although their nodes can be reached."""
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_INTERVAL)
             for link in self._links.values():
                 if link.tcp is not None and link.known >= link.acknowledged + KEPT_NEWS:
                     link.tcp.send(Received(link.known))
@@ -373,7 +373,7 @@ class Nodes:
         """Return an agent's answer. Raises ConnectionError if the node can't be reached. Ray would wait a minute."""
         future = asyncio.wrap_future(answer.future())
         try:
-            while not (await asyncio.wait({future}, timeout=LOOK_SECONDS))[0]:
+            while not (await asyncio.wait({future}, timeout=POLL_INTERVAL))[0]:
                 if not await self._can_be_reached(node):
                     raise ConnectionError("it can't be reached")
             return future.result()

@@ -22,7 +22,7 @@ from raylaunch.coordinator.commands import RequestBundles
 from raylaunch.coordinator.events import Growth
 from raylaunch.coordinator.reachability import connect
 from raylaunch.errors import short_id
-from raylaunch.spec import RunSpec, count_fitting, describe_resources, excluded_as
+from raylaunch.options import RunSpec, count_fitting, describe_resources, excluded_as
 
 #: The names of runs' placement groups: see `group_name`.
 _GROUP = re.compile("raylaunch:(.+):(?:minimum|growth):[0-9]+")

@@ -12,9 +12,9 @@ import ray.cloudpickle
 
 from raylaunch.coordinator.commands import Finish, Outcome
 from raylaunch.errors import NoProgressError, PlacementTimeout, RunFailedError, RunStoppedError, run_failed
-from raylaunch.rank.worker_config import RunConfig
+from raylaunch.options import RunSpec
+from raylaunch.protocol.config import RunConfig
 from raylaunch.result import RunResult
-from raylaunch.spec import RunSpec
 
 
 @dataclass(frozen=True, eq=False)

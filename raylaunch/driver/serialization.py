@@ -15,8 +15,9 @@ from typing import Any
 import ray
 from ray.cloudpickle import CloudPickler
 
+from raylaunch.driver.call import dump
 from raylaunch.driver.training_code import TrainingCheck
-from raylaunch.rank import train_function
+from raylaunch.protocol.function_file import NoRetry
 
 
 @dataclass
@@ -69,7 +70,7 @@ def pack(
     function: Callable[..., Any],
     args: Sequence[Any],
     kwargs: Mapping[str, Any] | None,
-    no_retry: train_function.NoRetry,
+    no_retry: NoRetry,
 ) -> Packed:
     """Pickle a function and its arguments for the object store. Raises `ConfigError`.
 
@@ -82,5 +83,5 @@ def pack(
         _Pickler(file, packed).dump(value)
         return file.getvalue()
 
-    packed.call = train_function.dump(function, args, kwargs, dumps, no_retry)
+    packed.call = dump(function, args, kwargs, dumps, no_retry)
     return packed

@@ -24,27 +24,27 @@ from ray.runtime_env import RuntimeEnv
 from ray.util.placement_group import validate_placement_group
 
 from raylaunch import ray_private
-from raylaunch.board import Board
-from raylaunch.command import Entry, Logs, RankCommand
-from raylaunch.console_logging import announce, flush_messages
 from raylaunch.coordinator.actor import start_coordinator
+from raylaunch.coordinator.journal import Journal
 from raylaunch.coordinator.reachability import raylet_addresses
 from raylaunch.driver import placement
 from raylaunch.driver.admission import admitted
+from raylaunch.driver.call import check_call
+from raylaunch.driver.console_logging import announce, flush_messages
 from raylaunch.driver.loop import DriverLoop
 from raylaunch.driver.run import Run
 from raylaunch.driver.serialization import Packed, pack
 from raylaunch.driver.signals import preemption_noticed, requests_counted
 from raylaunch.errors import ConfigError
-from raylaunch.journal import Journal
 from raylaunch.node.health_check import pack_check
-from raylaunch.rank.env import check_env, copied_env, machine_env, without_values
-from raylaunch.rank.paths import log_root, make_as_rays_user, session_folder
-from raylaunch.rank.train_function import check_call
-from raylaunch.rank.versions import versions
-from raylaunch.rank.worker_config import RunConfig, WorkerConfig
+from raylaunch.options import RunSpec, plain
+from raylaunch.protocol.board import Board
+from raylaunch.protocol.command import Entry, Logs, RankCommand
+from raylaunch.protocol.config import RunConfig, WorkerConfig
+from raylaunch.protocol.env import check_env, copied_env, machine_env, without_values
+from raylaunch.protocol.paths import log_root, make_as_rays_user, session_folder
+from raylaunch.protocol.versions import versions
 from raylaunch.result import RunResult
-from raylaunch.spec import RunSpec, plain
 
 logger = logging.getLogger("raylaunch")
 

@@ -1,6 +1,6 @@
 """The status of all runs, in Ray's key-value store: every node can read it, also after the driver's death.
 
-Each driver publishes the status of its run. The commands in `raylaunch/monitor` read it.
+Each driver publishes the status of its run. The commands in `raylaunch/cli` read it.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from raylaunch import ray_private
 from raylaunch.coordinator.actor import NAMESPACE, actor_name
 from raylaunch.coordinator.commands import Finish, Outcome
 from raylaunch.coordinator.events import HoldRequested
+from raylaunch.coordinator.journal import decode, encode
 from raylaunch.coordinator.machine import Coordinator
 from raylaunch.coordinator.run_status import ENDED, Activity, RunStatus, status_of
 from raylaunch.driver.metrics import set_gauges
-from raylaunch.journal import decode, encode
-from raylaunch.spec import RunSpec
+from raylaunch.options import RunSpec
 
 #: The shortest time between two publications, in seconds. It is longer for runs on many nodes.
 PERIOD_SECONDS = 1.0

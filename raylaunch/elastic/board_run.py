@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 
-from raylaunch.board import Board
-from raylaunch.command import Logs
 from raylaunch.driver.gpu_indices import chosen_gpus
 from raylaunch.driver.run import Run
 from raylaunch.driver.session import Job, Session, Setup, check_with_ray, connect
+from raylaunch.options import RunSpec
+from raylaunch.protocol.board import Board
+from raylaunch.protocol.command import Logs
 from raylaunch.result import RunResult
-from raylaunch.spec import RunSpec
 
 
 def launch_with_board(

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from raylaunch.board import Board
 from raylaunch.context import get_context, step_loop
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.elastic.run_events import Events
-from raylaunch.step_loop import StepLoop
+from raylaunch.protocol.board import Board
+from raylaunch.rank.step_loop import StepLoop
 
 
 @dataclass(frozen=True)

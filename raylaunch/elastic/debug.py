@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 import threading
 
-from raylaunch.board import DEBUGGED, DEBUGGER
 from raylaunch.context import get_context
 from raylaunch.errors import ConfigError
+from raylaunch.protocol.board import DEBUGGED, DEBUGGER
 
 #: How long a rank waits for a debugger to attach, and how long the other ranks wait for its end, in seconds.
 ATTACH_SECONDS = 600.0

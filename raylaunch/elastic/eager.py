@@ -13,9 +13,9 @@ from raylaunch.elastic.current import entered
 from raylaunch.elastic.device_strings import Devices, NodeDevices, resolve
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
+from raylaunch.protocol.env import rank_env
 from raylaunch.rank import process_group
-from raylaunch.rank.env import rank_env
-from raylaunch.step_loop import StepLoop
+from raylaunch.rank.step_loop import StepLoop
 
 HOST = "127.0.0.1"
 RUN_ID = "eager"

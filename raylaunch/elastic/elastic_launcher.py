@@ -8,15 +8,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import FrozenInstanceError, replace
 from typing import TYPE_CHECKING, Any
 
-from raylaunch.board import Board
 from raylaunch.context import get_context
+from raylaunch.driver.call import check_call
 from raylaunch.elastic.current import LauncherState, current, state_of
 from raylaunch.elastic.device_strings import NodeDevices, parse_devices, resolve
 from raylaunch.elastic.params import NAMES, Params, unknown_parameter
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.elastic.run_events import Events
 from raylaunch.errors import ConfigError
-from raylaunch.rank.train_function import check_call
+from raylaunch.protocol.board import Board
 
 if TYPE_CHECKING:
     import torch

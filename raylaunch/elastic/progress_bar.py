@@ -13,7 +13,7 @@ import time
 from types import TracebackType
 from typing import IO, Any, Protocol
 
-from raylaunch.board import DEBUGGER, PAUSE, PROGRESS, Board, GroupStatus
+from raylaunch.protocol.board import DEBUGGER, PAUSE, PROGRESS, Board, GroupStatus
 
 logger = logging.getLogger("raylaunch")
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raylaunch.board import Board
 from raylaunch.context import get_context
 from raylaunch.elastic.device_strings import NodeDevices
 from raylaunch.elastic.params import Params
+from raylaunch.protocol.board import Board
 
 if TYPE_CHECKING:
     import torch

@@ -8,9 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raylaunch.board import SAVE, STOP, Board
-from raylaunch.command import Logs
-from raylaunch.console_logging import announce
+from raylaunch.driver.console_logging import announce
 from raylaunch.elastic.call import Call, DevicesTakenError
 from raylaunch.elastic.device_strings import NodeDevices
 from raylaunch.elastic.params import JOB_OPTIONS, OMP, SPEC_OPTIONS, Params
@@ -18,8 +16,10 @@ from raylaunch.elastic.progress_bar import ProgressDisplay
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.elastic.run_events import Events
 from raylaunch.errors import ConfigError
-from raylaunch.rank.env import DEFAULT_COPY_ENV
-from raylaunch.spec import RunSpec, Timeouts, make_spec
+from raylaunch.options import RunSpec, Timeouts, make_spec
+from raylaunch.protocol.board import SAVE, STOP, Board
+from raylaunch.protocol.command import Logs
+from raylaunch.protocol.env import DEFAULT_COPY_ENV
 from raylaunch.torchrun.rendezvous_options import run_id_for
 
 if TYPE_CHECKING:

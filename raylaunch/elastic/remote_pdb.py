@@ -18,7 +18,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import IO, Any
 
-from raylaunch.linux import is_own_user
+from raylaunch.protocol.linux import is_own_user
 
 
 def on_the_terminal(frame: FrameType) -> None:

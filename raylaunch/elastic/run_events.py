@@ -12,8 +12,8 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable
 
-from raylaunch.board import PAUSE, PAUSED, PROGRESS, SAVE, SAVED, STOP, Board
 from raylaunch.context import get_context
+from raylaunch.protocol.board import PAUSE, PAUSED, PROGRESS, SAVE, SAVED, STOP, Board
 
 #: The default timeout of `RunEvent.wait`, in seconds.
 WAIT_SECONDS = 60.0

@@ -25,11 +25,9 @@ from typing import Any
 import ray
 
 from raylaunch import ray_private, tcp
-from raylaunch.context import step_path
 from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
-from raylaunch.errors import UNFIT, Ending, EndKind, short_id
-from raylaunch.linux import start_time
+from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.node.background import Background
 from raylaunch.node.command_worker import CommandWorker
 from raylaunch.node.deaths import Deaths
@@ -45,21 +43,22 @@ from raylaunch.node.heartbeat_relay import HeartbeatRelay
 from raylaunch.node.output_reader import OutputReader
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, ended_within
-from raylaunch.node.protocol import AgentReport, Orders, UserMessage
 from raylaunch.node.rank_output import Output, sources
 from raylaunch.node.rank_requests import RankRequests
 from raylaunch.node.ray_errors import ending_from
 from raylaunch.node.reaper import start_reaper
 from raylaunch.node.worker import NodeWorker
-from raylaunch.rank.env import import_env
-from raylaunch.rank.last_words import REPLACED, token_of
-from raylaunch.rank.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
-from raylaunch.rank.versions import versions
+from raylaunch.options import excluded_as
+from raylaunch.protocol.config import RunConfig, WorkerConfig
+from raylaunch.protocol.control_page import control_page_path, write_notice, write_requests
+from raylaunch.protocol.env import import_env
+from raylaunch.protocol.exit_record import REPLACED, token_of
+from raylaunch.protocol.linux import start_time
+from raylaunch.protocol.messages import AgentReport, Orders, UserMessage
+from raylaunch.protocol.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
+from raylaunch.protocol.versions import versions
+from raylaunch.protocol.worker_calls import own_process
 from raylaunch.rank.worker_actor import no_actor
-from raylaunch.rank.worker_config import RunConfig, WorkerConfig
-from raylaunch.rank.worker_process import own_process
-from raylaunch.spec import excluded_as
-from raylaunch.step_file import write_notice, write_requests
 
 #: After this many seconds the user is told that a rank waits for an earlier process of its slot.
 NOTICE_SECONDS = 5.0
@@ -223,21 +222,23 @@ class NodeAgent:
             devices = await self._devices.of(group, command.group, command.bundle)
             pid, started = process.pid, process.started
             self._say(e.WorkerStarted(0.0, number, self._node, self._host, pid, started, self._versions, devices))
-            port, unfit = await asyncio.gather(worker.prepare(), self._why_unfit(command, process, devices))
+            port, unhealthy = await asyncio.gather(worker.prepare(), self._why_unhealthy(command, process, devices))
         except Exception as error:
             return self._call_failed(number, error)
-        if unfit is not None:
-            return self._say(e.WorkerFailed(0.0, number, 0, unfit))
+        if unhealthy is not None:
+            return self._say(e.WorkerFailed(0.0, number, 0, unhealthy))
         if isinstance(port, Ending):
             return self._say(e.WorkerFailed(0.0, number, 0, port))
         return self._say(e.WorkerReady(0.0, number, port))
 
-    async def _why_unfit(self, command: do.StartWorker, process: do.Process, devices: tuple[str, ...]) -> Ending | None:
+    async def _why_unhealthy(
+        self, command: do.StartWorker, process: do.Process, devices: tuple[str, ...]
+    ) -> Ending | None:
         """Return why this node must not be used: the user has excluded it, or its health check fails."""
         config, where = self._config, f"node {short_id(self._node)} ({self._host})"
         name = excluded_as(config.spec.exclude_nodes, self._node, self._host, socket.gethostname())
         if name:  # it has joined after the run began
-            return Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message=f"{where} is in exclude_nodes, as {name}")
+            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=f"{where} is in exclude_nodes, as {name}")
         if not command.check or self._health_check is None:
             return None
         stuck = await self._free_slot(command.predecessors, f"the health check on {socket.gethostname()}")
@@ -252,7 +253,7 @@ class NodeAgent:
             self._say(UserMessage(f"no result from the health check on {where}, so the node is used: {error}"))
             return None
         message = f"{where} has failed its health check: {bad}"
-        return Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message=message) if bad else None
+        return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message) if bad else None
 
     def _ping(self, command: do.PingWorkers, _: Orders) -> None:
         for number in command.workers:
@@ -319,9 +320,9 @@ class NodeAgent:
 
     def _notify(self, command: do.Notify, _: Orders) -> None:
         deadline = 0.0 if command.seconds is None else time.time() + command.seconds
-        files = [self._deaths.last_words(number) for number in command.workers]
+        files = [self._deaths.exit_record(number) for number in command.workers]
         asks = [
-            write_notice(step_path(file), command.number, command.reason, deadline, leaves=command.leaves)
+            write_notice(control_page_path(file), command.number, command.reason, deadline, leaves=command.leaves)
             for file in files
             if file is not None
         ]
@@ -329,9 +330,9 @@ class NodeAgent:
             self._say(e.NoticeIgnored(0.0, command.generation))
 
     def _pass_requests(self, number: int) -> None:
-        last_words = self._deaths.last_words(number)
-        if last_words is not None:
-            write_requests(step_path(last_words), self._asked)
+        exit_record = self._deaths.exit_record(number)
+        if exit_record is not None:
+            write_requests(control_page_path(exit_record), self._asked)
 
     def _stop(self, command: do.StopWorkers, _: Orders) -> None:
         for number in command.workers:
@@ -409,11 +410,11 @@ class NodeAgent:
         return True
 
     def _watch_progress(self, number: int, assignment: do.Assignment, run: RunConfig) -> None:
-        last_words = self._deaths.last_words(number)
-        if last_words is not None:
+        exit_record = self._deaths.exit_record(number)
+        if exit_record is not None:
             log = Path(self._rank_folder(assignment, run), "stacks.txt")
             pid, node_rank = self._workers[number].rank_pid, assignment.node_rank
-            rank = Watched(assignment.generation, pid, last_words, log, node_rank, run.run_id)
+            rank = Watched(assignment.generation, pid, exit_record, log, node_rank, run.run_id)
             self._hangs.watch(number, rank)
 
     def _rank_folder(self, assignment: do.Assignment, run: RunConfig) -> str:
@@ -450,7 +451,9 @@ def _start_forkserver(config: WorkerConfig) -> ForkserverSupervisor:
     preload: tuple[str, ...] = ()
     if not (config.calls_function and config.command.fresh_interpreter):
         # The stores need torch.distributed and idna, even if the commands don't. Each rank uses step_loop.
-        preload = tuple(dict.fromkeys((*config.preload, "torch.distributed", "raylaunch.step_loop", "encodings.idna")))
+        preload = tuple(
+            dict.fromkeys((*config.preload, "torch.distributed", "raylaunch.rank.step_loop", "encodings.idna"))
+        )
     config = replace(config, preload=preload, code_path=config.code_path if config.calls_function else ())
     return ForkserverSupervisor(config, environ, lambda: os._exit(1))  # the next agent reports the reason
 

@@ -21,9 +21,9 @@ from raylaunch.node.forkserver_supervisor import ForkserverError, Imports
 from raylaunch.node.process_sessions import RankSession, RankSessions
 from raylaunch.node.processes import Watch, end_process, ending_from_status
 from raylaunch.node.worker import NodeWorker
-from raylaunch.rank.failure_report import explain_ending
-from raylaunch.rank.worker_config import RunConfig, WorkerConfig
-from raylaunch.rank.worker_process import ForkOrder
+from raylaunch.protocol.config import RunConfig, WorkerConfig
+from raylaunch.protocol.failure_report import explain_ending
+from raylaunch.protocol.worker_calls import ForkRequest
 
 
 class CommandWorker(NodeWorker):
@@ -35,7 +35,7 @@ class CommandWorker(NodeWorker):
         self._rank_client = ForkserverClient(config.directory)
         self._rank_process = Process(0, 0)
         self._session: RankSession | None = None
-        self._rank_order: ForkOrder
+        self._rank_order: ForkRequest
         self._started = False
 
     async def start(self) -> Process | Ending:
@@ -56,7 +56,7 @@ class CommandWorker(NodeWorker):
             with Watch(process) as watch:
                 watch.kill(signal.SIGCONT)  # all other ranks would wait for a spare that was stopped
         rank = self._rank(assignment, run)
-        order: ForkOrder | Ending = await self._client.call("join", rank, os.getcwd())
+        order: ForkRequest | Ending = await self._client.call("join", rank, os.getcwd())
         if isinstance(order, Ending):
             return order
         if self._client.closed:

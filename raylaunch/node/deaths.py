@@ -20,17 +20,17 @@ from raylaunch.node.forkserver_supervisor import ForkserverSupervisor
 from raylaunch.node.helper_process import printed, worker_log
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, end_process, ending_from_status, strays
-from raylaunch.rank.failure_report import watchdog_ending
-from raylaunch.rank.last_words import (
+from raylaunch.protocol.control_page import forget_progress
+from raylaunch.protocol.exit_record import (
     REPLACED,
-    ask_for_last_words,
-    forget_last_words,
-    last_words_path,
-    leave_last_words,
+    exit_record_path,
+    forget_exit_record,
     noted_stderr,
-    read_last_words,
+    read_exit_record,
+    request_exit,
+    write_exit_record,
 )
-from raylaunch.rank.progress import forget_progress
+from raylaunch.protocol.failure_report import watchdog_ending
 
 #: How long reading a dead process's log may take, in seconds.
 EXPLAIN_SECONDS = 1.0
@@ -76,10 +76,10 @@ class Deaths:
         """Whether a worker's process is watched, so that `lost` will be called for it."""
         return worker in self._unreported
 
-    def last_words(self, worker: int) -> Path | None:
-        """Return the file of last words of a living worker."""
+    def exit_record(self, worker: int) -> Path | None:
+        """Return the exit record of a living worker."""
         process = self._processes.get(worker)
-        return None if process is None else last_words_path(self._directory, process)
+        return None if process is None else exit_record_path(self._directory, process)
 
     def watch(self, worker: int, process: Process) -> None:
         """Watch a worker's process. Does nothing if there are no file descriptors left."""
@@ -100,11 +100,11 @@ class Deaths:
         `ask`: let each worker report its own error first, if it has one.
         """
         if ask:
-            asked = [w for w in workers if w in self._watches and not self._watches[w].doomed()]
-            await self._wait([w for w in asked if ask_for_last_words(self._directory, self._processes[w])])
+            asked = [w for w in workers if w in self._watches and not self._watches[w].exiting()]
+            await self._wait([w for w in asked if request_exit(self._directory, self._processes[w])])
         for worker in workers:
             watch = self._watches.get(worker)
-            if watch is not None and not watch.doomed():
+            if watch is not None and not watch.exiting():
                 self._killed.add(worker)
                 watch.kill(signal.SIGKILL)
 
@@ -112,7 +112,7 @@ class Deaths:
         """Kill a worker, and record `reason` as the cause."""
         if worker in self._watches:
             with contextlib.suppress(OSError):  # a full disk must not prevent the kill
-                leave_last_words(self._directory, self._processes[worker], reason)
+                write_exit_record(self._directory, self._processes[worker], reason)
             self._watches[worker].kill()
 
     def end_all(self, reason: str) -> None:
@@ -156,7 +156,7 @@ class Deaths:
         self._dead[process] = loop.create_task(self._explain(worker, watch, process))
 
     async def _explain(self, worker: int, watch: Watch, process: Process) -> None:
-        ending = read_last_words(self._directory, process)
+        ending = read_exit_record(self._directory, process)
         if ending is not None:
             stderr, loop = noted_stderr(self._directory, process), asyncio.get_running_loop()
             with contextlib.suppress(asyncio.TimeoutError):  # the file system of the logs hangs
@@ -194,8 +194,8 @@ class Deaths:
             await self._end_processes(ours, CHILD_SECONDS)
             await asyncio.wait(dead.values())
             for process in dead:
-                forget_progress(last_words_path(self._directory, process))
-                forget_last_words(self._directory, process)  # not before: the worker's forks are found by it
+                forget_progress(exit_record_path(self._directory, process))
+                forget_exit_record(self._directory, process)  # not before: the worker's forks are found by it
                 del self._dead[process]
             if not self._dead:
                 return

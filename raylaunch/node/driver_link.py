@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Callable
 
 from raylaunch import tcp
-from raylaunch.node.protocol import AgentReport, Greeting, News, Orders, Received
-from raylaunch.rank.worker_config import RunConfig
+from raylaunch.protocol.config import RunConfig
+from raylaunch.protocol.messages import AgentReport, Greeting, News, Orders, Received
 
 #: How long to wait before the next attempt to connect, in seconds.
 RETRY_SECONDS = 5.0

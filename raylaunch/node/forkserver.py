@@ -30,16 +30,16 @@ from pathlib import Path
 from typing import Any
 
 from raylaunch.coordinator.commands import Process
-from raylaunch.linux import is_own_user, start_time
-from raylaunch.node.forkserver_supervisor import SOCKET, UNFIT_FILE, ExitStatus, ForkserverError, Imports
+from raylaunch.node.forkserver_supervisor import SOCKET, UNFORKABLE_FILE, ExitStatus, ForkserverError, Imports
 from raylaunch.node.helper_process import detach, say_started
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, sign_in
+from raylaunch.protocol.config import WorkerConfig
+from raylaunch.protocol.function_file import cloudpickle
+from raylaunch.protocol.linux import is_own_user, start_time
+from raylaunch.protocol.worker_calls import frame
 from raylaunch.rank.fork import become
-from raylaunch.rank.function_file import cloudpickle
 from raylaunch.rank.preload import add_code_path, cannot_import, fast_imports, import_ddp_module
-from raylaunch.rank.worker_config import WorkerConfig
-from raylaunch.rank.worker_process import frame
 
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
@@ -84,7 +84,7 @@ class Forkserver:
             for name in self._config.preload:
                 importlib.import_module(name)
                 if problem := _problem_in_forks():
-                    Path(self._config.directory, UNFIT_FILE).write_text(json.dumps([name, problem]))
+                    Path(self._config.directory, UNFORKABLE_FILE).write_text(json.dumps([name, problem]))
                     os._exit(0)
             if self._config.calls_function:
                 cloudpickle()

@@ -11,11 +11,11 @@ from typing import Any
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.node.forkserver_supervisor import SOCKET, ExitStatus, ForkserverError, Imports
-from raylaunch.rank.worker_process import SIZE_BYTES, frame
+from raylaunch.protocol.worker_calls import SIZE_BYTES, frame
 
 #: How long to wait for the socket of a forkserver that is restarting, and how often to look for it, in seconds.
 CONNECT_SECONDS = 60.0
-LOOK_SECONDS = 0.02
+POLL_INTERVAL = 0.02
 
 
 class WorkerGoneError(Exception):
@@ -43,7 +43,7 @@ class ForkserverClient:
             try:
                 reader, self._writer = await _open(self._directory)
             except (FileNotFoundError, ConnectionRefusedError):  # no forkserver listens yet
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(POLL_INTERVAL)
             else:
                 if not self.closed:
                     self._writer.write(imports.value)

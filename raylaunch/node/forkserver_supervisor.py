@@ -17,14 +17,14 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.errors import RaylaunchError
 from raylaunch.node.helper_process import HelperError, printed, start_helper
 from raylaunch.node.processes import Watch, end_process, wait_for_end
-from raylaunch.rank.worker_config import WorkerConfig
+from raylaunch.protocol.config import WorkerConfig
 
 logger = logging.getLogger("raylaunch")
 
 #: The name of the forkserver's socket in the run's folder.
 SOCKET = "forkserver.sock"
 #: The file in which a forkserver names a preloaded module that forks can't use, and why.
-UNFIT_FILE = "unfit-preload.json"
+UNFORKABLE_FILE = "unforkable-preload.json"
 #: How long to wait before a dead forkserver is restarted, in seconds.
 RESTART_SECONDS = 0.5
 #: How long a forkserver may take to exit, in seconds.
@@ -81,7 +81,7 @@ class ForkserverSupervisor:
     def lives(self) -> bool:
         """Whether the forkserver runs. False as soon as it is exiting: its ranks are killed then."""
         with Watch(self._forkserver) as watch:
-            return not watch.doomed()
+            return not watch.exiting()
 
     def printed(self) -> str:
         """Return the end of the forkserver's output."""
@@ -113,7 +113,7 @@ class ForkserverSupervisor:
             # This kills a forkserver that stays stopped, since it can't report the end of a rank.
             wait_for_end(self._forkserver, self._config.spec.timeouts.lease)
             self._pipe.close()
-            if not (self._ending or self._drop_unfit_module()):
+            if not (self._ending or self._drop_unforkable_module()):
                 time.sleep(RESTART_SECONDS)
                 self.needed.wait()
             with self._lock:
@@ -126,10 +126,10 @@ class ForkserverSupervisor:
                     self._give_up()
                     return
 
-    def _drop_unfit_module(self) -> bool:
+    def _drop_unforkable_module(self) -> bool:
         """Stop preloading the module that the last forkserver has reported. Returns whether there was one."""
         try:
-            file = Path(self._config.directory, UNFIT_FILE)
+            file = Path(self._config.directory, UNFORKABLE_FILE)
             name, problem = json.loads(file.read_text())
             file.unlink()
         except (OSError, ValueError):

@@ -22,10 +22,10 @@ from raylaunch.node.helper_process import log_path
 from raylaunch.node.processes import Watch
 from raylaunch.node.rank_requests import RankRequests
 from raylaunch.node.worker import NodeWorker
+from raylaunch.protocol.config import RunConfig, WorkerConfig
+from raylaunch.protocol.worker_calls import unhealthy
 from raylaunch.rank.function_rank import cannot_send
 from raylaunch.rank.worker_actor import MARK, WorkerActor
-from raylaunch.rank.worker_config import RunConfig, WorkerConfig
-from raylaunch.rank.worker_process import unfit
 
 #: How many actors are created for a worker. A worker that gets no CPU time may miss the process that Ray starts.
 ACTOR_ATTEMPTS = 3
@@ -97,7 +97,7 @@ class FunctionWorker(NodeWorker):
     def lives(self) -> bool:
         """Whether the process runs, and isn't ending."""
         with Watch(self._process) as watch:
-            return not watch.doomed()
+            return not watch.exiting()
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """See `NodeWorker`. Also calls `run`, so that train_fn starts right after joining."""
@@ -105,7 +105,7 @@ class FunctionWorker(NodeWorker):
         try:
             function = await self._requests.function_file(run)
         except OSError as error:
-            return unfit(self._config.host, f"train_fn and its arguments can't be written to a file: {error}")
+            return unhealthy(self._config.host, f"train_fn and its arguments can't be written to a file: {error}")
         joined = self._client.call("join", self._rank(assignment, run, function))
         log_path(self._directory, self._log).unlink(missing_ok=True)  # the rank has logs of its own
         self._ended = self._client.call("run")

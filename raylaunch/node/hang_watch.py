@@ -22,12 +22,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from raylaunch.context import step_path
 from raylaunch.coordinator.events import Event, RankActive, RankIdle, StepReached
-from raylaunch.linux import PARENT, stat_fields
 from raylaunch.node.stack_reader import ask_if_awake, main_thread, place_of, read_stacks
-from raylaunch.rank.progress import stacks_path
-from raylaunch.step_file import RankSteps, read_steps, was_awake
+from raylaunch.protocol.control_page import RankSteps, control_page_path, read_steps, stacks_path, was_awake
+from raylaunch.protocol.linux import PARENT, stat_fields
 
 logger = logging.getLogger("raylaunch")
 
@@ -54,10 +52,10 @@ STACK_LIMIT = 2000
 #: A main thread with one of these frames waits on purpose: for a debugger, for Ray, or in a pause of `ElasticLauncher`.
 _PACKAGE = re.escape(str(Path(__file__).parents[1]))
 _ON_PURPOSE = re.compile(
-    rf'[/_r][pb]db\.py"|/pydevd|/ray/_private/worker\.py", line \d+ in (get|wait)|{_PACKAGE}/board\.py", .* in wait'
-    rf'|{_PACKAGE}/rank/worker_actor\.py", .* in _received'
+    rf'[/_r][pb]db\.py"|/pydevd|/ray/_private/worker\.py", line \d+ in (get|wait)'
+    rf'|{_PACKAGE}/protocol/board\.py", .* in wait'
 )
-#: Fields of /proc/PID/stat, counted as in `linux.py`: user and system time of the process, and of its ended children.
+#: Fields of /proc/PID/stat, as in `protocol/linux.py`: user and system time of the process and its reaped children.
 _TIMES = slice(11, 15)
 _TICKS = os.sysconf("SC_CLK_TCK")
 
@@ -79,7 +77,7 @@ class Watched:
     generation: int
     #: Returns the pid of its process, or 0.
     pid: Callable[[], int]
-    last_words: Path
+    exit_record: Path
     #: Where to write the stacks of an idle rank.
     log: Path
     node_rank: int = 0
@@ -128,16 +126,16 @@ class HangWatch:
         rank = self._ranks.pop(worker, None)
         if rank is None:
             return RankSteps()
-        steps = read_steps(step_path(rank.last_words))
+        steps = read_steps(control_page_path(rank.exit_record))
         self._note_step(rank, steps)
         for one in self._ranks.values():  # another rank may have gone further
-            self._note_step(one, read_steps(step_path(one.last_words)))
+            self._note_step(one, read_steps(control_page_path(one.exit_record)))
         self._report_step()
         return steps
 
     def limit(self, rank: Watched) -> float:
         """Return for how many seconds this rank may be idle."""
-        return limit_of(self._limit, read_steps(step_path(rank.last_words)).count, self._longest_pause)
+        return limit_of(self._limit, read_steps(control_page_path(rank.exit_record)).count, self._longest_pause)
 
     def _note_step(self, rank: Watched, steps: RankSteps) -> None:
         if rank.run_id == self._run_id:
@@ -178,7 +176,7 @@ class HangWatch:
         """Update what is known about the ranks. Blocks."""
         paused = []
         for rank in ranks.values():
-            steps, now = read_steps(step_path(rank.last_words)), time.monotonic()
+            steps, now = read_steps(control_page_path(rank.exit_record)), time.monotonic()
             self._note_step(rank, steps)
             if steps.last_at < rank.looked_at and self._limit is not None:
                 paused.append(rank)
@@ -189,7 +187,7 @@ class HangWatch:
             before, now = rank.used, time.monotonic()
             rank.used = after = used.get(rank.pid(), Used())
             seconds, rank.looked_at = max(SHORTEST_SECONDS, now - rank.looked_at), now
-            awake = was_awake(step_path(rank.last_words))
+            awake = was_awake(control_page_path(rank.exit_record))
             still = (
                 before is not None
                 and after.transferred - before.transferred <= IDLE_BYTES * seconds
@@ -214,7 +212,7 @@ def limit_of(setting: float | str | None, steps: int, longest_pause: float) -> f
 
 
 def _report(worker: int, rank: Watched, seconds: float) -> RankIdle:
-    steps, stack = read_steps(step_path(rank.last_words)), main_thread(rank.stacks)
+    steps, stack = read_steps(control_page_path(rank.exit_record)), main_thread(rank.stacks)
     place, waits = place_of(rank.stacks)
     # A server waits neither in a collective, which torch would end after 10 to 30 minutes, nor for a DataLoader.
     trains = bool(steps.count or waits or "/torch/utils/data/" in stack)
@@ -259,5 +257,5 @@ def _bytes_of(pid: int) -> int:
 
 def _quiet_stacks(rank: Watched) -> str:
     """Return the stacks of a rank's threads, or the reason why there are none. "": it counts as active."""
-    stacks = read_stacks(rank.pid(), stacks_path(rank.last_words))
+    stacks = read_stacks(rank.pid(), stacks_path(rank.exit_record))
     return "" if _ON_PURPOSE.search(main_thread(stacks)) else stacks

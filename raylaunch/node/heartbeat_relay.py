@@ -15,7 +15,7 @@ from raylaunch.coordinator.heartbeats import SHORTEST_SECONDS
 from raylaunch.coordinator.reachability import TRIES, Address, connect
 
 #: How often to check the connection to the coordinator's node while its answer is late, in seconds.
-LOOK_SECONDS = 0.25
+POLL_INTERVAL = 0.25
 
 
 class HeartbeatRelay:
@@ -109,11 +109,11 @@ class HeartbeatRelay:
         for _ in range(TRIES):
             if await self._connects():
                 break
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_INTERVAL)
         else:
             return
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_INTERVAL)
             started = time.monotonic()
             if started < self._due:
                 continue

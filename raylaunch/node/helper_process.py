@@ -17,7 +17,7 @@ from typing import IO, Any
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import TRACEBACK_LIMIT, RaylaunchError, signal_name
-from raylaunch.linux import set_title, start_time
+from raylaunch.protocol.linux import set_title, start_time
 
 #: The first code of a helper process. The package's folder is on sys.path only for this import, so that a forkserver's
 #: ranks get the sys.path of a fresh interpreter.

@@ -11,8 +11,8 @@ import socket
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from raylaunch.command import RankCommand
 from raylaunch.coordinator.commands import Assignment
+from raylaunch.protocol.command import RankCommand
 
 
 class NoBinding(Exception):  # noqa: N818 - not an error: the rank runs without binding

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from raylaunch.node.rank_output import Followers, Output, Source
 
 #: How often to look for new output, in seconds. Some file systems don't report writes. torchrun polls too, every 0.1 s.
-LOOK_SECONDS = 0.05
+POLL_INTERVAL = 0.05
 #: How long the last read may take when all ranks have ended, in seconds.
 LAST_SECONDS = 10.0
 
@@ -54,4 +54,4 @@ class OutputReader:
             output = reading.result()
             if output or ended:
                 return output or None
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_INTERVAL)

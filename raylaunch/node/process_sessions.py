@@ -15,8 +15,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from raylaunch.coordinator.commands import Process
-from raylaunch.linux import SESSION, STATE, start_time, stat_fields
-from raylaunch.node.processes import END_LOOK_SECONDS, Watch
+from raylaunch.node.processes import END_POLL_INTERVAL, Watch
+from raylaunch.protocol.linux import SESSION, STATE, start_time, stat_fields
 
 
 @dataclass(eq=False)
@@ -88,14 +88,14 @@ class RankSessions:
                     watch.kill()
                 if late >= patience:
                     return False
-                await asyncio.sleep(END_LOOK_SECONDS)
+                await asyncio.sleep(END_POLL_INTERVAL)
         return True
 
     async def _members(self, session: RankSession) -> list[Process]:
         """Return a session's living processes. Sessions that end together share one search."""
 
         async def search() -> dict[int, list[Process]]:
-            await asyncio.sleep(END_LOOK_SECONDS / 2)
+            await asyncio.sleep(END_POLL_INTERVAL / 2)
             self._next_search = None
             return members(self._sessions)
 

@@ -19,7 +19,8 @@ from types import TracebackType
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, EndKind
-from raylaunch.linux import (
+from raylaunch.protocol.exit_record import exit_record_path
+from raylaunch.protocol.linux import (
     EXIT_CODE,
     FLAGS,
     SESSION,
@@ -31,19 +32,18 @@ from raylaunch.linux import (
     start_time,
     stat_fields,
 )
-from raylaunch.rank.last_words import last_words_path
 
 _PF_EXITING = 0x4  # linux/sched.h
-#: The name of a file of last words: pid and start time.
-_LAST_WORDS = re.compile(r"(\d+)-(\d+)\.txt")
+#: The name of an exit record: pid and start time.
+_EXIT_RECORD = re.compile(r"(\d+)-(\d+)\.txt")
 #: The command lines of torch's and Python's processes that free shared memory when those that used it have ended.
 #: torch's (2.13) does it 2 s later.
 _MEMORY_HELPERS = re.compile(rb"^torch_shm_manager\0|from multiprocessing\.resource_tracker import main")
 #: If a process still runs this long after SIGKILL, it gets SIGKILL at each check. How often to check. In seconds.
 KILL_AGAIN_SECONDS = 0.3
-END_LOOK_SECONDS = 0.005
+END_POLL_INTERVAL = 0.005
 #: How often to check whether a process is stopped, in seconds. Only its parent is notified of that.
-LOOK_SECONDS = 1.0
+POLL_INTERVAL = 1.0
 _ENVIRON_LIMIT = 4_000_000
 
 
@@ -76,7 +76,7 @@ class Watch:
         """Whether the process still runs. A zombie doesn't: its memory and GPU are free."""
         return not self.wait(0)
 
-    def doomed(self) -> bool:
+    def exiting(self) -> bool:
         """Whether the process has ended or is ending: it is in its exit, or SIGKILL is pending.
 
         A large process closes its sockets, which its peers notice, up to 0.2 s before it has ended (busy machine, Linux
@@ -149,7 +149,7 @@ async def ended_within(process: Process, seconds: float) -> bool:
         while watch.alive() and time.monotonic() < until:
             if time.monotonic() > until - seconds + KILL_AGAIN_SECONDS:
                 watch.kill()
-            await asyncio.sleep(END_LOOK_SECONDS)
+            await asyncio.sleep(END_POLL_INTERVAL)
         return not watch.alive()
 
 
@@ -157,10 +157,10 @@ def wait_for_end(process: Process, longest_stop: float) -> None:
     """Wait for the end of a process. Kill it if it stays stopped (SIGSTOP) for `longest_stop` seconds."""
     looks = 0  # counted, not timed: this process may have been stopped and continued together with the other
     with Watch(process) as watch:
-        while not watch.wait(LOOK_SECONDS):
+        while not watch.wait(POLL_INTERVAL):
             fields = stat_fields(process.pid)
             looks = looks + 1 if fields and fields[STATE] == b"T" else 0
-            if looks * LOOK_SECONDS >= longest_stop:
+            if looks * POLL_INTERVAL >= longest_stop:
                 watch.kill()
 
 
@@ -171,7 +171,7 @@ def strays(token: str, directory: str) -> list[tuple[Process, Process]]:
 
     - Its initial environment has the worker's RAYLAUNCH_TOKEN. This finds programs, but no forks: /proc shows the
     environment of the last exec, and a worker sets the variable later.
-    - It has the worker's file of last words open, as forks have.
+    - It has the worker's exit record open, as forks have.
     - It is in the session of the worker's forked rank.
 
     Processes that wait for the end of the others in order to free their shared memory are left out: they end by
@@ -212,16 +212,16 @@ def _started_by(entry: Path, token: str) -> Process | None:
 def _forked_from(pid: int, directory: str) -> Process | None:
     for path in open_files(pid):
         folder, _, name = path.removesuffix(" (deleted)").rpartition("/")  # Linux adds this to a deleted file's name
-        found = _LAST_WORDS.fullmatch(name)
+        found = _EXIT_RECORD.fullmatch(name)
         if folder == directory and found:
             return Process(int(found[1]), int(found[2]))
     return None
 
 
 def _sessions_of(directory: str, worker: Process) -> list[Process]:
-    """Return the leaders of the sessions that are noted in a worker's file of last words."""
+    """Return the leaders of the sessions that are noted in a worker's exit record."""
     try:
-        text = last_words_path(directory, worker).read_text(errors="replace")
+        text = exit_record_path(directory, worker).read_text(errors="replace")
     except OSError:
         return []
     return [Process(int(pid), int(started)) for pid, started in re.findall(r"raylaunch: session (\d+) (\d+)", text)]
@@ -238,16 +238,16 @@ def _in_session(pid: int, sessions: Mapping[Process, Process]) -> Process | None
 
 
 def workers_in(directory: str) -> list[Process]:
-    """Return the processes that have a file of last words in this folder, running or not."""
+    """Return the processes that have an exit record in this folder, running or not."""
     try:
         names = os.listdir(directory)
     except OSError:
         return []
-    return [Process(int(found[1]), int(found[2])) for name in names if (found := _LAST_WORDS.fullmatch(name))]
+    return [Process(int(found[1]), int(found[2])) for name in names if (found := _EXIT_RECORD.fullmatch(name))]
 
 
 def sign_in(directory: str) -> None:
-    """Make this process known to `workers_in`, by an empty file of last words."""
+    """Make this process known to `workers_in`, by an empty exit record."""
     own = Process(os.getpid(), start_time(os.getpid()) or 0)
     Path(directory).mkdir(mode=0o700, parents=True, exist_ok=True)
-    last_words_path(directory, own).touch(0o600)
+    exit_record_path(directory, own).touch(0o600)

@@ -13,8 +13,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from raylaunch.command import Logs, Streams
 from raylaunch.coordinator.commands import Assignment
+from raylaunch.protocol.command import Logs, Streams
 
 #: The largest read from one file, and the longest line that is held back until it is complete, in bytes.
 CHUNK = 1 << 16

@@ -1,6 +1,6 @@
 """Answers requests of ranks, over a socket in the run's folder, and stores the run's function there.
 
-`agent_socket.py` lists the requests.
+`protocol/agent_socket.py` lists the requests.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ import ray.cloudpickle
 import ray.exceptions
 
 from raylaunch import ray_private
-from raylaunch.agent_socket import ACTOR, AGENT_SOCKET, HEARTBEAT, IS_CURRENT, NOTICE, TOLD
-from raylaunch.linux import is_own_user
 from raylaunch.node.background import Background
-from raylaunch.node.protocol import BoardNews, News, UserMessage
-from raylaunch.rank.function_file import write_function
-from raylaunch.rank.worker_config import RunConfig, WorkerConfig
+from raylaunch.protocol.agent_socket import ACTOR, AGENT_SOCKET, HEARTBEAT, IS_CURRENT, NOTICE, TOLD
+from raylaunch.protocol.config import RunConfig, WorkerConfig
+from raylaunch.protocol.function_file import write_function
+from raylaunch.protocol.linux import is_own_user
+from raylaunch.protocol.messages import BoardNews, News, UserMessage
 
 #: How long to wait before the next call to a coordinator that is restarting, in seconds.
 RETRY_SECONDS = 0.2

@@ -16,7 +16,7 @@ import shutil
 from raylaunch.coordinator.commands import Process
 from raylaunch.node.helper_process import detach, say_started, start_helper
 from raylaunch.node.processes import Watch, end_process, strays, wait_for_end, workers_in
-from raylaunch.rank.last_words import forget_last_words
+from raylaunch.protocol.exit_record import forget_exit_record
 
 #: How long a process may take to end after SIGKILL, in seconds.
 END_SECONDS = 3.0
@@ -49,7 +49,7 @@ def reap(token: str, directory: str, raylet: Process) -> None:
                 if ended:
                     end_process(process, END_SECONDS)
             for worker in gone:
-                forget_last_words(directory, worker)
+                forget_exit_record(directory, worker)
                 watches.pop(worker).close()
             if not watches:
                 break

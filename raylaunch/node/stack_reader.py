@@ -10,8 +10,8 @@ import re
 import time
 from pathlib import Path
 
-from raylaunch.linux import STATE, stat_fields
-from raylaunch.rank.progress import AWAKE_SIGNAL, STACKS_SIGNAL
+from raylaunch.protocol.control_page import AWAKE_SIGNAL, STACKS_SIGNAL
+from raylaunch.protocol.linux import STATE, stat_fields
 
 #: How long a rank may take to write its stacks, in seconds.
 STACKS_SECONDS = 0.5
@@ -46,7 +46,7 @@ def read_stacks(pid: int, path: Path) -> str:
 
 
 def ask_if_awake(pid: int) -> bool:
-    """Ask the main thread to set `StepPage.awake` when it next runs Python code. Return whether that is possible.
+    """Ask the main thread to set `ControlPage.awake` when it next runs Python code. Return whether that is possible.
 
     Call this after `read_stacks`: of two signals at once, Linux gives one to another thread.
     """
@@ -82,7 +82,7 @@ def place_of(stacks: str) -> tuple[str, bool]:
     called = [name for path, _, name in frames if "/torch/distributed/" in path and name != "wrapper"]
     if any(name == "_engine_run_backward" for *_, name in frames):
         called = ["backward"]
-    if any(path.endswith("/raylaunch/step_loop.py") for path, *_ in frames):
+    if any(path.endswith("/raylaunch/rank/step_loop.py") for path, *_ in frames):
         called = ["between_steps"]
     where = f"{os.path.basename(file)}:{line}"
     return (f"{called[-1]} ({where})", True) if called else (f"{function} ({where})", False)

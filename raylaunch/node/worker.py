@@ -9,16 +9,16 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from raylaunch.command import Entry
 from raylaunch.coordinator.commands import Assignment, Process
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.node.forkserver_supervisor import Imports
 from raylaunch.node.helper_process import log_path, printed, worker_log
 from raylaunch.node.numa import binding
-from raylaunch.rank.env import import_env
-from raylaunch.rank.worker_config import RunConfig, WorkerConfig
-from raylaunch.rank.worker_process import ForkOrder, RankSettings
+from raylaunch.protocol.command import Entry
+from raylaunch.protocol.config import RunConfig, WorkerConfig
+from raylaunch.protocol.env import import_env
+from raylaunch.protocol.worker_calls import ForkRequest, RankSettings
 
 T = TypeVar("T")
 
@@ -91,14 +91,14 @@ class NodeWorker(abc.ABC):
         await self._client.next_answer()
         return self._process
 
-    def _order(self, fresh_interpreter: bool) -> ForkOrder:
+    def _order(self, fresh_interpreter: bool) -> ForkRequest:
         config, log = self._config, str(log_path(self._directory, self._log))
         cwd = config.command.cwd if os.path.isdir(config.command.cwd) else os.getcwd()
         env = config.process_env()
         env.update(RAYLAUNCH_AGENT=self._directory, RAYLAUNCH_LEASE=str(config.spec.timeouts.lease))
         if config.calls_function:
             env.update(import_env(use_gpu=config.use_gpu))
-        return ForkOrder(Entry.FUNCTION, "", (), cwd, env, log, log, fresh_interpreter)
+        return ForkRequest(Entry.FUNCTION, "", (), cwd, env, log, log, fresh_interpreter)
 
     def _died_at_start(self) -> Ending:
         output = printed(self._directory, self._log) or printed(self._directory, "forkserver")

@@ -11,10 +11,11 @@ import string
 import time
 
 from raylaunch.errors import Ending
-from raylaunch.linux import set_title
-from raylaunch.rank.env import rank_title
-from raylaunch.rank.paths import no_logs
-from raylaunch.rank.worker_process import ForkOrder, RankSettings, WorkerProcess, unfit
+from raylaunch.protocol.env import rank_title
+from raylaunch.protocol.linux import set_title
+from raylaunch.protocol.paths import no_logs
+from raylaunch.protocol.worker_calls import ForkRequest, RankSettings, unhealthy
+from raylaunch.rank.worker_process import WorkerProcess
 
 #: How long to retry a port that the user has chosen, in seconds: the previous generation's store may still hold it.
 PORT_SECONDS = 3.0
@@ -27,25 +28,25 @@ class CommandStore(WorkerProcess):
         """Check that the command exists, and open a store. Returns its port."""
         command = self._config.command
         if missing := command.missing(command.cwd or os.getcwd(), os.environ):
-            return unfit(self._config.host, missing)
+            return unhealthy(self._config.host, missing)
         try:
             port = self._open_store()
         except (OSError, RuntimeError) as error:
-            return unfit(self._config.host, f"can't open a store: {error}")
+            return unhealthy(self._config.host, f"can't open a store: {error}")
         set_title(f"raylaunch store at port {port}")
         return port
 
-    def join(self, rank: RankSettings, cwd: str) -> ForkOrder | Ending:
+    def join(self, rank: RankSettings, cwd: str) -> ForkRequest | Ending:
         """Return the order for the rank's process, or why it can't run."""
         config, command = self._config, self._config.command
         if command.master_port and rank.assignment.rank == 0 and (problem := self._listen_at(command.master_port)):
-            return unfit(config.host, f"{problem}; leave --master-port out to use a free port")
+            return unhealthy(config.host, f"{problem}; leave --master-port out to use a free port")
         try:
             files = self._set_up(rank)
         except OSError as error:
-            return unfit(config.host, no_logs(config.log_dir, error))
+            return unhealthy(config.host, no_logs(config.log_dir, error))
         env = {**os.environ, "MASTER_PORT": str(command.master_port or rank.assignment.master_port)}
-        return ForkOrder(
+        return ForkRequest(
             entry=command.entry,
             target=command.target,
             args=tuple(string.Template(arg).safe_substitute(local_rank=env["LOCAL_RANK"]) for arg in command.args),
@@ -54,7 +55,7 @@ class CommandStore(WorkerProcess):
             stdout=files.stdout,
             stderr=files.stderr,
             fresh_interpreter=command.fresh_interpreter,
-            mark=str(self._last_words.path),
+            mark=str(self._exit_record.path),
             cpus=rank.cpus,
             title=rank_title(os.path.basename(command.target), env),
         )

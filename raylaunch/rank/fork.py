@@ -26,29 +26,30 @@ from traceback import walk_tb
 from types import TracebackType
 from typing import Any, NoReturn
 
-from raylaunch.command import Entry
-from raylaunch.linux import set_title
+from raylaunch.protocol.command import Entry
+from raylaunch.protocol.exit_record import note_session
+from raylaunch.protocol.failure_report import record
+from raylaunch.protocol.linux import set_title
+from raylaunch.protocol.worker_calls import ForkRequest, own_process
 from raylaunch.rank.command_store import CommandStore
-from raylaunch.rank.failure_report import record
 from raylaunch.rank.function_rank import FunctionRank
-from raylaunch.rank.last_words import note_session
 from raylaunch.rank.progress import high_descriptor, show_progress
 from raylaunch.rank.train_function import ending_before_call
-from raylaunch.rank.worker_process import ForkOrder, own_process, receive, send
+from raylaunch.rank.worker_process import receive, send
 
 #: A shell's exit codes for a program that doesn't exist, and for one that can't be executed.
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 
 
 def become(connection: socket.socket, preloaded_env: dict[str, str]) -> None:
-    """Report this process to the agent, wait for a `ForkOrder`, and carry it out in a new session.
+    """Report this process to the agent, wait for a `ForkRequest`, and carry it out in a new session.
 
     `preloaded_env`: the variables that preloaded modules have set. A command gets them from its store's process.
     """
     os.setsid()
     set_title("raylaunch spare")
     send(connection, own_process())
-    order: ForkOrder = receive(connection)
+    order: ForkRequest = receive(connection)
     serves = order.entry is Entry.FUNCTION
     if not serves:
         connection.close()
@@ -114,7 +115,7 @@ def serve(connection: socket.socket) -> NoReturn:
         send(connection, answer)
 
 
-def _redirect(order: ForkOrder) -> None:
+def _redirect(order: ForkRequest) -> None:
     for path, flags, number in (
         (os.devnull, os.O_RDONLY, 0),
         (order.stdout, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 1),

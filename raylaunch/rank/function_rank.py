@@ -22,20 +22,22 @@ import traceback
 from collections.abc import Callable
 from typing import IO, Any
 
-from raylaunch.agent_socket import NOTICE, ask_agent
 from raylaunch.context import context_in, enter_context
 from raylaunch.errors import Ending, EndKind, ending_of
-from raylaunch.linux import open_memory_file, set_title
-from raylaunch.rank import env as worker_env
+from raylaunch.protocol import env as worker_env
+from raylaunch.protocol.agent_socket import NOTICE, ask_agent
+from raylaunch.protocol.collateral import is_collateral
+from raylaunch.protocol.config import WorkerConfig
+from raylaunch.protocol.function_file import NoRetry, cloudpickle, function_name, read_function
+from raylaunch.protocol.linux import open_memory_file, set_title
+from raylaunch.protocol.paths import RankFiles, no_logs
+from raylaunch.protocol.worker_calls import RankSettings, unhealthy
 from raylaunch.rank import process_group
-from raylaunch.rank.function_file import cloudpickle, read_function
-from raylaunch.rank.paths import RankFiles, no_logs
 from raylaunch.rank.preload import add_code_path, cannot_import, fast_imports, import_ddp_module
 from raylaunch.rank.progress import show_progress
-from raylaunch.rank.train_function import NoRetry, ending_before_call, function_name, run_function
+from raylaunch.rank.train_function import ending_before_call, run_function
 from raylaunch.rank.worker_actor import after_ray_import, connect_to_ray
-from raylaunch.rank.worker_config import WorkerConfig
-from raylaunch.rank.worker_process import RankSettings, WorkerProcess, unfit
+from raylaunch.rank.worker_process import WorkerProcess
 
 #: How long train_fn's threads may continue after its return before the user is told, in seconds.
 NOTICE_SECONDS = 10.0
@@ -48,7 +50,7 @@ class FunctionRank(WorkerProcess):
         super().__init__(number, config)
         self._number = number
         add_code_path(config.code_path)
-        self._last_words.leave_when_asked(self._pending_error)
+        self._exit_record.leave_when_asked(self._pending_error)
         self._call: Callable[[], Any] | None = None
         self._no_retry: NoRetry = ()
         self._value: Any = None
@@ -72,7 +74,7 @@ class FunctionRank(WorkerProcess):
         if (namespace := self._config.namespace) is not None:
             after_ray_import(lambda: connect_to_ray(self._number, self._config.directory, namespace))
         port = self._open_store()  # imports torch, if `preload` doesn't
-        show_progress(self._last_words.path)
+        show_progress(self._exit_record.path)
         process_group.after_each_step(self._keep_group)
         return port
 
@@ -83,7 +85,7 @@ class FunctionRank(WorkerProcess):
             try:
                 importlib.import_module("ray")
             except Exception as error:
-                self._last_words.exit(1, f"it can't connect to Ray: {error}")
+                self._exit_record.exit(1, f"it can't connect to Ray: {error}")
 
         self._ray_import = threading.Thread(target=work, name="raylaunch-import", daemon=True)
         self._ray_import.start()
@@ -96,8 +98,8 @@ class FunctionRank(WorkerProcess):
         try:
             _redirect(self._set_up(rank))
         except OSError as error:
-            return unfit(config.host, no_logs(config.log_dir, error))
-        self._last_words.note_stderr()
+            return unhealthy(config.host, no_logs(config.log_dir, error))
+        self._exit_record.note_stderr()
         if rank.cpus:
             os.sched_setaffinity(0, rank.cpus)
         enter_context(context_in(os.environ))
@@ -178,7 +180,7 @@ class FunctionRank(WorkerProcess):
         error = found[1] if isinstance(found, tuple) else found  # a tuple of three before Python 3.12
         if error is None:
             return Ending(EndKind.LEFT)
-        if process_group.is_collateral(error):
+        if is_collateral(error):
             return None
         return ending_of(error, fatal=isinstance(error, self._no_retry))
 

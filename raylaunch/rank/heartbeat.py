@@ -11,14 +11,14 @@ import sys
 import threading
 import time
 
-from raylaunch.agent_socket import HEARTBEAT, agent_connection
-from raylaunch.rank.last_words import LastWords
+from raylaunch.protocol.agent_socket import HEARTBEAT, agent_connection
+from raylaunch.protocol.exit_record import ExitRecord
 
 #: How long to wait before the next connection, in seconds.
 PAUSE_SECONDS = 0.5
 
 
-def start_heartbeat(worker: int, directory: str, lease: float, last_words: LastWords) -> None:
+def start_heartbeat(worker: int, directory: str, lease: float, exit_record: ExitRecord) -> None:
     """Start to send heartbeats, from a thread. When the lease is over, it ends the process."""
 
     def beat() -> None:
@@ -32,7 +32,7 @@ def start_heartbeat(worker: int, directory: str, lease: float, last_words: LastW
                 reason = f"its lease of {lease:g} s without contact to the coordinator is over"
                 with contextlib.suppress(OSError, ValueError):  # the disk is full, or stderr is closed
                     print(f"raylaunch: this worker ends itself: {reason}", file=sys.stderr, flush=True)  # noqa: T201
-                last_words.exit(1, reason)
+                exit_record.exit(1, reason)
             time.sleep(min(PAUSE_SECONDS, lease / 4))
 
     threading.Thread(target=beat, name="raylaunch-heartbeat", daemon=True).start()

@@ -13,16 +13,13 @@ import time
 from pathlib import Path
 from typing import Any
 
-from raylaunch.step_file import StepPage
-
-#: The suffix of a trace that is being written.
-UNFINISHED = ".part"
+from raylaunch.protocol.control_page import UNFINISHED, ControlPage
 
 
 class TraceRecorder:
     """Records a trace when the step page asks for it. Without a request, a step costs nothing."""
 
-    def __init__(self, page: StepPage, path: Path) -> None:
+    def __init__(self, page: ControlPage, path: Path) -> None:
         self._page, self._path = page, path
         self._profiler: Any = None
         self._until = 0.0
@@ -66,8 +63,3 @@ class TraceRecorder:
         profiler.export_chrome_trace(str(part))
         self._page.profile = 0.0
         part.rename(self._path)
-
-
-def trace_path(step_path: Path) -> Path:
-    """Return the file of a rank's trace. If it can't be recorded, the reason is beside it, in a file `.error`."""
-    return step_path.with_suffix(".trace")

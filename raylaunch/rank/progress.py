@@ -15,37 +15,41 @@ import struct
 import sys
 from pathlib import Path
 
-from raylaunch.context import step_loop, step_path
-from raylaunch.rank.profiler import UNFINISHED, TraceRecorder, trace_path
-from raylaunch.step_file import StepPage, open_page
+from raylaunch.context import step_loop
+from raylaunch.protocol.control_page import (
+    AWAKE_SIGNAL,
+    STACKS_SIGNAL,
+    ControlPage,
+    control_page_path,
+    open_page,
+    stacks_path,
+    trace_path,
+)
+from raylaunch.rank.profiler import TraceRecorder
 
-#: The signal for which a rank appends its stacks to the file `stacks_path`.
-STACKS_SIGNAL = signal.SIGRTMIN + 9
-#: The signal that the main thread answers when it next runs Python code. It can't while it waits in C code for its GPU.
-AWAKE_SIGNAL = STACKS_SIGNAL + 1
 _HIGH_DESCRIPTOR = 100
 
 
-def show_progress(last_words: Path) -> None:
-    """Let the agent read this process's steps and stacks. `last_words`: its worker's file of last words.
+def show_progress(exit_record: Path) -> None:
+    """Let the agent read this process's steps and stacks. `exit_record`: its worker's exit record.
 
     Steps are counted by a hook of torch, if torch has been imported.
     """
     with contextlib.suppress(OSError):  # a rank can train without it, on a full disk for example
-        opened = os.open(stacks_path(last_words), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        opened = os.open(stacks_path(exit_record), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         faulthandler.register(STACKS_SIGNAL, high_descriptor(opened), all_threads=True)
-        _answer(open_page(step_path(last_words)))
+        _answer(open_page(control_page_path(exit_record)))
         if "torch" in sys.modules:
-            _count_steps(step_path(last_words))
+            _count_steps(control_page_path(exit_record))
 
 
-def _answer(page: StepPage) -> None:
+def _answer(page: ControlPage) -> None:
     """Set `page.awake` at each `AWAKE_SIGNAL`.
 
     The handler writes its two arguments, a number and a frame, as a byte and a bool. It has no Python code, which
     torch.compile or a debugger might trace.
     """
-    signal.signal(AWAKE_SIGNAL, functools.partial(struct.Struct("B?").pack_into, page, StepPage.awake.offset))
+    signal.signal(AWAKE_SIGNAL, functools.partial(struct.Struct("B?").pack_into, page, ControlPage.awake.offset))
     signal.siginterrupt(AWAKE_SIGNAL, False)  # system calls in C code go on
 
 
@@ -67,16 +71,3 @@ def high_descriptor(opened: int) -> int:
     high = fcntl.fcntl(opened, fcntl.F_DUPFD_CLOEXEC, _HIGH_DESCRIPTOR)
     os.close(opened)
     return high
-
-
-def stacks_path(last_words: Path) -> Path:
-    """Return the file to which a rank appends its stacks."""
-    return last_words.with_suffix(".stacks")
-
-
-def forget_progress(last_words: Path) -> None:
-    """Remove the files of a worker that has ended."""
-    steps = step_path(last_words)
-    # `raylaunch profile` may still read a finished trace.
-    for path in (stacks_path(last_words), steps, steps.with_suffix(UNFINISHED)):
-        path.unlink(missing_ok=True)

@@ -26,15 +26,15 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any
 
-from raylaunch.agent_socket import ACTOR, NOTICE, ask_agent
-from raylaunch.linux import command_line, open_pidfd, send_signal, set_title
+from raylaunch.protocol.agent_socket import ACTOR, NOTICE, ask_agent
+from raylaunch.protocol.linux import command_line, open_pidfd, send_signal, set_title
 
 #: The variable with the mark.
 MARK = "RAYLAUNCH_HANDOVER"
 #: How long Ray may take to start a process for the actor, in seconds.
 ACTOR_SECONDS = 30.0
 #: How often to look for Ray's process, in seconds. It can be replaced until it has imported Ray, for about 0.3 s.
-LOOK_SECONDS = 0.005
+POLL_INTERVAL = 0.005
 #: The name of the thread that executes Ray's calls.
 _THREAD = "raylaunch-actor"
 
@@ -76,7 +76,7 @@ def connect_to_ray(worker: int, directory: str, namespace: str) -> None:
                 if not is_actor.get():
                     raise ConnectionError("this worker can't become a Ray actor: the driver's log has the reason")
                 return
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_INTERVAL)
     if is_actor.empty():
         text = no_actor(f"Ray has started no process for it in {ACTOR_SECONDS:g} s")
         ask_agent(directory, f"{NOTICE} {json.dumps(text)}", 0)

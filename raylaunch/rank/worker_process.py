@@ -9,59 +9,16 @@ import contextlib
 import os
 import pickle
 import socket
-from dataclasses import dataclass
 from typing import Any
 
-from raylaunch.command import Entry
-from raylaunch.coordinator.commands import Assignment, Process
-from raylaunch.errors import UNFIT, Ending, EndKind
-from raylaunch.linux import start_time
-from raylaunch.rank import env, process_group
+from raylaunch.protocol import env
+from raylaunch.protocol.config import WorkerConfig
+from raylaunch.protocol.exit_record import ExitRecord, token_of
+from raylaunch.protocol.paths import RankFiles, make_rank_folder
+from raylaunch.protocol.worker_calls import SIZE_BYTES, RankSettings, frame, own_process
+from raylaunch.rank import process_group
 from raylaunch.rank.heartbeat import start_heartbeat
-from raylaunch.rank.last_words import LastWords, token_of
 from raylaunch.rank.network_interface import gloo_interface
-from raylaunch.rank.paths import RankFiles, make_rank_folder
-from raylaunch.rank.worker_config import WorkerConfig
-
-#: How many bytes the size of a message takes.
-SIZE_BYTES = 8
-
-
-@dataclass(frozen=True)
-class ForkOrder:
-    """What a new fork has to run. With `Entry.FUNCTION` it becomes a `WorkerProcess`."""
-
-    entry: Entry
-    target: str
-    args: tuple[str, ...]
-    cwd: str
-    #: All environment variables.
-    env: dict[str, str]
-    #: The files for stdout and stderr.
-    stdout: str
-    stderr: str
-    fresh_interpreter: bool
-    #: The worker's file of last words, by which the rank's own processes are found (see `processes.strays`). "": none.
-    mark: str = ""
-    #: The CPUs to which the rank is bound. Empty: all.
-    cpus: tuple[int, ...] = ()
-    #: What `ps` shows for the process. "": no change. A program or a fresh interpreter keeps its own command line.
-    title: str = ""
-
-
-@dataclass(frozen=True)
-class RankSettings:
-    """What a worker needs to become a rank."""
-
-    assignment: Assignment
-    run_id: str
-    max_restarts: int
-    #: The file with the function. See `function_file.py`. "": the rank runs a command.
-    function: str
-    #: The CPUs to which the rank is bound. Empty: all.
-    cpus: tuple[int, ...]
-    #: A message for the rank's stderr.
-    note: str
 
 
 class WorkerProcess:
@@ -70,8 +27,8 @@ class WorkerProcess:
     def __init__(self, number: int, config: WorkerConfig) -> None:
         self._config = config
         os.environ["RAYLAUNCH_TOKEN"] = token_of(config.token, own_process())
-        self._last_words = LastWords(config.directory)
-        start_heartbeat(number, config.directory, config.spec.timeouts.lease, self._last_words)
+        self._exit_record = ExitRecord(config.directory)
+        start_heartbeat(number, config.directory, config.spec.timeouts.lease, self._exit_record)
         self._stores: list[Any] = []
         #: gloo's interface, by whether the group has several nodes. A spare finds it in advance.
         self._interfaces: dict[bool, str] = {}
@@ -108,23 +65,6 @@ class WorkerProcess:
         os.environ.update(env.tracker_env(os.environ, rank.run_id, assignment.rank))
         os.environ.setdefault("GLOO_SOCKET_IFNAME", self._interfaces[assignment.num_nodes > 1])
         return files
-
-
-def unfit(host: str, reason: str) -> Ending:
-    """Return the `Ending` of a worker whose node can't run a rank. `host`: the node's address."""
-    message = f"on {socket.gethostname()} ({host}): {reason}"
-    return Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message=message, fatal=True)
-
-
-def own_process() -> Process:
-    """Return this process."""
-    return Process(os.getpid(), start_time(os.getpid()) or 0)
-
-
-def frame(message: Any) -> bytes:
-    """Return the pickled message with a length prefix."""
-    data = pickle.dumps(message)
-    return len(data).to_bytes(SIZE_BYTES, "big") + data
 
 
 def send(connection: socket.socket, message: Any) -> None:

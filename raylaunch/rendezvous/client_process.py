@@ -28,8 +28,8 @@ import ray
 from raylaunch.coordinator.actor import NAMESPACE
 from raylaunch.driver.admission import admitted
 from raylaunch.errors import EndKind
-from raylaunch.linux import open_pidfd
 from raylaunch.node.ray_errors import ending_from
+from raylaunch.protocol.linux import open_pidfd
 from raylaunch.rendezvous.messages import Answer, Connected, Lost, Report
 from raylaunch.rendezvous.rendezvous_actor import find_rendezvous
 

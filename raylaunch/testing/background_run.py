@@ -22,7 +22,7 @@ T = TypeVar("T")
 #: Default limit for everything that a test waits for, in seconds.
 PATIENCE_SECONDS = 180.0
 #: How often `wait_until` checks its condition, in seconds.
-LOOK_SECONDS = 0.02
+POLL_INTERVAL = 0.02
 
 
 class Cluster(Protocol):
@@ -106,7 +106,7 @@ class BackgroundRun:
                 raise AssertionError(f"run {self.id} ended before there was {what}: {self._outcome()}") from self._error
             if time.monotonic() > until:
                 raise TimeoutError(f"run {self.id}: no {what} within {seconds:g} s; {self._outcome()}")
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_INTERVAL)
 
     def done(self) -> bool:
         """Return whether the run has ended."""

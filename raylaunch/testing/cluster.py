@@ -37,10 +37,10 @@ from raylaunch import ray_private
 from raylaunch.coordinator.actor import NAMESPACE, Member, Status, actor_name
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import ConfigError
-from raylaunch.linux import SESSION, open_files, open_pidfd, stat_fields
-from raylaunch.rank.env import FAKE_GPUS
-from raylaunch.rank.last_words import last_words_path
-from raylaunch.rank.paths import log_root
+from raylaunch.protocol.env import FAKE_GPUS
+from raylaunch.protocol.exit_record import exit_record_path
+from raylaunch.protocol.linux import SESSION, open_files, open_pidfd, stat_fields
+from raylaunch.protocol.paths import log_root
 from raylaunch.testing import cluster_reaper
 from raylaunch.testing.background_run import BackgroundRun
 from raylaunch.testing.cluster_reaper import KILL_SECONDS, MARK, processes
@@ -394,7 +394,7 @@ def _descendants(pid: int) -> list[int]:
 
 def _rank_of(worker: Process) -> int:
     """Return the pid of a worker's rank: a process forked for it, or else the worker itself."""
-    name = last_words_path("", worker).name
+    name = exit_record_path("", worker).name
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != worker.pid and _leads_a_session(int(entry.name)):
             token = f"-{worker.pid}-{worker.started}".encode()

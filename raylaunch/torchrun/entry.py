@@ -8,8 +8,8 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from raylaunch.command import Entry, RankCommand
 from raylaunch.errors import ConfigError
+from raylaunch.protocol.command import Entry, RankCommand
 
 Entrypoint = Callable[..., Any] | str | None
 

@@ -10,7 +10,7 @@ import json
 import os
 from typing import Any
 
-from raylaunch.errors import UNFIT, Failure, RunFailedError
+from raylaunch.errors import UNHEALTHY, Failure, RunFailedError
 from raylaunch.torchrun.failure import process_exit_code, rank_file, wall_clock
 
 VARIABLE = "TORCHELASTIC_ERROR_FILE"
@@ -26,7 +26,9 @@ def error_data(error: RunFailedError, failure: Failure) -> dict[str, Any]:
             return found
     ending = failure.ending
     kind = f"{ending.error_type}: "
-    message = kind + ending.message.removeprefix(kind) if ending.error_type not in ("", UNFIT) else failure.describe()
+    message = (
+        kind + ending.message.removeprefix(kind) if ending.error_type not in ("", UNHEALTHY) else failure.describe()
+    )
     extra = {"py_callstack": ending.traceback or message, "timestamp": str(int(wall_clock(failure.at)))}
     return {"message": {"message": message, "extraInfo": extra}}
 

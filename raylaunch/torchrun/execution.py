@@ -10,10 +10,10 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raylaunch.console_logging import announce
+from raylaunch.driver.console_logging import announce
 from raylaunch.errors import ConfigError, RunFailedError, RunInUseError
+from raylaunch.options import RunSpec
 from raylaunch.result import RunResult
-from raylaunch.spec import RunSpec
 from raylaunch.torchrun.failure import exit_code
 from raylaunch.torchrun.plan import Plan
 from raylaunch.torchrun.signal_handlers import interrupt, raising

@@ -17,10 +17,10 @@ from torch.distributed.elastic.rendezvous.api import RendezvousTimeoutError
 from torch.distributed.launcher import api as torch_api
 from torch.numa.binding import NumaOptions
 
-from raylaunch.command import Logs
 from raylaunch.errors import ConfigError, Failure, PlacementTimeout, RunFailedError
+from raylaunch.options import RunSpec, Timeouts
+from raylaunch.protocol.command import Logs
 from raylaunch.result import RunResult
-from raylaunch.spec import RunSpec, Timeouts
 from raylaunch.torchrun.entry import Entrypoint, command_for
 from raylaunch.torchrun.error_file import error_data, write_error_file
 from raylaunch.torchrun.event_records import Reporter

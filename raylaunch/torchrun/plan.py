@@ -14,9 +14,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from raylaunch.command import Logs, RankCommand
 from raylaunch.errors import ConfigError
-from raylaunch.spec import RunSpec, Timeouts, make_spec
+from raylaunch.options import RunSpec, Timeouts, make_spec
+from raylaunch.protocol.command import Logs, RankCommand
 from raylaunch.torchrun import rendezvous_options, values
 from raylaunch.torchrun.entry import command_of
 from raylaunch.torchrun.options import OPTIONS, WITHOUT_EFFECT, comma_separated

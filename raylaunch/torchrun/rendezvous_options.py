@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raylaunch.errors import ConfigError
-from raylaunch.spec import RUN_ID
+from raylaunch.options import RUN_ID
 from raylaunch.torchrun import values
 
 #: The accepted backends, which the coordinator replaces.

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from raylaunch.console_logging import show_messages
+from raylaunch.driver.console_logging import show_messages
 from raylaunch.errors import ConfigError, RunFailedError
 from raylaunch.torchrun import event_records
 from raylaunch.torchrun.error_file import hand_on_error_file

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from raylaunch.errors import ConfigError
-from raylaunch.spec import count_fitting, describe_resources
+from raylaunch.options import count_fitting, describe_resources
 
 #: The values of --nproc-per-node that aren't numbers.
 COUNTED = ("auto", "cpu", "gpu")

@@ -13,10 +13,10 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raylaunch.command import PerLocalRank, Streams
 from raylaunch.errors import ConfigError
-from raylaunch.rank.env import copied_env
-from raylaunch.spec import LONGEST_TIMEOUT
+from raylaunch.options import LONGEST_TIMEOUT
+from raylaunch.protocol.command import PerLocalRank, Streams
+from raylaunch.protocol.env import copied_env
 
 
 def seconds(option: str, text: str) -> float:

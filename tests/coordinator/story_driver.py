@@ -17,7 +17,7 @@ from raylaunch.coordinator import events as e
 from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.phase import Phase
 from raylaunch.errors import Ending, EndKind
-from raylaunch.spec import Timeouts, make_spec
+from raylaunch.options import Timeouts, make_spec
 
 C = TypeVar("C", bound=c.Command)
 

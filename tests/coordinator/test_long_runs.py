@@ -10,7 +10,7 @@ from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.machine import Coordinator
 from raylaunch.errors import Ending, EndKind
-from raylaunch.spec import make_spec
+from raylaunch.options import make_spec
 
 SIGKILL = Ending(EndKind.SIGNALED, signal=9)
 

@@ -20,10 +20,10 @@ from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.phase import Phase
-from raylaunch.errors import UNFIT, Ending, EndKind
-from raylaunch.spec import Bounds, RunSpec, Timeouts
+from raylaunch.errors import UNHEALTHY, Ending, EndKind
+from raylaunch.options import Bounds, RunSpec, Timeouts
 
-BAD_NODE = Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message="GPU 3 computes wrong results")
+BAD_NODE = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="GPU 3 computes wrong results")
 FAILURES = st.sampled_from([RAISED, CLOSED, CLOSED, FATAL, BAD_NODE, Ending(EndKind.EXITED, exit_code=3)])
 LOSSES = st.sampled_from([SIGKILL, KILLED, KILLED, NODE_LOST, OUT_OF_MEMORY])
 NODES = ("a", "b", "c", "d", "e")

@@ -9,7 +9,7 @@ from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.commands import Outcome
 from raylaunch.coordinator.phase import Phase
-from raylaunch.errors import UNFIT, Ending, EndKind
+from raylaunch.errors import UNHEALTHY, Ending, EndKind
 
 HALF_AN_HOUR = 1800
 
@@ -244,10 +244,10 @@ def test_a_launchers_next_run_starts_with_all_nodes():
     assert nodes(story) == ["a", "b"]
 
 
-NO_LOGS = Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message="the ranks' logs can't be written", fatal=True)
+NO_LOGS = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="the ranks' logs can't be written", fatal=True)
 
 
-def test_an_unfit_node_is_left_out():
+def test_an_unhealthy_node_is_left_out():
     """No rank can run there."""
     story = on_three_nodes()
     fail_on(story, "a")
@@ -261,9 +261,9 @@ def test_an_unfit_node_is_left_out():
 def test_a_late_explanation_leaves_a_node_out():
     story = on_three_nodes()
     fail_on(story, "a")
-    unfit = story.rank(nodes(story).index("b"))
+    unhealthy = story.rank(nodes(story).index("b"))
     story.fail(0, CLOSED)
-    story.send(e.WorkerFailed, unfit, 2, NO_LOGS)
+    story.send(e.WorkerFailed, unhealthy, 2, NO_LOGS)
     recover(story)
     assert nodes(story) == ["a", "c"]
 
@@ -292,7 +292,7 @@ def test_a_gpu_that_stays_taken_excludes_its_node():
 
 # -- health checks ---------------------------------------------------------------------------------------------------
 
-BAD = Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message="GPU 3 computes wrong results")
+BAD = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="GPU 3 computes wrong results")
 
 
 def test_a_slot_is_checked_after_a_failure_there():

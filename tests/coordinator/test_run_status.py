@@ -9,11 +9,11 @@ from dataclasses import replace
 import story_driver
 from story_driver import SIGKILL, Story
 
+from raylaunch.cli.logs import Wanted
+from raylaunch.cli.status import picture, table
 from raylaunch.coordinator import events as e
+from raylaunch.coordinator.journal import decode, encode
 from raylaunch.coordinator.run_status import RunStatus, status_of
-from raylaunch.journal import decode, encode
-from raylaunch.monitor.logs import Wanted
-from raylaunch.monitor.status import picture, table
 
 EPOCH = 1_800_000_000.0
 

@@ -12,7 +12,7 @@ from raylaunch.coordinator import events as e
 from raylaunch.coordinator.machine import HANDLERS, TABLE, Coordinator
 from raylaunch.coordinator.phase import Phase
 from raylaunch.errors import InternalError
-from raylaunch.spec import make_spec
+from raylaunch.options import make_spec
 
 SPEC = Story(2).spec
 #: The fields of each event after `at`, about worker 1 and group 1, which every run has had.

@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylaunch import ConfigError
-from raylaunch.board import PAUSE, PROGRESS, Board, GroupStatus
 from raylaunch.elastic import progress_bar as display
 from raylaunch.elastic.batch import split_batch
 from raylaunch.elastic.progress_bar import Pace, PlainBar, ProgressDisplay, RichBar, TqdmBar, bar_for, describe
+from raylaunch.protocol.board import PAUSE, PROGRESS, Board, GroupStatus
 
 
 @given(st.lists(st.integers()), st.integers(1, 9))

@@ -9,19 +9,19 @@ import pytest
 
 from raylaunch.coordinator.commands import Assignment, Process, Promote
 from raylaunch.errors import EndKind
-from raylaunch.linux import start_time
 from raylaunch.node import agent as module
 from raylaunch.node import deaths
 from raylaunch.node.agent import NodeAgent
 from raylaunch.node.background import Background
 from raylaunch.node.forkserver_client import WorkerGoneError
 from raylaunch.node.processes import end_process
+from raylaunch.protocol.linux import start_time
 
 
 class NoDeaths(dict):
     """Watches no process."""
 
-    last_words = dict.get
+    exit_record = dict.get
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from typing import Any
 from raylaunch import tcp
 from raylaunch.coordinator.events import Tick
 from raylaunch.node.driver_link import DriverLink
-from raylaunch.node.protocol import AgentReport, Greeting, Orders, Received
+from raylaunch.protocol.messages import AgentReport, Greeting, Orders, Received
 
 FIRST, SECOND, THIRD = Tick(1.0), Tick(2.0), Tick(3.0)
 

@@ -19,10 +19,8 @@ import psutil
 import pytest
 from harness import eventually, runs
 
-from raylaunch.command import Entry, RankCommand
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, EndKind
-from raylaunch.linux import start_time
 from raylaunch.node.command_worker import CommandWorker
 from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.node.forkserver_supervisor import (
@@ -33,11 +31,13 @@ from raylaunch.node.forkserver_supervisor import (
 from raylaunch.node.helper_process import HelperError, printed
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, end_process, ending_from_status, strays
-from raylaunch.rank.last_words import last_words_path
+from raylaunch.options import Timeouts, make_spec
+from raylaunch.protocol.command import Entry, RankCommand
+from raylaunch.protocol.config import WorkerConfig
+from raylaunch.protocol.exit_record import exit_record_path
+from raylaunch.protocol.linux import start_time
+from raylaunch.protocol.worker_calls import ForkRequest
 from raylaunch.rank.preload import DDP_MODULE
-from raylaunch.rank.worker_config import WorkerConfig
-from raylaunch.rank.worker_process import ForkOrder
-from raylaunch.spec import Timeouts, make_spec
 
 SECONDS = 100.0
 
@@ -101,7 +101,7 @@ class Node:
         self.settings = config_for(self.directory, self.raylet.pid, **settings)
         self.forkserver, self.agent = start_forkserver(self.settings, {**os.environ, "RAYLAUNCH_RUN_ID": "test"})
         worker = Process(os.getpid(), start_time(os.getpid()))
-        self.mark = last_words_path(str(self.directory), worker)
+        self.mark = exit_record_path(str(self.directory), worker)
         self.mark.touch()
         self.clients: list[Client] = []
         self.orders = 0
@@ -129,7 +129,7 @@ class Node:
         script.write_text(textwrap.dedent(text))
         out, err = (self.folder / f"{self.orders}.{name}" for name in ("out", "err"))
         out.touch()
-        return ForkOrder(
+        return ForkRequest(
             entry=entry,
             target=target or script.name,
             args=args,
@@ -253,7 +253,7 @@ ABOUT = """{
 def test_a_fork_is_like_a_fresh_interpreter(node, entry):
     order = node.order(says(ABOUT), "a", "--b=c d", entry=entry, env={"PYTHONPATH": os.environ.get("PYTHONPATH", "")})
     if entry is Entry.MODULE:
-        order = ForkOrder(**{**vars(order), "target": "script1"})
+        order = ForkRequest(**{**vars(order), "target": "script1"})
     client = node.client()
     client.start(order)
     client.wait()
@@ -275,7 +275,7 @@ def test_folders_and_zips_run_as_in_python(node, kind):
         with zipfile.ZipFile(node.folder / "app", "w") as file:
             file.writestr("__main__.py", text)
     order = node.order("", "a", env={"PYTHONPATH": os.environ.get("PYTHONPATH", "")})
-    order = ForkOrder(**{**vars(order), "target": "app"})
+    order = ForkRequest(**{**vars(order), "target": "app"})
     client = node.client()
     client.start(order)
     client.wait()
@@ -308,7 +308,7 @@ def test_the_environment_is_the_given_one(node):
     order = node.order(says("dict(os.environ)"))
     given = {"A": "1", "B": "zwei\udcff", "PATH": "/bin", "TORCHELASTIC_ERROR_FILE": ""}
     client = node.client()
-    client.start(ForkOrder(**{**vars(order), "env": given}))
+    client.start(ForkRequest(**{**vars(order), "env": given}))
     client.wait()
     assert {**json.loads(Path(order.stdout).read_text()), "LC_CTYPE": ""} == {**given, "LC_CTYPE": ""}
 
@@ -511,13 +511,13 @@ def test_sessions_end_without_agent_and_reaper(hasty):
 
 def test_a_process_that_left_the_session_is_found(node, python):
     worker = python(
-        "from raylaunch.rank.last_words import LastWords; import sys\n"
-        f"words = LastWords({str(node.directory)!r}); print(words.path, flush=True); input()"
+        "from raylaunch.protocol.exit_record import ExitRecord; import sys\n"
+        f"words = ExitRecord({str(node.directory)!r}); print(words.path, flush=True); input()"
     )
     mark = worker.stdout.readline().strip()
     order = node.order(CHILDREN, "leaves")
     client = node.client()
-    client.start(ForkOrder(**{**vars(order), "mark": mark}))
+    client.start(ForkRequest(**{**vars(order), "mark": mark}))
     eventually(lambda: "up" in Path(order.stdout).read_text(), "it is up", SECONDS)
     rank, left, _ = pids_of(order)
     owned = {process.pid: process for process, owner in strays("token", str(node.directory)) if owner.pid == worker.pid}
@@ -630,17 +630,17 @@ def test_an_import_that_hangs_is_named(tmp_path, python):
     ["import torch\ntorch.cuda._initialized = True", "import threading\nthreading.Timer(1000, print).start()"],
     ids=["CUDA", "threads"],
 )
-def test_a_module_unfit_for_forks_is_left_out(node, tmp_path, text):
-    (tmp_path / "unfit.py").write_text(text)
+def test_an_unforkable_module_is_left_out(node, tmp_path, text):
+    (tmp_path / "unhealthy.py").write_text(text)
     settings = replace(
-        node.settings, directory=str(tmp_path / "other"), preload=("unfit", "json"), code_path=[str(tmp_path)]
+        node.settings, directory=str(tmp_path / "other"), preload=("unhealthy", "json"), code_path=[str(tmp_path)]
     )
     supervisor = ForkserverSupervisor(settings, os.environ, lambda: None)
     try:
         (warning,) = eventually(lambda: supervisor.warnings, "the module is named", SECONDS)
-        assert "unfit" in warning
+        assert "unhealthy" in warning
         client = node.client(settings.directory)
-        assert client.start(node.order("import sys; assert 'unfit' not in sys.modules")) > 0
+        assert client.start(node.order("import sys; assert 'unhealthy' not in sys.modules")) > 0
         assert client.wait() == Ending(EndKind.RETURNED)
         client.close()
     finally:

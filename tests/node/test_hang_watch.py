@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from raylaunch.context import step_loop, step_path
+from raylaunch.context import step_loop
 from raylaunch.coordinator.events import Event, RankIdle, StepReached
 from raylaunch.node.hang_watch import HangWatch, Watched, limit_of
 from raylaunch.node.stack_reader import place_of, read_stacks
+from raylaunch.protocol.control_page import control_page_path
 
 
 def test_each_generation_reports_its_steps(tmp_path: Path):
@@ -24,9 +25,9 @@ def test_each_generation_reports_its_steps(tmp_path: Path):
     async def train() -> None:
         watch = HangWatch("auto", said.append)
         for generation, step in ((1, 1000), (2, 10)):
-            last_words = tmp_path / f"{generation}.txt"
-            watch.watch(generation, Watched(generation, lambda: 0, last_words, tmp_path / "stacks"))
-            loop = step_loop(step_path(last_words))
+            exit_record = tmp_path / f"{generation}.txt"
+            watch.watch(generation, Watched(generation, lambda: 0, exit_record, tmp_path / "stacks"))
+            loop = step_loop(control_page_path(exit_record))
             loop.reached(step)
             loop.reached(step + 5)
             watch.forget(generation)
@@ -43,7 +44,7 @@ def test_an_evaluation_keeps_the_total(tmp_path: Path):
     async def train() -> None:
         watch = HangWatch("auto", said.append)
         watch.watch(1, Watched(1, lambda: 0, tmp_path / "1.txt", tmp_path / "stacks"))
-        loop = step_loop(step_path(tmp_path / "1.txt"))
+        loop = step_loop(control_page_path(tmp_path / "1.txt"))
         loop.reached(10, 100)
         loop.reached(10)
         watch.forget(1)
@@ -59,11 +60,11 @@ def test_only_the_first_node_reports_each_step(tmp_path: Path):
         reports: asyncio.Queue[StepReached] = asyncio.Queue()
         watches = [HangWatch(0.08, reports.put_nowait), HangWatch(0.08, other.append)]  # they look every 10 ms
         for node_rank, watch in enumerate(watches):
-            last_words = tmp_path / f"{node_rank}.txt"
-            watch.watch(1, Watched(1, lambda: 0, last_words, tmp_path / "stacks", node_rank))
+            exit_record = tmp_path / f"{node_rank}.txt"
+            watch.watch(1, Watched(1, lambda: 0, exit_record, tmp_path / "stacks", node_rank))
         for step in range(1, 4):
             for node_rank in (1, 0):
-                step_loop(step_path(tmp_path / f"{node_rank}.txt")).reached(step)
+                step_loop(control_page_path(tmp_path / f"{node_rank}.txt")).reached(step)
             assert (await reports.get()).step == step
         assert other == []
         watches[1].forget(1)
@@ -89,7 +90,7 @@ def test_a_launchers_next_run_has_new_limits(tmp_path: Path):
             rank = Watched(generation, lambda: 0, tmp_path / f"{generation}.txt", tmp_path / "stacks", run_id=run_id)
             watch.watch(generation, rank)
             limits.append(watch.limit(rank))
-            step_loop(step_path(rank.last_words)).page.longest_pause = 300
+            step_loop(control_page_path(rank.exit_record)).page.longest_pause = 300
             watch.forget(generation)
         return limits
 
@@ -144,7 +145,7 @@ Current thread 0x2 (most recent call first):
     assert place_of(waits) == ("all_reduce (train.py:40)", True)
     saves = """Current thread 0x2 (most recent call first):
   File "/home/me/train.py", line 12 in save
-  File "/x/site-packages/raylaunch/step_loop.py", line 140 in between
+  File "/x/site-packages/raylaunch/rank/step_loop.py", line 140 in between
   File "/x/site-packages/raylaunch/context.py", line 107 in between_steps
   File "/home/me/train.py", line 40 in train
 """

@@ -17,7 +17,7 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.errors import ConfigError
 from raylaunch.node.agent import NodeAgent
 from raylaunch.node.health_check import pack_check, run_check
-from raylaunch.spec import make_spec
+from raylaunch.options import make_spec
 
 CHILD = "import subprocess, sys, time; subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(60)'])"
 
@@ -96,7 +96,7 @@ def test_a_node_is_used_without_an_answer():
     agent._health_check = ("no-such-command",)
     agent._node, agent._host = "a", "gpu-12"
     order: Any = SimpleNamespace(check=True, predecessors=())
-    assert asyncio.run(NodeAgent._why_unfit(agent, order, Process(1, 1), ())) is None
+    assert asyncio.run(NodeAgent._why_unhealthy(agent, order, Process(1, 1), ())) is None
     assert "no-such-command" in said[0].text
 
 

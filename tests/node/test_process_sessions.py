@@ -10,8 +10,8 @@ from contextlib import contextmanager
 import pytest
 
 from raylaunch.coordinator.commands import Process
-from raylaunch.linux import start_time
 from raylaunch.node.process_sessions import RankSessions
+from raylaunch.protocol.linux import start_time
 
 NOBODY = 65534
 LEADER = "import os, sys; os.setsid(); print('up', flush=True); sys.stdin.read()"

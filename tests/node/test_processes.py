@@ -17,10 +17,10 @@ from harness import eventually
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, EndKind
-from raylaunch.linux import is_own_user, start_time
 from raylaunch.node.processes import Watch, end_process, ended_within, ending_from_status, strays, workers_in
 from raylaunch.node.reaper import start_reaper
-from raylaunch.rank.last_words import REPLACED, ask_for_last_words, forget_last_words, read_last_words
+from raylaunch.protocol.exit_record import REPLACED, forget_exit_record, read_exit_record, request_exit
+from raylaunch.protocol.linux import is_own_user, start_time
 
 SLEEPER = "import signal; print('up', flush=True); signal.pause()"
 
@@ -151,12 +151,12 @@ def test_waiting_is_bounded(sleeper):
 STARTS_SOME = """
 import os, subprocess, sys, time
 from raylaunch.coordinator.commands import Process
-from raylaunch.rank.last_words import LastWords, token_of
-from raylaunch.linux import start_time
+from raylaunch.protocol.exit_record import ExitRecord, token_of
+from raylaunch.protocol.linux import start_time
 token, directory = sys.argv[1:]
 me = Process(os.getpid(), start_time(os.getpid()))
 os.environ["RAYLAUNCH_TOKEN"] = token_of(token, me)
-LastWords(directory)
+ExitRecord(directory)
 program = subprocess.Popen(["sleep", "1000"], start_new_session=True)
 fork = os.fork()
 if not fork:
@@ -194,7 +194,7 @@ def test_programs_and_forks_of_a_worker_are_found(worker, sleeper, tmp_path):
     assert workers_in(words) == [who]
     mine.kill()
     mine.wait()
-    forget_last_words(words, who)
+    forget_exit_record(words, who)
     assert set(strays("run-1", words)) == {(child, who) for child in children}
     assert strays("run-2", str(tmp_path)) == []
 
@@ -279,25 +279,25 @@ def alive(process: Process) -> bool:
         return watch.alive()
 
 
-LAST_WORDS = """
+EXIT_RECORD = """
 import ctypes, multiprocessing, os, subprocess, sys, threading
-from raylaunch.rank.last_words import LastWords
-words = LastWords(sys.argv[1])
+from raylaunch.protocol.exit_record import ExitRecord
+words = ExitRecord(sys.argv[1])
 print('up', flush=True)
 input()
 """
 
 
 @pytest.fixture
-def last_words(tmp_path, python):
-    """Run a program that leaves last words; return them, its real exit code and its stderr."""
+def exit_record(tmp_path, python):
+    """Run a program that leaves exit record; return them, its real exit code and its stderr."""
 
     def run(program: str) -> tuple[Ending | None, int, str]:
-        process = python(LAST_WORDS + program, str(tmp_path / "words"))
+        process = python(EXIT_RECORD + program, str(tmp_path / "words"))
         assert process.stdout.readline() == "up\n"
         who = identity(process)
         _, errors = process.communicate("\n")
-        return read_last_words(str(tmp_path / "words"), who), process.returncode, errors
+        return read_exit_record(str(tmp_path / "words"), who), process.returncode, errors
 
     return run
 
@@ -313,8 +313,8 @@ def last_words(tmp_path, python):
         ("words.exit(1, 'its lease is over')", 1, "its lease is over", 1),
     ],
 )
-def test_os_exit_is_noted_and_done(last_words, program, code, message, returncode):
-    ending, real, _ = last_words(program)
+def test_os_exit_is_noted_and_done(exit_record, program, code, message, returncode):
+    ending, real, _ = exit_record(program)
     assert ending == Ending(EndKind.EXITED, exit_code=code, message=message)
     assert real == returncode
 
@@ -329,22 +329,22 @@ def test_os_exit_is_noted_and_done(last_words, program, code, message, returncod
         ("os.kill(os.getpid(), 8)", signal.SIGFPE),
     ],
 )
-def test_a_crash_leaves_its_signal_and_its_stack(last_words, program, number):
-    ending, real, _ = last_words(f"def train_fn():\n    {program}\ntrain_fn()")
+def test_a_crash_leaves_its_signal_and_its_stack(exit_record, program, number):
+    ending, real, _ = exit_record(f"def train_fn():\n    {program}\ntrain_fn()")
     assert (ending.kind, ending.signal) == (EndKind.SIGNALED, number)
     assert "in train_fn" in ending.traceback
     assert real == -number
 
 
 @pytest.mark.parametrize("program", ["", "sys.exit(3)", "raise ValueError", "os.kill(os.getpid(), 9)"])
-def test_a_normal_end_leaves_no_last_words(last_words, program):
-    ending, _, _ = last_words(program)
+def test_a_normal_end_leaves_no_exit_record(exit_record, program):
+    ending, _, _ = exit_record(program)
     assert ending is None
 
 
-def test_forked_children_write_no_last_words(last_words):
+def test_forked_children_write_no_exit_record(exit_record):
     """multiprocessing's children, such as DataLoader workers, end with os._exit; and their children may crash."""
-    ending, real, errors = last_words(
+    ending, real, errors = exit_record(
         "fork = multiprocessing.get_context('fork')\n"
         "for work, code in ((int, 0), (lambda: os._exit(7), 7), (lambda: ctypes.string_at(0), -11)):\n"
         "    child = fork.Process(target=work); child.start(); child.join()\n"
@@ -353,15 +353,15 @@ def test_forked_children_write_no_last_words(last_words):
     )
     assert ending is None
     assert real == -9
-    assert "Segmentation fault" in errors  # on stderr, as without last words
+    assert "Segmentation fault" in errors  # on stderr, as without exit record
 
 
 def test_a_full_disk_does_not_prevent_the_end(tmp_path, python):
     process = python(
         "import os, sys\n"
-        "from raylaunch.rank.last_words import LastWords; from raylaunch.linux import start_time\n"
+        "from raylaunch.protocol.exit_record import ExitRecord; from raylaunch.protocol.linux import start_time\n"
         "os.symlink('/dev/full', f'{sys.argv[1]}/{os.getpid()}-{start_time(os.getpid())}.txt')\n"
-        "LastWords(sys.argv[1])\n"
+        "ExitRecord(sys.argv[1])\n"
         "os._exit(7)",
         str(tmp_path),
     )
@@ -377,30 +377,30 @@ def test_a_full_disk_does_not_prevent_the_end(tmp_path, python):
         ("1 / 0", Ending(EndKind.EXITED, exit_code=1, message=REPLACED)),  # an error there doesn't keep it from ending
     ],
 )
-def test_a_worker_asked_for_last_words_ends(tmp_path, python, says, ending):
+def test_a_worker_asked_for_exit_record_ends(tmp_path, python, says, ending):
     process = python(
         "import sys, threading\n"
         "from raylaunch.errors import Ending, EndKind\n"
-        "from raylaunch.rank.last_words import LastWords\n"
-        f"LastWords(sys.argv[1]).leave_when_asked(lambda: {says})\n"
+        "from raylaunch.protocol.exit_record import ExitRecord\n"
+        f"ExitRecord(sys.argv[1]).leave_when_asked(lambda: {says})\n"
         "print('up', flush=True)\n"
         "threading.Event().wait()",
         str(tmp_path),
     )
     assert process.stdout.readline() == "up\n"
     who = identity(process)
-    assert ask_for_last_words(str(tmp_path), who)
+    assert request_exit(str(tmp_path), who)
     assert process.wait(10) == 1
-    assert read_last_words(str(tmp_path), who) == ending
-    assert not ask_for_last_words(str(tmp_path), who)
-    forget_last_words(str(tmp_path), who)
+    assert read_exit_record(str(tmp_path), who) == ending
+    assert not request_exit(str(tmp_path), who)
+    forget_exit_record(str(tmp_path), who)
     assert not list(tmp_path.iterdir())
 
 
-def test_malformed_last_words_are_ignored(tmp_path):
+def test_malformed_exit_record_are_ignored(tmp_path):
     (tmp_path / "1-2.txt").write_bytes(b"\xff\xfe raylaunch: exit soon: never\nFatal Python error: Nonsense\n")
-    assert read_last_words(str(tmp_path), Process(1, 2)) is None
-    assert read_last_words(str(tmp_path / "nowhere"), Process(1, 2)) is None
+    assert read_exit_record(str(tmp_path), Process(1, 2)) is None
+    assert read_exit_record(str(tmp_path / "nowhere"), Process(1, 2)) is None
 
 
 def test_only_the_standard_library_is_imported(python):
@@ -413,7 +413,7 @@ def test_missing_descriptors_do_not_count_as_an_end(python):
     process = python(
         "import os, resource\n"
         "from raylaunch.coordinator.commands import Process\n"
-        "from raylaunch.node.processes import Watch; from raylaunch.linux import start_time\n"
+        "from raylaunch.node.processes import Watch; from raylaunch.protocol.linux import start_time\n"
         "myself = Process(os.getpid(), start_time(os.getpid()))\n"
         "resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))\n"
         "Watch(myself)"
@@ -422,14 +422,14 @@ def test_missing_descriptors_do_not_count_as_an_end(python):
     assert "Too many open files" in errors
 
 
-def test_a_process_with_a_pending_sigkill_is_doomed():
+def test_a_process_with_a_pending_sigkill_is_exiting():
     with subprocess.Popen(["sleep", "60"]) as child:
         watch = Watch(Process(child.pid, start_time(child.pid)))
-        assert not watch.doomed()
+        assert not watch.exiting()
         child.kill()
-        assert watch.doomed()
+        assert watch.exiting()
         child.wait()
-        assert watch.doomed()
+        assert watch.exiting()
         watch.close()
 
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from raylaunch.node.rank_requests import RankRequests
-from raylaunch.spec import make_spec
+from raylaunch.options import make_spec
 
 
 def test_systemd_does_not_delete_the_folder(tmp_path: Path):

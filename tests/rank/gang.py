@@ -26,8 +26,9 @@ import torch.distributed as dist
 
 from raylaunch.context import Context
 from raylaunch.coordinator.commands import Assignment
-from raylaunch.rank.env import rank_env
-from raylaunch.rank.process_group import JoinError, is_collateral, join, leave, open_store
+from raylaunch.protocol.collateral import JoinError, is_collateral
+from raylaunch.protocol.env import rank_env
+from raylaunch.rank.process_group import join, leave, open_store
 from raylaunch.rank.train_function import run_function
 
 HOST = "127.0.0.1"

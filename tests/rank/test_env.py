@@ -9,7 +9,7 @@ import pytest
 
 from raylaunch.coordinator.commands import Assignment
 from raylaunch.errors import ConfigError
-from raylaunch.rank.env import (
+from raylaunch.protocol.env import (
     DEFAULT_COPY_ENV,
     check_env,
     copied_env,

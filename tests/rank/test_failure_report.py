@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from raylaunch.errors import Ending, EndKind
-from raylaunch.rank import failure_report
-from raylaunch.rank.failure_report import explain_ending
+from raylaunch.protocol import failure_report
+from raylaunch.protocol.failure_report import explain_ending
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
 GLOO = "RuntimeError: [/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:553] Connection closed by peer [10.0.0.1]:1"

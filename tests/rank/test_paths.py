@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from raylaunch.rank.paths import is_safe, make_private, make_rank_folder, remove_old_logs
+from raylaunch.protocol.paths import is_safe, make_private, make_rank_folder, remove_old_logs
 
 
 def test_a_private_folder_is_this_users_alone(tmp_path):

@@ -96,7 +96,8 @@ def test_own_errors_are_raised_unchanged(play):
 def test_without_torch_nothing_is_collateral(python):
     program = """
 import socket, sys
-from raylaunch.rank.process_group import JoinError, is_collateral, leave
+from raylaunch.rank.process_group import leave
+from raylaunch.protocol.collateral import JoinError, is_collateral
 leave()
 left, right = socket.socketpair()
 right.close()

@@ -12,8 +12,8 @@ import pytest
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from raylaunch.rank.profiler import TraceRecorder, trace_path
-from raylaunch.step_file import open_page, request_trace
+from raylaunch.protocol.control_page import open_page, request_trace, trace_path
+from raylaunch.rank.profiler import TraceRecorder
 
 
 @pytest.fixture
@@ -65,8 +65,9 @@ def test_a_rank_may_end_during_a_trace(tmp_path):
     program = """
 import sys, torch
 from pathlib import Path
-from raylaunch.rank.profiler import TraceRecorder, trace_path
-from raylaunch.step_file import open_page, request_trace
+from raylaunch.rank.profiler import TraceRecorder
+from raylaunch.protocol.control_page import trace_path
+from raylaunch.protocol.control_page import open_page, request_trace
 path = Path(sys.argv[1])
 recorder = TraceRecorder(open_page(path), trace_path(path))
 request_trace(path, 1000)

@@ -18,8 +18,8 @@ import torch
 
 from raylaunch.context import Context, Notice, get_context
 from raylaunch.errors import ConfigError
+from raylaunch.protocol.control_page import read_steps, write_notice, write_requests
 from raylaunch.rank.progress import _count_steps
-from raylaunch.step_file import read_steps, write_notice, write_requests
 
 
 @pytest.fixture

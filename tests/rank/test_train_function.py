@@ -13,8 +13,10 @@ import pytest
 import ray.cloudpickle
 from facts import facts
 
+from raylaunch.driver.call import check_call, dump
 from raylaunch.errors import ConfigError, EndKind
-from raylaunch.rank.train_function import EXCEPTION_LIMIT, PayloadError, check_call, dump, load, run_function
+from raylaunch.protocol.function_file import PayloadError, load
+from raylaunch.rank.train_function import EXCEPTION_LIMIT, run_function
 
 dumps = ray.cloudpickle.dumps
 

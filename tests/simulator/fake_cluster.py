@@ -16,7 +16,7 @@ from typing import Any
 
 from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
-from raylaunch.errors import UNFIT, Ending, EndKind
+from raylaunch.errors import UNHEALTHY, Ending, EndKind
 from simulator.fake_parts import (
     CONNECTION_CLOSED,
     GROUP_TIMEOUT,
@@ -161,7 +161,7 @@ class FakeCluster:
             self.cannot_work -= 1
             self.fail(worker, Ending(EndKind.CANNOT_WORK, message="torch is 2.12 here, 2.13 there", fatal=True))
         elif worker.checked and self.bad_nodes.get(worker.node, 0) > 4:  # the check doesn't find everything
-            self.fail(worker, Ending(EndKind.CANNOT_WORK, error_type=UNFIT, message="GPU 3 computes wrong results"))
+            self.fail(worker, Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="GPU 3 computes wrong results"))
         elif self.start_fails > 0:
             self.start_fails -= 1
             if self.clock.rng.random() < 0.5:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.commands import RequestBundles
-from raylaunch.spec import RunSpec
+from raylaunch.options import RunSpec
 from simulator.fake_parts import FakeClock, FakeGroup, FakeNode, FakeWorker
 
 

@@ -22,8 +22,8 @@ def check(coordinator: Coordinator) -> None:
     _check_bundles(cluster)
     _check_workers(coordinator)
     _check_members(coordinator)
-    # Bundles of the minimum on unfit nodes stay reserved, and others are requested in their place.
-    spare = spec.bounds.min_units if any(node.unfit or node.exclusions for node in cluster.nodes.values()) else 0
+    # Bundles of the minimum on unhealthy nodes stay reserved, and others are requested in their place.
+    spare = spec.bounds.min_units if any(node.unhealthy or node.exclusions for node in cluster.nodes.values()) else 0
     allowed = spec.bounds.max_units + spare
     assert cluster.asked <= allowed, f"{cluster.asked} bundles asked for, {allowed} allowed"
     minimum = [group for group in cluster.groups.values() if group.minimum]
@@ -104,7 +104,7 @@ def _check_workers(coordinator: Coordinator) -> None:
 def _check_held(cluster: ClusterState) -> None:
     """Check that between runs every slot has a spare, or will have one."""
     for bundle in cluster.bundles():
-        fit = bundle.placed and not (cluster.nodes[bundle.node].lost or cluster.nodes[bundle.node].unfit)
+        fit = bundle.placed and not (cluster.nodes[bundle.node].lost or cluster.nodes[bundle.node].unhealthy)
         for slot in bundle.slots:
             occupied = slot.spare is not None or slot.due_at is not None or slot.given_up
             assert occupied or not fit, f"a slot of bundle {bundle.index} of group {bundle.group.id} is empty"

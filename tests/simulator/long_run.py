@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from raylaunch.coordinator import events as e
+from raylaunch.coordinator.journal import Journal
 from raylaunch.coordinator.machine import Coordinator
 from raylaunch.coordinator.phase import Phase
 from raylaunch.errors import Ending
-from raylaunch.journal import Journal
-from raylaunch.spec import RunSpec
+from raylaunch.options import RunSpec
 from simulator.fake_cluster import FakeCluster
 from simulator.fake_faults import FakeFaults
 from simulator.fake_parts import FakeGeneration, FakeWorker

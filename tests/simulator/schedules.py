@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field, replace
 
-from raylaunch.spec import Bounds, RunSpec, Timeouts
+from raylaunch.options import Bounds, RunSpec, Timeouts
 
 #: No fault begins later than this, in virtual seconds; so every run must end. Most begin much earlier.
 FAULTS_END = 60.0

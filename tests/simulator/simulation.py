@@ -271,7 +271,7 @@ class _Run:
         if decision.generation > before:
             self._check_spread(decision)
             self._judge_growth()
-            left_out = self.coordinator.cluster.unfit & {w.node for w in self._members()}
+            left_out = self.coordinator.cluster.unhealthy & {w.node for w in self._members()}
             assert not left_out, f"ranks start on nodes {left_out}, which are left out"
         self.faults.on_phase(phase.name)
 
@@ -283,7 +283,7 @@ class _Run:
         machine, spec, now = self.coordinator, self.schedule.spec, self.cluster.clock.now
         wanting = machine.phase is Phase.RUNNING and spec.grow and machine.world_size < spec.bounds.max_workers
         # Ray brings lost bundles of the minimum back all or none, and growth waits for them.
-        wanting = wanting and not machine.cluster.minimum_pending and not machine.cluster.unfit
+        wanting = wanting and not machine.cluster.minimum_pending and not machine.cluster.unhealthy
         wanting = wanting and not machine.collected  # ranks that have finished aren't started again
         if machine.highest_step >= 0:  # ranks that make no steps yet are left alone
             wanting = wanting and machine.reported is not None and machine.reported.generation == machine.generation

@@ -14,8 +14,8 @@ from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.machine import Decision
 from raylaunch.coordinator.phase import Phase
-from raylaunch.errors import UNFIT, EndKind
-from raylaunch.spec import RunSpec
+from raylaunch.errors import UNHEALTHY, EndKind
+from raylaunch.options import RunSpec
 
 #: A failure of this kind, unless it is collateral, is a root cause.
 _EXPLAINS_ITSELF = frozenset({EndKind.RAISED, EndKind.EXITED, EndKind.SIGNALED, EndKind.OUT_OF_MEMORY})
@@ -181,7 +181,7 @@ class Witness:
         if seen is None:
             return False
         if isinstance(event, (e.WorkerFailed, e.WorkerLost)) and (
-            event.ending.fatal or event.ending.error_type == UNFIT
+            event.ending.fatal or event.ending.error_type == UNHEALTHY
         ):
             return False  # it may still show what ended the generation, or that a node must be left out
         if isinstance(event, e.WorkerLost):
@@ -239,7 +239,9 @@ class Witness:
         self.all_groups.add(command.group)
         self.groups[command.group] = command.bundles
         total = sum(self.groups.values())
-        allowed = bounds.max_units + bounds.min_units  # others may be requested in the place of those on unfit nodes
+        allowed = (
+            bounds.max_units + bounds.min_units
+        )  # others may be requested in the place of those on unhealthy nodes
         assert total <= allowed, f"{total} bundles asked for, {allowed} allowed"
 
     def _see_ReleaseBundles(self, command: c.ReleaseBundles, _: e.Event) -> None:

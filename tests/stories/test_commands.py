@@ -13,7 +13,7 @@ from drivers import Driver
 from harness import eventually, nothing_is_left, runs
 
 from raylaunch import EndKind, Timeouts
-from raylaunch.command import Entry, Logs, RankCommand, Streams
+from raylaunch.protocol.command import Entry, Logs, RankCommand, Streams
 
 #: Steps until a file exists; reports its progress by creating files.
 STEPS = """
@@ -280,8 +280,8 @@ def test_teed_ranks_have_prefixes_and_redirected_none(one_node, start_command, s
 #: A driver in its own process, whose ranks run the given script.
 DRIVER = """
 from raylaunch.driver.session import Setup, launch_command
-from raylaunch.command import RankCommand, Entry, Logs
-from raylaunch.spec import make_spec
+from raylaunch.protocol.command import RankCommand, Entry, Logs
+from raylaunch.options import make_spec
 
 spec = make_spec(num_workers=2, spares=0, run_id=run_id, timeouts=raylaunch.Timeouts(stop=float(sys.argv[5])))
 setup = Setup(("torch",), None, (), None, log_dir)

@@ -13,7 +13,7 @@ from harness import eventually, runs
 from steps import step_until
 
 from raylaunch.driver import placement
-from raylaunch.spec import make_spec
+from raylaunch.options import make_spec
 from raylaunch.testing.cluster import LocalCluster
 from raylaunch.testing.surroundings import sigterm_untouched
 

@@ -17,10 +17,11 @@ from harness import actor_pids, eventually, runs
 from steps import any_rank
 
 import raylaunch
-from raylaunch import EndKind, RunFailedError, journal
+from raylaunch import EndKind, RunFailedError
+from raylaunch.coordinator import journal
 from raylaunch.coordinator.events import Tick
 from raylaunch.driver.nodes import NodeLink, Nodes
-from raylaunch.node.protocol import AgentReport
+from raylaunch.protocol.messages import AgentReport
 
 
 def train_until(gate: Path, harm: str = "") -> tuple[int, int, int]:

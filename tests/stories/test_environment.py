@@ -16,7 +16,7 @@ import pytest
 from harness import CONDA, eventually
 
 import raylaunch
-from raylaunch.command import Entry, RankCommand
+from raylaunch.protocol.command import Entry, RankCommand
 
 #: A node with 4 CPUs and 4 GPUs, and one with 2 CPUs and 2 GPUs; lives until its stdin is closed.
 CLUSTER = """

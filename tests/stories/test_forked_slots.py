@@ -14,7 +14,7 @@ from steps import step_until
 
 import raylaunch
 from raylaunch import EndKind, Timeouts
-from raylaunch.linux import PARENT, stat_fields
+from raylaunch.protocol.linux import PARENT, stat_fields
 
 pytestmark = pytest.mark.slow
 

@@ -16,8 +16,8 @@ from steps import step_until
 
 import raylaunch
 from raylaunch import EndKind, Timeouts
+from raylaunch.cli.stacks import stacks_here
 from raylaunch.coordinator.commands import Process
-from raylaunch.monitor.stacks import stacks_here
 
 pytestmark = pytest.mark.slow
 

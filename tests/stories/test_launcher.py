@@ -19,14 +19,15 @@ from steps import any_rank, step_until
 from test_coordinator_dies import kill_coordinator
 
 import raylaunch
-from raylaunch import ConfigError, LauncherClosedError, RunFailedError, Timeouts, journal, ray_private
+from raylaunch import ConfigError, LauncherClosedError, RunFailedError, Timeouts, ray_private
+from raylaunch.coordinator import journal
 from raylaunch.coordinator.actor import NAMESPACE
 from raylaunch.coordinator.run_status import Activity
 from raylaunch.driver.executor import Executor
 from raylaunch.driver.session import Session, Setup
 from raylaunch.driver.signals import ONE_REQUEST_SECONDS
 from raylaunch.driver.status_publisher import published
-from raylaunch.spec import make_spec
+from raylaunch.options import make_spec
 
 
 @pytest.fixture

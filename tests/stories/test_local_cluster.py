@@ -18,7 +18,7 @@ from steps import step_until
 
 import raylaunch
 from raylaunch import ConfigError
-from raylaunch.console_logging import InThread
+from raylaunch.driver.console_logging import InThread
 from raylaunch.testing import LocalCluster
 from raylaunch.testing.cluster import _run_threads
 

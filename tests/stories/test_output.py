@@ -14,10 +14,10 @@ import pytest
 import ray
 import torch.distributed as dist
 
-from raylaunch.command import Logs
 from raylaunch.driver.console import Console
 from raylaunch.driver.nodes import NodeLink, Nodes
 from raylaunch.node.rank_output import Source
+from raylaunch.protocol.command import Logs
 
 
 @pytest.mark.slow

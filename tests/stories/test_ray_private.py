@@ -15,7 +15,7 @@ from harness import LONGEST, eventually
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private
-from raylaunch.rank.paths import log_root
+from raylaunch.protocol.paths import log_root
 
 pytestmark = pytest.mark.matrix
 

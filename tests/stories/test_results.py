@@ -12,7 +12,7 @@ from harness import leftovers
 from steps import step_until
 
 import raylaunch
-from raylaunch import journal
+from raylaunch.coordinator import journal
 
 MEGABYTE = 1_000_000
 

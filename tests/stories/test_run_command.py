@@ -18,8 +18,8 @@ from command_lines import PRELUDE, SEES, CommandLine, said
 from facts import facts
 from harness import LONGEST, eventually, runs
 
+from raylaunch.cli.history import History
 from raylaunch.driver.signals import ONE_REQUEST_SECONDS
-from raylaunch.monitor.history import History
 
 LAUNCH = ("raylaunch.launch",)
 

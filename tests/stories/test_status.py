@@ -23,11 +23,11 @@ from harness import LONGEST, cli, eventually
 
 import raylaunch
 from raylaunch import ConfigError, RunStoppedError, Timeouts
+from raylaunch.cli.grafana import alert_rules, dashboard
 from raylaunch.coordinator.actor import NAMESPACE, actor_name
 from raylaunch.coordinator.costs import Costs
 from raylaunch.coordinator.run_status import Activity, IdleRanks, NodeRanks, RunStatus, StatusMessage
 from raylaunch.driver.status_publisher import _put, forget, published
-from raylaunch.monitor.grafana import alert_rules, dashboard
 
 
 def train(folder: str) -> None:
@@ -240,7 +240,7 @@ def test_a_dead_driver_is_seen(two_nodes, tmp_path, monkeypatch):
     script = """
 def train():
     if raylaunch.get_context().generation == 1:
-        print("the last words", flush=True)
+        print("the exit record", flush=True)
         os._exit(3)
     say("training")
     time.sleep(1000)
@@ -253,11 +253,11 @@ raylaunch.run(train, log_dir=os.path.relpath(log_dir), run_id=run_id)
     finally:
         driver.end()
     eventually(lambda: status(two_nodes, driver.run_id)["state"] == "died", "the driver's death is seen")
-    assert command(two_nodes, "logs", driver.run_id, "--generation", "1") == "the last words\n"
+    assert command(two_nodes, "logs", driver.run_id, "--generation", "1") == "the exit record\n"
     monkeypatch.setenv("RAY_ADDRESS", two_nodes.address)
     elsewhere = [sys.executable, "-c", ELSEWHERE, str(driver.log_dir)]
     page = tmp_path / "page.html"
     subprocess.run([*elsewhere, "report", driver.run_id, "-o", str(page)], check=True)
-    assert "the last words" in page.read_text()
+    assert "the exit record" in page.read_text()
     replayed = subprocess.run([*elsewhere, "replay", driver.run_id], check=True, stdout=subprocess.PIPE, text=True)
     assert "reproduced" in replayed.stdout

@@ -1,0 +1,273 @@
+"""`raylaunch doctor`: checks whether a cluster is ready for runs, and says what to do if it isn't."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import os
+import sys
+import threading
+import time
+import uuid
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import ray
+import ray.exceptions
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from raylaunch import ray_private
+from raylaunch.api import run
+from raylaunch.cli.node_probe import TORCH_SECONDS, Facts, NodeProbe
+from raylaunch.cli.runs import connected
+from raylaunch.coordinator.handlers import differences
+from raylaunch.driver.status_publisher import forget
+from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, short_id
+from raylaunch.options import Timeouts
+from raylaunch.protocol.versions import versions
+
+#: The longest time that all checks may take together, in seconds. On a healthy cluster they take about 15.
+LIMIT_SECONDS = 300.0
+#: How long a node may take to answer, in seconds. Ray starts a process there, and that may import torch.
+NODE_SECONDS = TORCH_SECONDS + 10
+#: The number of other nodes to which each node connects.
+PEERS = 8
+#: How long the phases of a test run may take.
+TIMEOUTS = Timeouts(placement=15, start=90, process_group=30, hang=30, stop=1)
+#: The free memory, free disk and open files that a node should have: chosen values. Docker's /dev/shm has 64 MB.
+SHM_BYTES, DISK_BYTES, OPEN_FILES = 1 << 30, 5 << 30, 4096
+#: How many nodes one line names.
+NAMED = 3
+
+
+@dataclasses.dataclass(frozen=True)
+class Check:
+    """The result of a check. `raylaunch doctor --json` prints its fields."""
+
+    name: str
+    #: None: the check was skipped.
+    ok: bool | None
+    found: str
+    #: What to do; "": nothing.
+    remedy: str = ""
+
+    def __str__(self) -> str:
+        state = {True: "ok", False: "FAILED", None: "skipped"}[self.ok]
+        return f"{state:8}{self.name:16}{self.found}{f' -> {self.remedy}' if self.remedy else ''}"
+
+
+@contextlib.contextmanager
+def time_limit(seconds: float) -> Iterator[None]:
+    """End this process if the block takes longer. Ray then ends everything that the process has started."""
+
+    def give_up() -> None:
+        text = f"raylaunch doctor: stopped after {seconds:g} s: the cluster doesn't answer; `ray status` may show more"
+        print(text, file=sys.stderr, flush=True)  # noqa: T201 - the command's output
+        os._exit(1)
+
+    timer = threading.Timer(seconds, give_up)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+def examine() -> Iterator[Check]:
+    """Carry out all checks. Yields each result as soon as it is known."""
+    logging.getLogger("raylaunch").addHandler(logging.NullHandler())  # hides the log messages of the test runs
+    try:
+        with connected():
+            yield from _examine()
+    except ConfigError as error:
+        yield Check("cluster", False, str(error))
+
+
+def _examine() -> Iterator[Check]:
+    nodes = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]}
+    probes: dict[str, Any] = {}
+    for node in nodes:
+        where = NodeAffinitySchedulingStrategy(node, soft=False)
+        probe: Any = ray.remote(NodeProbe)
+        probes[node] = probe.options(num_cpus=0, scheduling_strategy=where).remote()
+    counts = {node: int(about["Resources"].get("GPU", 0)) for node, about in nodes.items()}
+    facts, errors = _ask({node: probe.facts.remote(counts[node]) for node, probe in probes.items()})
+    names = {node: f"{short_id(node)} ({about['NodeManagerAddress']})" for node, about in nodes.items()}
+    yield _cluster(names, errors)
+    token = ray_private.token_required()
+    yield Check(
+        "authentication",
+        ok=True,
+        found="this process has the token that the cluster requires"
+        if token
+        else "the cluster requires no token: anyone who can reach its ports can use it",
+    )
+    if not facts:
+        return
+    yield from compare(list(facts.values()), versions())
+    yield _connections({node: probes[node] for node in facts}, names)
+    probes = {node: probes[node] for node in facts}
+    places = sum(bool(nodes[node]["Resources"].get("CPU")) for node in facts)
+    yield _all_reduce("gloo", max(2, places), "STRICT_SPREAD" if places > 1 else "PACK", probes, errors)
+    gpus = sum(counts[node] for node in facts)
+    if gpus:
+        used = gpus - sum(int(free.get("GPU", 0)) for free in ray_private.free_resources().values())
+        if any(map(missing_gpus, facts.values())):
+            yield Check("NCCL", None, "torch can't use all GPUs")
+        elif used > 0:
+            yield Check("NCCL", None, f"{used} of {gpus} GPUs are in use", "try again when they are free")
+        else:
+            yield _all_reduce("nccl", gpus, "PACK", probes, errors)
+
+
+def _ask(calls: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the answers of the nodes that answer in time, and the errors of the others."""
+    nodes = {call: node for node, call in calls.items()}
+    answered, silent = ray.wait(list(nodes), num_returns=len(nodes), timeout=NODE_SECONDS)
+    answers: dict[str, Any] = {}
+    errors = {nodes[call]: f"no answer within {NODE_SECONDS:g} s" for call in silent}
+    for call in answered:
+        try:
+            answers[nodes[call]] = ray.get(call)
+        except ray.exceptions.RayError as error:
+            errors[nodes[call]] = str(error).strip().splitlines()[-1]
+    return answers, errors
+
+
+def _cluster(names: Mapping[str, str], errors: Mapping[str, str]) -> Check:
+    if not errors:
+        return Check("cluster", True, f"{_count(names, 'node')} at {ray.get_runtime_context().gcs_address}")
+    remedy = "restart Ray there, with the same Python packages as here; look at its log raylet.out"
+    return Check("cluster", False, _named({names[node]: error for node, error in errors.items()}), remedy)
+
+
+def compare(facts: Sequence[Facts], here: Mapping[str, str]) -> Iterator[Check]:
+    """Check the facts about each node. `here`: the versions of this process."""
+
+    def check(name: str, problem: Callable[[Facts], str], found: str, remedy: str) -> Check:
+        bad = {f"{short_id(one.node)} ({one.host})": text for one in facts if (text := problem(one))}
+        return Check(name, False, _named(bad), remedy) if bad else Check(name, True, found)
+
+    same = ", ".join([f"{name} {version}" for name, version in here.items()])
+    yield check(
+        "versions",
+        lambda one: differences(here, one.versions),
+        f"{same} everywhere",
+        "install the same versions on all nodes",
+    )
+    total = sum(one.ray_gpus for one in facts)
+    yield check(
+        "GPUs",
+        missing_gpus,
+        f"{total}, which torch sees too" if total else "none",
+        "look at `nvidia-smi` there, and whether torch was built for this version of CUDA",
+    )
+    yield check(
+        "/dev/shm",  # noqa: S108 - its name
+        lambda one: f"{_gigabytes(one.free_shm)} free" if one.free_shm < SHM_BYTES else "",
+        f"at least {_gigabytes(min(one.free_shm for one in facts))} free",
+        "start the container with a larger --shm-size; in Kubernetes mount an emptyDir with medium: Memory",
+    )
+    yield check(
+        "open files",
+        lambda one: f"at most {one.open_files}" if one.open_files < OPEN_FILES else "",
+        f"at least {min(one.open_files for one in facts)} per process",
+        "run `ulimit -n 65536` before `ray start`",
+    )
+    yield check(
+        "log disk",
+        lambda one: f"{_gigabytes(one.free_disk)} free for {one.log_root}" if one.free_disk < DISK_BYTES else "",
+        f"at least {_gigabytes(min(one.free_disk for one in facts))} free",
+        "free some space, or choose another disk with log_dir or --log-dir",
+    )
+
+
+def missing_gpus(one: Facts) -> str:
+    """Return why torch can't use all GPUs that Ray counts on a node, or ""."""
+    seen = one.torch_gpus
+    short = seen if isinstance(seen, str) else f"torch sees {seen}" if seen < one.ray_gpus else ""
+    return f"{short}, Ray counts {one.ray_gpus}" if short else ""
+
+
+def _connections(probes: Mapping[str, Any], names: Mapping[str, str]) -> Check:
+    """Check TCP connections from each node to `PEERS` others."""
+    doors, errors = _ask({node: probe.listen.remote() for node, probe in probes.items()})
+    nodes = list(doors)
+    peers = {
+        node: {names[peer]: doors[peer] for peer in [*nodes[number + 1 :], *nodes[:number]][:PEERS]}
+        for number, node in enumerate(nodes)
+    }
+    answers, more = _ask({node: probes[node].unreachable.remote(peers[node]) for node in nodes})
+    bad = {
+        f"from {names[node]}": f"no connection to {', '.join(found[:NAMED])}"
+        for node, found in answers.items()
+        if found
+    }
+    bad.update({names[node]: error for node, error in (errors | more).items()})
+    if bad:
+        return Check("TCP", False, _named(bad), "open all ports between the nodes: runs use free ones")
+    return Check("TCP", True, "every node reaches the others" if len(nodes) > 1 else "there is only one node")
+
+
+def _all_reduce(backend: str, ranks: int, strategy: str, probes: Mapping[str, Any], excluded: Iterable[str]) -> Check:
+    """Check an all-reduce in a separate run, and remove the run's status and logs."""
+    run_id, name = f"doctor-{uuid.uuid4().hex[:8]}", {"gloo": "gloo", "nccl": "NCCL"}[backend]
+    began = time.monotonic()
+    try:
+        values = run(
+            add_up,
+            num_workers=ranks,
+            use_gpu=backend == "nccl",
+            resources_per_worker={"CPU": 0.001},
+            placement_strategy=strategy,
+            exclude_nodes=tuple(excluded),
+            backend=backend,
+            max_restarts=0,
+            spares=0,
+            timeouts=TIMEOUTS,
+            run_id=run_id,
+        )
+        found = f"{ranks} ranks completed an all-reduce {time.monotonic() - began:.0f} s after the start"
+        wrong = any(value != ranks for value in values)
+        return Check(name, not wrong, f"{found}; its sum is wrong" if wrong else found)
+    except PlacementTimeout as error:
+        return Check(name, None, error.message.splitlines()[0], "try again when the cluster has room")
+    except (RunFailedError, ConfigError) as error:
+        remedy = f"set {backend.upper()}_SOCKET_IFNAME to the name of the network interface"
+        remedy += "; NCCL_DEBUG=INFO shows more" if backend == "nccl" else ""
+        return Check(name, False, str(error).splitlines()[0], remedy)
+    finally:
+        forget(run_id)
+        _ask({node: probe.remove_logs.remote(run_id) for node, probe in probes.items()})
+
+
+def add_up() -> float:
+    """Return the number of ranks, by an all-reduce."""
+    import torch
+
+    total = torch.ones(1, device="cuda" if torch.distributed.get_backend() == "nccl" else "cpu")
+    torch.distributed.all_reduce(total)
+    return float(total.item())
+
+
+def _named(problems: Mapping[str, str]) -> str:
+    """Return a text that lists each problem once, with the first nodes that have it."""
+    places: dict[str, list[str]] = defaultdict(list)
+    for place, problem in problems.items():
+        places[problem].append(place)
+    texts = []
+    for problem, where in places.items():
+        more = f" and {len(where) - NAMED} more" if len(where) > NAMED else ""
+        texts.append(f"{', '.join(where[:NAMED])}{more}: {problem}")
+    return "; ".join(texts)
+
+
+def _count(things: Mapping[str, Any], what: str) -> str:
+    return f"{len(things)} {what}{'s'[: len(things) != 1]}"
+
+
+def _gigabytes(size: int) -> str:
+    return f"{size / (1 << 30):.1f} GiB"

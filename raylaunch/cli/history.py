@@ -1,0 +1,267 @@
+"""The history of a run, built from its journal.
+
+The events are replayed with the coordinator, so the history shows its state and decisions at each moment. Times are in
+seconds since the epoch.
+"""
+
+from __future__ import annotations
+
+import enum
+import itertools
+from dataclasses import dataclass, field
+
+from raylaunch.coordinator import events as e
+from raylaunch.coordinator import journal
+from raylaunch.coordinator.commands import Finish, Promote
+from raylaunch.coordinator.costs import Costs
+from raylaunch.coordinator.machine import Coordinator, Decision
+from raylaunch.coordinator.phase import Phase
+from raylaunch.coordinator.root_cause import Incident
+from raylaunch.errors import Failure, InternalError
+from raylaunch.options import RunSpec
+
+#: The largest number of points in the curve of steps.
+CURVE_POINTS = 2000
+
+
+class Stage(str, enum.Enum):
+    """What a run is doing, as reports show it."""
+
+    WAITING = "waiting for room"
+    STARTING = "starting workers"
+    FORMING = "forming the group"
+    TRAINING = "training"
+    ENDING = "ending"
+
+
+_STAGES = {
+    Phase.RENDEZVOUS: Stage.STARTING,
+    Phase.PINGING: Stage.STARTING,
+    Phase.FORMING: Stage.FORMING,
+    Phase.RUNNING: Stage.TRAINING,
+    Phase.STOPPING: Stage.ENDING,
+    Phase.SETTLING: Stage.ENDING,
+}
+
+
+@dataclass
+class Generation:
+    """One generation, from the beginning of its rendezvous."""
+
+    number: int
+    began: float
+    ended: float
+    #: When its ranks were assigned, and when all of them had joined; 0: never.
+    assigned: float = 0.0
+    formed: float = 0.0
+    #: The time in each stage, in seconds.
+    spent: dict[Stage, float] = field(default_factory=lambda: dict.fromkeys(Stage, 0.0))
+    world_size: int = 0
+    #: The ranks of each node.
+    ranks: dict[str, range] = field(default_factory=dict)
+    #: The last step that it has reported; -1: none.
+    step: int = -1
+    repeated_steps: int = 0
+    #: The planned change that ended it; "": it ended with a failure or with the run.
+    planned: str = ""
+
+
+@dataclass
+class FailureRecord:
+    """Failures that belong together, and what they cost."""
+
+    at: float
+    #: The generation that they ended; 0: none had been formed.
+    generation: int
+    cause: Failure
+    #: A sentence about the cause.
+    text: str
+    #: The time without training that it caused, in seconds, and the number of repeated steps.
+    seconds: float = 0.0
+    repeated_steps: int = 0
+
+
+@dataclass
+class Exclusion:
+    """A period in which the run didn't use a node."""
+
+    node: str
+    began: float
+    why: str
+    ended: float | None = None
+
+
+@dataclass
+class NodeRecord:
+    """A node that the run has used."""
+
+    id: str
+    host: str
+    lost: bool
+    drained: bool
+
+
+@dataclass
+class RunRecord:
+    """One run. A launcher's journal has several."""
+
+    spec: RunSpec
+    began: float
+    ended: float
+    costs: Costs = field(default_factory=Costs)
+    #: None: the journal has no end of the run.
+    finish: Finish | None = None
+    #: The highest step, and the total number that the program has reported; -1 and 0: not known.
+    step: int = -1
+    total_steps: int = 0
+
+
+class History:
+    """The history of the run or launcher in a journal. Raises OSError, ValueError."""
+
+    def __init__(self, path: str) -> None:
+        header = journal.read_header(path)
+        if header is None:
+            raise ValueError(f"{path}: the journal is empty")
+        self.path = path
+        self.header = header
+        self.runs: list[RunRecord] = []
+        self.generations: list[Generation] = []
+        self.failures: list[FailureRecord] = []
+        self.exclusions: list[Exclusion] = []
+        #: The steps that were reported, with their times. Not all of them.
+        self.curve: list[tuple[float, int]] = []
+        self.began = self.ended = 0.0
+        self._epoch = header.time - header.clock
+        self._coordinator = Coordinator()
+        self._hosts: dict[str, str] = {}
+        self._stage: Stage | None = None
+        self._open: dict[int, Incident] = {}
+        self._left_out: set[str] = set()
+        self._repeated_before = 0
+        for entry in journal.read(path):
+            if entry.event is not None:
+                self._replay(entry.event)
+        if not self.runs:
+            raise ValueError(f"{path}: no run was requested")
+        for incident in self._open.values():
+            self._add_failure(incident)
+        if self.runs[-1].finish is None:
+            self.runs[-1].costs = self._coordinator.costs
+        self.failures.sort(key=lambda failure: failure.at)
+        self._share_costs()
+
+    @property
+    def nodes(self) -> list[NodeRecord]:
+        """All nodes that the run has used, in this order."""
+        nodes = self._coordinator.cluster.nodes.values()
+        return [NodeRecord(one.id, self._hosts.get(one.id, ""), one.lost, one.draining) for one in nodes]
+
+    @property
+    def spent(self) -> dict[Stage, float]:
+        """The time that the run was in each stage, in seconds."""
+        return {stage: sum(generation.spent[stage] for generation in self.generations) for stage in Stage}
+
+    def run_at(self, at: float) -> RunRecord:
+        """Return the run that was going on at this time."""
+        return next((run for run in reversed(self.runs) if run.began <= at), self.runs[0])
+
+    def _replay(self, event: e.Event) -> None:
+        c = self._coordinator
+        leaving = c.leaving
+        try:
+            decision = c.handle(event)
+        except InternalError:  # the driver has reported it, and the run has gone on
+            return
+        now = event.at + self._epoch
+        self.began = self.began or now
+        if self._stage is not None:
+            self.generations[-1].spent[self._stage] += now - self.ended
+            self.generations[-1].ended = now
+        self.ended = now
+        if isinstance(event, e.RunRequested):
+            self.runs.append(RunRecord(event.spec, now, now))
+        elif isinstance(event, e.WorkerStarted):
+            self._hosts[event.node] = event.host
+        elif isinstance(event, e.StepReached):
+            self._add_steps(event)
+        self._follow(decision, "" if leaving is None else leaving.reason)
+        if self.runs and self.runs[-1].finish is None:
+            self.runs[-1].ended = now
+        for command in decision.commands:
+            if isinstance(command, Finish):
+                self.runs[-1].finish, self.runs[-1].costs = command, command.costs
+        self._watch_failures()
+        self._watch_exclusions()
+
+    def _follow(self, decision: Decision, leaving: str) -> None:
+        """Update the current generation after a decision, or begin the next one."""
+        c = self._coordinator
+        self._stage = _STAGES.get(c.phase)
+        if self._stage is None:
+            return
+        if c.phase is Phase.RENDEZVOUS and c.gathering.short_of == "room":
+            self._stage = Stage.WAITING
+        number = c.generation + (c.phase in (Phase.RENDEZVOUS, Phase.PINGING))
+        if not self.generations or self.generations[-1].number != number:
+            failed = c.incident is not None and c.incident.generation == number - 1
+            if self.generations and leaving and not failed and decision.before is not Phase.HELD:
+                self.generations[-1].planned = leaving
+            self.generations.append(Generation(number, self.ended, self.ended))
+            self._repeated_before = c.steps.repeated
+        generation = self.generations[-1]
+        for command in decision.commands:
+            if isinstance(command, Promote):
+                generation.assigned, generation.world_size = self.ended, c.world_size
+                first = command.first.rank
+                generation.ranks[c.cluster.workers[command.workers[0]].node] = range(
+                    first, first + len(command.workers)
+                )
+        if Phase.RUNNING in c.entered:
+            generation.formed = self.ended
+
+    def _add_steps(self, event: e.StepReached) -> None:
+        c, generation = self._coordinator, self.generations[-1]
+        self.runs[-1].step, self.runs[-1].total_steps = c.highest_step, c.total_steps
+        if event.generation == generation.number:
+            generation.step = max(generation.step, event.step)
+            generation.repeated_steps = c.steps.repeated - self._repeated_before
+            self.curve.append((self.ended, event.step))
+            if len(self.curve) > CURVE_POINTS:
+                del self.curve[1::2]
+
+    def _watch_failures(self) -> None:
+        for incident in self._coordinator.open_incidents:
+            self._open[id(incident)] = incident
+        for key, incident in list(self._open.items()):
+            if incident.settled:
+                self._add_failure(self._open.pop(key))
+
+    def _add_failure(self, incident: Incident) -> None:
+        at, (_, cause) = incident.opened_at + self._epoch, incident.cause()
+        self.failures.append(FailureRecord(at, incident.generation, cause, incident.describe()))
+
+    def _watch_exclusions(self) -> None:
+        cluster = self._coordinator.cluster
+        if cluster.unhealthy == self._left_out:
+            return
+        self._left_out = set(cluster.unhealthy)
+        going_on = {one.node: one for one in self.exclusions if one.ended is None}
+        for node in cluster.unhealthy - going_on.keys():
+            self.exclusions.append(Exclusion(node, self.ended, cluster.nodes[node].unhealthy))
+        for node in going_on.keys() - cluster.unhealthy:
+            going_on[node].ended = self.ended
+
+    def _share_costs(self) -> None:
+        """Set the costs of each failure."""
+        formed = [generation.formed for generation in self.generations if generation.formed]
+        for failure, after in itertools.zip_longest(self.failures, self.failures[1:]):
+            ends = [next((at for at in formed if at > failure.at), self.ended), *([after.at] if after else [])]
+            failure.seconds = min(*ends, self.run_at(failure.at).ended) - failure.at
+        ended_by = {failure.generation: failure for failure in self.failures}
+        behind: FailureRecord | None = None  # the failure that ended the last generation with steps
+        for generation in self.generations:
+            if behind is not None:
+                behind.repeated_steps += generation.repeated_steps
+            if generation.step >= 0:
+                behind = ended_by.get(generation.number)

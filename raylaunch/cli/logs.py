@@ -1,0 +1,287 @@
+"""`raylaunch logs`: the output of a run's ranks, from any node of the cluster.
+
+Ranks write to files on their nodes. A small actor on each node finds and reads them, for the duration of the command.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import mmap
+import os
+import re
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import ray
+import ray.exceptions
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from raylaunch.cli.runs import connected, find
+from raylaunch.cli.status import last_event
+from raylaunch.coordinator.root_cause import ranges
+from raylaunch.coordinator.run_status import ENDED, RunStatus
+from raylaunch.errors import ConfigError, short_id
+from raylaunch.node.rank_output import Followers, Output, Source
+from raylaunch.protocol.paths import rank_folder
+
+#: The default number of lines from each file: for one rank, and for several.
+TAIL, TAIL_OF_SEVERAL = 100, 10
+#: How many bytes at the end of a file are searched for the first line to show. With --grep this takes about a second.
+SEARCHED = 1 << 26
+#: How long a node may take to answer, in seconds. Ray may have to start a process there, which may search many files.
+NODE_SECONDS = 60.0
+#: How much the nodes' clocks may differ, in seconds. Older output is of an earlier run with the same id.
+CLOCK_SECONDS = 10.0
+#: How often to look for more output and for the end of the run, in seconds: as often as `tail -f`.
+POLL_INTERVAL = 1.0
+
+
+@dataclass(frozen=True)
+class Wanted:
+    """Selects the output to show. A field that is None has its default."""
+
+    ranks: Sequence[int] | None = None
+    generation: int | None = None
+    lines: int | None = None
+    #: A regular expression that the lines contain.
+    pattern: str = ""
+
+    def of(self, status: RunStatus) -> tuple[int, list[int]]:
+        """Return the generation and its ranks. The default is the rank that ended the generation, or rank 0.
+
+        Raises `ConfigError` for a rank that no generation can have.
+        """
+        generation = status.generation if self.generation is None else self.generation
+        if self.ranks is not None:
+            if max(self.ranks) >= status.max_ranks:
+                raise ConfigError(
+                    f"there is no rank {max(self.ranks)}: run {status.run} has ranks up to {status.max_ranks - 1}"
+                )
+            return generation, sorted(self.ranks)
+        failed = status.failed
+        return generation, [failed.rank if failed is not None and failed.generation == generation else 0]
+
+
+def parse_ranks(text: str) -> list[int]:
+    """Return the ranks in a list such as `3,8-15`. Raises `ConfigError`."""
+    ranks: set[int] = set()
+    for part in text.split(","):
+        found = re.fullmatch(r"(\d{1,6})(?:-(\d{1,6}))?", part.strip())
+        first, last = (int(found[1]), int(found[2] or found[1])) if found else (1, 0)
+        if first > last:
+            raise ConfigError(f"--rank {text}: must be ranks and ranges of ranks, such as 3,8-15")
+        ranks.update(range(first, last + 1))
+    return sorted(ranks)
+
+
+def show_logs(
+    run: str | None,
+    wanted: Wanted,
+    *,
+    follow: bool,
+    show: Callable[[Source, bytes], None],
+    say: Callable[[str], None],
+) -> None:
+    """Show the output of a run's ranks. With `follow`, go on until the run ends. Raises `ConfigError`.
+
+    `show` is called with whole lines of output, and `say` with messages for the user.
+    """
+    try:
+        re.compile(wanted.pattern.encode())
+    except re.error as error:
+        raise ConfigError(f"--grep {wanted.pattern}: not a regular expression: {error}") from error
+    with connected():
+        status = find(run, ended=True)
+        while follow and not status.generation and status.state not in ENDED:
+            time.sleep(POLL_INTERVAL)
+            status = find(status.run, ended=True)
+        generation, ranks = wanted.of(status)
+        if not generation:
+            raise ConfigError(f"run {status.run} had no ranks yet: `raylaunch status {status.run}` shows why")
+        lines = wanted.lines
+        if lines is None:
+            lines = TAIL if len(ranks) == 1 else TAIL_OF_SEVERAL
+        nodes = _LogReaders(status, wanted.pattern, say)
+        while True:
+            say(f"run {status.run}, generation {generation}, {ranges(ranks)}:")
+            missing = set(ranks)
+            while True:
+                over = not follow or status.state in ENDED or status.generation > generation
+                missing = nodes.open(generation, missing, lines, prefixed=len(ranks) > 1)
+                output = nodes.read(ended=over)
+                for source, data in output:
+                    show(source, data)
+                if not output and over:
+                    break
+                if not output:
+                    time.sleep(POLL_INTERVAL)
+                    status = find(status.run, ended=True)
+            failed = status.failed
+            if failed is not None and failed.generation == generation and failed.rank not in ranks:
+                say(f"rank {failed.rank} ended this generation: add --generation {generation} --rank {failed.rank}")
+            if status.state in ENDED and generation == status.generation:
+                say(last_event(status, time.time()))  # a function's exception isn't in its rank's output
+            if not follow or wanted.generation is not None or generation >= status.generation:
+                break
+            generation, ranks = Wanted(wanted.ranks, generation + 1).of(status)
+            lines = None  # all of it
+        if missing:
+            raise ConfigError(
+                f"run {status.run}, generation {generation}: no node has output of {ranges(sorted(missing))}: there was"
+                " no such rank, its node is gone, or its files were removed"
+            )
+
+
+def ends_of(run: str, generation: int, rank: int, lines: int) -> dict[str, bytes]:
+    """Return the last lines of a rank's stdout and stderr. Empty: there is no cluster, or it doesn't have them."""
+    ends: dict[str, bytes] = defaultdict(bytes)
+
+    def add(source: Source, data: bytes) -> None:
+        ends[source.stream] += data
+
+    with contextlib.suppress(ConfigError, RuntimeError, ray.exceptions.RayError):  # such as another version of Ray
+        show_logs(run, Wanted([rank], generation, lines), follow=False, show=add, say=lambda _: None)
+    return ends
+
+
+class _LogReaders:
+    """The readers on all nodes of the cluster."""
+
+    def __init__(self, status: RunStatus, pattern: str, say: Callable[[str], None]) -> None:
+        root = os.path.dirname(os.path.dirname(status.journal))
+        self._where = root, status.run, pattern, status.started - CLOCK_SECONDS
+        self._say = say
+        self._readers: dict[str, Any] = {}
+        #: The nodes that have output, with the first rank there.
+        self._reading: dict[str, int] = {}
+
+    def open(self, generation: int, ranks: set[int], lines: int | None, *, prefixed: bool) -> set[int]:
+        """Find the nodes with the output of these ranks, and begin to read it. Return the ranks that have none."""
+        if not ranks:
+            return ranks
+        for node in ray.nodes():
+            if node["Alive"] and node["NodeID"] not in self._readers:
+                where = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+                reader: Any = ray.remote(LogReader)
+                self._readers[node["NodeID"]] = reader.options(num_cpus=0, scheduling_strategy=where).remote(
+                    *self._where
+                )
+        calls = {reader.find.remote(generation, ranks): node for node, reader in self._readers.items()}
+        until = time.monotonic() + NODE_SECONDS
+        while ranks and calls:
+            answered, _ = ray.wait(list(calls), timeout=max(0.0, until - time.monotonic()))
+            if not answered:
+                break
+            node = calls.pop(answered[0])
+            try:
+                here = ranks & ray.get(answered[0])  # several nodes may share a file system
+            except ray.exceptions.RayError:  # the node has ended meanwhile
+                self._drop(node)
+                continue
+            if here:
+                self._reading[node] = min(here)
+                self._readers[node].follow.remote(generation, here, lines, prefixed=prefixed)
+                ranks = ranks - here
+        return ranks
+
+    def read(self, *, ended: bool) -> Output:
+        """Return more output from each node, in the order of ranks. Empty: there is none at the moment."""
+        output: Output = []
+        for node in sorted(self._reading, key=self._reading.__getitem__):
+            try:
+                output += ray.get(self._readers[node].read.remote(ended=ended), timeout=NODE_SECONDS)
+            except ray.exceptions.RayError as error:
+                self._say(f"node {short_id(node)} sends no more output: {type(error).__name__}")
+                self._drop(node)
+        return output
+
+    def _drop(self, node: str) -> None:
+        del self._readers[node]
+        self._reading.pop(node, None)
+
+
+class LogReader:
+    """Reads the output of ranks on one node. A Ray actor."""
+
+    def __init__(self, root: str, run: str, pattern: str, since: float) -> None:
+        self._root, self._run, self._since = root, run, since
+        self._pattern = re.compile(pattern.encode()) if pattern else None
+        self._followers = Followers()
+
+    def find(self, generation: int, ranks: Iterable[int]) -> set[int]:
+        """Return the ranks that have output on this node. Output of an earlier run with the same id doesn't count."""
+        folders = {rank: rank_folder(self._root, self._run, generation, rank) for rank in ranks}
+        return {rank for rank, path in folders.items() if os.path.isdir(path) and os.stat(path).st_mtime >= self._since}
+
+    def follow(self, generation: int, ranks: Iterable[int], lines: int | None, *, prefixed: bool) -> None:
+        """Begin to read the output of these ranks: the last matching lines, or all of it."""
+        for rank in sorted(ranks):
+            for stream in ("stdout", "stderr"):
+                path = os.path.join(rank_folder(self._root, self._run, generation, rank), f"{stream}.log")
+                source = Source(generation, rank, stream, f"[rank{rank}]: " if prefixed else "")
+                offset = 0 if lines is None else tail_offset(path, lines, self._pattern)
+                self._followers.follow(source, path, offset)
+
+    def read(self, *, ended: bool) -> Output:
+        """Return the next lines that match, at most one batch. Empty: there are none at the moment."""
+        while output := self._followers.read(ended=ended):
+            if found := [(source, lines) for source, data in output if (lines := self._matching(data))]:
+                return found
+        return []
+
+    def _matching(self, data: bytes) -> bytes:
+        data = visible(data)
+        if self._pattern is None:
+            return data
+        return b"".join([line for line in data.splitlines(keepends=True) if self._pattern.search(line)])
+
+
+def visible(data: bytes) -> bytes:
+    """Return output without what a terminal would have overwritten, such as old states of progress bars."""
+    if b"\r" not in data:
+        return data
+    lines = data.splitlines(keepends=True)
+    following = [*lines[1:], b""]
+    return b"".join(
+        [
+            line
+            for line, after in zip(lines, following, strict=True)
+            if not line.endswith(b"\r") or not after.strip(b"\r\n")
+        ]
+    )
+
+
+def tail_offset(path: str, lines: int, pattern: re.Pattern[bytes] | None = None) -> int:
+    """Return the offset of the last `lines` matching lines of a file. Searches only its last `SEARCHED` bytes."""
+    try:
+        file = open(path, "rb")  # noqa: SIM115 - closed below
+    except FileNotFoundError:
+        return 0
+    with file:
+        size = os.fstat(file.fileno()).st_size
+        if not size:
+            return 0
+        with mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ) as data:
+            lowest, found = max(0, size - SEARCHED), size
+            end = size - 1 if data[size - 1 :] == b"\n" else size
+            while lines > 0 and end >= lowest:
+                begin = data.rfind(b"\n", lowest, end) + 1 or lowest
+                if pattern is None or pattern.search(visible(data[begin:end])):
+                    found, lines = begin, lines - 1
+                end = begin - 1
+            return found
+
+
+def json_writer(write: Callable[[bytes], None]) -> Callable[[Source, bytes], None]:
+    """Return a function that writes output as one JSON object for each line."""
+
+    def show(source: Source, data: bytes) -> None:
+        about = {"generation": source.generation, "rank": source.rank, "stream": source.stream}
+        lines = data.decode(errors="replace").replace("\r\n", "\n").removesuffix("\n").split("\n")
+        write("".join([f"{json.dumps({**about, 'line': line})}\n" for line in lines]).encode())
+
+    return show

@@ -1,0 +1,96 @@
+"""Collects the facts about a node that `raylaunch doctor` checks."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import resource
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping
+
+import ray
+
+from raylaunch.protocol.paths import log_root
+from raylaunch.protocol.versions import versions
+
+#: How long torch may take to count the GPUs, and a TCP connection, in seconds.
+TORCH_SECONDS, CONNECT_SECONDS = 35.0, 5.0
+
+
+@dataclasses.dataclass(frozen=True)
+class Facts:
+    """The facts about a node."""
+
+    node: str
+    host: str
+    versions: dict[str, str]
+    #: The number of GPUs by Ray's count, and by torch's; a text: why torch can't count them.
+    ray_gpus: int
+    torch_gpus: int | str
+    free_shm: int
+    free_disk: int
+    log_root: str
+    open_files: int
+
+
+class NodeProbe:
+    """Looks at one node. A Ray actor."""
+
+    def __init__(self) -> None:
+        self._listener: socket.socket | None = None
+
+    def facts(self, ray_gpus: int) -> Facts:
+        """Return the facts about this node."""
+        root = log_root()
+        os.makedirs(root, exist_ok=True)
+        shm = "/dev/shm"  # noqa: S108 - NCCL and DataLoader use it
+        return Facts(
+            node=ray.get_runtime_context().get_node_id(),
+            host=ray.util.get_node_ip_address(),
+            versions=versions(),
+            ray_gpus=ray_gpus,
+            torch_gpus=_torch_gpus() if ray_gpus else 0,
+            free_shm=shutil.disk_usage(shm).free if os.path.isdir(shm) else 0,
+            free_disk=shutil.disk_usage(root).free,
+            log_root=root,
+            open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        )
+
+    def listen(self) -> tuple[str, int]:
+        """Accept connections on a free port. Returns the address."""
+        host = ray.util.get_node_ip_address()
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self._listener = socket.create_server((host, 0), family=family)
+        return host, int(self._listener.getsockname()[1])
+
+    def unreachable(self, peers: Mapping[str, tuple[str, int]]) -> list[str]:
+        """Return the names of the nodes that this node can't connect to."""
+        found = []
+        for name, address in peers.items():
+            try:
+                socket.create_connection(address, CONNECT_SECONDS).close()
+            except OSError:
+                found.append(name)
+        return found
+
+    def remove_logs(self, run_id: str) -> None:
+        """Remove the log folder of a test run."""
+        shutil.rmtree(os.path.join(log_root(), run_id), ignore_errors=True)
+
+
+def _torch_gpus() -> int | str:
+    """Return how many GPUs torch sees on this node, or why it can't count them."""
+    # Ray hides the GPUs from processes that reserve none.
+    environ = {name: value for name, value in os.environ.items() if name != "CUDA_VISIBLE_DEVICES"}
+    line = [sys.executable, "-c", "import torch; print(torch.cuda.device_count())"]
+    try:
+        done = subprocess.run(line, env=environ, capture_output=True, text=True, timeout=TORCH_SECONDS, check=True)
+        return int(done.stdout.split()[-1])
+    except subprocess.CalledProcessError as error:
+        last = (error.stderr.strip().splitlines() or [f"exit code {error.returncode}"])[-1]
+        return f"torch can't be imported: {last}"
+    except (subprocess.TimeoutExpired, OSError, ValueError, IndexError) as error:
+        return f"torch gives no answer: {type(error).__name__}"

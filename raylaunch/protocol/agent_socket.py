@@ -1,0 +1,53 @@
+"""How a rank asks its node's agent, or tells it something. The agent's side is `node/rank_requests.py`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator
+
+#: The name of the node agent's socket, in the folder RAYLAUNCH_AGENT.
+AGENT_SOCKET = "agent.sock"
+#: Asks whether the generation with this number is the live one.
+IS_CURRENT = "is_current"
+#: Says that the worker with this number is alive. The agent answers when the coordinator has confirmed it.
+HEARTBEAT = "heartbeat"
+#: Asks for a Ray actor, with the worker's number and mark. The agent answers yes when the worker has become that actor.
+ACTOR = "actor"
+#: Carries values for the driver (`protocol/board.py`).
+TOLD = "told"
+#: Carries a message for the user.
+NOTICE = "notice"
+
+
+@contextlib.contextmanager
+def agent_connection(directory: str, seconds: float | None) -> Iterator[Callable[[str], bool]]:
+    """Connect to the node's agent. Yields a function that sends a question, and returns whether the answer is yes.
+
+    An answer may take `seconds`; None: there is no limit. Raises OSError.
+    """
+    import socket  # keeps `import raylaunch` fast
+
+    with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answers:
+        connection.settimeout(seconds)
+        folder = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            connection.connect(f"/proc/self/fd/{folder}/{AGENT_SOCKET}")  # a socket's path is limited to 107 bytes
+        finally:
+            os.close(folder)
+
+        def ask(question: str) -> bool:
+            connection.sendall(f"{question}\n".encode())
+            return answers.readline() == b"yes\n"
+
+        yield ask
+
+
+def ask_agent(directory: str, question: str, seconds: float | None) -> bool:
+    """Send a question to the node's agent. Return whether it answers yes within `seconds`.
+
+    None: there is no limit. 0: the agent gets the message, but its answer is ignored.
+    """
+    with contextlib.suppress(OSError), agent_connection(directory, seconds) as ask:
+        return ask(question)
+    return False

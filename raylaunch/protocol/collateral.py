@@ -1,0 +1,74 @@
+"""Recognises the errors that a rank raises because a peer has ended: as exceptions, and as printed text."""
+
+from __future__ import annotations
+
+import re
+import sys
+
+from raylaunch.errors import RaylaunchError
+
+#: Messages of gloo (torch 2.13) for a lost peer. gloo raises RuntimeErrors that name its source file.
+_GLOO_COLLATERAL = (
+    "Connection closed by peer",
+    "Connection reset by peer",
+    "Connection refused",
+    "Broken pipe",
+    "Socket closed",
+    "connectFullMesh failed",
+    "Timed out waiting",
+)
+#: Errors of torch's own types that a lost peer can't cause: two ranks on one GPU, a CUDA error of this rank, or an
+#: address that this process can't use.
+_OWN_FAULT = ("ncclInvalidUsage", "ncclInvalidArgument", "ncclUnhandledCudaError", "CUDA error: ", "failed to listen")
+#: How many exceptions of a chain `is_collateral` checks.
+_CHAIN_LIMIT = 32
+
+
+class JoinError(RaylaunchError):
+    """This rank could not join the process group: a peer is missing, or the endpoint can't be reached."""
+
+
+def is_collateral(error: BaseException) -> bool:
+    """Whether an exception is usually only a consequence of another worker's end.
+
+    That is true for torch's errors about a lost peer or store, and for errors that user code raised while it handled
+    such an error. It is false for errors of the user's own sockets, whatever their text.
+    """
+    seen: list[BaseException] = []
+    left: list[BaseException | None] = [error]
+    while left and len(seen) < _CHAIN_LIMIT:
+        one = left.pop()
+        if one is None or any(one is other for other in seen):
+            continue
+        if _follows_a_peer(one):
+            return True
+        seen.append(one)
+        left += [one.__context__, one.__cause__]
+    return False
+
+
+def is_collateral_text(text: str) -> bool:
+    """Do the check of `is_collateral` for the printed type and message of an exception.
+
+    torch's `@record` (2.13) writes the type without its module.
+    """
+    if re.match(r"(torch\.distributed\.)?Dist\w*Error:", text):
+        return not any(words in text for words in _OWN_FAULT)
+    return text.startswith("RuntimeError:") and "/gloo/" in text and any(words in text for words in _GLOO_COLLATERAL)
+
+
+def _follows_a_peer(error: BaseException) -> bool:
+    if isinstance(error, JoinError):
+        return True
+    # Only torch raises these types. If it isn't imported, there can't be any.
+    dist = sys.modules.get("torch.distributed")
+    dist_error = getattr(dist, "DistError", ())
+    if type(error) is not RuntimeError and not isinstance(error, dist_error):
+        return False
+    try:
+        text = str(error)
+    except Exception:  # an argument's __str__ raises: not an error of torch
+        return False
+    if isinstance(error, dist_error):
+        return not any(words in text for words in _OWN_FAULT)
+    return "/gloo/" in text and any(words in text for words in _GLOO_COLLATERAL)

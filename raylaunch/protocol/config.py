@@ -1,0 +1,99 @@
+"""The settings of workers and node agents: `WorkerConfig` for a session, `RunConfig` for one run."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from typing import Any
+
+from raylaunch.coordinator.commands import Process
+from raylaunch.options import RunSpec
+from raylaunch.protocol import env as worker_env
+from raylaunch.protocol.command import Entry, Logs, RankCommand
+
+
+@dataclass(frozen=True)
+class WorkerConfig:
+    """The settings of a session's agents, forkservers and workers. A launcher's session can have several runs.
+
+    Each agent makes a copy for its node, without Ray's objects and the health check (`node/agent.py`).
+    """
+
+    #: For a launcher, `run_id` is its name. `RunConfig` has what differs between its runs.
+    spec: RunSpec
+    #: Random, to identify the workers' processes: run ids also occur in the environment of other processes.
+    token: str
+    coordinator: Any
+    #: Ray's options for the agents.
+    ray_options: dict[str, Any]
+    #: The raylet of the coordinator's node. Nodes connect to it to check whether that node can be reached.
+    coordinator_node: tuple[str, int]
+    #: The driver's import paths. Appended to sys.path if they exist on the node.
+    code_path: tuple[str, ...]
+    #: Variables copied from the driver's environment. `home_env`: only for workers on the driver's node, as its user.
+    #: In a node's copy, `copied_env` has all that apply there, and those for connecting to Ray.
+    copied_env: dict[str, str]
+    home_env: dict[str, str]
+    #: The driver's node and user.
+    home: tuple[str, int]
+    env: dict[str, str]
+    preload: tuple[str, ...]
+    #: Whether the ranks call a function that may train a model. Then `torch._dynamo` is preloaded too.
+    may_train: bool
+    #: The folder of logs on each node. "": in Ray's session folder.
+    log_dir: str
+    #: The number of generations whose logs are kept.
+    log_generations: int
+    #: Rank output that is forwarded to the console.
+    logs: Logs
+    command: RankCommand
+    #: The namespace of the driver's Ray session. None: the ranks aren't connected to Ray.
+    namespace: str | None
+    #: Whether a worker that imports Ray becomes an actor. Otherwise it connects as a job of its own.
+    worker_actors: bool
+    #: The user's health check: a command, or a pickled function.
+    health_check: tuple[str, ...] | bytes | None
+    #: In a node's copy: the agent's folder, the address that Ray uses for the node, and its raylet.
+    directory: str = ""
+    host: str = ""
+    raylet: Process = Process(0, 0)  # noqa: RUF009 - it is frozen
+
+    @property
+    def calls_function(self) -> bool:
+        """Whether the ranks call a function, not a command."""
+        return self.command.entry is Entry.FUNCTION
+
+    @property
+    def use_gpu(self) -> bool:
+        """Whether the ranks have GPUs."""
+        return bool(self.spec.gpus_per_worker)
+
+    @property
+    def slot_seconds(self) -> float:
+        """How long a rank waits until its slot is free. It is shorter than the time its peers wait for it."""
+        return min(self.spec.timeouts.start, self.spec.timeouts.process_group / 2)
+
+    def process_env(self) -> dict[str, str]:
+        """Return the environment of the workers' processes on this node, without the variables of a rank."""
+        return worker_env.process_env(
+            os.environ,
+            run_id=self.spec.run_id,
+            copied=self.copied_env,
+            env=self.env,
+            cpus_per_worker=self.spec.resources_per_worker.get("CPU", 1.0),
+            use_gpu=self.use_gpu,
+            cwd=self.command.cwd if os.path.isdir(self.command.cwd) else os.getcwd(),
+        )
+
+
+@dataclass(frozen=True)
+class RunConfig:
+    """The settings of one run, for workers that become its ranks."""
+
+    run_id: str
+    #: A reference to the pickled function. None: the run is a command. It is in this object because Ray would replace a
+    #: reference that is itself an argument by its value.
+    function: Any
+    max_restarts: int
+    #: Whether it is known that loading the function imports Ray.
+    imports_ray: bool = False

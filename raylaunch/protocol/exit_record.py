@@ -1,0 +1,175 @@
+"""A worker's exit record: a file in which it records how it ends, if the kernel doesn't report that.
+
+The node's agent reads the file after the process has ended. Only the standard library is imported.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import json
+import os
+import re
+import signal as _signal
+import threading
+from collections.abc import Callable
+from dataclasses import asdict
+from pathlib import Path
+from typing import NoReturn
+
+from raylaunch.coordinator.commands import Process
+from raylaunch.errors import Ending, EndKind
+from raylaunch.protocol.linux import start_time
+
+#: faulthandler's names for the signals that it handles (Python 3.10 to 3.13).
+_FATAL = {
+    "Segmentation fault": _signal.SIGSEGV,
+    "Aborted": _signal.SIGABRT,
+    "Bus error": _signal.SIGBUS,
+    "Illegal instruction": _signal.SIGILL,
+    "Floating point exception": _signal.SIGFPE,
+    "Floating-point exception": _signal.SIGFPE,
+}
+#: How much to read of an exit record, in bytes.
+_EXIT_RECORD_LIMIT = 100_000
+#: The reason recorded by a worker that has been replaced.
+REPLACED = "it has been replaced"
+
+
+def token_of(token: str, worker: Process) -> str:
+    """Return a worker's RAYLAUNCH_TOKEN. Processes that it starts inherit it, and are found by it."""
+    return f"{token}-{worker.pid}-{worker.started}"
+
+
+def note_session(exit_record: str) -> None:
+    """Record in a worker's exit record that this process leads the session of the worker's rank."""
+    with contextlib.suppress(OSError):  # the worker has ended, and this process is about to
+        opened = os.open(exit_record, os.O_WRONLY | os.O_APPEND)
+        os.write(opened, _session_note())
+        os.close(opened)
+
+
+def _session_note() -> bytes:
+    return f"raylaunch: session {os.getpid()} {start_time(os.getpid())}\n".encode()
+
+
+class ExitRecord:
+    """Records how this process ends: the exit code of os._exit, or the Python stack of a crash.
+
+    `request_exit` makes the process record its error and end. There is one file per process, in a folder on the
+    node. Forked children inherit the patched os._exit and faulthandler, and multiprocessing's children (DataLoader
+    workers) end with os._exit: they record nothing here.
+    """
+
+    def __init__(self, directory: str) -> None:
+        self._pid = os.getpid()
+        self._leave = os._exit
+        Path(directory).mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.path = exit_record_path(directory, Process(self._pid, start_time(self._pid) or 0))
+        # Kept open, because opening it at the end could fail: in a signal handler, or with no file descriptors left.
+        self._file = self.path.open("ab", buffering=0)
+        with contextlib.suppress(OSError):  # a full disk
+            self._file.write(_session_note())
+        # Only the current thread, as in Ray: the frames of other threads would be read without the GIL.
+        faulthandler.enable(self._file, all_threads=False)
+        os.register_at_fork(after_in_child=self._in_child)
+        os._exit = self.exit
+
+    def exit(self, status: int, reason: str = "os._exit") -> NoReturn:
+        """Replacement for os._exit: record the exit code and the reason, then exit at once."""
+        if os.getpid() == self._pid:
+            with contextlib.suppress(OSError):  # a full disk must not prevent the exit
+                self._file.write(f"raylaunch: exit {status}: {reason}\n".encode())
+        self._leave(status)
+
+    def note_stderr(self) -> None:
+        """Record which file stderr goes to now. It may have more about a crash."""
+        with contextlib.suppress(OSError):
+            self._file.write(f"raylaunch: stderr {os.readlink('/proc/self/fd/2')}\n".encode())
+
+    def leave_when_asked(self, what: Callable[[], Ending | None]) -> None:
+        """Start to accept requests to end (`request_exit`). `what` returns the error to record, or None."""
+        path = _asking_path(self.path)
+        os.mkfifo(path, 0o600)
+        asked = os.open(path, os.O_RDWR)  # also for writing, so that read() waits instead of returning end-of-file
+
+        def wait() -> None:
+            os.read(asked, 1)
+            with contextlib.suppress(Exception):  # the process must exit, whatever happens here
+                ending = what()
+                if ending is not None:
+                    self._file.write(f"raylaunch: ending {json.dumps(asdict(ending))}\n".encode())
+                    self._leave(1)
+            self.exit(1, REPLACED)
+
+        threading.Thread(target=wait, name="raylaunch-exit-record", daemon=True).start()
+
+    def _in_child(self) -> None:
+        with contextlib.suppress(ValueError):  # there is no stderr
+            faulthandler.enable(2, all_threads=False)
+
+
+def read_exit_record(directory: str, process: Process) -> Ending | None:
+    """Return how a process recorded its end, or None if it recorded nothing, which is usual."""
+    try:
+        with exit_record_path(directory, process).open("rb") as file:
+            text = file.read(_EXIT_RECORD_LIMIT).decode(errors="replace")
+    except OSError:
+        return None
+    crash = re.search(r"Fatal Python error: (.*)", text)
+    if crash and crash[1] in _FATAL:
+        return Ending(EndKind.SIGNALED, signal=int(_FATAL[crash[1]]), traceback=text[crash.start() :])
+    answer = re.search(r"raylaunch: ending (\{.*\})", text)
+    if answer:
+        with contextlib.suppress(ValueError):  # the disk was full
+            parts = json.loads(answer[1])
+            return Ending(**{**parts, "kind": EndKind(parts["kind"])})
+    note = re.search(r"raylaunch: exit (-?\d+): (.*)", text)
+    return Ending(EndKind.EXITED, exit_code=int(note[1]) & 0xFF, message=note[2]) if note else None
+
+
+def noted_stderr(directory: str, process: Process) -> str:
+    """Return the file that a process recorded for its stderr (`ExitRecord.note_stderr`), or ""."""
+    with contextlib.suppress(OSError):
+        noted = re.search(r"raylaunch: stderr (.*)", exit_record_path(directory, process).read_text(errors="replace"))
+        return noted[1] if noted else ""
+    return ""
+
+
+def write_exit_record(directory: str, process: Process, reason: str) -> None:
+    """Record for a process why it is being ended."""
+    with exit_record_path(directory, process).open("ab") as file:
+        file.write(f"raylaunch: exit 1: {reason}\n".encode())
+
+
+def request_exit(directory: str, process: Process) -> bool:
+    """Tell a process to record its error, if it has one, and exit. Returns whether the request was sent.
+
+    A stopped or busy process may not react.
+    """
+    try:
+        asking = os.open(_asking_path(exit_record_path(directory, process)), os.O_WRONLY | os.O_NONBLOCK)
+    except OSError:
+        return False
+    try:
+        return os.write(asking, b"?") == 1
+    except OSError:
+        return False
+    finally:
+        os.close(asking)
+
+
+def forget_exit_record(directory: str, process: Process) -> None:
+    """Remove a process's exit record."""
+    path = exit_record_path(directory, process)
+    for one in (path, _asking_path(path)):
+        one.unlink(missing_ok=True)
+
+
+def _asking_path(exit_record: Path) -> Path:
+    return exit_record.with_suffix(".ask")
+
+
+def exit_record_path(directory: str, process: Process) -> Path:
+    """Return the path of a worker's exit record. The worker's forks are found by it: they have it open."""
+    return Path(directory) / f"{process.pid}-{process.started}.txt"

@@ -1,0 +1,71 @@
+"""The arguments of an agent's calls to its workers, and their encoding on the socket of a fork."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import socket
+from dataclasses import dataclass
+from typing import Any
+
+from raylaunch.coordinator.commands import Assignment, Process
+from raylaunch.errors import UNHEALTHY, Ending, EndKind
+from raylaunch.protocol.command import Entry
+from raylaunch.protocol.linux import start_time
+
+#: How many bytes the size of a message takes.
+SIZE_BYTES = 8
+
+
+@dataclass(frozen=True)
+class ForkRequest:
+    """What a new fork has to run. With `Entry.FUNCTION` it becomes a `WorkerProcess`."""
+
+    entry: Entry
+    target: str
+    args: tuple[str, ...]
+    cwd: str
+    #: All environment variables.
+    env: dict[str, str]
+    #: The files for stdout and stderr.
+    stdout: str
+    stderr: str
+    fresh_interpreter: bool
+    #: The worker's exit record, by which the rank's own processes are found (see `processes.strays`). "": none.
+    mark: str = ""
+    #: The CPUs to which the rank is bound. Empty: all.
+    cpus: tuple[int, ...] = ()
+    #: What `ps` shows for the process. "": no change. A program or a fresh interpreter keeps its own command line.
+    title: str = ""
+
+
+@dataclass(frozen=True)
+class RankSettings:
+    """What a worker needs to become a rank."""
+
+    assignment: Assignment
+    run_id: str
+    max_restarts: int
+    #: The file with the function. See `function_file.py`. "": the rank runs a command.
+    function: str
+    #: The CPUs to which the rank is bound. Empty: all.
+    cpus: tuple[int, ...]
+    #: A message for the rank's stderr.
+    note: str
+
+
+def unhealthy(host: str, reason: str) -> Ending:
+    """Return the `Ending` of a worker whose node can't run a rank. `host`: the node's address."""
+    message = f"on {socket.gethostname()} ({host}): {reason}"
+    return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, fatal=True)
+
+
+def own_process() -> Process:
+    """Return this process."""
+    return Process(os.getpid(), start_time(os.getpid()) or 0)
+
+
+def frame(message: Any) -> bytes:
+    """Return the pickled message with a length prefix."""
+    data = pickle.dumps(message)
+    return len(data).to_bytes(SIZE_BYTES, "big") + data

@@ -1,0 +1,67 @@
+"""`raylaunch doctor`: what is wrong with a node, and what to do."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+
+from raylaunch import cli
+from raylaunch.cli.doctor import compare
+from raylaunch.cli.node_probe import Facts, _torch_gpus
+
+HERE = {"python": "3.11", "raylaunch": "1.0", "torch": "2.13.0", "ray": "2.60.0"}
+GOOD = Facts("aaaaaaaa11", "10.0.0.1", HERE, 8, 8, 1 << 34, 1 << 40, "/tmp/ray/logs", 65536)
+
+
+def test_healthy_nodes_pass():
+    built_for_cpus = replace(GOOD, node="bb", versions={**HERE, "torch": f"{HERE['torch']}+cpu"})
+    checks = list(compare([GOOD, built_for_cpus], HERE))
+    assert all(check.ok and not check.remedy for check in checks)
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "found"),
+    [
+        ("versions", {"versions": {**HERE, "torch": "2.12.0"}}, "torch 2.12.0"),
+        ("GPUs", {"torch_gpus": 0}, "torch sees 0"),
+        ("GPUs", {"torch_gpus": "torch can't be imported"}, "can't be imported"),
+        ("/dev/shm", {"free_shm": 64 << 20}, "0.1 GiB"),
+        ("open files", {"open_files": 1024}, "1024"),
+        ("log disk", {"free_disk": 0}, "/tmp/ray/logs"),
+    ],
+)
+def test_a_bad_node_is_named(name, change, found):
+    bad = [replace(GOOD, node=f"b{number}", **change) for number in range(9)]
+    (failed,) = [check for check in compare([GOOD, *bad], HERE) if not check.ok]
+    assert failed.name == name
+    assert found in failed.found
+    assert "b0" in failed.found
+    assert "6 more" in failed.found
+    assert "aaaaaaaa" not in failed.found
+    assert failed.remedy
+
+
+def test_a_python_that_says_nothing_is_reported(monkeypatch):
+    monkeypatch.setattr(sys, "executable", "false")
+    assert "exit code 1" in _torch_gpus()
+
+
+def test_a_failed_check_is_in_the_exit_code(monkeypatch, capsys):
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
+    assert cli.main(["doctor"]) == 1
+    assert "FAILED  cluster" in capsys.readouterr().out
+
+
+def test_the_doctor_ends_in_time():
+    program = """
+import time
+from raylaunch.cli.doctor import time_limit
+with time_limit(0.1):
+    time.sleep(1000)
+"""
+    ended = subprocess.run([sys.executable, "-c", program], stderr=subprocess.PIPE, text=True)
+    assert ended.returncode == 1
+    assert "0.1 s" in ended.stderr

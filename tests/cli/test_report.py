@@ -1,0 +1,192 @@
+"""`raylaunch report`: what a journal says about a run, as a page and as a trace."""
+
+from __future__ import annotations
+
+import json
+import random
+from dataclasses import replace
+from html.parser import HTMLParser
+from pathlib import Path
+
+import pytest
+from simulator.long_run import write_long_run
+from simulator.schedules import Fault
+from simulator.simulation import simulate
+
+from raylaunch import cli
+from raylaunch.cli.history import History
+from raylaunch.cli.report import page
+from raylaunch.cli.trace import write_trace
+from raylaunch.coordinator.commands import Outcome
+from raylaunch.coordinator.costs import duration
+from raylaunch.coordinator.journal import Journal
+from raylaunch.options import Timeouts, make_spec
+from raylaunch.result import RunResult
+
+DAY = 86400.0
+SPEC = make_spec(num_workers=(2, 4), run_id="story", timeouts=Timeouts(last_call=10))
+
+
+class Page(HTMLParser):
+    """The tags and the text of a page."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__()
+        self.tags: list[str] = []
+        self.attributes: dict[str, str] = {}
+        self.text = ""
+        self.feed(text)
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.tags.append(tag)
+        self.attributes.update({name: value or "" for name, value in attrs})
+
+    def handle_data(self, data: str) -> None:
+        self.text += data
+
+
+@pytest.fixture(scope="module")
+def path(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The journal of a run that raises, loses a node, goes on with half of the ranks, and grows again."""
+    faults = [Fault(1100, "raise_error", 3), Fault(3000, "lose_node", 1, 12.0), Fault(5000, "add_node", 0, 2)]
+    return write_long_run(str(tmp_path_factory.mktemp("logs") / "story"), SPEC, (2, 2), faults, 10_000, reports=100)
+
+
+def test_a_journal_tells_the_whole_run(path: str):
+    history = History(path)
+    assert [one.world_size for one in history.generations] == [4, 4, 2, 4]
+    assert [bool(one.planned) for one in history.generations] == [False, False, True, False]
+    raised, lost = history.failures
+    assert (raised.generation, raised.cause.rank, raised.cause.ending.error_type) == (1, 3, "ValueError")
+    assert raised.repeated_steps == pytest.approx(1100 - 20 - 1000, abs=3)  # the checkpoint is at step 1000
+    assert 0 < raised.seconds < 1
+    assert [one.id for one in history.nodes if one.lost] == [lost.cause.node]
+    (run,) = history.runs
+    assert run.finish is not None
+    assert (run.finish.outcome, run.step) == (Outcome.SUCCEEDED, 10_000)
+    assert run.costs.repeated_steps == raised.repeated_steps + lost.repeated_steps
+    seen = Page(page(history)).text
+    for fact in ("story", "ValueError: no such column", lost.cause.node, "10,000", duration(run.costs.seconds)):
+        assert fact in seen
+
+
+def test_the_page_of_a_month_is_small(tmp_path: Path):
+    rng = random.Random(1)
+    kinds = ["kill", "kill", "raise_error", "exit", "lose_node", "drain", *["add_node"] * 4]
+    faults = [Fault(rng.uniform(0, 30 * DAY), rng.choice(kinds), rng.randrange(64), 2.0) for _ in range(450)]
+    spec = make_spec(num_workers=(1, 8), run_id="month", max_restarts=-1, no_progress=None)
+    journal = write_long_run(str(tmp_path), spec, (2, 2, 2, 2), faults, int(30 * DAY), reports=DAY)
+    history = History(journal)
+    assert len(history.generations) > 200
+    assert len(page(history).encode()) < 100_000
+
+
+def test_a_report_of_every_kind_of_run(tmp_path: Path):
+    """Also of launchers, and of runs that end in every way."""
+    for seed in range(30):
+        book = Journal(str(tmp_path / str(seed)), "simulated")
+        book.record(1, [event for event, _ in simulate(seed).trace])
+        book.close()
+        history = History(book.path)
+        assert len(history.runs) >= 1
+        assert sum(failure.seconds for failure in history.failures) <= history.ended - history.began
+        for failure in history.failures:  # not the time until a launcher's next run
+            assert failure.at + failure.seconds <= history.run_at(failure.at).ended + 1e-6
+        assert "simulated" in Page(page(history)).text
+        with (tmp_path / "trace.json").open("w+") as file:
+            write_trace(history, file)
+            file.seek(0)
+            assert json.load(file)["traceEvents"]
+
+
+def test_a_notebook_shows_a_results_report(path: str):
+    result = RunResult((), "story", 4, 2, 1, path)
+    frame = Page(result._repr_html_() or "")
+    assert frame.tags == ["iframe"]
+    assert "story" in Page(frame.attributes["srcdoc"]).text
+    assert replace(result, journal="nowhere")._repr_html_() is None
+
+
+def test_a_result_with_large_values_is_short():
+    assert len(repr(RunResult(("x" * 10_000,) * 512, "story", 512, 2, 1, ""))) < 100
+
+
+def test_a_traceback_is_shown_once(tmp_path: Path):
+    journal = Path(write_long_run(str(tmp_path / "story"), SPEC, (4,), [Fault(100, "raise_error", 3)], 200))
+    journal.write_text(journal.read_text().replace('"traceback":""', '"traceback":"line 7, in load"'))
+    assert Page(page(History(str(journal)))).text.count("line 7, in load") == 1
+    log = journal.parent / "generation_1" / "3" / "stderr.log"
+    log.parent.mkdir(parents=True)
+    log.write_text("a warning\nline 7, in load\n")
+    assert Page(page(History(str(journal)))).text.count("line 7, in load") == 1
+
+
+def test_users_texts_are_escaped(tmp_path: Path):
+    bad = "<script>alert(1)</script>"
+    journal = Path(write_long_run(str(tmp_path / "story"), SPEC, (4,), [Fault(100, "raise_error", 3)], 200))
+    journal.write_text(journal.read_text().replace("no such column", bad))
+    log = journal.parent / "generation_1" / "3" / "stderr.log"
+    log.parent.mkdir(parents=True)
+    log.write_text(f"the exit record {bad}")
+    seen = Page(page(History(str(journal))))
+    assert "script" not in seen.tags
+    assert f"ValueError: {bad}" in seen.text
+    assert f"the exit record {bad}" in seen.text
+
+
+def test_a_killed_drivers_journal_is_enough(
+    path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")  # no cluster is there
+    journal, output, trace = tmp_path / "journal.jsonl", tmp_path / "run.html", tmp_path / "trace.json"
+    data = Path(path).read_bytes()
+    journal.write_bytes(data[: len(data) // 2])
+    assert cli.main(["report", str(journal), "-o", str(output), "--trace", str(trace)]) == 0
+    assert capsys.readouterr().out == f"{output}\n"
+    assert History(str(journal)).runs[-1].finish is None
+    assert "driver was killed" in Page(output.read_text()).text
+    events = json.loads(trace.read_text())["traceEvents"]
+    ranks = {(one["pid"], one["tid"]) for one in events if one["name"] == "generation 1" and one["pid"]}
+    assert ranks == {(1, 0), (1, 1), (2, 2), (2, 3)}
+
+
+def test_a_run_is_found_by_its_id(
+    path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    folder = tmp_path / "ray" / "session_2026-12-18_01-00-00_1_1" / "logs" / "raylaunch" / "story"
+    folder.mkdir(parents=True)
+    (folder / "journal.jsonl").write_bytes(Path(path).read_bytes())
+    launcher = folder.with_name("sweep")
+    launcher.mkdir()
+    (launcher / "journal.jsonl").write_text(Path(path).read_text().replace('"run_id":"story"', '"run_id":"sweep-3"'))
+    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")  # no cluster is there
+    monkeypatch.chdir(tmp_path)
+    assert cli.main(["report", "story"]) == 0
+    assert (tmp_path / "story.html").exists()
+    assert cli.main(["report", "sweep-3", "-o", "sweep.html"]) == 0
+    capsys.readouterr()
+    assert cli.main(["report", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out) == {"run": "story", "page": "story.html", "trace": None}
+    assert cli.main(["report", "sweep-4"]) == 2
+    assert cli.main(["report", "another"]) == 2
+    error = capsys.readouterr().err
+    assert "another" in error
+    assert "127.0.0.1:1" in error  # the cluster may know the run
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"),
+    [
+        (0.04, "0 s"),
+        (4.0, "4 s"),
+        (0.3, "0.3 s"),
+        (9.96, "10 s"),
+        (59.6, "1 min"),
+        (3599.9, "1 h"),
+        (22_320, "6 h 12 min"),
+        (2_592_000, "30 d"),
+    ],
+)
+def test_durations_are_short(seconds: float, text: str):
+    assert duration(seconds) == text
