@@ -12,7 +12,6 @@ import argparse
 import asyncio
 import json
 import os
-import pickle
 import sys
 import time
 from collections import defaultdict
@@ -24,7 +23,6 @@ from unittest.mock import patch
 import psutil
 import ray
 
-from raylaunch import ray_private, tcp
 from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
 from raylaunch.driver import executor, nodes, placement
@@ -35,7 +33,7 @@ from raylaunch.node.driver_link import DriverLink
 from raylaunch.node.heartbeat_relay import HeartbeatRelay
 from raylaunch.options import Timeouts, make_spec
 from raylaunch.protocol.config import RunConfig, WorkerConfig
-from raylaunch.protocol.messages import AgentReport, News, Orders
+from raylaunch.protocol.messages import AgentEvent, AgentReport, CommandBatch
 from raylaunch.protocol.versions import versions
 
 RANKS_PER_NODE = 8
@@ -53,41 +51,33 @@ CONNECTION_CLOSED = Ending(
 class SimulatedAgent:
     """One node's agent, whose workers carry out commands at once."""
 
-    def __init__(
-        self,
-        found: dict[str, str],
-        config: WorkerConfig,
-        node: str,
-        incarnation: int,
-        *doors: tcp.Door | None,
-    ) -> None:
-        driver, coordinator = doors
+    def __init__(self, found: dict[str, str], config: WorkerConfig, node: str) -> None:
         self._node = node
         self._versions = found
         self._relay = HeartbeatRelay(
-            config.coordinator, coordinator, config.coordinator_node, config.spec.timeouts.unreachable, lambda _: None
+            config.coordinator, config.coordinator_node, config.spec.timeouts.unreachable, lambda _: None
         )
-        self._driver = DriverLink(node, incarnation, driver, self._obey)
+        self._driver = DriverLink(self._execute)
         self._workers: dict[int, asyncio.Task[None]] = {}
-        self.say = self._driver.say
+        self.emit = self._driver.emit
         self.ranks: dict[int, int] = {}
         self.generation = self.ready = 0
 
-    async def obey(self, orders: bytes, run: RunConfig | None) -> None:
-        """Do what `NodeAgent.obey` does."""
-        self._driver.obey(pickle.loads(orders), run)
+    async def apply(self, batch: CommandBatch, run: RunConfig | None) -> None:
+        """Do what `NodeAgent.apply` does."""
+        self._driver.apply(batch, run)
 
-    async def next_report(self, known: int, first: Sequence[tuple[bytes, RunConfig | None]]) -> AgentReport:
+    async def next_report(self, received: int, first: Sequence[tuple[CommandBatch, RunConfig | None]]) -> AgentReport:
         """Do what `NodeAgent.next_report` does."""
-        for orders, run in first:
-            await self.obey(orders, run)
-        return await self._driver.next_report(known)
+        for batch, run in first:
+            self._driver.apply(batch, run)
+        return await self._driver.next_report(received)
 
     async def exception(self, _: int) -> None:
         """Do what `NodeAgent.exception` does."""
 
-    def _obey(self, orders: Orders, _: RunConfig | None) -> None:
-        for command in orders.commands:
+    def _execute(self, batch: CommandBatch, _: RunConfig | None) -> None:
+        for command in batch.commands:
             self._carry_out(command)
 
     def _carry_out(self, command: do.Command) -> None:
@@ -100,25 +90,25 @@ class SimulatedAgent:
             for worker, assignment in command.assignments():
                 self.ranks[assignment.rank] = worker
                 self.ready -= 1
-                self._say_later(e.WorkerJoined(0.0, worker, self.generation))
+                self._emit_later(e.WorkerJoined(0.0, worker, self.generation))
         elif isinstance(command, do.PingWorkers):
             for worker in command.workers:
-                self.say(e.WorkerAnswered(0.0, worker, command.ping))
+                self.emit(e.WorkerAnswered(0.0, worker, command.ping))
         elif isinstance(command, do.KillWorkers):
             for worker in command.workers:
                 if worker in self._workers:
                     self._workers.pop(worker).cancel()
-                    self._say_later(e.WorkerLost(0.0, worker, Ending(EndKind.KILLED), killed=True))
+                    self._emit_later(e.WorkerLost(0.0, worker, Ending(EndKind.KILLED), killed=True))
             self.ranks = {rank: worker for rank, worker in self.ranks.items() if worker in self._workers}
 
     def _start(self, worker: int) -> None:
         if worker in self._workers:
-            self.say(e.WorkerStarted(0.0, worker, self._node, "10.0.0.1", worker, 1, self._versions))
-            self.say(e.WorkerReady(0.0, worker, 1234))
+            self.emit(e.WorkerStarted(0.0, worker, self._node, "10.0.0.1", worker, 1, self._versions))
+            self.emit(e.WorkerReady(0.0, worker, 1234))
             self.ready += 1
 
-    def _say_later(self, news: News) -> None:
-        asyncio.get_running_loop().call_later(PROCESS_SECONDS, self.say, news)
+    def _emit_later(self, event: AgentEvent) -> None:
+        asyncio.get_running_loop().call_later(PROCESS_SECONDS, self.emit, event)
 
     async def _live(self, worker: int) -> None:
         while True:
@@ -133,9 +123,9 @@ class AgentHost:
         self._versions = versions()
         self._started: dict[str, asyncio.Event] = defaultdict(asyncio.Event)
 
-    async def start(self, config: WorkerConfig, node: str, *arguments: Any) -> None:
+    async def start(self, config: WorkerConfig, node: str) -> None:
         """Start a node's agent."""
-        self._agents[node] = SimulatedAgent(self._versions, config, node, *arguments)
+        self._agents[node] = SimulatedAgent(self._versions, config, node)
         self._started[node].set()
 
     async def call(self, node: str, method: str, *arguments: Any) -> Any:
@@ -154,9 +144,9 @@ class AgentHost:
         for agent in self._agents.values():
             for rank, worker in list(agent.ranks.items()):
                 if rank == 0:
-                    agent.say(e.WorkerLost(0.0, worker, Ending(EndKind.SIGNALED, signal=9), killed=False))
+                    agent.emit(e.WorkerLost(0.0, worker, Ending(EndKind.SIGNALED, signal=9), killed=False))
                 elif others_fail:
-                    agent.say(e.WorkerFailed(0.0, worker, agent.generation, CONNECTION_CLOSED))
+                    agent.emit(e.WorkerFailed(0.0, worker, agent.generation, CONNECTION_CLOSED))
 
 
 @dataclass(frozen=True)
@@ -207,7 +197,7 @@ class Simulation:
 
     def __init__(self, count: int) -> None:
         self._free = [f"{number:056x}" for number in range(1, count + 1)]
-        host: Any = ray_private.lean_actor_class(AgentHost)
+        host: Any = ray.remote(enable_task_events=False)(AgentHost)
         self.hosts = [host.options(num_cpus=0, max_concurrency=100_000).remote() for _ in range(HOSTS)]
 
     def begin(self) -> None:
@@ -228,7 +218,7 @@ class Simulation:
             (placement, "survey", lambda _: survey),
             (executor, "remove_placement_group", lambda _: None),
             (nodes.Nodes, "_can_be_reached", _is_reachable),
-            (nodes, "CONFIRM_SECONDS", 600.0),  # hundreds of agents share a process here
+            (nodes, "ACK_SECONDS", 600.0),  # hundreds of agents share a process here
             (nodes.Nodes, "_start_agent", lambda *which: self._start_agent(*which)),  # noqa: PLW0108 - binds it
         ):
             patch.object(where, name, new).start()
@@ -237,9 +227,9 @@ class Simulation:
         placed, self._free = self._free[: command.bundles], self._free[command.bundles :]
         return SimulatedGroup(placed)
 
-    def _start_agent(self, own: Any, node: str, incarnation: int) -> Handle:
+    def _start_agent(self, own: Any, node: str, _incarnation: int) -> Handle:
         host = self.hosts[int(node, 16) % HOSTS]
-        host.start.remote(own._settings, node, incarnation, own._door, own._coordinator_door)  # noqa: SLF001
+        host.start.remote(own._settings, node)  # noqa: SLF001
         return Handle(host, node)
 
     def wait(self, generation: int, ranks: int, spares: int) -> None:

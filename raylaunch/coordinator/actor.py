@@ -5,8 +5,8 @@ about events that were already handled are remembered. If the actor dies, Ray re
 (`max_restarts=-1`). It then answers `Behind`, and the driver sends the last snapshot and all later events. Since the
 machine is pure, its state is then the same as before.
 
-Agents send heartbeats by TCP if they can. Heartbeats are not written to the journal. The actor is async:
-in Ray 2.60 all its methods run on one event loop, so waiting calls don't delay heartbeats.
+Heartbeats are not written to the journal. The actor is async: in Ray 2.60 all its methods run on one event loop, so
+waiting calls don't delay heartbeats.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import pickle
 import select
 import threading
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import ray
@@ -27,7 +27,6 @@ import ray.exceptions
 from ray.util.placement_group import placement_group_table, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch import ray_private, tcp
 from raylaunch.coordinator.cluster_state import WorkerState
 from raylaunch.coordinator.commands import Process
 from raylaunch.coordinator.events import Event
@@ -100,8 +99,6 @@ class HeartbeatReply:
     interval: float
     #: Workers that have been replaced and must end.
     ended: tuple[int, ...]
-    #: Where the coordinator accepts heartbeats by TCP; None: nowhere, or the heartbeat came from there.
-    door: tcp.Door | None = None
 
 
 class CoordinatorActor:
@@ -120,7 +117,6 @@ class CoordinatorActor:
         self._node_count = 0
         self._reachability = Reachability()
         self._stop_requests: asyncio.Queue[tuple[str, bool]] = asyncio.Queue()
-        self._listening: asyncio.Task[tuple[tcp.Door, asyncio.Server] | None] | None = None
         if not owns_job:
             self._watch_driver(driver_pid)
 
@@ -159,20 +155,6 @@ class CoordinatorActor:
 
     async def heartbeat(self, workers: list[int]) -> HeartbeatReply:
         """Record that these workers are alive. A node's agent calls this for all of its workers."""
-        return replace(self._heard(workers), door=await self.door())
-
-    async def door(self) -> tcp.Door | None:
-        """Return where this actor accepts heartbeats by TCP."""
-        if self._listening is None:
-            host = ray.util.get_node_ip_address()
-            self._listening = asyncio.get_running_loop().create_task(tcp.listen(host, self._hear, lambda _: None))
-        listening = await self._listening
-        return None if listening is None else listening[0]
-
-    def _hear(self, connection: tcp.TcpConnection, workers: list[int]) -> None:
-        connection.send(self._heard(workers))
-
-    def _heard(self, workers: list[int]) -> HeartbeatReply:
         self._heartbeats.heard(workers, time.monotonic())
         if not self._restored.is_set():
             return HeartbeatReply(self._heartbeats.interval(0), ())
@@ -268,7 +250,7 @@ def _decide(machine: Coordinator, event: Event) -> Decision | None:
 def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool) -> Any:
     """Start the coordinator actor on this node, without resources. Raises `RunInUseError` if the run id is in use."""
     here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
-    remote_class = ray_private.lean_actor_class(CoordinatorActor)
+    remote_class = ray.remote(enable_task_events=False)(CoordinatorActor)  # its calls would flood `ray list tasks`
     try:
         return remote_class.options(
             name=actor_name(run_id),

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from raylaunch.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.options import Timeouts
 
-#: A node's heartbeat interval grows by this many seconds per node. By TCP, a heartbeat takes the coordinator about 0.1
-#: ms of CPU time. So all of them together use one or two percent of a core.
+#: A node's heartbeat interval grows by this many seconds per node. A heartbeat takes the coordinator about 0.5 ms of
+#: CPU time (Ray 2.60), so all of them together use less than a tenth of a core.
 SECONDS_PER_NODE = 0.0075
 #: The shortest interval between two heartbeats, in seconds.
 SHORTEST_SECONDS = 1.0

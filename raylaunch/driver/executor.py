@@ -30,7 +30,7 @@ from raylaunch.node.ray_errors import RefusedError, ending_from, is_loss
 from raylaunch.protocol.board import Board
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.env import without_values
-from raylaunch.protocol.messages import BoardNews, News, UserMessage
+from raylaunch.protocol.messages import AgentEvent, BoardNews, UserMessage
 from raylaunch.protocol.paths import log_root, rank_folder
 
 logger = logging.getLogger("raylaunch")
@@ -57,9 +57,8 @@ class Executor:
         own_env = config.ray_options.get("runtime_env", {})
         self._variables = {**job_env.get("env_vars", {}), **(own_env.get("env_vars") or {})}
         self._board = board
-        self._nodes = Nodes(config, self._heard, self._agent_lost, console, board)
+        self._nodes = Nodes(config, self._on_event, self._agent_lost, console, board)
         self.exception = self._nodes.exception
-        self.close = self._nodes.close
         self._groups: dict[int, asyncio.Future[PlacementGroup]] = {}
         #: The nodes of each group's bundles, for placed groups.
         self._placed: dict[int, tuple[str, ...]] = {}
@@ -83,9 +82,8 @@ class Executor:
         #: Whether commands get SIGKILL at the end without time to handle SIGTERM.
         self.at_once = False
 
-    async def start(self) -> None:
-        """Accept the agents' connections, and start the first agents while the coordinator starts."""
-        await self._nodes.start()
+    def start(self) -> None:
+        """Start the first agents while the coordinator starts."""
         self._first_survey.start(self._survey_once())
 
     async def _survey_once(self) -> None:
@@ -262,21 +260,25 @@ class Executor:
         self._workers[command.worker] = node
         return self._send(node, [command])
 
-    # -- news from the agents ----------------------------------------------------------------------------------------
+    # -- events of the agents ----------------------------------------------------------------------------------------
 
-    def _heard(self, news: News) -> None:
-        if isinstance(news, UserMessage):
-            return logger.warning("%s", news.text)
-        if isinstance(news, BoardNews):
-            return self._board.take(news.values)
-        if isinstance(news, e.WorkerStarted) and self._config.namespace is not None:
-            ray_private.hidden_workers().append((news.host, news.pid))
-        if isinstance(news, e.WorkerLost) and news.certain and self._workers.pop(news.worker, None) in self._released:
+    def _on_event(self, event: AgentEvent) -> None:
+        if isinstance(event, UserMessage):
+            return logger.warning("%s", event.text)
+        if isinstance(event, BoardNews):
+            return self._board.take(event.values)
+        if isinstance(event, e.WorkerStarted) and self._config.namespace is not None:
+            ray_private.hidden_workers().append((event.host, event.pid))
+        if (
+            isinstance(event, e.WorkerLost)
+            and event.certain
+            and self._workers.pop(event.worker, None) in self._released
+        ):
             self._leave_unused()
-        if isinstance(news, (e.WorkerLost, e.WorkerFailed)) and news.ending.kind is EndKind.CANNOT_WORK:
-            news = replace(news, ending=self._without_secrets(news.ending))
-        news.at = time.monotonic()
-        return self._post(news)
+        if isinstance(event, (e.WorkerLost, e.WorkerFailed)) and event.ending.kind is EndKind.CANNOT_WORK:
+            event = replace(event, ending=self._without_secrets(event.ending))
+        event.at = time.monotonic()
+        return self._post(event)
 
     def _agent_lost(self, node: str, ending: Ending) -> None:
         """Report the workers of a lost agent as lost. The next agent there waits until their processes have ended."""

@@ -243,7 +243,6 @@ class DriverLoop:
         finally:
             with self._closing:
                 self._closed = True
-            self._loop.run_until_complete(self._executor.close())
             self._console.close()
             self._loop.close()
             self._journal.close()
@@ -256,7 +255,7 @@ class DriverLoop:
             if self._held:  # before anything is awaited: a run or the release may be requested meanwhile
                 self.post(e.HoldRequested(time.monotonic(), self._spec))
                 self._deliveries.start(self._status.show_launcher(self._spec))
-            await self._executor.start()
+            self._executor.start()
             await self._wakeup.wait()  # until a run is requested, which must be the first event
             await self._link.decide([])  # waits until the coordinator has started
             # The run's time limits begin when the coordinator has started, which may take long.

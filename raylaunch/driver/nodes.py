@@ -1,9 +1,8 @@
 """The driver's connections to the node agents: one for each node of a run.
 
-Agents connect to the driver by TCP, which carries most messages. Ray calls carry the others, and all messages while
-there is no TCP connection. Orders are numbered, and kept until the agent confirms them. After a broken connection they
-are sent again. An agent that dies, or that doesn't answer although its node can be reached, is lost with all of its
-workers. The next worker on that node gets a new agent.
+Command batches are numbered, and kept until the agent acknowledges them. After a broken connection they are sent
+again. An agent that dies, or that doesn't answer although its node is reachable, is lost with all of its workers. The
+next worker on that node gets a new agent.
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import pickle
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,7 +21,6 @@ import ray.exceptions
 from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch import ray_private, tcp
 from raylaunch.coordinator.commands import Command
 from raylaunch.coordinator.reachability import Address, connect, raylet_addresses
 from raylaunch.driver.console import Console
@@ -33,12 +30,12 @@ from raylaunch.node.background import Background
 from raylaunch.node.ray_errors import AGENT_LOST, RefusedError, ending_of_agent
 from raylaunch.protocol.board import Board
 from raylaunch.protocol.config import RunConfig, WorkerConfig
-from raylaunch.protocol.messages import AgentReport, Greeting, News, Orders, Received
+from raylaunch.protocol.messages import AgentEvent, AgentReport, CommandBatch
 
 logger = logging.getLogger("raylaunch")
 
-#: After this many seconds without a confirmation, the driver asks an agent whether it has its orders.
-CONFIRM_SECONDS = 5.0
+#: Ask an agent which batch it has applied if one stays unacknowledged for this many seconds.
+ACK_SECONDS = 5.0
 #: How long it may take to answer, in seconds. After a cut of 10 s, TCP delivers what was sent meanwhile 3 s later.
 ANSWER_SECONDS = 15.0
 #: How long to wait before the next call to an agent that can't be reached, in seconds.
@@ -48,9 +45,7 @@ END_SECONDS = 3.0
 AGENT_SECONDS = 5.0
 #: How long the root cause's exception may take to reach the driver, in seconds.
 EXCEPTION_SECONDS = 10.0
-#: After this many messages from an agent, the driver acknowledges them. Until then the agent keeps them.
-KEPT_NEWS = 100
-#: How often to check whether a silent node can be reached, in seconds.
+#: Poll interval for unacknowledged batches and silent nodes, in seconds.
 POLL_INTERVAL = 1.0
 
 
@@ -61,19 +56,17 @@ class NodeLink:
     node: str
     incarnation: int
     actor: Any
-    tcp: tcp.TcpConnection | None = None
     #: The run that the agent knows, and what it has told the ranks.
     run: RunConfig | None = None
     requests: tuple[int, ...] = ()
-    #: The number of the last orders.
+    #: The number of the last batch.
     sent: int = 0
-    #: Unconfirmed orders by number, with the run if it was new, and since when they wait.
-    open_orders: dict[int, tuple[Orders, RunConfig | None]] = field(default_factory=dict)
+    #: Unacknowledged batches by number, with the run if it was new, and since when they wait.
+    unacknowledged: dict[int, tuple[CommandBatch, RunConfig | None]] = field(default_factory=dict)
     open_since: float = 0.0
-    #: The number of the last message from the agent, and of the last one that was acknowledged.
-    known: int = 0
-    acknowledged: int = 0
-    #: Whether the agent has been called: the first call brings the first orders.
+    #: The number of the agent's last event.
+    received: int = 0
+    #: Whether the agent has been called: the first call brings the first batches.
     called: bool = False
     #: Whether the agent has answered before. Otherwise it may still be starting.
     started: bool = False
@@ -83,20 +76,20 @@ class NodeLink:
 class Nodes:
     """All connections of a run, by node. Runs on the driver's loop.
 
-    `heard(news)` is called for each message of an agent; `lost(node, ending)` is called when an agent is lost.
+    `on_event(event)` is called for each event of an agent; `lost(node, ending)` is called when an agent is lost.
     """
 
     def __init__(
         self,
         config: WorkerConfig,
-        heard: Callable[[News], None],
+        on_event: Callable[[AgentEvent], None],
         lost: Callable[[str, Ending], None],
         console: Console,
         board: Board,
     ) -> None:
         self._config = config
-        self._class = ray_private.lean_actor_class(NodeAgent)
-        self._heard = heard
+        self._class = ray.remote(enable_task_events=False)(NodeAgent)  # its calls would flood `ray list tasks`
+        self._on_event = on_event
         self._lost = lost
         self._console = console
         self._board = board
@@ -106,23 +99,7 @@ class Nodes:
         self._incarnations: Counter[str] = Counter()
         self._background = Background()
         self._endings = Background()
-        self._door: tcp.Door | None = None
-        #: Where the coordinator accepts heartbeats.
-        self._coordinator_door: tcp.Door | None = None
         self._settings = ray.put(config)  # a reference is faster to send than the settings
-        self._server: asyncio.Server | None = None
-        self._by_tcp: dict[tcp.TcpConnection, NodeLink] = {}
-
-    async def start(self) -> None:
-        """Accept the agents' TCP connections."""
-        listening = await tcp.listen(self._config.coordinator_node[0], self._hear, self._closed)
-        if listening is not None:
-            self._door, self._server = listening
-            self._background.start(self._find_coordinator())
-
-    async def _find_coordinator(self) -> None:
-        with contextlib.suppress(ray.exceptions.RayError):  # the agents will ask it themselves
-            self._coordinator_door = await self._config.coordinator.door.remote()
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over the nodes that have an agent."""
@@ -146,25 +123,23 @@ class Nodes:
         where = NodeAffinitySchedulingStrategy(node, soft=False)
         options = {**self._config.ray_options, "max_concurrency": 1000, "scheduling_strategy": where}
         try:
-            return self._class.options(**options).remote(
-                self._settings, node, incarnation, self._door, self._coordinator_door
-            )
+            return self._class.options(**options).remote(self._settings, node, incarnation)
         except Exception as error:  # Ray checks some options here, such as runtime_env
             raise RefusedError(f"Ray can't start workers with these settings: {error}") from error
 
     def send(
         self, node: str, commands: Sequence[Command], groups: Mapping[int, PlacementGroup], run: RunConfig | None
     ) -> None:
-        """Send orders to a node's agent. Raises `RefusedError`."""
+        """Send commands to a node's agent. Raises `RefusedError`."""
         link = self._connect(node)
         link.sent += 1
-        if not link.open_orders:
+        if not link.unacknowledged:
             link.open_since = time.monotonic()
         link.requests = self._board.requests()
-        orders, new = Orders(link.sent, tuple(commands), groups, link.requests), None if run is link.run else run
-        link.open_orders[link.sent], link.run = (orders, new), run or link.run
+        batch, new = CommandBatch(link.sent, tuple(commands), groups, link.requests), None if run is link.run else run
+        link.unacknowledged[link.sent], link.run = (batch, new), run or link.run
         if link.called:
-            _deliver(link, orders, new)
+            link.actor.apply.remote(batch, new)
 
     def share(self, run: RunConfig | None) -> None:
         """Send a new run, and what has changed on the board, to all agents."""
@@ -183,14 +158,6 @@ class Nodes:
             except ray.exceptions.RayActorError:  # `_listen` handles it
                 return None
         return None
-
-    async def close(self) -> None:
-        """Close all TCP connections, and accept no more."""
-        if self._server is not None:
-            self._server.close()
-        for connection in tuple(self._by_tcp):
-            connection.close()
-        await asyncio.sleep(0)  # asyncio closes them in its next turn
 
     def show_output(self, node: str) -> None:
         """Start to show the output of a node's ranks."""
@@ -227,79 +194,53 @@ class Nodes:
         return self._links.get(link.node) is link and ray.is_initialized()
 
     async def _listen(self, link: NodeLink) -> None:
-        """Receive what an agent doesn't send by TCP, until the agent ends."""
+        """Long-poll an agent's events until it ends."""
         link.called = True
-        first = [(pickle.dumps(orders), run) for orders, run in link.open_orders.values()]
+        first = list(link.unacknowledged.values())
         while self._is_open(link):
             try:
-                report = await link.actor.next_report.remote(link.known, first)
+                report = await link.actor.next_report.remote(link.received, first)
             except ray.exceptions.ActorUnavailableError:  # the connection is broken, the agent may live
                 await asyncio.sleep(RETRY_SECONDS)
-                _repeat_orders(link)
+                _resend(link)
             except ray.exceptions.RayError as error:
                 ending = ending_of_agent(error)
                 if ending is AGENT_LOST and not await self._can_be_reached(link.node):
                     ending = Ending(EndKind.NODE_LOST)  # Ray reports this only after it has declared the node dead
                 return self._lose(link, ending)
             else:
+                first = []
                 self._take(link, report)
         return None
 
-    def _hear(self, connection: tcp.TcpConnection, message: Greeting | AgentReport) -> None:
-        """Take a message from a TCP connection."""
-        link = self._by_tcp.get(connection)
-        if isinstance(message, Greeting):
-            link = self._links.get(message.node)
-            if link is None or link.incarnation != message.incarnation:  # the run no longer uses this agent
-                return connection.close()
-            self._by_tcp[connection] = link
-            link.tcp, link.acknowledged = connection, 0
-            self._confirm(link, message.obeyed)
-            _repeat_orders(link)
-        elif link is not None and self._is_open(link):
-            self._take(link, message)
-        return None
-
-    def _closed(self, connection: tcp.TcpConnection) -> None:
-        link = self._by_tcp.pop(connection, None)
-        if link is not None and link.tcp is connection:
-            link.tcp = None
-
     def _take(self, link: NodeLink, report: AgentReport) -> None:
-        """Handle the messages that have not been received before."""
-        self._confirm(link, report.obeyed)
-        news = report.news[link.known + 1 - report.first :]
-        link.known += len(news)
-        for one in news:
-            self._heard(one)
+        """Handle a report's events, except duplicates."""
+        self._acknowledge(link, report.last_applied)
+        events = report.events[link.received + 1 - report.first :]
+        link.received += len(events)
+        for one in events:
+            self._on_event(one)
 
-    def _confirm(self, link: NodeLink, obeyed: int) -> None:
-        """Record that the agent is alive, and has all orders up to this number."""
+    def _acknowledge(self, link: NodeLink, last_applied: int) -> None:
+        """Record that the agent is alive, and has applied all batches up to this number."""
         link.started, link.open_since = True, time.monotonic()
-        link.open_orders = {number: orders for number, orders in link.open_orders.items() if number > obeyed}
+        link.unacknowledged = {number: batch for number, batch in link.unacknowledged.items() if number > last_applied}
 
     async def _watch(self) -> None:
-        """Acknowledge messages, and find agents that don't confirm their orders although their nodes can be reached."""
+        """Find agents that don't acknowledge their commands although their nodes are reachable."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            for link in self._links.values():
-                if link.tcp is not None and link.known >= link.acknowledged + KEPT_NEWS:
-                    link.tcp.send(Received(link.known))
-                    link.acknowledged = link.known
-            due = time.monotonic() - CONFIRM_SECONDS
+            due = time.monotonic() - ACK_SECONDS
             late = [
-                link for link in self._links.values() if link.started and link.open_orders and link.open_since < due
+                link for link in self._links.values() if link.started and link.unacknowledged and link.open_since < due
             ]
-            await asyncio.gather(*map(self._question, late))
+            await asyncio.gather(*map(self._check_agent, late))
 
-    async def _question(self, link: NodeLink) -> None:
+    async def _check_agent(self, link: NodeLink) -> None:
         try:
-            answer = asyncio.wrap_future(link.actor.obeyed.remote().future())
-            self._confirm(link, await asyncio.wait_for(answer, ANSWER_SECONDS))
-            if link.open_orders and link.tcp is not None:
-                link.tcp.close()
-                link.tcp = None
-            _repeat_orders(link)
+            answer = asyncio.wrap_future(link.actor.last_applied.remote().future())
+            self._acknowledge(link, await asyncio.wait_for(answer, ANSWER_SECONDS))
+            _resend(link)
         except ray.exceptions.RayError:
             return  # `_listen` handles it
         except asyncio.TimeoutError:
@@ -323,8 +264,6 @@ class Nodes:
     def _lose(self, link: NodeLink, ending: Ending) -> None:
         if self._is_open(link):
             del self._links[link.node]
-            if link.tcp is not None:
-                link.tcp.close()
             if link.output is not None:
                 link.output.cancel()
             self._lost(link.node, ending)
@@ -381,14 +320,7 @@ class Nodes:
             future.cancel()
 
 
-def _deliver(link: NodeLink, orders: Orders, run: RunConfig | None) -> None:
-    if link.tcp is not None and run is None:  # a run holds a reference, which only Ray's calls can carry
-        link.tcp.send(orders)
-    else:
-        link.actor.obey.remote(pickle.dumps(orders), run)
-
-
-def _repeat_orders(link: NodeLink) -> None:
-    """Send the unconfirmed orders again. The agent ignores those that it has."""
-    for orders, run in link.open_orders.values():
-        _deliver(link, orders, run)
+def _resend(link: NodeLink) -> None:
+    """Send the unacknowledged batches again. The agent ignores those that it has."""
+    for batch, run in link.unacknowledged.values():
+        link.actor.apply.remote(batch, run)

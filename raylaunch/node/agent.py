@@ -1,6 +1,6 @@
 """The node agent: one small actor on every node of a run, which starts, watches, stops and reports the node's workers.
 
-The driver sends it `Orders`, and the agent reports the results (`driver_link.py`). It makes no decisions. If it
+The driver sends it `CommandBatch`, and the agent reports the results (`driver_link.py`). It makes no decisions. If it
 ends, so do its workers: the forkserver ends its forks, and the reaper ends the rest.
 It imports neither torch nor the user's code.
 """
@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import functools
 import os
-import pickle
 import shutil
 import socket
 import threading
@@ -24,7 +23,7 @@ from typing import Any
 
 import ray
 
-from raylaunch import ray_private, tcp
+from raylaunch import ray_private
 from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
@@ -54,7 +53,7 @@ from raylaunch.protocol.control_page import control_page_path, write_notice, wri
 from raylaunch.protocol.env import import_env
 from raylaunch.protocol.exit_record import REPLACED, token_of
 from raylaunch.protocol.linux import start_time
-from raylaunch.protocol.messages import AgentReport, Orders, UserMessage
+from raylaunch.protocol.messages import AgentReport, CommandBatch, UserMessage
 from raylaunch.protocol.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
 from raylaunch.protocol.versions import versions
 from raylaunch.protocol.worker_calls import own_process
@@ -67,14 +66,7 @@ NOTICE_SECONDS = 5.0
 class NodeAgent:
     """One node's agent. The driver calls all public methods remotely."""
 
-    def __init__(
-        self,
-        config: WorkerConfig,
-        node: str,
-        incarnation: int,
-        driver: tcp.Door | None,
-        coordinator: tcp.Door | None,
-    ) -> None:
+    def __init__(self, config: WorkerConfig, node: str, incarnation: int) -> None:
         #: Each agent of a node has a folder and a token of its own, so that none touches what another has started.
         tokens = [f"{config.token}.{number}" for number in range(1, incarnation)]
         self._earlier_folders = [run_folder_path(config.spec.run_id, token) for token in tokens]
@@ -83,8 +75,8 @@ class NodeAgent:
         self._config = config = _for_this_node(config, node, f"{config.token}.{incarnation}")
         self._directory, raylet, timeouts = config.directory, config.raylet, config.spec.timeouts
         claim_folder(self._directory, own)
-        self._driver = DriverLink(node, incarnation, driver, self._obey)
-        self._say = self._driver.say
+        self._driver = DriverLink(self._execute)
+        self._emit = self._driver.emit
         self._node, self._host = node, config.host
         with ThreadPoolExecutor(1) as beside:  # each start takes 0.1 s of CPU time, and ranks wait for the forkserver
             reaper = beside.submit(
@@ -93,7 +85,7 @@ class NodeAgent:
             try:
                 self._forkserver = _start_forkserver(config)
                 self._requests = RankRequests(
-                    actor, config, self._say, heartbeat=self._heartbeat, create_actor=self._create_actor
+                    actor, config, self._emit, heartbeat=self._heartbeat, create_actor=self._create_actor
                 )
                 reaper.result()
             finally:
@@ -101,9 +93,7 @@ class NodeAgent:
                     shutil.rmtree(self._directory, ignore_errors=True)  # nothing else would remove it
         self._sessions = RankSessions(timeouts.stop, config.slot_seconds)
         self._deaths = Deaths(config.token, self._directory, self._forkserver, self._sessions, self._lost)
-        self._relay = HeartbeatRelay(
-            actor, coordinator, config.coordinator_node, timeouts.unreachable, self._deaths.end_all
-        )
+        self._relay = HeartbeatRelay(actor, config.coordinator_node, timeouts.unreachable, self._deaths.end_all)
         self._devices = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))
         self._earlier: asyncio.Task[None] | None = None
         self._workers: dict[int, NodeWorker] = {}
@@ -111,11 +101,11 @@ class NodeAgent:
         self._failed: dict[int, tuple[int, bytes | None]] = {}
         self._run: RunConfig | None = None
         self._output = OutputReader()
-        self._hangs = HangWatch(timeouts.hang, self._say)
+        self._hangs = HangWatch(timeouts.hang, self._emit)
         #: What the driver of an ElasticLauncher asks the ranks for.
         self._asked: tuple[int, ...] = ()
         self._background = Background()
-        self._carry_out: dict[type[do.Command], Callable[[Any, Orders], None]] = {
+        self._carry_out: dict[type[do.Command], Callable[[Any, CommandBatch], None]] = {
             do.StartWorker: self._start,
             do.PingWorkers: self._ping,
             do.Promote: self._promote,
@@ -128,22 +118,19 @@ class NodeAgent:
 
     # -- called by the driver ----------------------------------------------------------------------------------------
 
-    async def obey(self, orders: bytes, run: RunConfig | None) -> None:
-        """Carry out pickled orders in sequence. `run`: the current run, if it is new."""
-        self._driver.obey(pickle.loads(orders), run)  # noqa: S301 - the driver's
+    async def apply(self, batch: CommandBatch, run: RunConfig | None) -> None:
+        """See `DriverLink.apply`."""
+        self._driver.apply(batch, run)
 
-    async def obeyed(self) -> int:
-        """Return the number of the last orders that were carried out."""
-        return self._driver.obeyed
+    async def last_applied(self) -> int:
+        """Return the number of the last batch that was applied."""
+        return self._driver.last_applied
 
-    async def next_report(self, known: int, first: Sequence[tuple[bytes, RunConfig | None]]) -> AgentReport:
-        """Wait for news that can't be sent by TCP. `known`: the number of the last news that the driver has.
-
-        `first`: the first orders, for `obey`. A separate call would take the driver another millisecond for each node.
-        """
-        for orders, run in first:
-            await self.obey(orders, run)
-        return await self._driver.next_report(known)
+    async def next_report(self, received: int, first: Sequence[tuple[CommandBatch, RunConfig | None]]) -> AgentReport:
+        """See `DriverLink.next_report`. `first`: the first batches, which saves the driver one call for each node."""
+        for batch, run in first:
+            self._driver.apply(batch, run)
+        return await self._driver.next_report(received)
 
     async def result(self, worker: int) -> Any:
         """Return `[reference]` to a rank's value, an `Ending` if it has failed, or None if the worker is gone."""
@@ -181,23 +168,23 @@ class NodeAgent:
         self._output.end()
         return left
 
-    # -- orders ------------------------------------------------------------------------------------------------------
+    # -- commands ----------------------------------------------------------------------------------------------------
 
-    def _obey(self, orders: Orders, run: RunConfig | None) -> None:
+    def _execute(self, batch: CommandBatch, run: RunConfig | None) -> None:
         self._run = run or self._run
         if run is not None and run.imports_ray and self._config.namespace is not None:
             self._preload_ray()
-        if orders.requests != self._asked:
-            self._asked = orders.requests
+        if batch.requests != self._asked:
+            self._asked = batch.requests
             for number in self._workers:
                 self._pass_requests(number)
-        for command in orders.commands:
-            self._carry_out[type(command)](command, orders)
+        for command in batch.commands:
+            self._carry_out[type(command)](command, batch)
 
-    def _start(self, command: do.StartWorker, orders: Orders) -> None:
+    def _start(self, command: do.StartWorker, batch: CommandBatch) -> None:
         self._forkserver.needed.set()
         worker: NodeWorker
-        group = orders.groups[command.group]
+        group = batch.groups[command.group]
         if self._config.calls_function:
             worker = FunctionWorker(command, group, self._config, self._forkserver, self._requests)
         else:
@@ -218,18 +205,18 @@ class NodeAgent:
                 return self._lost(number, process)
             self._deaths.watch(number, process)
             while self._forkserver.warnings:
-                self._say(UserMessage(f"on {socket.gethostname()}: {self._forkserver.warnings.pop(0)}"))
+                self._emit(UserMessage(f"on {socket.gethostname()}: {self._forkserver.warnings.pop(0)}"))
             devices = await self._devices.of(group, command.group, command.bundle)
             pid, started = process.pid, process.started
-            self._say(e.WorkerStarted(0.0, number, self._node, self._host, pid, started, self._versions, devices))
+            self._emit(e.WorkerStarted(0.0, number, self._node, self._host, pid, started, self._versions, devices))
             port, unhealthy = await asyncio.gather(worker.prepare(), self._why_unhealthy(command, process, devices))
         except Exception as error:
             return self._call_failed(number, error)
         if unhealthy is not None:
-            return self._say(e.WorkerFailed(0.0, number, 0, unhealthy))
+            return self._emit(e.WorkerFailed(0.0, number, 0, unhealthy))
         if isinstance(port, Ending):
-            return self._say(e.WorkerFailed(0.0, number, 0, port))
-        return self._say(e.WorkerReady(0.0, number, port))
+            return self._emit(e.WorkerFailed(0.0, number, 0, port))
+        return self._emit(e.WorkerReady(0.0, number, port))
 
     async def _why_unhealthy(
         self, command: do.StartWorker, process: do.Process, devices: tuple[str, ...]
@@ -250,12 +237,12 @@ class NodeAgent:
         try:
             bad = await asyncio.get_running_loop().run_in_executor(None, call)
         except OSError as error:
-            self._say(UserMessage(f"no result from the health check on {where}, so the node is used: {error}"))
+            self._emit(UserMessage(f"no result from the health check on {where}, so the node is used: {error}"))
             return None
         message = f"{where} has failed its health check: {bad}"
         return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message) if bad else None
 
-    def _ping(self, command: do.PingWorkers, _: Orders) -> None:
+    def _ping(self, command: do.PingWorkers, _: CommandBatch) -> None:
         for number in command.workers:
             if number in self._workers:
                 self._background.start(self._answer(number, command.ping))
@@ -265,9 +252,9 @@ class NodeAgent:
             await self._workers[number].answer()
         except Exception as error:
             return self._call_failed(number, error)
-        return self._say(e.WorkerAnswered(0.0, number, ping))
+        return self._emit(e.WorkerAnswered(0.0, number, ping))
 
-    def _promote(self, command: do.Promote, _: Orders) -> None:
+    def _promote(self, command: do.Promote, _: CommandBatch) -> None:
         assert self._run is not None, "a run is going on"
         config, generation, run = self._config, command.first.generation, self._run
         self._failed = {number: one for number, one in self._failed.items() if one[0] >= generation - 1}
@@ -284,7 +271,7 @@ class NodeAgent:
             rank = f"rank {assignment.rank} on {socket.gethostname()}"
             failed = await self._free_slot(assignment.predecessors, rank) or await worker.join(assignment, run)
             if failed is None:
-                self._say(e.WorkerJoined(0.0, number, generation))
+                self._emit(e.WorkerJoined(0.0, number, generation))
                 self._follow(assignment, run)
                 self._watch_progress(number, assignment, run)
                 ending = await worker.run()
@@ -294,9 +281,9 @@ class NodeAgent:
             return self._call_failed(number, error)
         steps = self._hangs.forget(number)
         if ending.kind is EndKind.RETURNED:
-            return self._say(e.WorkerReturned(0.0, number, generation, left=steps.left))
+            return self._emit(e.WorkerReturned(0.0, number, generation, left=steps.left))
         self._failed[number] = generation, worker.exception
-        return self._say(e.WorkerFailed(0.0, number, generation, ending))
+        return self._emit(e.WorkerFailed(0.0, number, generation, ending))
 
     async def _free_slot(self, predecessors: Sequence[do.Process], waiting: str) -> Ending | None:
         """Wait until the slot's earlier processes have ended. Returns why a rank can't start, or None.
@@ -308,7 +295,7 @@ class NodeAgent:
         until = time.monotonic() + self._config.slot_seconds
         for process in predecessors:
             if not await ended_within(process, min(NOTICE_SECONDS, until - time.monotonic())):
-                self._say(
+                self._emit(
                     UserMessage(f"{waiting} waits until process {process.pid} has ended: it may hold memory of its GPU")
                 )
                 if not await ended_within(process, until - time.monotonic()):
@@ -318,7 +305,7 @@ class NodeAgent:
                     return Ending(EndKind.CANNOT_WORK, message=message)
         return None
 
-    def _notify(self, command: do.Notify, _: Orders) -> None:
+    def _notify(self, command: do.Notify, _: CommandBatch) -> None:
         deadline = 0.0 if command.seconds is None else time.time() + command.seconds
         files = [self._deaths.exit_record(number) for number in command.workers]
         asks = [
@@ -327,19 +314,19 @@ class NodeAgent:
             if file is not None
         ]
         if not all(asks):
-            self._say(e.NoticeIgnored(0.0, command.generation))
+            self._emit(e.NoticeIgnored(0.0, command.generation))
 
     def _pass_requests(self, number: int) -> None:
         exit_record = self._deaths.exit_record(number)
         if exit_record is not None:
             write_requests(control_page_path(exit_record), self._asked)
 
-    def _stop(self, command: do.StopWorkers, _: Orders) -> None:
+    def _stop(self, command: do.StopWorkers, _: CommandBatch) -> None:
         for number in command.workers:
             if number in self._workers:
                 self._workers[number].stop(command.seconds)
 
-    def _kill(self, command: do.KillWorkers, _: Orders) -> None:
+    def _kill(self, command: do.KillWorkers, _: CommandBatch) -> None:
         for number in command.workers:
             if number in self._workers and number not in self._deaths:  # its process may not have started yet
                 self._workers[number].close()
@@ -348,21 +335,21 @@ class NodeAgent:
                 self._workers[number].stop(self._config.spec.timeouts.stop)
         self._background.start(self._deaths.kill(command.workers, ask=command.ask))
 
-    # -- news --------------------------------------------------------------------------------------------------------
+    # -- events ------------------------------------------------------------------------------------------------------
 
     def _lost(self, number: int, ending: Ending, killed: bool | None = None) -> None:
         """Report that a worker's process has ended."""
         self._hangs.forget(number)
         if number in self._workers:
             self._workers.pop(number).close()
-        self._say(e.WorkerLost(0.0, number, ending, killed=killed))
+        self._emit(e.WorkerLost(0.0, number, ending, killed=killed))
 
     def _call_failed(self, number: int, error: Exception) -> None:
         """Handle a failed call to a worker. It may fail before the end of its process is noticed."""
         ending = ending_from(error)
         if number in self._deaths:
             if not isinstance(error, WorkerGoneError):  # the process still runs, or is about to end
-                self._say(e.WorkerLost(0.0, number, ending, certain=False))
+                self._emit(e.WorkerLost(0.0, number, ending, certain=False))
         elif number in self._workers:
             self._lost(number, ending)
 
@@ -389,7 +376,7 @@ class NodeAgent:
             actor = await worker.create_actor(mark)
         except Exception as error:
             if worker.lives():
-                self._say(UserMessage(no_actor(str(error))))
+                self._emit(UserMessage(no_actor(str(error))))
             return False
         self._background.start(self._hold_actor(number, actor))
         return True
@@ -399,7 +386,7 @@ class NodeAgent:
             await actor.hold.remote()
         except Exception as error:
             if (ending := ending_from(error)).kind is EndKind.OUT_OF_MEMORY:  # the kernel only reports SIGKILL
-                self._say(e.WorkerLost(0.0, number, ending, certain=False))
+                self._emit(e.WorkerLost(0.0, number, ending, certain=False))
 
     # -- heartbeats --------------------------------------------------------------------------------------------------
 

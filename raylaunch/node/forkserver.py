@@ -31,7 +31,7 @@ from typing import Any
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.node.forkserver_supervisor import SOCKET, UNFORKABLE_FILE, ExitStatus, ForkserverError, Imports
-from raylaunch.node.helper_process import detach, say_started
+from raylaunch.node.helper_process import detach, report_started
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, sign_in
 from raylaunch.protocol.config import WorkerConfig
@@ -227,7 +227,7 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray 2.60 blocks SIGINT in its workers
     sign_in(config.directory)  # so that the reaper finds this process
     listener = _listen(config.directory)
-    say_started()
+    report_started()
     forkserver = Forkserver(config, listener)
     forkserver.preload()
     connection = forkserver.serve()

@@ -99,9 +99,9 @@ class Watched:
 class HangWatch:
     """Reports ranks that are idle, and those that are active again. Runs on the agent's event loop."""
 
-    def __init__(self, limit: float | str | None, say: Callable[[Event], None]) -> None:
+    def __init__(self, limit: float | str | None, emit: Callable[[Event], None]) -> None:
         self._limit = limit
-        self._say = say
+        self._emit = emit
         self._ranks: dict[int, Watched] = {}
         #: The run, and the longest pause between two steps of its ranks.
         self._run_id, self._longest_pause = "", 0.0
@@ -147,7 +147,7 @@ class HangWatch:
         steps = self._steps
         if steps.reached > self._reported:
             self._reported, self._reported_at = steps.reached, time.monotonic()
-            self._say(StepReached(0.0, steps.reached, self._generation, steps.total, steps.first, steps.seconds))
+            self._emit(StepReached(0.0, steps.reached, self._generation, steps.total, steps.first, steps.seconds))
 
     async def _look_again(self) -> None:
         period = min(10.0, self._limit / 8) if isinstance(self._limit, float) else 10.0
@@ -167,10 +167,10 @@ class HangWatch:
                 if not rank.stacks or now < rank.quiet_since + limit:
                     if rank.reported_at:
                         rank.reported_at = 0.0
-                        self._say(RankActive(0.0, worker, rank.generation))
+                        self._emit(RankActive(0.0, worker, rank.generation))
                 elif now >= rank.reported_at + limit:
                     rank.reported_at = now
-                    self._say(_report(worker, rank, now - rank.quiet_since))
+                    self._emit(_report(worker, rank, now - rank.quiet_since))
 
     def _look(self, ranks: dict[int, Watched]) -> None:
         """Update what is known about the ranks. Blocks."""

@@ -9,7 +9,6 @@ from typing import Any
 
 import ray.exceptions
 
-from raylaunch import tcp
 from raylaunch.coordinator.actor import HeartbeatReply
 from raylaunch.coordinator.heartbeats import SHORTEST_SECONDS
 from raylaunch.coordinator.reachability import TRIES, Address, connect
@@ -28,7 +27,6 @@ class HeartbeatRelay:
     def __init__(
         self,
         coordinator: Any,
-        door: tcp.Door | None,
         address: Address,
         unreachable: float,
         end_workers: Callable[[str], None],
@@ -40,12 +38,6 @@ class HeartbeatRelay:
         #: When the coordinator's next answer is due.
         self._due = time.monotonic()
         self._waiting: dict[int, asyncio.Future[bool]] = {}
-        self._connection: tcp.TcpConnection | None = None
-        #: The coordinator's answer to the last heartbeat sent by TCP.
-        self._answer: asyncio.Future[HeartbeatReply] | None = None
-        #: Where the coordinator accepts heartbeats, and where an attempt to connect has failed.
-        self._door = door
-        self._blocked: tcp.Door | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
     async def beat(self, worker: int) -> bool:
@@ -62,44 +54,16 @@ class HeartbeatRelay:
             waiting, self._waiting = self._waiting, {}
             try:
                 if waiting:
-                    reply = await self._send(list(waiting))
+                    reply: HeartbeatReply = await self._coordinator.heartbeat.remote(list(waiting))
                     interval = reply.interval
                     for worker, answer in waiting.items():
                         answer.set_result(worker in reply.ended)
                 self._due = time.monotonic() + interval
-            except (ray.exceptions.RayError, ConnectionError):  # restarting or gone; workers end with their lease
+            except ray.exceptions.RayError:  # restarting or gone; workers end with their lease
                 for worker, answer in waiting.items():
                     if self._waiting.setdefault(worker, answer) is not answer:  # the worker has asked again
                         answer.set_result(False)
             await asyncio.sleep(interval)
-
-    async def _send(self, workers: list[int]) -> HeartbeatReply:
-        """Send a heartbeat by TCP if that works. Otherwise use a Ray call, which also says where to connect."""
-        connection = self._connection
-        if (connection is None or not connection.is_open()) and self._door is not None:
-            connection = self._connection = await self._connect(self._door)
-        if connection is not None and connection.is_open():
-            self._answer = asyncio.get_running_loop().create_future()
-            connection.send(workers)
-            return await self._answer
-        reply: HeartbeatReply = await self._coordinator.heartbeat.remote(workers)
-        self._door = None if reply.door == self._blocked else reply.door
-        return reply
-
-    async def _connect(self, door: tcp.Door) -> tcp.TcpConnection | None:
-        try:
-            return await tcp.connect(door, self._hear, self._closed)
-        except OSError:
-            self._door, self._blocked = None, door
-            return None
-
-    def _hear(self, _: tcp.TcpConnection, reply: HeartbeatReply) -> None:
-        if self._answer is not None:
-            self._answer.set_result(reply)
-
-    def _closed(self, _: tcp.TcpConnection) -> None:
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(ConnectionResetError())
 
     async def _watch(self) -> None:
         """Check the connection to the coordinator's node while its answer is late.

@@ -1,6 +1,6 @@
 """Plain Python processes that a node's agent starts and that may outlive it: the forkserver and the reaper.
 
-The agent calls `start_helper`. The new process runs its module's `main`, which calls `detach` and then `say_started`.
+The agent calls `start_helper`. The new process runs its module's `main`, which calls `detach` and `report_started`.
 Its output goes to a file in the run's folder, for error messages.
 """
 
@@ -84,7 +84,7 @@ def detach() -> Any:
     return settings
 
 
-def say_started() -> None:
+def report_started() -> None:
     """Tell `start_helper` that this process has started: write its pid and start time to stdout."""
     os.write(1, f"{os.getpid()} {start_time(os.getpid())}\n".encode())
     null = os.open(os.devnull, os.O_WRONLY)

@@ -23,7 +23,7 @@ from raylaunch.protocol.agent_socket import ACTOR, AGENT_SOCKET, HEARTBEAT, IS_C
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.function_file import write_function
 from raylaunch.protocol.linux import is_own_user
-from raylaunch.protocol.messages import BoardNews, News, UserMessage
+from raylaunch.protocol.messages import AgentEvent, BoardNews, UserMessage
 
 #: How long to wait before the next call to a coordinator that is restarting, in seconds.
 RETRY_SECONDS = 0.2
@@ -36,7 +36,7 @@ class RankRequests:
         self,
         coordinator: Any,
         config: WorkerConfig,
-        say: Callable[[News], None],
+        emit: Callable[[AgentEvent], None],
         *,
         heartbeat: Callable[[int], Awaitable[bool]],
         create_actor: Callable[[int, str], Awaitable[bool]],
@@ -44,7 +44,7 @@ class RankRequests:
         self._coordinator = coordinator
         self._lease = config.spec.timeouts.lease
         self._directory = config.directory
-        self._say = say
+        self._emit = emit
         self._answers: dict[str, Callable[[Any], Awaitable[bool]]] = {
             IS_CURRENT: self._is_current,
             HEARTBEAT: heartbeat,
@@ -94,11 +94,11 @@ class RankRequests:
         writer.close()
 
     async def _pass_on(self, values: dict[str, Any]) -> bool:
-        self._say(BoardNews(values))
+        self._emit(BoardNews(values))
         return True
 
     async def _show(self, text: str) -> bool:
-        self._say(UserMessage(text))
+        self._emit(UserMessage(text))
         return True
 
     async def _is_current(self, generation: int) -> bool:

@@ -14,7 +14,7 @@ import select
 import shutil
 
 from raylaunch.coordinator.commands import Process
-from raylaunch.node.helper_process import detach, say_started, start_helper
+from raylaunch.node.helper_process import detach, report_started, start_helper
 from raylaunch.node.processes import Watch, end_process, strays, wait_for_end, workers_in
 from raylaunch.protocol.exit_record import forget_exit_record
 
@@ -63,6 +63,6 @@ def reap(token: str, directory: str, raylet: Process) -> None:
 def main() -> None:
     """Run the reaper."""
     token, directory, raylet, agent, lease = detach()
-    say_started()
+    report_started()
     wait_for_end(agent, lease)
     reap(token, directory, raylet)

@@ -3,7 +3,7 @@
 A pidfd is a file descriptor that refers to one process, even if its pid is reused, and becomes readable when the
 process ends. conda's Python has no `os.pidfd_open` and `signal.pidfd_send_signal`, because it is built with the headers
 of an older Linux. So this module makes both system calls directly, with every Python. Older builds, such as
-conda-forge's 3.11.7, also lack `os.memfd_create` and `socket.TCP_USER_TIMEOUT`.
+conda-forge's 3.11.7, also lack `os.memfd_create`.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from collections.abc import Iterator
 
 #: The numbers of the system calls, which are the same on every architecture that torch supports.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
-#: Constants from Linux's headers.
-TCP_USER_TIMEOUT, _MFD_CLOEXEC = 18, 1
+#: From Linux's headers.
+_MFD_CLOEXEC = 1
 _libc = ctypes.CDLL(None, use_errno=True)
 _syscall = _libc.syscall
 _syscall.restype = ctypes.c_long

@@ -1,8 +1,8 @@
 """The messages between the driver and a node's agent.
 
-The driver sends `Orders`: the coordinator's commands for that node's workers. The agent sends `AgentReport`s with its
-news: events for the coordinator, and `UserMessage`s. Orders and news are numbered. Either side repeats what may have
-been lost, and ignores what it already has.
+The driver sends `CommandBatch`es: the coordinator's commands for that node's workers. The agent answers with
+`AgentReport`s: events for the coordinator, and `UserMessage`s. Batches and events have sequence numbers, because a Ray
+call may fail although it was executed. Either side repeats what is unacknowledged, and ignores duplicates.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raylaunch.coordinator.events import Event
 
 
 @dataclass(frozen=True)
-class Orders:
+class CommandBatch:
     """Commands for one node, in the order in which the coordinator issued them."""
 
     number: int
@@ -42,30 +42,14 @@ class BoardNews:
 
 
 #: What an agent reports. The driver sets the events' times, since the nodes' clocks differ.
-News = Event | UserMessage | BoardNews
+AgentEvent = Event | UserMessage | BoardNews
 
 
 @dataclass(frozen=True)
 class AgentReport:
-    """An agent's news, and the number of the last orders that it has carried out."""
+    """An agent's events, and the number of the last batch that it has applied."""
 
-    obeyed: int
-    #: The sequence number of the first item.
+    last_applied: int
+    #: The sequence number of the first event.
     first: int
-    news: tuple[News, ...]
-
-
-@dataclass(frozen=True)
-class Greeting:
-    """The first message of an agent on a new TCP connection to the driver."""
-
-    node: str
-    incarnation: int
-    obeyed: int
-
-
-@dataclass(frozen=True)
-class Received:
-    """The driver has all news up to this number."""
-
-    news: int
+    events: tuple[AgentEvent, ...]

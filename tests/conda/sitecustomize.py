@@ -2,10 +2,8 @@
 
 import os
 import signal
-import socket
 
 vars(os).pop("O_PATH", None)
 vars(os).pop("memfd_create", None)
 vars(os).pop("pidfd_open", None)
 vars(signal).pop("pidfd_send_signal", None)
-vars(socket).pop("TCP_USER_TIMEOUT", None)

@@ -26,11 +26,11 @@ class NoDeaths(dict):
 
 @pytest.fixture
 def agent(tmp_path):
-    """An agent that has nothing but what these tests need. Its messages are in `said`."""
+    """An agent that has nothing but what these tests need. Its messages are in `emitted`."""
     agent = object.__new__(NodeAgent)
     agent._config = SimpleNamespace(use_gpu=True, slot_seconds=60, log_dir=str(tmp_path), log_generations=3)
-    agent.said = []
-    agent._say = agent.said.append
+    agent.emitted = []
+    agent._emit = agent.emitted.append
     return agent
 
 
@@ -50,7 +50,7 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
 
     asyncio.run(story())
     assert not caplog.records
-    assert not agent.said
+    assert not agent.emitted
 
 
 def test_a_hung_earlier_process_is_named(agent, monkeypatch):
@@ -61,7 +61,7 @@ def test_a_hung_earlier_process_is_named(agent, monkeypatch):
 
     monkeypatch.setattr(module, "ended_within", hangs)
     ending = asyncio.run(agent._free_slot([Process(4321, 1)], "rank 3 on host"))
-    (message,) = agent.said
+    (message,) = agent.emitted
     assert all(fact in text for fact in ("rank 3 on host", "4321") for text in (message.text, ending.message))
     assert ending.kind is EndKind.CANNOT_WORK
 
@@ -104,4 +104,4 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
         await agent._deaths._background.finish(60)
 
     asyncio.run(story())
-    assert [event.ending.signal for event in agent.said] == [9]
+    assert [event.ending.signal for event in agent.emitted] == [9]

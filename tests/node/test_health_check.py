@@ -92,7 +92,7 @@ def test_a_node_is_used_without_an_answer():
     said: list[Any] = []
     config = SimpleNamespace(spec=make_spec(), token="", code_path=())
     config.process_env, config.command = dict, SimpleNamespace(cwd="")
-    agent: Any = SimpleNamespace(_config=config, _free_slot=AsyncMock(return_value=None), _say=said.append)
+    agent: Any = SimpleNamespace(_config=config, _free_slot=AsyncMock(return_value=None), _emit=said.append)
     agent._health_check = ("no-such-command",)
     agent._node, agent._host = "a", "gpu-12"
     order: Any = SimpleNamespace(check=True, predecessors=())

@@ -49,7 +49,7 @@ def seconds_to_restore(run) -> float:
 
     def starts() -> bool:
         try:
-            ray.get(coordinator.door.remote())  # needs no state
+            ray.get(coordinator.heartbeat.remote([]))  # needs no state
         except ray.exceptions.RayActorError:
             return False
         return True
