@@ -21,6 +21,9 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.coordinator.events import WorkerReady
 from raylaunch.errors import Ending, Failure
 
+#: A bundle's group id and its index in that group.
+BundleKey = tuple[int, int]
+
 
 class WorkerState(str, enum.Enum):
     """The states of a worker."""
@@ -72,6 +75,7 @@ class Worker:
     host: str = ""
     process: Process | None = None
     port: int = 0
+    own_devices: tuple[str, ...] = ()  # see `WorkerStarted.own_devices`
     generation: int = 0
     rank: int | None = None
     local_rank: int | None = None
@@ -133,6 +137,11 @@ class Bundle:
     state: BundleState = BundleState.PENDING
 
     @property
+    def key(self) -> BundleKey:
+        """Identifies the bundle within the run."""
+        return self.group.id, self.index
+
+    @property
     def occupied(self) -> bool:
         """Whether any slot holds a rank of the live generation."""
         for slot in self.slots:  # noqa: SIM110 - a plain loop is faster, and this runs for every event
@@ -166,7 +175,7 @@ class Node:
     unhealthy: str = ""  # why no rank may start there, such as wrong versions; "": ranks may start
     unhealthy_until: float = math.inf
     exclusions: int = 0  # how often it was left out because of repeated failures
-    bundles: dict[tuple[int, int], Bundle] = field(default_factory=dict)
+    bundles: dict[BundleKey, Bundle] = field(default_factory=dict)
 
 
 class ClusterState:
@@ -179,7 +188,7 @@ class ClusterState:
         self.nodes: dict[str, Node] = {}
         #: All nodes that Ray has declared dead. News of a placement that is older than that may still name them.
         self.dead: set[str] = set()
-        self.usable: dict[tuple[int, int], Bundle] = {}
+        self.usable: dict[BundleKey, Bundle] = {}
         self.bundle_states: Counter[BundleState] = Counter()
         #: How many bundles without ranks there are in each state: growth can use them.
         self.unoccupied: Counter[BundleState] = Counter()
@@ -194,7 +203,7 @@ class ClusterState:
         self._tickets = 0  # orders slots that are due at the same time
         self.last_worker = 0
         self.last_group = 0
-        self._counted: dict[tuple[int, int], tuple[BundleState, bool]] = {}
+        self._counted: dict[BundleKey, tuple[BundleState, bool]] = {}
 
     # -- groups and bundles ------------------------------------------------------------------------------------------
 
@@ -216,7 +225,7 @@ class ClusterState:
             self._move(bundle, "")
             for slot in bundle.slots:
                 slot.due_at = None
-            key = (group.id, bundle.index)
+            key = bundle.key
             state, occupied = self._counted.pop(key)
             self._count(bundle, state, occupied, -1)
             self.usable.pop(key, None)
@@ -235,7 +244,7 @@ class ClusterState:
         self.refresh(bundle)
 
     def _move(self, bundle: Bundle, node: str) -> None:
-        key = (bundle.group.id, bundle.index)
+        key = bundle.key
         self.moved = self.moved or bundle.node != node
         if bundle.node and bundle.node in self.nodes:
             self.nodes[bundle.node].bundles.pop(key, None)
@@ -245,7 +254,7 @@ class ClusterState:
 
     def refresh(self, bundle: Bundle) -> None:
         """Recompute a bundle's state after something in it has changed."""
-        key = (bundle.group.id, bundle.index)
+        key = bundle.key
         old = self._counted.get(key)
         state = self._state_of(bundle)
         occupied = bundle.occupied

@@ -62,6 +62,12 @@ class StartWorker(Command):
     check: bool = False
     #: Earlier processes of the bundle that may still use its GPUs. They must be gone before the check.
     predecessors: tuple[Process, ...] = ()
+    #: Whether no rendezvous waits for this worker: a generation is live, or a launcher is between runs.
+    spare: bool = False
+    #: The slot's rank and the world size in the live generation, or else as predicted for the next one. None and 0:
+    #: unknown. Only for display: `Promote` has the real rank.
+    rank: int | None = None
+    world_size: int = 0
 
 
 @dataclass(frozen=True)

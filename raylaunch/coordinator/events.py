@@ -69,6 +69,9 @@ class WorkerStarted(Event):
     versions: dict[str, str]
     #: Indices of the GPUs that the worker's bundle has reserved. All slots of a bundle have the same list.
     devices: tuple[str, ...] = ()
+    #: Those of `devices` that Ray has given to this worker's actor. Set only if the bundle has several slots with whole
+    #: GPUs and `spares=0`: Ray then chooses anew for each worker. Otherwise the slot's index determines its share.
+    own_devices: tuple[str, ...] = ()
 
 
 @dataclass

@@ -19,7 +19,7 @@ from raylaunch.coordinator.cluster_state import Bundle, BundleState, Node, Worke
 from raylaunch.coordinator.commands import Level, Outcome
 from raylaunch.coordinator.events import Growth
 from raylaunch.coordinator.phase import Phase
-from raylaunch.coordinator.ranks import assign
+from raylaunch.coordinator.ranks import promotions
 from raylaunch.coordinator.run_state import Gathering, RunState
 from raylaunch.errors import short_id
 from raylaunch.options import describe_resources
@@ -60,8 +60,8 @@ class GiveUp:
 def begin(c: RunState) -> None:
     """Start a rendezvous, and a spare in every slot that has none."""
     c.gathering = Gathering(c.now + _pause(c), ask_at=c.gathering.ask_at)
-    fill_slots(c, given_up=True)
     c.enter(Phase.RENDEZVOUS)
+    fill_slots(c, given_up=True)
 
 
 def _pause(c: RunState) -> float:
@@ -85,6 +85,17 @@ def _share(text: str) -> float:
     return zlib.crc32(text.encode()) % 1000 / 1000
 
 
+def predict_ranks(c: RunState) -> None:
+    """Predict the next generation's ranks, so that workers can be named after them before it forms.
+
+    The size of an elastic run's first generation is unknown until the maximum is placed.
+    """
+    bounds = c.spec.bounds
+    bundles = [bundle for bundle in c.cluster.bundles() if bundle.state in (BundleState.USABLE, BundleState.COMING)]
+    if (bounds.min_units if c.generation else bounds.max_units) <= len(bundles) <= bounds.max_units:
+        c.rank_order.predict(bundles, c.cluster.nodes)
+
+
 def fill_slots(c: RunState, *, given_up: bool) -> None:
     """Start a spare in every slot that has none. With `given_up`, also in slots that were given up.
 
@@ -94,6 +105,7 @@ def fill_slots(c: RunState, *, given_up: bool) -> None:
     if c.spec.health_check:
         spares = [slot.spare for bundle in c.cluster.bundles() for slot in bundle.slots if slot.unchecked]
         c.kill([spare for spare in spares if spare is not None and not spare.checks])
+    predict_ranks(c)
     for bundle in c.cluster.bundles():
         node = c.cluster.nodes[bundle.node] if bundle.node else None
         if node is not None and (node.lost or (node.unhealthy and node.unhealthy_until == math.inf)):
@@ -252,7 +264,7 @@ def _renew(c: RunState, why: str) -> None:
 
 def form(c: RunState) -> None:
     """Form a generation: assign ranks to the ready spares and promote them."""
-    bundles = [c.cluster.usable[key] for key in sorted(c.cluster.usable)]
+    bundles = c.rank_order.assign(list(c.cluster.usable.values()), c.cluster.nodes)
     c.generation += 1
     # A step may be reported after the end of its generation.
     c.restarts_before = {g: n for g, n in c.restarts_before.items() if g >= c.generation - 2} | {
@@ -260,13 +272,8 @@ def form(c: RunState) -> None:
     }
     c.members = {}
     c.joined = c.collected = 0
-    promoted = assign(
-        bundles,
-        c.cluster.nodes,
-        first_node=c.first_node,
-        generation=c.generation,
-        restart_count=c.restarts,
-        gpus_per_worker=c.spec.gpus_per_worker,
+    promoted = promotions(
+        bundles, generation=c.generation, restart_count=c.restarts, gpus_per_worker=c.spec.gpus_per_worker
     )
     for command in promoted:
         c.command(command)
@@ -280,7 +287,6 @@ def form(c: RunState) -> None:
             c.members[worker.rank] = number
     c.cluster.set_states([c.cluster.workers[number] for number in c.members.values()], WorkerState.JOINING)
     c.world_size, c.num_nodes = len(c.members), len(promoted)
-    c.first_node = c.cluster.workers[c.members[0]].node
     c.promoted_at = c.now
     c.gathering.tell_at, c.gathering.told = c.now + FIRST_TELL_SECONDS, 0
     low, high = c.spec.bounds.min_workers, c.spec.bounds.max_workers

@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 
 from raylaunch.coordinator import events as e
-from raylaunch.coordinator import exclusion, failures, hangs, leaving, scaling, starts
+from raylaunch.coordinator import exclusion, failures, formation, hangs, leaving, scaling, starts
 from raylaunch.coordinator.cluster_state import MEMBER_STATES, Bundle, ClusterState, Worker, WorkerState
 from raylaunch.coordinator.commands import CollectResult, Level, Outcome, Process
 from raylaunch.coordinator.phase import Phase
@@ -65,6 +65,9 @@ def bundles_placed(c: RunState, event: e.BundlesPlaced) -> None:
         if not bundle.placed:
             c.cluster.place(bundle, node)
     forget_bundles(c, [bundle for bundle in group.bundles if bundle.node in c.cluster.dead])
+    # Not for each growth bundle: that would be quadratic.
+    if not c.members and (group.minimum or c.cluster.reserved == c.spec.bounds.max_units):
+        formation.predict_ranks(c)
     for bundle in group.bundles if group.id in c.cluster.groups else ():
         for slot in bundle.slots:
             if bundle.placed and slot.spare is None and slot.member is None:
@@ -97,7 +100,7 @@ def worker_started(c: RunState, event: e.WorkerStarted) -> None:
     bundle = worker.slot.bundle
     worker.node, worker.host = event.node, event.host
     worker.process = Process(event.pid, event.pid_started)
-    bundle.devices = event.devices
+    bundle.devices, worker.own_devices = event.devices, event.own_devices
     if not bundle.placed or bundle.node != event.node:
         c.cluster.place(bundle, event.node)
     c.cluster.set_state(worker, WorkerState.WARMING)

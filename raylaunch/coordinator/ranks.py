@@ -1,71 +1,151 @@
-"""Assigns ranks to workers.
+"""Assigns ranks to slots.
 
-The ranks of a node are contiguous. Nodes are in the order in which the run first used them, but the node of rank 0
-stays first as long as it is used. Within a node, ranks are in the order of their GPU indices. Nodes may have different
-numbers of workers. Ray doesn't sort bundles by node.
+The ranks of a node are contiguous and in GPU order. Nodes may have different numbers of slots. Nodes are ordered so:
+
+- At the same world size, slots keep their ranks. A new node takes the ranks of a departed node with as many slots. New
+  nodes of other sizes fill the remaining gaps as far as they fit.
+- At another world size, surviving nodes keep their relative order, and new nodes follow in the order of first use.
+- A run that grows back to its largest size restores the ranks that it had at that size, unless this would reorder the
+  surviving nodes or move rank 0, which may have the newest checkpoint on its node's disk.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict, deque
+from collections.abc import Iterable, Sequence
 
-from raylaunch.coordinator.cluster_state import Bundle, Node, Slot
+from raylaunch.coordinator.cluster_state import Bundle, BundleKey, Node, Slot, Worker
 from raylaunch.coordinator.commands import Assignment, Process, Promote
 
+#: The bundles of each node. Nodes and bundles are in rank order.
+Layout = dict[str, list[BundleKey]]
 
-def assign(
-    bundles: Sequence[Bundle],
-    nodes: dict[str, Node],
-    *,
-    first_node: str,
-    generation: int,
-    restart_count: int,
-    gpus_per_worker: float,
+
+class RankOrder:
+    """Orders nodes and bundles, and remembers the order for later generations."""
+
+    def __init__(self) -> None:
+        self._last: Layout = {}
+        #: The newest of the layouts with the most bundles.
+        self._largest: Layout = {}
+        #: Each bundle's position in the live generation, or its predicted position in the next one.
+        self._positions: dict[tuple[str, BundleKey], int] = {}
+
+    def assign(self, bundles: Sequence[Bundle], nodes: dict[str, Node]) -> list[list[Bundle]]:
+        """Return the bundles of a new generation, grouped by node and in rank order."""
+        self._last = self.predict(bundles, nodes)
+        if len(bundles) >= _size(self._largest):
+            self._largest = self._last
+        return [[nodes[node].bundles[key] for key in keys] for node, keys in self._last.items()]
+
+    def predict(self, bundles: Sequence[Bundle], nodes: dict[str, Node]) -> Layout:
+        """Return the layout that a generation of these bundles would have. `rank_of` answers from it afterwards."""
+        by_node: dict[str, list[Bundle]] = defaultdict(list)
+        for bundle in sorted(bundles, key=lambda bundle: (nodes[bundle.node].order, bundle.key)):
+            by_node[bundle.node].append(bundle)
+        order = self._order_nodes({node: len(local) for node, local in by_node.items()})
+        layout = {node: _order_bundles(by_node[node], self._last.get(node, [])) for node in order}
+        places = [(node, key) for node, keys in layout.items() for key in keys]
+        self._positions = {place: position for position, place in enumerate(places)}
+        return layout
+
+    def rank_of(self, slot: Slot) -> tuple[int | None, int]:
+        """Return a slot's assigned or predicted rank and the world size, or `(None, 0)` if they are unknown."""
+        position, unit = self._positions.get((slot.bundle.node, slot.bundle.key)), len(slot.bundle.slots)
+        return (None, 0) if position is None else (position * unit + slot.index, len(self._positions) * unit)
+
+    def _order_nodes(self, sizes: dict[str, int]) -> list[str]:
+        """Return the nodes in rank order. `sizes` has each node's number of bundles, in the order of first use."""
+        size = sum(sizes.values())
+        if size == _size(self._last):
+            return _fill_gaps(self._last, sizes)
+        survivors = [node for node in self._last if node in sizes]
+        if size == _size(self._largest):
+            restored, first = _fill_gaps(self._largest, sizes), next(iter(self._last))
+            moves_rank_0 = first in sizes and restored[0] != first
+            if not moves_rank_0 and [node for node in restored if node in self._last] == survivors:
+                return restored
+        return survivors + [node for node in sizes if node not in self._last]
+
+
+def _size(layout: Layout) -> int:
+    return sum(len(keys) for keys in layout.values())
+
+
+def _fill_gaps(layout: Layout, sizes: dict[str, int]) -> list[str]:
+    """Order the nodes in `sizes` so that those in `layout` keep their positions, as far as the new ones fit between."""
+    new: dict[int, deque[str]] = defaultdict(deque)
+    for node, size in sizes.items():
+        if node not in layout:
+            new[size].append(node)
+    places = [
+        (new[len(keys)].popleft() if node not in sizes and new[len(keys)] else node, len(keys))
+        for node, keys in layout.items()
+    ]
+    order, gap = [], 0
+    for node, size in places:
+        if node in sizes:
+            while fitting := max((other for other in new if other <= gap and new[other]), default=0):
+                order.append(new[fitting].popleft())
+                gap -= fitting
+            order.append(node)
+            gap -= sizes[node]
+        gap += size
+    return order + [node for rest in new.values() for node in rest]
+
+
+def _order_bundles(bundles: list[Bundle], before: list[BundleKey]) -> list[BundleKey]:
+    """Order a node's bundles by GPU. Where that doesn't decide, they keep their positions and new ones fill gaps."""
+    devices, known = {bundle.key: bundle.devices for bundle in bundles}, set(before)
+    new = deque(key for key in devices if key not in known)
+    keys = [key if key in devices else new.popleft() for key in before if key in devices or new] + list(new)
+    if all(devices.values()):  # a bundle's devices are unknown until its first worker has started
+        keys.sort(key=lambda key: _indices(devices[key]))
+    return keys
+
+
+def promotions(
+    nodes: list[list[Bundle]], *, generation: int, restart_count: int, gpus_per_worker: float
 ) -> list[Promote]:
-    """Return the commands that make every spare in `bundles` a rank, one for each node, in the order of the ranks.
-
-    `first_node`: the node of rank 0 in the last generation. It comes first if it has one of the bundles.
-    """
-    by_node: dict[str, list[Bundle]] = {}
-    for bundle in bundles:
-        by_node.setdefault(bundle.node, []).append(bundle)
-    order = sorted(by_node, key=lambda node: (node != first_node, nodes[node].order))
-    for local in by_node.values():
-        local.sort(key=lambda b: (_numeric(b.devices), b.group.id, b.index))
-    master = by_node[order[0]][0].slots[0].spare
-    assert master is not None, "only usable bundles are assigned"
-    world_size = sum(len(bundle.slots) for bundle in bundles)
-
-    promoted, rank = [], 0
-    for node_rank, node in enumerate(order):
-        slots = [slot for bundle in by_node[node] for slot in bundle.slots]
-        devices = tuple(sorted({device for bundle in by_node[node] for device in bundle.devices}, key=_number))
+    """Return one `Promote` per node for the spares of these bundles, which `RankOrder.assign` has ordered."""
+    spares_by_node = [[spare for bundle in bundles for spare in _spares(bundle)] for bundles in nodes]
+    master, world_size = spares_by_node[0][0], sum(len(spares) for spares in spares_by_node)
+    commands, rank = [], 0
+    for node_rank, (bundles, spares) in enumerate(zip(nodes, spares_by_node, strict=True)):
+        devices = tuple(sorted({device for bundle in bundles for device in bundle.devices}, key=_index))
         first = Assignment(
             generation=generation,
             rank=rank,
             local_rank=0,
             node_rank=node_rank,
             world_size=world_size,
-            local_world_size=len(slots),
-            num_nodes=len(order),
+            local_world_size=len(spares),
+            num_nodes=len(nodes),
             master_addr=master.host,
             master_port=master.port,
             restart_count=restart_count,
             devices=devices,
         )
-        promoted.append(
+        own = [spare.own_devices or _share(spare.slot, gpus_per_worker) for spare in spares]
+        commands.append(
             Promote(
-                tuple([slot.spare.id for slot in slots if slot.spare is not None]),
+                tuple([spare.id for spare in spares]),
                 first,
-                tuple([tuple(devices.index(device) for device in _own(slot, gpus_per_worker)) for slot in slots]),
-                tuple([_predecessors(slot) for slot in slots]),
+                tuple([tuple(sorted(map(devices.index, some))) for some in own]),
+                tuple([_predecessors(spare) for spare in spares]),
             )
         )
-        rank += len(slots)
-    return promoted
+        rank += len(spares)
+    return commands
 
 
-def _own(slot: Slot, gpus_per_worker: float) -> tuple[str, ...]:
+def _spares(bundle: Bundle) -> list[Worker]:
+    """Return a bundle's spares in GPU order if Ray has chosen their GPUs, otherwise in slot order."""
+    spares = [slot.spare for slot in bundle.slots if slot.spare is not None]
+    return sorted(spares, key=lambda spare: _indices(spare.own_devices))
+
+
+def _share(slot: Slot, gpus_per_worker: float) -> tuple[str, ...]:
     """Return the slot's share of its bundle's devices, or the one device that it shares with other slots."""
     devices = slot.bundle.devices
     if gpus_per_worker < 1:
@@ -75,14 +155,17 @@ def _own(slot: Slot, gpus_per_worker: float) -> tuple[str, ...]:
     return devices[slot.index * share : (slot.index + 1) * share]
 
 
-def _predecessors(slot: Slot) -> tuple[Process, ...]:
-    """Return earlier processes of the slot on this node, which may still use its GPU."""
-    return tuple([old.process for old in slot.predecessors if old.process and old.node == slot.bundle.node])
+def _predecessors(spare: Worker) -> tuple[Process, ...]:
+    """Return earlier processes that may still use a spare's GPUs. If Ray chose those, any slot may have had them."""
+    bundle = spare.slot.bundle
+    earlier = [old for slot in (bundle.slots if spare.own_devices else [spare.slot]) for old in slot.predecessors]
+    return tuple([old.process for old in earlier if old.process and old.node == bundle.node])
 
 
-def _number(device: str) -> tuple[int, str]:
+def _index(device: str) -> tuple[int, str]:
+    """Sort key of a device: by index, with UUIDs last."""
     return (int(device), "") if device.isdigit() else (1 << 30, device)
 
 
-def _numeric(devices: tuple[str, ...]) -> list[tuple[int, str]]:
-    return [_number(device) for device in devices]
+def _indices(devices: Iterable[str]) -> list[tuple[int, str]]:
+    return sorted(map(_index, devices))

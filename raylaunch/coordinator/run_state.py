@@ -23,6 +23,7 @@ from raylaunch.coordinator.commands import (
 from raylaunch.coordinator.costs import Costs, StepCount
 from raylaunch.coordinator.events import ClusterMeasured, RankIdle, StepReached
 from raylaunch.coordinator.phase import LIVE_PHASES, Phase
+from raylaunch.coordinator.ranks import RankOrder
 from raylaunch.options import RunSpec
 
 
@@ -92,7 +93,7 @@ class RunState:
         self.generation = 0
         #: Worker ids of the live generation, by rank; empty if there is none.
         self.members: dict[int, int] = {}
-        self.first_node = ""  # the node of rank 0
+        self.rank_order = RankOrder()
         self.requested_at = 0.0
         self.formed_at = 0.0
         self.promoted_at = 0.0
@@ -257,7 +258,9 @@ class RunState:
         worker.checks = slot.unchecked and not bundle.occupied  # not on GPUs that ranks use
         before = [old for other in bundle.slots for old in other.predecessors] if worker.checks else []
         earlier = tuple(old.process for old in before if old.process is not None)
-        self.command(StartWorker(worker.id, bundle.group.id, bundle.index, node, worker.checks, earlier))
+        spare = self.phase not in (Phase.RENDEZVOUS, Phase.PINGING)
+        rank, world_size = self.rank_order.rank_of(slot)
+        self.command(StartWorker(worker.id, *bundle.key, node, worker.checks, earlier, spare, rank, world_size))
 
     def kill(self, workers: list[Worker], *, ask: bool = False) -> None:
         """Kill workers. With `ask`, they may still report why others failed; all other events from them are late."""

@@ -594,7 +594,7 @@ def test_a_spare_that_answers_late_joins_by_growth():
     assert story.generation == 3
 
 
-def test_rank_0_stays_on_its_node():
+def test_rank_0_stays_on_its_node_until_that_is_replaced():
     story = Story((1, 3), spares=0, timeouts={"min_generation_age": 0})
     story.place(1, "b")
     story.start()
@@ -617,7 +617,7 @@ def test_rank_0_stays_on_its_node():
     story.wait(1)
     story.start()
     story.wait(3)
-    assert [node for node, *_ in story.ranks()] == ["a", "c"]
+    assert [node for node, *_ in story.ranks()] == ["c", "a"]
 
 
 def test_below_the_minimum_a_run_waits_for_room():

@@ -379,10 +379,22 @@ class Witness:
             assert found == expected, f"rank {a.rank}: local rank, local size, node rank, nodes {found}, not {expected}"
             local_ranks[node] += 1
             last_node = node
+        self._see_stable_ranks([self.workers[worker].node for worker, _ in promoted])
         self._see_devices(promoted)
         self._see_predecessors(promoted)
         self.members = {a.rank: worker for worker, a in promoted}
         self.generation, self.restarts = generation, first.restart_count
+
+    def _see_stable_ranks(self, now: list[str]) -> None:
+        """Compare the node of each rank with the last generation."""
+        before = [self.workers[worker].node for worker in self.members.values()]
+        old, new = Counter(before), Counter(now)
+        survivors = [node for node in old if node in new]
+        assert survivors == [node for node in new if node in old], f"nodes were reordered: {before} to {now}"
+        replaced = sorted(old.values()) == sorted(new.values()) and all(old[node] == new[node] for node in survivors)
+        if replaced:
+            moved = [node for node in survivors if before.index(node) != now.index(node)]
+            assert not moved, f"nodes {moved} have other ranks at the same world size: {before} to {now}"
 
     def _see_devices(self, promoted: list[tuple[int, c.Assignment]]) -> None:
         """Check that the ranks of a node see the same list, and that a GPU that a rank wants whole is its own."""

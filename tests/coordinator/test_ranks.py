@@ -1,0 +1,102 @@
+"""Which slot gets which rank, from one generation to the next."""
+
+from __future__ import annotations
+
+import pytest
+from story_driver import Story
+
+from raylaunch.coordinator import commands as c
+from raylaunch.coordinator import events as e
+from raylaunch.coordinator.cluster_state import ClusterState
+from raylaunch.coordinator.ranks import RankOrder
+
+
+@pytest.mark.parametrize(
+    "generations",
+    [
+        pytest.param("aabbcc aaddcc", id="a replacement"),
+        pytest.param("aabb ccbb", id="of rank 0"),
+        pytest.param("abbcd feecg", id="several, matched by size"),
+        pytest.param("aabb cdbb", id="two small nodes for a large one"),
+        pytest.param("abcc ddcc", id="a large node for two small ones"),
+        pytest.param("abc dbc dac", id="a node returns in another place"),
+        pytest.param("abc dbc dc dcef", id="other sizes keep the order"),
+        pytest.param("abcd ad aefd", id="a smaller generation in between"),
+        pytest.param("abc bc bcd", id="growth doesn't move rank 0"),
+        pytest.param("abc bbc", id="a survivor takes over the bundle"),
+    ],
+)
+def test_nodes_keep_their_ranks(generations: str):
+    """Each word is a generation, and each letter the node of a rank. Bundles are placed in alphabetical order."""
+    cluster, order = ClusterState(unit=1), RankOrder()
+    for expected in generations.split():
+        group = cluster.add_group(len(expected), minimum=True)
+        for bundle, node in zip(group.bundles, sorted(expected), strict=True):
+            cluster.place(bundle, node)
+        assigned = order.assign(group.bundles, cluster.nodes)
+        assert "".join(bundle.node for bundles in assigned for bundle in bundles) == expected
+
+
+def test_a_new_bundle_takes_the_rank_of_a_released_one_on_its_node():
+    cluster, order = ClusterState(unit=1), RankOrder()
+    first, released, last, new = bundles = cluster.add_group(4, minimum=True).bundles
+    for bundle in bundles:
+        cluster.place(bundle, "a")
+    order.assign([first, released, last], cluster.nodes)
+    assert order.assign([first, last, new], cluster.nodes) == [[first, new, last]]
+
+
+def labels(story: Story) -> list[tuple[bool, int | None, int]]:
+    found = [(start.spare, start.rank, start.world_size) for start in story.new(c.StartWorker)]
+    story.mark()
+    return found
+
+
+def test_workers_are_started_with_the_rank_that_they_will_get():
+    story = Story(3)
+    story.place(1, "a", "b", "a")
+    assert labels(story) == [(False, 0, 3), (False, 2, 3), (False, 1, 3)]
+    story.start()
+    assert [story.rank(rank) for rank in range(3)] == [1, 3, 2]
+    story.join()
+    story.wait(1)
+    assert sorted(labels(story)) == [(True, 0, 3), (True, 1, 3), (True, 2, 3)]
+    story.send(e.NodeLost, "b")
+    story.wait(1)
+    assert labels(story) == [(False, None, 0)]  # Ray hasn't placed the bundle again
+
+
+def test_an_elastic_run_predicts_ranks_after_its_first_generation():
+    story = Story((2, 4), spares=0)
+    story.place(1, "a", "b")
+    assert labels(story) == [(False, None, 0)] * 2
+    story.start()
+    story.wait(3)
+    story.join()
+    story.fail(0)
+    assert labels(story) == [(False, 0, 2), (False, 1, 2)]
+
+
+def test_a_launcher_starts_spares_between_runs():
+    story = Story(2, held=True)
+    story.place(1, "a", "b")
+    assert labels(story) == [(True, 0, 2), (True, 1, 2)]
+
+
+def test_ranks_follow_the_gpus_that_ray_gave_their_actors():
+    story = Story(2, workers_per_node=2, use_gpu=True, spares=0)
+    story.place(1, "a")
+
+    def start(gpus: dict[int, str]) -> None:
+        for worker, gpu in gpus.items():
+            story.send(e.WorkerStarted, worker, "a", "host", 1000 + worker, 7, {}, ("9", "10"), (gpu,))
+        story.get_ready(*gpus)
+
+    start({1: "10", 2: "9"})
+    assert [(story.rank(rank), story.assignment(rank).own_devices) for rank in range(2)] == [(2, (0,)), (1, (1,))]
+    story.join()
+    story.fail(0)
+    start({3: "9", 4: "10"})
+    for rank, worker in enumerate((3, 4)):
+        assert story.rank(rank) == worker
+        assert {process.pid for process in story.assignment(rank).predecessors} == {1001, 1002}
