@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-import os
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
+import psutil
 import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -80,7 +80,7 @@ def ranks_here(workers: dict[int, Process]) -> dict[int, tuple[int, Path]]:
     """
     names = {f"{worker.pid}-{worker.started}.stacks": rank for rank, worker in workers.items()}
     found: dict[int, tuple[int, int, Path]] = {}
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+    for pid in psutil.pids():
         for path in map(Path, open_files(pid)):
             rank = names.get(path.name)
             if rank is not None:  # its forks have the file, too, but are younger

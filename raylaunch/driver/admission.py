@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 from collections.abc import Iterator
 from pathlib import Path
+
+import psutil
 
 from raylaunch import ray_private
 from raylaunch.errors import ConfigError
 from raylaunch.protocol.paths import make_as_rays_user
 
-_SOCKET = b"--raylet_socket_name="
+_SOCKET = "--raylet_socket_name="
 
 
 @contextlib.contextmanager
@@ -25,7 +26,7 @@ def admitted(address: str = "") -> Iterator[None]:
     `address`: the address that is passed to ray.init; "": none.
     """
     address = address or os.environ.get("RAY_ADDRESS") or ray_private.default_address() or "local"
-    sockets = [Path(os.fsdecode(socket)) for socket in map(_socket, Path("/proc").glob("[0-9]*/cmdline")) if socket]
+    sockets = [socket for _, socket in _raylets()]
     sockets = [socket for socket in sockets if socket.exists()]  # a raylet in a container may use another file system
     if address != "local" and sockets:
         _check_user(sockets)
@@ -71,18 +72,17 @@ def _wants_token(address: str) -> bool:
     `ray start` (2.60) then sets RAY_AUTH_MODE for Ray's processes, but ray.init doesn't find out.
     """
     port = (ray_private.running_cluster() if address == "auto" else address).rpartition(":")[2]
-    for cmdline in filter(_socket, Path("/proc").glob("[0-9]*/cmdline")):
-        with contextlib.suppress(OSError):  # it has ended, or belongs to another user
-            ours = re.search(rb"\0--gcs-address=[^\0]*:%s\0" % port.encode(), cmdline.read_bytes())
-            if ours and b"RAY_AUTH_MODE=token" in cmdline.with_name("environ").read_bytes().split(b"\0"):
+    for raylet, _ in _raylets():
+        with contextlib.suppress(psutil.Error):  # it has ended, or belongs to another user
+            ours = any(word.startswith("--gcs-address=") and word.endswith(f":{port}") for word in raylet.cmdline())
+            if ours and raylet.environ().get("RAY_AUTH_MODE") == "token":
                 return True
     return False
 
 
-def _socket(cmdline: Path) -> bytes:
-    """Return the socket of the raylet with this command line, or b"" if the process is no raylet."""
-    try:
-        words = cmdline.read_bytes().split(b"\0")
-    except OSError:  # the process has ended
-        return b""
-    return next((word[len(_SOCKET) :] for word in words if word.startswith(_SOCKET)), b"")
+def _raylets() -> Iterator[tuple[psutil.Process, Path]]:
+    """Yield each raylet on this machine with its socket."""
+    for process in psutil.process_iter(["cmdline"]):
+        for word in process.info["cmdline"] or ():
+            if word.startswith(_SOCKET):
+                yield process, Path(word.removeprefix(_SOCKET))

@@ -12,20 +12,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import re
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
+
 from raylaunch.coordinator.events import Event, RankActive, RankIdle, StepReached
 from raylaunch.node.stack_reader import ask_if_awake, main_thread, place_of, read_stacks
 from raylaunch.protocol.control_page import RankSteps, control_page_path, read_steps, stacks_path, was_awake
-from raylaunch.protocol.linux import PARENT, stat_fields
 
 logger = logging.getLogger("raylaunch")
 
@@ -55,9 +54,6 @@ _ON_PURPOSE = re.compile(
     rf'[/_r][pb]db\.py"|/pydevd|/ray/_private/worker\.py", line \d+ in (get|wait)'
     rf'|{_PACKAGE}/protocol/board\.py", .* in wait'
 )
-#: Fields of /proc/PID/stat, as in `protocol/linux.py`: user and system time of the process and its reaped children.
-_TIMES = slice(11, 15)
-_TICKS = os.sysconf("SC_CLK_TCK")
 
 
 class Used(NamedTuple):
@@ -182,10 +178,9 @@ class HangWatch:
                 paused.append(rank)
             else:
                 rank.used, rank.stacks, rank.looked_at = None, "", now
-        used = _used_by({rank.pid() for rank in paused}) if paused else {}
         for rank in paused:
             before, now = rank.used, time.monotonic()
-            rank.used = after = used.get(rank.pid(), Used())
+            rank.used = after = _used_by(rank.pid())
             seconds, rank.looked_at = max(SHORTEST_SECONDS, now - rank.looked_at), now
             awake = was_awake(control_page_path(rank.exit_record))
             still = (
@@ -228,31 +223,24 @@ def _write(path: Path, text: str) -> None:
         path.write_text(text)
 
 
-def _used_by(pids: set[int]) -> dict[int, Used]:
-    """Return what each process has used with all of its children."""
-    children: dict[int, list[int]] = defaultdict(list)
-    seconds: dict[int, float] = {}
-    for entry in os.scandir("/proc"):
-        if entry.name.isdigit() and (fields := stat_fields(int(entry.name))):
-            children[int(fields[PARENT])].append(int(entry.name))
-            seconds[int(entry.name)] = sum(map(int, fields[_TIMES])) / _TICKS
-    used = {}
-    for pid in pids:
-        family = [pid]
-        for member in family:  # the loop also reaches the children that it adds
-            family += children[member]
-        own, *others = [seconds.get(member, 0.0) for member in family]
-        used[pid] = Used(own + sum(others), sum(others), sum(map(_bytes_of, family)))
-    return used
-
-
-def _bytes_of(pid: int) -> int:
+def _used_by(pid: int) -> Used:
+    """Return what a process and its descendants have used, including those that have been reaped."""
     try:
-        lines = Path(f"/proc/{pid}/io").read_text().splitlines()
-    except OSError:  # it has ended
-        return 0
-    # rchar and wchar; read_bytes and write_bytes, which also count mapped files
-    return sum(int(line.split()[1]) for line in lines[:2] + lines[4:6])
+        rank = psutil.Process(pid)
+        family = [rank, *rank.children(recursive=True)]
+    except psutil.Error:  # it has ended
+        return Used()
+    cpu, children_cpu, transferred = 0.0, 0.0, 0
+    for member in family:
+        # AttributeError: psutil has no `io_counters` on a kernel without I/O accounting.
+        with contextlib.suppress(psutil.Error, AttributeError):
+            times = member.cpu_times()
+            seconds = times.user + times.system + times.children_user + times.children_system
+            cpu += seconds
+            children_cpu += 0.0 if member is rank else seconds
+            io = member.io_counters()
+            transferred += io.read_chars + io.write_chars + io.read_bytes + io.write_bytes  # bytes: mapped files too
+    return Used(cpu, children_cpu, transferred)
 
 
 def _quiet_stacks(rank: Watched) -> str:

@@ -1,7 +1,7 @@
 """The process sessions of ranks that run commands: finds their processes, and ends whole sessions.
 
 The rank gets SIGTERM first, because it may need the other processes in order to save. They get SIGTERM when it has
-ended. At the deadline all get SIGKILL. Only /proc and the standard library are used.
+ended. At the deadline all get SIGKILL.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ import time
 from collections.abc import Collection
 from dataclasses import dataclass
 
+import psutil
+
 from raylaunch.coordinator.commands import Process
 from raylaunch.node.processes import END_POLL_INTERVAL, Watch
-from raylaunch.protocol.linux import SESSION, STATE, start_time, stat_fields
+from raylaunch.protocol.linux import SESSION, STARTED, STATE, stat_fields
 
 
 @dataclass(eq=False)
@@ -110,12 +112,11 @@ def members(sessions: Collection[int]) -> dict[int, list[Process]]:
     its leader's pid. The caller must make sure that the id is not reused, by not reaping the leader.
     """
     found: dict[int, list[Process]] = {session: [] for session in sessions}
-    for pid in [int(name) for name in os.listdir("/proc") if name.isdigit()]:
+    for pid in psutil.pids():
         fields = stat_fields(pid)
-        if fields and int(fields[SESSION]) in found and fields[STATE] not in (b"Z", b"X"):
-            started = start_time(pid)
-            if started is not None and (pid in found or _may_signal(pid)):
-                found[int(fields[SESSION])].append(Process(pid, started))
+        running = fields and int(fields[SESSION]) in found and fields[STATE] not in (b"Z", b"X")
+        if running and (pid in found or _may_signal(pid)):
+            found[int(fields[SESSION])].append(Process(pid, int(fields[STARTED])))
     return found
 
 

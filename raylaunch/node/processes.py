@@ -1,7 +1,4 @@
-"""Finds, watches and ends the processes that a run's workers have started on this node.
-
-Only the standard library is imported, since the reaper uses this module too.
-"""
+"""Finds, watches and ends the processes that a run's workers have started on this node."""
 
 from __future__ import annotations
 
@@ -16,6 +13,8 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
+
+import psutil
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, EndKind
@@ -38,13 +37,13 @@ _PF_EXITING = 0x4  # linux/sched.h
 _EXIT_RECORD = re.compile(r"(\d+)-(\d+)\.txt")
 #: The command lines of torch's and Python's processes that free shared memory when those that used it have ended.
 #: torch's (2.13) does it 2 s later.
-_MEMORY_HELPERS = re.compile(rb"^torch_shm_manager\0|from multiprocessing\.resource_tracker import main")
-#: If a process still runs this long after SIGKILL, it gets SIGKILL at each check. How often to check. In seconds.
+_MEMORY_HELPERS = re.compile(r"^torch_shm_manager |from multiprocessing\.resource_tracker import main")
+#: A process that outlives SIGKILL by this many seconds gets another one at each poll.
 KILL_AGAIN_SECONDS = 0.3
+#: Poll interval while waiting for a process to exit, in seconds.
 END_POLL_INTERVAL = 0.005
-#: How often to check whether a process is stopped, in seconds. Only its parent is notified of that.
+#: Poll interval for detecting a stopped process, in seconds. Only its parent is notified of that.
 POLL_INTERVAL = 1.0
-_ENVIRON_LIMIT = 4_000_000
 
 
 class Watch:
@@ -155,12 +154,12 @@ async def ended_within(process: Process, seconds: float) -> bool:
 
 def wait_for_end(process: Process, longest_stop: float) -> None:
     """Wait for the end of a process. Kill it if it stays stopped (SIGSTOP) for `longest_stop` seconds."""
-    looks = 0  # counted, not timed: this process may have been stopped and continued together with the other
+    polls = 0  # counted, not timed: this process may have been stopped and continued together with the other
     with Watch(process) as watch:
         while not watch.wait(POLL_INTERVAL):
             fields = stat_fields(process.pid)
-            looks = looks + 1 if fields and fields[STATE] == b"T" else 0
-            if looks * POLL_INTERVAL >= longest_stop:
+            polls = polls + 1 if fields and fields[STATE] == b"T" else 0
+            if polls * POLL_INTERVAL >= longest_stop:
                 watch.kill()
 
 
@@ -179,33 +178,29 @@ def strays(token: str, directory: str) -> list[tuple[Process, Process]]:
     """
     found = []
     sessions = {session: worker for worker in workers_in(directory) for session in _sessions_of(directory, worker)}
-    for entry in Path("/proc").iterdir():
-        if not entry.name.isdigit() or int(entry.name) == os.getpid():
-            continue
-        pid = int(entry.name)
+    for pid in psutil.pids():
         started = start_time(pid)
-        worker = _started_by(entry, token) or _forked_from(pid, directory) or _in_session(pid, sessions)
-        if worker is None or worker.pid == pid or _frees_memory(entry):
+        worker = _started_by(pid, token) or _forked_from(pid, directory) or _in_session(pid, sessions)
+        if worker is None or pid in (worker.pid, os.getpid()) or _frees_memory(pid):
             continue
         if started is not None and started == start_time(pid):
             found.append((Process(pid, started), worker))
     return found
 
 
-def _frees_memory(entry: Path) -> bool:
+def _frees_memory(pid: int) -> bool:
     try:
-        return _MEMORY_HELPERS.search((entry / "cmdline").read_bytes()) is not None
-    except OSError:  # it has ended
+        return _MEMORY_HELPERS.search(" ".join(psutil.Process(pid).cmdline())) is not None
+    except (psutil.Error, OSError):  # it has ended
         return False
 
 
-def _started_by(entry: Path, token: str) -> Process | None:
+def _started_by(pid: int, token: str) -> Process | None:
     try:
-        with (entry / "environ").open("rb") as file:
-            environ = b"\0" + file.read(_ENVIRON_LIMIT)
-    except OSError:  # it has ended, or belongs to another user
+        inherited = psutil.Process(pid).environ().get("RAYLAUNCH_TOKEN", "")
+    except (psutil.Error, OSError):  # it has ended, or belongs to another user
         return None
-    found = re.search(rb"\0RAYLAUNCH_TOKEN=%s-(\d+)-(\d+)\0" % re.escape(token.encode()), environ)
+    found = re.fullmatch(rf"{re.escape(token)}-(\d+)-(\d+)", inherited)
     return Process(int(found[1]), int(found[2])) if found else None
 
 

@@ -2,8 +2,8 @@
 
 First it waits until the agent has ended. If the agent stays stopped (SIGSTOP) for a lease, the reaper kills it, so that
 a new agent can start. Then it ends the processes of each worker that has ended. If the raylet ends, the reaper also
-kills the workers, stopped ones included. It exits when nothing of the run is left on the node. It uses only the
-standard library, no Ray and no threads.
+kills the workers, stopped ones included. It exits when nothing of the run is left on the node. It uses neither Ray
+nor threads.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def start_reaper(token: str, directory: str, *, raylet: Process, agent: Process,
     """Start the reaper of an agent. `lease`: how long the agent may be stopped. Raises `HelperError`, OSError."""
     # The run's variables would mark the reaper as a process of the run.
     environ = {name: value for name, value in os.environ.items() if not name.startswith("RAYLAUNCH_")}
-    _, stdin = start_helper("reaper", (token, directory, raylet, agent, lease), directory, environ, "-S")
+    _, stdin = start_helper("reaper", (token, directory, raylet, agent, lease), directory, environ)
     stdin.close()
 
 

@@ -1,4 +1,4 @@
-"""Processes on Linux: pidfds, /proc and command lines. This module imports only the standard library.
+"""What psutil doesn't provide about Linux processes: pidfds, exact start times, raw fields of /proc, and titles.
 
 A pidfd is a file descriptor that refers to one process, even if its pid is reused, and becomes readable when the
 process ends. conda's Python has no `os.pidfd_open` and `signal.pidfd_send_signal`, because it is built with the headers
@@ -14,6 +14,8 @@ import os
 import socket
 import struct
 from collections.abc import Iterator
+
+from setproctitle import setproctitle
 
 #: The numbers of the system calls, which are the same on every architecture that torch supports.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
@@ -50,8 +52,8 @@ def _checked(result: int) -> int:
     return result
 
 
-#: Indices of fields in /proc/PID/stat after the command's name (`man proc`: fields 3, 4, 6, 9, 22, 48, 49 and 52).
-STATE, PARENT, SESSION, FLAGS, STARTED, ARGUMENTS, ARGUMENTS_END, EXIT_CODE = 0, 1, 3, 6, 19, 45, 46, 49
+#: Indices of fields in /proc/PID/stat after the command's name (`man proc`: fields 3, 4, 6, 9, 22 and 52).
+STATE, PARENT, SESSION, FLAGS, STARTED, EXIT_CODE = 0, 1, 3, 6, 19, 49
 #: `struct ucred`: pid, uid, gid.
 _UCRED = struct.Struct("iII")
 
@@ -86,7 +88,10 @@ def command_line(pid: int) -> list[str]:
 
 
 def open_files(pid: int) -> Iterator[str]:
-    """Iterate over the paths of a process's open files. If it has ended or belongs to another user, there are none."""
+    """Iterate over the paths of a process's open files. If it has ended or belongs to another user, there are none.
+
+    psutil's `open_files` omits deleted files, and its stat calls block on a file system that doesn't answer.
+    """
     with contextlib.suppress(OSError):
         for descriptor in os.listdir(f"/proc/{pid}/fd"):
             with contextlib.suppress(OSError):  # it was closed
@@ -94,17 +99,17 @@ def open_files(pid: int) -> Iterator[str]:
 
 
 def set_title(title: str) -> None:
-    """Replace the command line that `ps` shows for this process. Longer titles are cut.
+    """Set the title that `ps` and `top` show for this process. It is cut to the length of the original command line.
 
-    The kernel reads it from the process's memory. If its last byte isn't zero, the command line ends at the first zero.
+    The first call in an interpreter must precede changes to existing environment variables: setproctitle (1.3) locates
+    the command line through the first one.
     """
-    fields = stat_fields(os.getpid())
-    if not fields:
-        return
-    start, end = int(fields[ARGUMENTS]), int(fields[ARGUMENTS_END])
-    if end - start > 2:  # not if the kernel hides the addresses
-        room = end - start - 1
-        ctypes.memmove(start, os.fsencode(title)[: room - 1].ljust(room, b"\0") + b"|", room + 1)
+    # Without SPT_NOENV, setproctitle overwrites /proc/PID/environ, by which a run's processes are found.
+    was_set = "SPT_NOENV" in os.environ
+    os.environ.setdefault("SPT_NOENV", "1")
+    setproctitle(title)
+    if not was_set:
+        del os.environ["SPT_NOENV"]
 
 
 def is_own_user(connection: socket.socket) -> bool:

@@ -7,10 +7,10 @@ that a script creates.
 
 from __future__ import annotations
 
-import ctypes
 import ipaddress
-import os
 import socket
+
+import psutil
 
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
@@ -45,44 +45,18 @@ def gloo_interface(host: str, *, nodes: int) -> str:
     )
 
 
-class _Ifaddrs(ctypes.Structure):
-    """`struct ifaddrs` of ifaddrs.h."""
-
-
-_Ifaddrs._fields_ = [
-    ("next", ctypes.POINTER(_Ifaddrs)),
-    ("name", ctypes.c_char_p),
-    ("flags", ctypes.c_uint),
-    ("address", ctypes.c_void_p),
-    ("netmask", ctypes.c_void_p),
-    ("destination", ctypes.c_void_p),
-    ("data", ctypes.c_void_p),
-]
-#: Offset and length of the address in a `struct sockaddr`.
-_PLACES: dict[int, tuple[int, int]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
-
-
 def addresses() -> list[tuple[str, Interface]]:
-    """Return this machine's addresses with the names of their interfaces, in gloo's order.
+    """Return this machine's addresses with the names of their interfaces. An interface's come in gloo's order.
 
     An IPv4 address may have a label (`eth0:1`), which counts as an interface.
     """
-    libc = ctypes.CDLL(None, use_errno=True)
-    first = ctypes.POINTER(_Ifaddrs)()
-    if libc.getifaddrs(ctypes.byref(first)):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     found = []
-    one = first
-    while one:
-        entry = one.contents
-        family = ctypes.c_ushort.from_address(entry.address).value if entry.address else 0
-        if family in _PLACES and entry.netmask:
-            offset, length = _PLACES[family]
-            address, mask = (ctypes.string_at(at + offset, length) for at in (entry.address, entry.netmask))
-            bits = int.from_bytes(mask, "big").bit_count()
-            found.append((os.fsdecode(entry.name), ipaddress.ip_interface((address, bits))))
-        one = entry.next
-    libc.freeifaddrs(first)
+    for name, entries in psutil.net_if_addrs().items():
+        for entry in entries:
+            if entry.family in (socket.AF_INET, socket.AF_INET6) and entry.netmask:
+                address = entry.address.partition("%")[0]  # without IPv6's zone
+                prefix_length = int(ipaddress.ip_address(entry.netmask)).bit_count()
+                found.append((name, ipaddress.ip_interface((address, prefix_length))))
     return found
 
 

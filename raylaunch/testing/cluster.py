@@ -24,10 +24,10 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+import psutil
 import ray
 import ray.exceptions
 from ray.cluster_utils import Cluster
@@ -39,7 +39,7 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.errors import ConfigError
 from raylaunch.protocol.env import FAKE_GPUS
 from raylaunch.protocol.exit_record import exit_record_path
-from raylaunch.protocol.linux import SESSION, open_files, open_pidfd, stat_fields
+from raylaunch.protocol.linux import open_files, open_pidfd
 from raylaunch.protocol.paths import log_root
 from raylaunch.testing import cluster_reaper
 from raylaunch.testing.background_run import BackgroundRun
@@ -244,11 +244,10 @@ class LocalCluster:
                 raise ConfigError(
                     f"node={_shown(node)}: the driver's own node can't be killed: Ray would end this process with it"
                 )
-        raylets = [raylet.pid for node in doomed for raylet in ray_private.raylets_of(node)]
-        pids = [pid for raylet in raylets for pid in (raylet, *_descendants(raylet))]
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        raylets = [psutil.Process(raylet.pid) for node in doomed for raylet in ray_private.raylets_of(node)]
+        for process in [one for raylet in raylets for one in (raylet, *raylet.children(recursive=True))]:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
         for node in doomed:
             self.forget_node(node)
 
@@ -382,30 +381,14 @@ def _raylet_ended(node: Any) -> bool:
     return all(raylet.poll() is not None for raylet in ray_private.raylets_of(node))
 
 
-def _descendants(pid: int) -> list[int]:
-    """Return the pids of all processes below `pid`."""
-    found = []
-    for task in os.listdir(f"/proc/{pid}/task"):
-        with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{task}/children", encoding="ascii") as file:
-            for child in map(int, file.read().split()):
-                found += [child, *_descendants(child)]
-    return found
-
-
 def _rank_of(worker: Process) -> int:
     """Return the pid of a worker's rank: a process forked for it, or else the worker itself."""
     name = exit_record_path("", worker).name
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit() and int(entry.name) != worker.pid and _leads_a_session(int(entry.name)):
-            token = f"-{worker.pid}-{worker.started}".encode()
-            with contextlib.suppress(OSError):  # it has ended, or belongs to another user
-                held = {os.path.basename(path) for path in open_files(int(entry.name))}
-                given = [line for line in (entry / "environ").read_bytes().split(b"\0") if line.endswith(token)]
-                if name in held or any(line.startswith(b"RAYLAUNCH_TOKEN=") for line in given):
-                    return int(entry.name)
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error, OSError):  # it has ended, or belongs to another user
+            if process.pid != worker.pid and os.getsid(process.pid) == process.pid:
+                held = {os.path.basename(path) for path in open_files(process.pid)}
+                token = process.environ().get("RAYLAUNCH_TOKEN", "")
+                if name in held or token.endswith(f"-{worker.pid}-{worker.started}"):
+                    return int(process.pid)
     return worker.pid
-
-
-def _leads_a_session(pid: int) -> bool:
-    fields = stat_fields(pid)
-    return bool(fields) and int(fields[SESSION]) == pid

@@ -12,6 +12,7 @@ import subprocess
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 from harness import eventually
 
@@ -39,6 +40,21 @@ def sleeper(python):
 
 def identity(popen) -> Process:
     return Process(popen.pid, start_time(popen.pid))
+
+
+def test_a_title_leaves_the_environment_alone(sleeper):
+    """Both the initial one, by which `strays` finds processes, and the one that the user's code sees."""
+    program = """
+import os
+from raylaunch.protocol.linux import set_title
+set_title("first")
+assert "SPT_NOENV" not in os.environ
+os.environ.clear()
+set_title("train.py rank 1 of 2")
+"""
+    process = psutil.Process(sleeper(program + SLEEPER, MARK="kept").pid)
+    assert process.cmdline()[0] == "train.py rank 1 of 2"
+    assert process.environ()["MARK"] == "kept"
 
 
 def test_a_start_time_is_read_past_any_name(sleeper):

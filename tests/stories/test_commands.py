@@ -151,7 +151,8 @@ def test_a_recorded_error_reaches_the_driver(one_node, start_command, script):
 def test_a_killed_rank_re_forms_and_finishes(one_node, start_command, script, tmp_path, whom):
     run = start_command(RankCommand(Entry.SCRIPT, script(STEPS), (str(tmp_path),)), num_workers=2)
     pids = up(tmp_path, 1, 2)
-    assert [" ".join(psutil.Process(pid).cmdline()) for pid in pids] == ["train.py rank 0 of 2", "train.py rank 1 of 2"]
+    titles = [" ".join(psutil.Process(pid).cmdline()).strip() for pid in pids]
+    assert titles == ["train.py rank 0 of 2", "train.py rank 1 of 2"]
     members = run.running(1).members
     os.kill(pids[1] if whom == "the command" else members[1].process.pid, signal.SIGKILL)
     again = up(tmp_path, 2, 2)

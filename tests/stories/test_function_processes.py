@@ -60,7 +60,7 @@ def test_a_rank_is_a_whole_process(one_node, start, capfdbinary):
         batches = torch.utils.data.DataLoader(torch.arange(8.0), batch_size=4, num_workers=2)
         values = [asyncio.run(loss()), ray.get(double.remote(torch.ones(1))).item()]
         values += [batch.sum().item() for batch in batches]
-        return values, " ".join(psutil.Process().cmdline()), *parent()
+        return values, " ".join(psutil.Process().cmdline()).strip(), *parent()
 
     options = {"num_workers": 2, "resources_per_worker": {"CPU": 2}, "env": {"OMP_NUM_THREADS": "2"}}
     dataset, labels = ray.put([1, 2, 3]), ray.put(["a", "b"])

@@ -28,7 +28,7 @@ def test_output_below_python_is_captured(one_node, start, capfdbinary):
         os.write(1, b"descriptor %d\n" % rank)
         os.system(f"echo shell {rank} 1>&2")
         dist.barrier()  # a rank that leaves while another is still joining fails it
-        return " ".join(psutil.Process().cmdline())  # what `ps` shows
+        return " ".join(psutil.Process().cmdline()).strip()  # what `ps` shows
 
     run = start(train, num_workers=2)
     for rank, title in enumerate(run.result()):
