@@ -17,14 +17,14 @@ from raylaunch.coordinator import events as e
 from raylaunch.coordinator.machine import Coordinator
 from raylaunch.coordinator.phase import Phase
 from raylaunch.errors import Ending, EndKind
-from raylaunch.options import make_spec
+from raylaunch.options import Options
 
 PER_NODE = 8
 
 
 def main(slots: int) -> None:
     coordinator, now = Coordinator(), 0.0
-    spec = make_spec(num_workers=slots, spares=PER_NODE, max_restarts=-1)
+    spec = Options(num_workers=slots, spares=PER_NODE).spec("cost", max_restarts=-1)
 
     def handle(event: e.Event) -> tuple[float, tuple[do.Command, ...]]:
         started = time.process_time()

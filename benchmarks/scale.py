@@ -27,11 +27,12 @@ from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
 from raylaunch.driver import executor, nodes, placement
 from raylaunch.driver.run import Run
-from raylaunch.driver.session import Job, Session, Setup
+from raylaunch.driver.serialization import pack
+from raylaunch.driver.session import Session
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.driver_link import DriverLink
 from raylaunch.node.heartbeat_relay import HeartbeatRelay
-from raylaunch.options import Timeouts, make_spec
+from raylaunch.options import Options, Timeouts
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.messages import AgentEvent, AgentReport, CommandBatch
 from raylaunch.protocol.versions import versions
@@ -259,11 +260,9 @@ def measure(count: int) -> dict[str, float]:
     simulation = Simulation(count)
     simulation.begin()
     ranks = count * RANKS_PER_NODE
-    spec = make_spec(
-        num_workers=ranks, workers_per_node=RANKS_PER_NODE, max_restarts=-1, timeouts=Timeouts(last_call=0)
-    )
-    session = Session(spec, Setup((), None, (), None, None), held=False)
-    coordinator = ray.get_actor(f"raylaunch:{spec.run_id}:coordinator", namespace="raylaunch")
+    options = Options(num_workers=ranks, workers_per_node=RANKS_PER_NODE, preload=(), timeouts=Timeouts(last_call=0))
+    session = Session(options, "scale", held=False)
+    coordinator = ray.get_actor("raylaunch:scale:coordinator", namespace="raylaunch")
     ray.get([coordinator.heartbeat.remote([]), *(host.counts.remote() for host in simulation.hosts)])
 
     def settle(generation: int) -> None:
@@ -274,7 +273,7 @@ def measure(count: int) -> dict[str, float]:
 
     figures: dict[str, float] = {"nodes": count}
     before = cpu_seconds()
-    run: Run = session.request(Job(nothing, (), None, ()).pack())
+    run: Run = session.request(pack(nothing, (), None, ()), "scale", max_restarts=-1)
     simulation.wait(1, ranks, 0)
     figures["launch_cpu_s"] = cpu_seconds() - before
     settle(1)

@@ -1,8 +1,14 @@
-"""The validated arguments of a run: `RunSpec`, `Bounds`, `Timeouts`.
+"""The options of `run` and `Launcher`, each declared once with type, default, check and description.
 
-`make_spec` checks the arguments before anything is started. It raises a `ConfigError` that names the argument, its
-value and what is allowed. The `RunSpec` that it returns is frozen plain data: the journal writes it as JSON, and the
-coordinator gets no other information about the run. This module imports only the standard library.
+To add an option, add a field to the class that says who may see it. The signatures and docstrings of `run` and
+`Launcher` are generated from the fields (`api.py`).
+
+    SharedOptions   plain data: the coordinator, the journal and every node get it, as `spec.<name>`
+    Options         adds what may hold secrets or code, and stays with the driver unless `WorkerConfig` passes it on
+    RunOptions      what may differ between the runs of a launcher
+
+Constructing `Options` or `RunOptions` checks them, and raises a `ConfigError` that names the option, its value and what
+is allowed. This module imports neither Ray nor torch.
 """
 
 from __future__ import annotations
@@ -18,6 +24,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, ParamSpec, TypeVar
 
 from raylaunch.errors import ConfigError
+from raylaunch.protocol.user_env import DEFAULT_COPY_ENV, check_env
 
 #: Upper limit of a timeout, in seconds (three years): the operating system's timers can hold it.
 LONGEST_TIMEOUT = 1e8
@@ -25,12 +32,13 @@ LONGEST_TIMEOUT = 1e8
 LARGEST_MINIMUM = 100_000
 PLACEMENT_STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 BACKENDS = ("gloo", "nccl", "mpi", "ucc", "xccl")
-
-#: What a run's id may be.
+#: The syntax of a run id.
 RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 P = ParamSpec("P")
 R = TypeVar("R")
+#: Takes an option's name and value, and raises `ConfigError` if the value is invalid.
+Check = Callable[[str, Any], None]
 
 
 def spelling_checked(function: Callable[P, R]) -> Callable[P, R]:
@@ -123,33 +131,232 @@ class Bounds:
         return self.max_workers // self.unit
 
 
-@dataclass(frozen=True)
-class RunSpec:
-    """The validated settings of one run, as plain data for the journal and the coordinator."""
+def option(default: Any, check: Check, description: str) -> Any:
+    """Declare an option, as a dataclass field."""
+    return field(default=default, metadata={"check": check, "description": description})
+
+
+def _must(requirement: str, holds: Callable[[Any], object]) -> Check:
+    """Return a check that refuses a value for which `holds` is false, with the message "must <requirement>"."""
+
+    def check(name: str, value: Any) -> None:
+        if not holds(value):
+            raise ConfigError(f"{name}={value!r}: must {requirement}")
+
+    return check
+
+
+def _optional(check: Check) -> Check:
+    return lambda name, value: None if value is None else check(name, value)
+
+
+def _one_of(*choices: str) -> Check:
+    return _must(f"be one of {', '.join(choices)}", lambda value: value in choices)
+
+
+def _integer(minimum: int, alternative: str) -> Check:
+    return _must(f"be a whole number, at least {minimum}, or {alternative}", lambda n: _is_int(n) and n >= minimum)
+
+
+def _strings(example: str) -> Check:
+    return _must(f"be a list or tuple of strings (none of them empty), as {example}", _are_strings)
+
+
+def _is_int(value: object) -> bool:
+    return isinstance(value, numbers.Integral) and not isinstance(value, bool)
+
+
+def _are_strings(items: object) -> bool:
+    return isinstance(items, (tuple, list)) and all(isinstance(item, str) and item.strip() for item in items)
+
+
+def _are_labels(labels: object) -> bool:
+    return isinstance(labels, Mapping) and all(isinstance(text, str) for text in (*labels, *labels.values()))
+
+
+def _are_keywords(arguments: object) -> bool:
+    return isinstance(arguments, Mapping) and all(isinstance(name, str) for name in arguments)
+
+
+def _are_exception_types(items: object) -> bool:
+    return isinstance(items, (tuple, list)) and all(isinstance(t, type) and issubclass(t, BaseException) for t in items)
+
+
+_boolean = _must("be True or False", lambda value: isinstance(value, bool))
+_identifier = _must(
+    "be 1 to 64 letters, digits, '.', '_' or '-', and begin with a letter or digit",
+    lambda value: value is None or (isinstance(value, str) and RUN_ID.fullmatch(value)),
+)
+check_max_restarts = _must("be a whole number, at least 0, or -1 for no limit", lambda n: _is_int(n) and n >= -1)
+
+
+def _check_num_workers(name: str, value: Any) -> None:
+    shown, pair = f"{name}={value!r}", _pair(value)
+    if len(pair) != 2 or not all(_is_int(number) for number in pair):
+        raise ConfigError(f"{shown}: must be a whole number, or a pair of them (minimum, maximum)")
+    low, high = pair
+    if low < 1:
+        raise ConfigError(f"{shown}: must be at least 1")
+    if low > LARGEST_MINIMUM:
+        raise ConfigError(f"{shown}: the minimum must be at most {LARGEST_MINIMUM}")
+    if low > high:
+        raise ConfigError(f"{shown}: the minimum is above the maximum; did you mean ({high}, {low})?")
+
+
+def _pair(num_workers: Any) -> tuple[int, ...]:
+    return tuple(num_workers) if isinstance(num_workers, (tuple, list)) else (num_workers, num_workers)
+
+
+def _check_resources(name: str, amounts: Any) -> None:
+    if not isinstance(amounts, Mapping):
+        raise ConfigError(f"{name}={amounts!r}: must map resource names to amounts, as {{'CPU': 4}}")
+    for resource, amount in amounts.items():
+        shown = f"{name}[{resource!r}]={amount!r}"
+        if not isinstance(resource, str) or not resource.strip():
+            raise ConfigError(f"{shown}: a resource's name must be a string, and not empty")
+        if isinstance(amount, bool) or not isinstance(amount, numbers.Real) or not math.isfinite(amount) or amount < 0:
+            raise ConfigError(f"{shown}: must be a number, at least 0")
+
+
+def _check_backend(name: str, backend: Any) -> None:
+    if backend != "auto" and not (isinstance(backend, str) and _backend_names(backend) <= set(BACKENDS)):
+        allowed = ", ".join(map(repr, ("auto", *BACKENDS)))
+        raise ConfigError(f"{name}={backend!r}: must be one of {allowed}, a list such as 'cpu:gloo,cuda:nccl', or None")
+
+
+def _backend_names(backend: str) -> set[str]:
+    return {part.rpartition(":")[2] for part in backend.split(",")}
+
+
+def _check_health_check(name: str, check: Any) -> None:
+    shown = f"{name}={check!r}"
+    if isinstance(check, (tuple, list)) and check and all(isinstance(word, str) and word for word in check):
+        return
+    if not callable(check):
+        raise ConfigError(f"{shown}: must be a function without arguments, or a command as a list of strings")
+    try:
+        signature = inspect.signature(check)
+    except (TypeError, ValueError):  # some builtins have no signature
+        return
+    try:
+        signature.bind()
+    except TypeError as error:
+        raise ConfigError(f"{shown}: must be callable without arguments: {error}") from None
+    if inspect.iscoroutinefunction(check):
+        raise ConfigError(f"{shown}: must not be a coroutine function, which would check nothing")
+
+
+def _check_args(name: str, args: Any) -> None:
+    if not isinstance(args, (tuple, list)):
+        raise ConfigError(f"{name}={args!r}: must be a tuple of the positional arguments, as ({args!r},)")
+
+
+def _check_runtime_env(name: str, value: Any) -> None:
+    if not isinstance(value, Mapping):  # the message leaves out the value, which may hold secrets
+        raise ConfigError(f"{name}: must be a dictionary, as in Ray, but is a {type(value).__name__}")
+
+
+def _check_folder(name: str, path: Any) -> None:
+    if path == "" or not isinstance(path, (str, os.PathLike)):
+        raise ConfigError(f"{name}={path!r}: must be a path")
+    if "\0" in str(path):
+        raise ConfigError(f"{name}={path!r}: the operating system allows no zero byte")
+    if "://" in str(path):  # it would become a folder below the working directory
+        raise ConfigError(f"{name}={path!r}: must be a folder, not a URL; mount the storage on all nodes")
+
+
+@dataclass(frozen=True, kw_only=True)
+class SharedOptions:
+    """The options that every process may see. Their values must be plain data without secrets."""
+
+    num_workers: int | tuple[int, int] = option(
+        1, _check_num_workers, "the number of ranks; (minimum, maximum) for an elastic run."
+    )
+    use_gpu: bool = option(False, _boolean, "whether each worker gets a GPU.")
+    workers_per_node: int | None = option(
+        None,
+        _optional(_integer(1, "None")),
+        "how many workers to place on each node; the run then grows and shrinks by whole nodes.",
+    )
+    resources_per_worker: Mapping[str, float] | None = option(
+        None,
+        _optional(_check_resources),
+        "what each worker reserves, as in Ray; by default one CPU, and one GPU with `use_gpu`.",
+    )
+    placement_strategy: str = option(
+        "PACK",
+        _one_of(*PLACEMENT_STRATEGIES),
+        "how Ray places the minimum: PACK, SPREAD, STRICT_PACK or STRICT_SPREAD.",
+    )
+    label_selector: Mapping[str, str] | None = option(
+        None,
+        _optional(_must("map label names to values, all strings", _are_labels)),
+        "Ray labels that the nodes must have.",
+    )
+    exclude_nodes: Sequence[str] = option(
+        (),
+        _strings("['10.0.0.7', 'gpu-12']"),
+        "nodes that are never used: their ids (at least 8 characters), addresses or hostnames.",
+    )
+    backend: str | None = option(
+        "auto",
+        _optional(_check_backend),
+        'the backend of the process group that is initialised before `train_fn` is called. "auto": nccl on GPUs, gloo'
+        " on CPUs. None: no process group, for frameworks that initialise it themselves.",
+    )
+    no_progress: int | None = option(
+        5,
+        _optional(_integer(1, "None")),
+        "the run ends after this many failed generations in a row without a new highest step, even if `max_restarts`"
+        " allows more; None: never. Needs a program that reports its steps.",
+    )
+    grow: bool = option(True, _boolean, "whether a running group is re-formed to use new resources, up to the maximum.")
+    spares: int | str = option(
+        "auto",
+        _must("be a whole number per node, at least 0, or 'auto'", lambda n: n >= 0 if _is_int(n) else n == "auto"),
+        'the number of warm spare processes per node, which make recoveries fast. "auto": one per worker.',
+    )
+    preload: Sequence[str] = option(
+        ("torch",), _strings("('torch',)"), "modules that workers import in advance, before they become ranks."
+    )
+    timeouts: Timeouts | None = option(
+        None,
+        _optional(_must("be a raylaunch.Timeouts", lambda value: isinstance(value, Timeouts))),
+        "how long each phase may take.",
+    )
+    virtual_local_rank: bool = option(
+        False, _boolean, "whether each worker sees only its own GPU, as device 0, with LOCAL_RANK=0."
+    )
+    isolation: str = option(
+        "actor",
+        _one_of("actor", "process"),
+        '"actor": each rank is a Ray actor. "process": it is a plain process that isn\'t connected to Ray.',
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunSpec(SharedOptions):
+    """All that the coordinator and the journal know about a run: the shared options, resolved by `Options.spec`."""
 
     run_id: str
-    bounds: Bounds
-    #: What one worker reserves: amounts by Ray's resource names.
-    resources_per_worker: dict[str, float] = field(default_factory=lambda: {"CPU": 1.0})
-    placement_strategy: str = "PACK"
-    label_selector: dict[str, str] | None = None
-    #: Ids, addresses or names of nodes that the run never uses. See `excluded_as`.
-    exclude_nodes: tuple[str, ...] = ()
-    #: Whether the user's health check runs where a rank has failed.
+    #: -1: any number. The spec of a launcher has no budget of its own.
+    max_restarts: int
+    #: Whether the user has given a health check.
     health_check: bool = False
-    #: The process group's backend; None if train_fn initialises the group itself.
-    backend: str | None = "gloo"
-    #: How many failures the run survives; -1: any number.
-    max_restarts: int = 3
-    #: After how many failed generations in a row without a new highest step the run ends; None: never.
-    no_progress: int | None = 5
-    grow: bool = True
-    #: Warm spares per node; -1: "auto", one per slot.
-    spares: int = -1
-    timeouts: Timeouts = field(default_factory=Timeouts)
-    virtual_local_rank: bool = False
     #: The driver's versions, by package name. Every node must have the same.
     versions: dict[str, str] = field(default_factory=dict)
+
+    # Shared options whose type is narrower once they are resolved.
+    num_workers: tuple[int, int] = field()
+    resources_per_worker: dict[str, float] = field()
+    #: -1: "auto".
+    spares: int = field()
+    timeouts: Timeouts = field()
+
+    @property
+    def bounds(self) -> Bounds:
+        """The world sizes that are allowed."""
+        return Bounds(*self.num_workers, self.workers_per_node or 1)
 
     @property
     def gpus_per_worker(self) -> float:
@@ -162,179 +369,207 @@ class RunSpec:
         return {name: amount * self.bounds.unit for name, amount in self.resources_per_worker.items()}
 
 
-def make_spec(
-    *,
-    num_workers: int | tuple[int, int] = 1,
-    use_gpu: bool = False,
-    workers_per_node: int | None = None,
-    resources_per_worker: Mapping[str, float] | None = None,
-    placement_strategy: str = "PACK",
-    label_selector: Mapping[str, str] | None = None,
-    exclude_nodes: Sequence[str] = (),
-    health_check: Callable[[], Any] | Sequence[str] | None = None,
-    backend: str | None = "auto",
-    max_restarts: int = 3,
-    no_progress: int | None = 5,
-    grow: bool = True,
-    spares: int | str = "auto",
-    timeouts: Timeouts | None = None,
-    run_id: str | None = None,
-    name: str | None = None,
-    virtual_local_rank: bool = False,
-) -> RunSpec:
-    """Check the arguments of `raylaunch.run` and return them as a `RunSpec`. A launcher has a `name`, not a `run_id`.
+@dataclass(frozen=True, kw_only=True, repr=False)
+class Options(SharedOptions):
+    """The options that `run` and `Launcher` have in common. Those declared here never reach journal or coordinator."""
 
-    Raises `ConfigError`.
-    """
-    for switch, value in (("use_gpu", use_gpu), ("grow", grow), ("virtual_local_rank", virtual_local_rank)):
-        if not isinstance(value, bool):
-            raise ConfigError(f"{switch}={value!r}: must be True or False")
-    resources = _resources(resources_per_worker, use_gpu)
-    chosen = _backend(backend, use_gpu)
-    _check_gpus(resources.get("GPU", 0.0), chosen, virtual_local_rank)
-    if placement_strategy not in PLACEMENT_STRATEGIES:
-        raise ConfigError(
-            f"placement_strategy={placement_strategy!r}: must be one of {', '.join(PLACEMENT_STRATEGIES)}"
+    health_check: Callable[[], Any] | Sequence[str] | None = option(
+        None,
+        _optional(_check_health_check),
+        "a function without arguments, or a command. It runs where a rank has failed, before another rank starts there."
+        " If it returns False, raises or exits with a code other than 0, the node is no longer used.",
+    )
+    env: Mapping[str, str] | None = option(None, _optional(check_env), "environment variables for the workers.")
+    copy_env: Sequence[str] = option(
+        DEFAULT_COPY_ENV, _strings("('MY_*',)"), "patterns of the driver's environment variables that the workers get."
+    )
+    runtime_env: Mapping[str, Any] | None = option(
+        None, _optional(_check_runtime_env), "Ray's runtime_env for the workers."
+    )
+    log_dir: str | os.PathLike[str] | None = option(
+        None,
+        _optional(_check_folder),
+        "where to create the run's log folder, which is named after the run id and has the journal and the ranks'"
+        " output; by default in Ray's session log folder. The driver's console also shows the output of rank 0.",
+    )
+
+    def __post_init__(self) -> None:
+        _check_fields(self)
+        self._check_placement()
+        self._check_gpus()
+
+    def spec(self, run_id: str, max_restarts: int = 0) -> RunSpec:
+        """Return the shared options as plain data, with "auto" and the defaults that depend on others resolved."""
+        values = {item.name: getattr(self, item.name) for item in fields(SharedOptions)}
+        values.update(
+            run_id=run_id,
+            max_restarts=max_restarts,
+            health_check=self.health_check is not None,
+            num_workers=_pair(self.num_workers),
+            resources_per_worker=self._resources(),
+            placement_strategy=self.placement_strategy if self.workers_per_node is None else "STRICT_SPREAD",
+            label_selector=self.label_selector or None,
+            exclude_nodes=[name.strip() for name in self.exclude_nodes],
+            backend=self._backend(),
+            spares=-1 if self.spares == "auto" else self.spares,
+            timeouts=self.timeouts or Timeouts(),
         )
-    if timeouts is not None and not isinstance(timeouts, Timeouts):
-        raise ConfigError(f"timeouts={timeouts!r}: must be a raylaunch.Timeouts")
-    if workers_per_node is not None and placement_strategy == "STRICT_PACK":
-        raise ConfigError(
-            f"placement_strategy={placement_strategy!r}: workers_per_node={workers_per_node!r} spreads the workers over"
-            " different nodes"
-        )
-    bounds = _bounds(num_workers, workers_per_node)
-    shared = resources.get("GPU", 0.0) * bounds.unit
-    if resources.get("GPU", 0.0) < 1 and shared > 1 and not shared.is_integer():
-        raise ConfigError(
-            f"resources_per_worker['GPU']={resources['GPU']:g}: workers_per_node={workers_per_node} makes"
-            f" {shared:g} GPUs on each node: must be a whole number, or at most one"
-        )
-    return RunSpec(
-        run_id=plain(_run_id(run_id, "run_id") if name is None else _run_id(name, "name")),
-        bounds=bounds,
-        resources_per_worker=plain(resources),
-        placement_strategy="STRICT_SPREAD" if workers_per_node is not None else plain(placement_strategy),
-        label_selector=plain(_labels(label_selector)),
-        exclude_nodes=tuple(plain(_node_names(exclude_nodes))),
-        health_check=_has_check(health_check),
-        backend=chosen,
-        max_restarts=check_max_restarts(max_restarts),
-        no_progress=_no_progress(no_progress),
-        grow=grow,
-        spares=_spares(spares),
-        timeouts=Timeouts(**{one.name: getattr(timeouts, one.name) for one in fields(Timeouts) if timeouts}),
-        virtual_local_rank=virtual_local_rank,
+        return RunSpec(**plain(values))
+
+    def _resources(self) -> dict[str, float]:
+        amounts = {"CPU": 1, "GPU": int(self.use_gpu), **(self.resources_per_worker or {})}
+        return {name: float(amount) for name, amount in amounts.items() if amount}
+
+    def _backend(self) -> str | None:
+        if self.backend == "auto":
+            return "nccl" if self.use_gpu else "gloo"
+        return self.backend
+
+    def _check_placement(self) -> None:
+        per_node = f"workers_per_node={self.workers_per_node}"
+        if not self._resources():
+            raise ConfigError(f"resources_per_worker={self.resources_per_worker!r}: a worker must reserve something")
+        if self.workers_per_node is None:
+            return
+        if self.placement_strategy == "STRICT_PACK":
+            raise ConfigError(f"placement_strategy='STRICT_PACK': {per_node} spreads the workers over different nodes")
+        if any(number % self.workers_per_node for number in _pair(self.num_workers)):
+            raise ConfigError(f"num_workers={self.num_workers!r}: must be in multiples of {per_node}")
+
+    def _check_gpus(self) -> None:
+        gpus, backend = self._resources().get("GPU", 0.0), self._backend()
+        if bool(gpus) != self.use_gpu:
+            problem = "asks for GPUs: also set use_gpu=True" if gpus else "asks for no GPU, but use_gpu=True"
+            raise ConfigError(f"resources_per_worker={self.resources_per_worker!r} {problem}")
+        if not gpus and "nccl" in _backend_names(backend or ""):
+            raise ConfigError(f"backend={backend!r}: nccl needs use_gpu=True; on CPUs use 'gloo'")
+        shown = f"resources_per_worker['GPU']={gpus:g}"
+        if gpus > 1 and not (self.virtual_local_rank and gpus.is_integer()):
+            raise ConfigError(
+                f"{shown}: one worker drives one GPU; several (a whole number) need virtual_local_rank=True"
+            )
+        if 0 < gpus < 1 and backend not in (None, "gloo"):
+            raise ConfigError(f"{shown}: workers that share a GPU need backend='gloo' (nccl refuses a GPU given twice)")
+        per_node = gpus * (self.workers_per_node or 1)
+        if per_node > 1 and not per_node.is_integer():
+            raise ConfigError(
+                f"{shown}: workers_per_node={self.workers_per_node} makes {per_node:g} GPUs on each node: must be a"
+                " whole number, or at most one"
+            )
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class RunOptions:
+    """The function of one run, and how its failures are treated: the arguments of `Launcher.run`."""
+
+    train_fn: Callable[..., Any] = field(
+        kw_only=False,
+        metadata={
+            "check": _must("be callable", callable),
+            "description": "the function to call on each worker's main thread. It must be importable on the workers,"
+            " or defined in `__main__`.",
+        },
+    )
+    args: Sequence[Any] = option(
+        (),
+        _check_args,
+        "its positional arguments, the same on every rank. ObjectRefs are passed on as ObjectRefs.",
+    )
+    kwargs: Mapping[str, Any] | None = option(
+        None,
+        _optional(_must("map argument names to values", _are_keywords)),
+        "its keyword arguments.",
+    )
+    max_restarts: int = option(
+        3,
+        check_max_restarts,
+        "how many failures the run survives; -1 for any number. A lost node is one failure. Growth and drained nodes"
+        " don't count.",
+    )
+    no_retry: Sequence[type[BaseException]] = option(
+        (),
+        _must("be a tuple of exception types, as (ValueError,)", _are_exception_types),
+        "exception types that end the run at once.",
+    )
+
+    def __post_init__(self) -> None:
+        _check_fields(self)
+        self._check_call()
+
+    def _check_call(self) -> None:
+        """Refuse a call that would fail on every rank, or do nothing."""
+        from raylaunch.protocol.function_file import function_name  # keeps `import raylaunch` fast
+
+        fn, name = self.train_fn, function_name(self.train_fn)
+        if type(fn).__module__ == "ray.remote_function":  # without importing Ray
+            raise ConfigError(f"train_fn={name}: is a Ray task; pass the function without `ray.remote`")
+        if _is(inspect.iscoroutinefunction, fn) or _is(inspect.isasyncgenfunction, fn):
+            raise ConfigError(
+                f"train_fn={name}: is a coroutine function; pass `lambda: asyncio.run({name}())` or the like"
+            )
+        if _is(inspect.isgeneratorfunction, fn):
+            raise ConfigError(f"train_fn={name}: is a generator function; calling it would run nothing")
+        try:
+            # The wrapper's own signature, not the wrapped function's: hydra.main's wrapper takes no arguments.
+            signature = inspect.signature(fn, follow_wrapped=False)
+        except (TypeError, ValueError):  # some builtins have no signature
+            return
+        try:
+            signature.bind(*self.args, **(self.kwargs or {}))
+        except TypeError as error:
+            raise ConfigError(f"args, kwargs: don't fit train_fn, which is {name}{signature}: {error}") from None
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class RunArguments(Options, RunOptions):
+    """The arguments of `raylaunch.run`."""
+
+    run_id: str | None = option(None, _identifier, "the run's id; by default a random one.")
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._check_call()
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class LauncherArguments(Options):
+    """The arguments of `raylaunch.Launcher`."""
+
+    name: str | None = option(
+        None,
+        _identifier,
+        "the launcher's name in the cluster; by default a random one. Its runs have the ids `name-1`, `name-2`, ...",
     )
 
 
+def _check_fields(options: Options | RunOptions) -> None:
+    for item in fields(options):
+        item.metadata["check"](item.name, getattr(options, item.name))
+
+
+def _is(kind: Callable[[Any], bool], fn: Any) -> bool:
+    """Whether a function, or an object's `__call__`, is of this kind."""
+    return kind(fn) or kind(getattr(type(fn), "__call__", None))  # noqa: B004 - inspected, not called
+
+
 def plain(value: Any) -> Any:
-    """Return a copy with built-in types only. Other processes may be unable to import the user's enums."""
-    import json  # keeps `import raylaunch` fast
-
-    return json.loads(json.dumps(value))
-
-
-def check_max_restarts(max_restarts: Any) -> int:
-    """Return `max_restarts` if it is valid. Raises `ConfigError`."""
-    if not _is_int(max_restarts) or max_restarts < -1:
-        raise ConfigError(f"max_restarts={max_restarts!r}: must be a whole number, at least 0, or -1 for no limit")
-    return int(max_restarts)
-
-
-def _no_progress(generations: Any) -> int | None:
-    if generations is None:
-        return None
-    if not _is_int(generations) or generations < 1:
-        raise ConfigError(f"no_progress={generations!r}: must be a whole number of generations, at least 1, or None")
-    return int(generations)
+    """Return a copy without the user's enums and subclasses, which other processes may be unable to import."""
+    if isinstance(value, Timeouts):
+        return Timeouts(**{item.name: plain(getattr(value, item.name)) for item in fields(Timeouts)})
+    if isinstance(value, Mapping):
+        return {plain(key): plain(item) for key, item in value.items()}
+    if isinstance(value, (tuple, list)):
+        return tuple(map(plain, value))
+    if isinstance(value, str):
+        return str.__str__(value)  # `str` would return an enum's name
+    if value is None or isinstance(value, bool):
+        return value
+    return int(value) if _is_int(value) else float(value)
 
 
-def _is_int(value: object) -> bool:
-    return isinstance(value, numbers.Integral) and not isinstance(value, bool)
-
-
-def _bounds(num_workers: Any, workers_per_node: Any) -> Bounds:
-    shown = f"num_workers={num_workers!r}"
-    pair = num_workers if isinstance(num_workers, (tuple, list)) else (num_workers, num_workers)
-    if len(pair) != 2 or not all(_is_int(number) for number in pair):
-        raise ConfigError(f"{shown}: must be a whole number, or a pair of them (minimum, maximum)")
-    low, high = int(pair[0]), int(pair[1])
-    if low < 1:
-        raise ConfigError(f"{shown}: must be at least 1")
-    if low > LARGEST_MINIMUM:
-        raise ConfigError(f"{shown}: the minimum must be at most {LARGEST_MINIMUM}")
-    if low > high:
-        raise ConfigError(f"{shown}: the minimum is above the maximum; did you mean ({high}, {low})?")
-    unit = 1 if workers_per_node is None else workers_per_node
-    if not _is_int(unit) or unit < 1:
-        raise ConfigError(f"workers_per_node={workers_per_node!r}: must be a whole number, at least 1, or None")
-    if low % unit or high % unit:
-        raise ConfigError(f"{shown}: must be in multiples of workers_per_node={workers_per_node}")
-    return Bounds(low, high, int(unit))
-
-
-def _resources(given: Any, use_gpu: bool) -> dict[str, float]:
-    if given is not None and not isinstance(given, Mapping):
-        raise ConfigError(f"resources_per_worker={given!r}: must map resource names to amounts, as {{'CPU': 4}}")
-    amounts = dict(given or {})
-    for name, amount in amounts.items():
-        shown = f"resources_per_worker[{name!r}]={amount!r}"
-        if not isinstance(name, str) or not name.strip():
-            raise ConfigError(f"{shown}: a resource's name must be a string, and not empty")
-        if isinstance(amount, bool) or not isinstance(amount, numbers.Real) or not math.isfinite(amount) or amount < 0:
-            raise ConfigError(f"{shown}: must be a number, at least 0")
-    if "GPU" in amounts and amounts["GPU"] and not use_gpu:
-        raise ConfigError(f"resources_per_worker={given!r} asks for GPUs: also set use_gpu=True")
-    amounts.setdefault("CPU", 1)
-    if use_gpu:
-        amounts.setdefault("GPU", 1)
-        if not amounts["GPU"]:
-            raise ConfigError(f"resources_per_worker={given!r} asks for no GPU, but use_gpu=True")
-    resources = {name: float(amount) for name, amount in amounts.items() if amount}
-    if not resources:
-        raise ConfigError(f"resources_per_worker={given!r}: a worker must reserve something")
-    return resources
-
-
-def _backend(backend: Any, use_gpu: bool) -> str | None:
-    if backend is None:
-        return None
-    if backend == "auto":
-        return "nccl" if use_gpu else "gloo"
-    parts = [part.rpartition(":")[2] for part in backend.split(",")] if isinstance(backend, str) else [""]
-    if not all(part in BACKENDS for part in parts):
-        allowed = ", ".join(repr(name) for name in ("auto", *BACKENDS))
-        raise ConfigError(
-            f"backend={backend!r}: must be one of {allowed}, a list such as 'cpu:gloo,cuda:nccl', or None"
-        )
-    if "nccl" in parts and not use_gpu:
-        raise ConfigError(f"backend={backend!r}: nccl needs use_gpu=True; on CPUs use 'gloo'")
-    return str(plain(backend))
-
-
-def _check_gpus(gpus: float, backend: str | None, virtual_local_rank: bool) -> None:
-    shown = f"resources_per_worker['GPU']={gpus:g}"
-    if gpus > 1 and (not virtual_local_rank or not gpus.is_integer()):
-        raise ConfigError(f"{shown}: one worker drives one GPU; several (a whole number) need virtual_local_rank=True")
-    if 0 < gpus < 1 and backend not in (None, "gloo"):
-        raise ConfigError(f"{shown}: workers that share a GPU need backend='gloo' (nccl refuses a GPU given twice)")
-
-
-def _labels(given: Any) -> dict[str, str] | None:
-    if given is None:
-        return None
-    if not isinstance(given, Mapping) or not all(isinstance(k, str) and isinstance(v, str) for k, v in given.items()):
-        raise ConfigError(f"label_selector={given!r}: must map label names to values, all strings")
-    return dict(given) or None
-
-
-def _node_names(given: Any) -> tuple[str, ...]:
-    if not isinstance(given, (tuple, list)) or not all(isinstance(name, str) and name.strip() for name in given):
-        raise ConfigError(
-            f"exclude_nodes={given!r}: must be a list of node ids, addresses or hostnames, as ['10.0.0.7', 'gpu-12']"
-        )
-    return tuple(name.strip() for name in given)
+def random_id() -> str:
+    """Return an id for a run or a launcher that the user hasn't named."""
+    return os.urandom(5).hex()
 
 
 def excluded_as(names: Sequence[str], node: str, address: str, hostname: str) -> str:
@@ -352,39 +587,6 @@ def excluded_as(names: Sequence[str], node: str, address: str, hostname: str) ->
     return ""
 
 
-def _has_check(given: Any) -> bool:
-    command = isinstance(given, (tuple, list)) and given and all(isinstance(part, str) and part for part in given)
-    if given is not None and not callable(given) and not command:
-        raise ConfigError(
-            f"health_check={given!r}: must be a function without arguments, or a command as a list of strings"
-        )
-    if callable(given):
-        _check_signature(given)
-    return given is not None
-
-
-def _check_signature(function: Callable[..., Any]) -> None:
-    """Refuse a health check that would fail on every node."""
-    try:
-        signature = inspect.signature(function)
-    except (TypeError, ValueError):  # some builtins have none
-        return
-    try:
-        signature.bind()
-    except TypeError as error:
-        raise ConfigError(f"health_check={function!r}: must be callable without arguments: {error}") from None
-    if inspect.iscoroutinefunction(function):
-        raise ConfigError(f"health_check={function!r}: must not be a coroutine function, which would check nothing")
-
-
-def _spares(spares: Any) -> int:
-    if spares == "auto":
-        return -1
-    if not _is_int(spares) or spares < 0:
-        raise ConfigError(f"spares={spares!r}: must be a whole number per node, at least 0, or 'auto'")
-    return int(spares)
-
-
 def describe_resources(resources: Mapping[str, float]) -> str:
     """Return resources as text, such as `{CPU: 1, GPU: 0.5}`."""
     return "{" + ", ".join(f"{name}: {amount:g}" for name, amount in sorted(resources.items()) if amount) + "}"
@@ -395,13 +597,3 @@ def count_fitting(wanted: Mapping[str, float], node: Mapping[str, float]) -> int
     return min(
         int(round(node.get(name, 0.0) * 1e4) // round(amount * 1e4)) for name, amount in wanted.items() if amount
     )
-
-
-def _run_id(run_id: Any, argument: str) -> str:
-    if run_id is None:
-        return os.urandom(5).hex()
-    if not isinstance(run_id, str) or not RUN_ID.fullmatch(run_id):
-        raise ConfigError(
-            f"{argument}={run_id!r}: must be 1 to 64 letters, digits, '.', '_' or '-', and begin with a letter or digit"
-        )
-    return run_id

@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 
-from raylaunch.options import make_spec
+from raylaunch.options import Options, random_id
 from raylaunch.protocol.command import Logs, RankCommand
 from raylaunch.testing import BackgroundRun
 from raylaunch.testing.background_run import PATIENCE_SECONDS as LONGEST
@@ -61,11 +61,11 @@ class CommandRun(Run):
         super().__init__(cluster, lambda: command, arguments)
 
     def _carry_out(self, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> Any:
-        from raylaunch.driver.session import Setup, launch_command
+        from raylaunch.driver.session import launch_command
 
-        env, logs = arguments.pop("env", None), arguments.pop("logs", Logs())
-        setup = Setup(arguments.pop("preload", ("torch",)), env, (), None, arguments.pop("log_dir"))
-        return launch_command(make_spec(**arguments), setup, train_fn(), logs)
+        run_id, max_restarts = arguments.pop("run_id", random_id()), arguments.pop("max_restarts", 3)
+        logs = arguments.pop("logs", Logs())
+        return launch_command(Options(copy_env=(), **arguments), run_id, max_restarts, train_fn(), logs)
 
 
 def journal_lines(path: Path) -> list[dict[str, Any]]:

@@ -8,10 +8,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from specs import make_spec
 
 from raylaunch.elastic import Events
 from raylaunch.node.rank_requests import RankRequests
-from raylaunch.options import make_spec
 from raylaunch.protocol.board import DEBUGGER, SAVE, SAVED, STOP, Board
 from raylaunch.protocol.control_page import write_requests
 

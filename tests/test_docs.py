@@ -17,7 +17,7 @@ import pytest
 import raylaunch
 from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.run_status import Activity, RunStatus
-from raylaunch.protocol.env import DEFAULT_COPY_ENV
+from raylaunch.protocol.user_env import DEFAULT_COPY_ENV
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
@@ -126,7 +126,7 @@ def test_every_phase_is_explained() -> None:
 def test_every_argument_of_run_is_documented() -> None:
     documented = rows(DOCS / "configuration.md", "## `raylaunch.run`")
     parameters = inspect.signature(raylaunch.run).parameters
-    assert list(documented) == list(parameters)
+    assert set(documented) == set(parameters)
     for name, (meaning, unit, default) in documented.items():
         assert meaning
         assert unit

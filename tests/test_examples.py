@@ -18,8 +18,7 @@ from typing import Any
 
 import pytest
 import yaml  # Ray depends on it
-
-from raylaunch.options import make_spec
+from specs import make_spec
 
 EXAMPLES = Path(__file__).parent.parent / "examples"
 

@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 import ray
 
-from raylaunch.driver.session import Setup, _why_fresh_interpreter
+from raylaunch.driver.session import _why_fresh_interpreter
+from raylaunch.options import Options
 from raylaunch.protocol.command import Entry, RankCommand
 
 
@@ -22,6 +23,6 @@ from raylaunch.protocol.command import Entry, RankCommand
 )
 def test_the_reason_against_forks_is_told(monkeypatch, preload, own, job, why):
     monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(runtime_env=job))
-    reason = _why_fresh_interpreter(Setup(preload, None, (), own, None), RankCommand(Entry.FUNCTION, ""))
+    reason = _why_fresh_interpreter(Options(preload=preload, runtime_env=own), RankCommand(Entry.FUNCTION, ""))
     assert why in reason
     assert bool(why) == bool(reason)

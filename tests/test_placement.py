@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import ray
 from ray.util.placement_group import placement_group_table
+from specs import make_spec
 
 from raylaunch import ray_private
 from raylaunch.coordinator.commands import RequestBundles, StartWorker
@@ -16,7 +17,7 @@ from raylaunch.driver import placement
 from raylaunch.driver.executor import Executor
 from raylaunch.driver.placement import _fits, _growth_of, node_condition, survey
 from raylaunch.node.background import Background
-from raylaunch.options import count_fitting, excluded_as, make_spec
+from raylaunch.options import count_fitting, excluded_as
 
 
 @pytest.mark.parametrize(

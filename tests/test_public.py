@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ast
+import enum
 import inspect
 import json
 import os
+import pickle
 import re
 import subprocess
 import sys
@@ -13,13 +15,13 @@ from pathlib import Path
 
 import pytest
 from facts import facts
+from specs import make_spec
 
 import raylaunch
 from raylaunch import cli
 from raylaunch.coordinator import journal
 from raylaunch.coordinator.events import BundlesPlaced, RunRequested, Tick
 from raylaunch.coordinator.machine import Coordinator
-from raylaunch.options import make_spec
 
 PACKAGE = Path(raylaunch.__file__).parent
 MODULES = sorted(PACKAGE.rglob("*.py"))
@@ -163,3 +165,40 @@ def test_replay_into_a_pipe_that_is_closed(tmp_path: Path) -> None:
         process.stdout.close()
         assert process.stderr.read() == b""
         assert process.wait() == 1
+
+
+def test_type_checkers_see_the_options(tmp_path: Path) -> None:
+    """The signatures are generated, and mypy still finds the wrong name or type in each of the last lines."""
+    pytest.importorskip("mypy")
+    lines = [
+        "import raylaunch",
+        "raylaunch.run(print, num_workers=(1, 2), max_restarts=1, run_id='a').world_size",
+        "raylaunch.Launcher(num_workers=2, name='a').submit(train_fn=print, args=(1,)).result().world_size",
+        "raylaunch.run(print, num_worker=2)",
+        "raylaunch.Launcher(use_gpu='yes')",
+        "raylaunch.Launcher().run(print, num_workers=2)",
+    ]
+    (tmp_path / "user.py").write_text("\n".join(lines), encoding="utf-8")
+    # Of raylaunch, it reads only the modules that declare the signatures.
+    config = "[mypy]\nfollow_imports = skip\n[mypy-raylaunch,raylaunch.api,raylaunch.options]\nfollow_imports = silent"
+    (tmp_path / "mypy.ini").write_text(config, encoding="utf-8")
+    mypy = [sys.executable, "-m", "mypy", f"--config-file={tmp_path}/mypy.ini", "--cache-dir=/dev/null"]
+    found = command(*mypy, str(tmp_path / "user.py"), env={**os.environ, "MYPYPATH": str(PACKAGE.parent)}).stdout
+    assert re.findall(r"user.py:(\d+): error", found) == ["4", "5", "6"], found
+
+
+def test_the_spec_is_plain_data_without_secrets() -> None:
+    """Coordinator, journal and nodes can't import the user's classes, and must not learn the user's variables."""
+    word = enum.Enum("Word", {"PACK": "PACK", "ZONE": "zone"}, type=str)
+    two = enum.IntEnum("Number", {"TWO": 2}).TWO
+    spec = make_spec(
+        num_workers=two,
+        placement_strategy=word.PACK,
+        label_selector={word.ZONE: word.PACK},
+        preload=[word.ZONE],
+        env={"TOKEN": "secret"},
+        runtime_env={"env_vars": {"TOKEN": "secret"}},
+        health_check=["check", "secret"],
+    )
+    assert b"secret" not in pickle.dumps(spec)  # the enums, which have no importable name, would fail here
+    assert journal.decode(type(spec), json.loads(journal.encode(spec))) == spec

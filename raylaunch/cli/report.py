@@ -329,11 +329,10 @@ def _settings(run: RunRecord) -> str:
     """Return the settings, with the names of the arguments of `raylaunch.run`."""
     settings: dict[str, Any] = asdict(run.spec)
     bounds, timeouts, versions = run.spec.bounds, settings.pop("timeouts"), settings.pop("versions")
-    del settings["run_id"], settings["bounds"]
+    del settings["run_id"]
     settings = {
-        "num_workers": _span([bounds.min_workers, bounds.max_workers]),
-        "workers_per_node": bounds.unit if bounds.unit > 1 else None,
         **settings,
+        "num_workers": _span([bounds.min_workers, bounds.max_workers]),
         "spares": "auto" if run.spec.spares < 0 else run.spec.spares,
         **{
             f"timeouts.{name}": f"{value:g} s" if isinstance(value, float) else value

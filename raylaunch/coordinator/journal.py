@@ -178,7 +178,7 @@ def _decoder(hint: Any) -> Callable[[Any], Any]:
     if origin in (typing.Union, types.UnionType):
         inner = _decoder(next(argument for argument in arguments if argument is not type(None)))
         return lambda data: None if data is None else inner(data)
-    if origin is tuple:
+    if origin in (tuple, Sequence):
         inner = _decoder(arguments[0])
         return lambda data: tuple([inner(item) for item in data])
     if origin is dict:

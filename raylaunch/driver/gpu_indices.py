@@ -19,7 +19,7 @@ from ray.util.placement_group import PlacementGroup, placement_group, remove_pla
 from raylaunch.driver import placement
 from raylaunch.errors import ConfigError, short_id
 from raylaunch.node.gpu_probe import probe_devices
-from raylaunch.options import RunSpec
+from raylaunch.options import Options, RunSpec
 
 #: How long Ray may take to reserve the free GPUs and to report their indices, in seconds.
 CLAIM_SECONDS = 30.0
@@ -46,14 +46,15 @@ class Claim:
 
 
 @contextmanager
-def chosen_gpus(spec: RunSpec, indices: tuple[int, ...]) -> Iterator[RunSpec]:
-    """Reserve the wanted GPUs for the duration of the block. Yields a spec that is limited to the nodes that have them.
+def chosen_gpus(options: Options, run_id: str, indices: tuple[int, ...]) -> Iterator[Options]:
+    """Reserve the wanted GPUs for the duration of the block. Yields options that select the nodes that have them.
 
     Nodes that join later are not used.
 
     Raises:
         ConfigError: the wanted GPUs are in use on too many nodes.
     """
+    spec = options.spec(run_id)
     if placement.NODE_LABEL in (spec.label_selector or {}):
         raise ConfigError(
             f"label_selector={spec.label_selector!r}: must not contain {placement.NODE_LABEL} if `devices` has GPU"
@@ -75,8 +76,8 @@ def chosen_gpus(spec: RunSpec, indices: tuple[int, ...]) -> Iterator[RunSpec]:
                 claim.release()
         labels = {**(spec.label_selector or {}), placement.NODE_LABEL: f"in({','.join(one.node for one in chosen)})"}
         releaser.start()
-        bounds = replace(spec.bounds, max_workers=len(chosen) * spec.bounds.unit)
-        yield replace(spec, label_selector=labels, bounds=bounds)
+        num_workers = (spec.bounds.min_workers, len(chosen) * spec.bounds.unit)
+        yield replace(options, label_selector=labels, num_workers=num_workers)
     finally:
         over.set()
         if releaser.ident is not None:

@@ -12,9 +12,9 @@ import signal
 import sys
 import sysconfig
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from concurrent import futures
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from types import TracebackType
 from typing import Any
 
@@ -29,7 +29,6 @@ from raylaunch.coordinator.journal import Journal
 from raylaunch.coordinator.reachability import raylet_addresses
 from raylaunch.driver import placement
 from raylaunch.driver.admission import admitted
-from raylaunch.driver.call import check_call
 from raylaunch.driver.console_logging import announce, flush_messages
 from raylaunch.driver.loop import DriverLoop
 from raylaunch.driver.run import Run
@@ -37,12 +36,13 @@ from raylaunch.driver.serialization import Packed, pack
 from raylaunch.driver.signals import preemption_noticed, requests_counted
 from raylaunch.errors import ConfigError
 from raylaunch.node.health_check import pack_check
-from raylaunch.options import RunSpec, plain
+from raylaunch.options import Options, RunOptions, RunSpec, plain
 from raylaunch.protocol.board import Board
 from raylaunch.protocol.command import Entry, Logs, RankCommand
 from raylaunch.protocol.config import RunConfig, WorkerConfig
-from raylaunch.protocol.env import check_env, copied_env, machine_env, without_values
+from raylaunch.protocol.env import without_values
 from raylaunch.protocol.paths import log_root, make_as_rays_user, session_folder
+from raylaunch.protocol.user_env import copied_env, machine_env
 from raylaunch.protocol.versions import versions
 from raylaunch.result import RunResult
 
@@ -50,7 +50,6 @@ logger = logging.getLogger("raylaunch")
 
 #: How long a stop may take in addition to `timeouts.stop`, in seconds.
 STOP_SLACK_SECONDS = 20.0
-ISOLATIONS = ("actor", "process")
 #: Environment variable: the number of generations whose logs each node keeps.
 LOG_GENERATIONS = "RAYLAUNCH_LOG_GENERATIONS"
 #: A runtime_env with one of these keys has its own Python and PATH.
@@ -59,91 +58,34 @@ _OWN_PYTHON = frozenset({"pip", "uv", "conda", "container", "image_uri", "py_exe
 AT_ONCE_SECONDS = 5.0
 
 
-@dataclass(frozen=True)
-class Setup:
-    """The user's arguments for the workers' environment and for logs, not validated yet."""
-
-    preload: Sequence[str]
-    env: Mapping[str, str] | None
-    copy_env: Sequence[str]
-    runtime_env: Mapping[str, Any] | None
-    log_dir: str | os.PathLike[str] | None
-    #: "actor": a rank is a Ray actor once it has imported Ray. "process": it isn't connected to Ray.
-    isolation: str = "actor"
-    #: A function without arguments, or a command.
-    health_check: Callable[[], Any] | Sequence[str] | None = None
-
-    def check(self) -> None:
-        """Check the arguments before anything is started. Raises `ConfigError`."""
-        pack_check(self.health_check, ray.cloudpickle.dumps)
-        check_env("env", {} if self.env is None else self.env)
-        for name, items, example in (("copy_env", self.copy_env, "MY_*"), ("preload", self.preload, "torch")):
-            if not isinstance(items, (tuple, list)) or not all(isinstance(item, str) and item for item in items):
-                raise ConfigError(
-                    f"{name}={items!r}: must be a tuple of strings (none of them empty), as ({example!r},)"
-                )
-        if self.isolation not in ISOLATIONS:
-            raise ConfigError(f"isolation={self.isolation!r}: must be {' or '.join(map(repr, ISOLATIONS))}")
-        if self.runtime_env is not None and not isinstance(self.runtime_env, Mapping):
-            kind = type(self.runtime_env).__name__
-            raise ConfigError(f"runtime_env: must be a dictionary, as in Ray, but is a {kind}")
-        if self.log_dir == "" or not isinstance(self.log_dir, (str, os.PathLike, type(None))):
-            raise ConfigError(f"log_dir={self.log_dir!r}: must be a path")
-        if "\0" in str(self.log_dir):
-            raise ConfigError(f"log_dir={self.log_dir!r}: the operating system allows no zero byte")
-        if "://" in str(self.log_dir):  # it would be a folder below the working directory
-            raise ConfigError(f"log_dir={self.log_dir!r}: must be a folder, not a URL; mount the storage on all nodes")
-        _log_generations()
-
-
-@dataclass(frozen=True)
-class Job:
-    """The function that a run calls, with its arguments, not validated yet."""
-
-    train_fn: Callable[..., Any]
-    args: Sequence[Any]
-    kwargs: Mapping[str, Any] | None
-    no_retry: Sequence[type[BaseException]]
-
-    def pack(self) -> Packed:
-        """Check the job and pickle it for Ray's object store. Raises `ConfigError`."""
-        check_call(self.train_fn, self.args, self.kwargs)
-        types = self.no_retry if isinstance(self.no_retry, (tuple, list)) else [None]
-        if not all(isinstance(item, type) and issubclass(item, BaseException) for item in types):
-            raise ConfigError(f"no_retry={self.no_retry!r}: must be a tuple of exception types, as (ValueError,)")
-        return pack(self.train_fn, self.args, self.kwargs, tuple(self.no_retry))
-
-
 def launch(
-    spec: RunSpec, setup: Setup, job: Job, *, command: RankCommand | None = None, logs: Logs | None = None
+    options: Options, run_id: str, call: RunOptions, *, command: RankCommand | None = None, logs: Logs | None = None
 ) -> RunResult:
     """Carry out a single run. It raises what `raylaunch.run` raises.
 
     `command`: settings for the function's processes, with the entry `Entry.FUNCTION`.
     """
-    setup.check()
-    packed = job.pack()
+    packed = pack(call.train_fn, call.args, call.kwargs, tuple(call.no_retry))
     if command is None:  # otherwise `torchrun/execution.py` has announced the run before it connected
-        announce("run", spec.run_id)
-    with Session(spec, setup, held=False, command=command, logs=logs, may_train=packed.may_train) as session:
-        return session.result(session.request(packed))
+        announce("run", plain(run_id))
+    with Session(options, run_id, held=False, command=command, logs=logs, may_train=packed.may_train) as session:
+        return session.result(session.request(packed, run_id, call.max_restarts))
 
 
-def launch_command(spec: RunSpec, setup: Setup, command: RankCommand, logs: Logs) -> RunResult:
+def launch_command(options: Options, run_id: str, max_restarts: int, command: RankCommand, logs: Logs) -> RunResult:
     """Carry out a single run of a command. Each rank's value is None. It raises what `raylaunch.run` raises.
 
     Commands get the driver's environment without the variables that only apply to the driver's process. On other nodes,
-    variables that describe the driver's machine are left out too, unless `setup.copy_env` names them. `runtime_env`
-    overrides these variables, and `setup.env` overrides both. Commands form their process group themselves.
+    variables that describe the driver's machine are left out too, unless `copy_env` names them. `runtime_env`
+    overrides these variables, and `env` overrides both. Commands form their process group themselves.
     """
-    setup.check()
-    runtime_env = dict(setup.runtime_env or {})
-    env = {**(runtime_env.get("env_vars") or {}), **(setup.env or {})}
+    runtime_env = dict(options.runtime_env or {})
+    env = {**(runtime_env.get("env_vars") or {}), **(options.env or {})}
     if "working_dir" in runtime_env:  # the commands run in that folder
         command = replace(command, cwd="")
-    setup = replace(setup, env=env, copy_env=("*", *setup.copy_env))
-    with Session(replace(spec, backend=None), setup, held=False, command=command, logs=logs) as session:
-        return session.result(session.request(None))
+    options = replace(options, backend=None, env=env, copy_env=("*", *options.copy_env))
+    with Session(options, run_id, held=False, command=command, logs=logs) as session:
+        return session.result(session.request(None, run_id, max_restarts))
 
 
 class Session:
@@ -155,8 +97,8 @@ class Session:
 
     def __init__(
         self,
-        spec: RunSpec,
-        setup: Setup,
+        options: Options,
+        name: str,
         *,
         held: bool,
         command: RankCommand | None = None,
@@ -164,23 +106,23 @@ class Session:
         board: Board | None = None,
         may_train: bool = True,
     ) -> None:
+        check_with_ray(options)
         connect()
-        check_with_ray(spec, setup)
-        for name in placement.unknown_names(spec.exclude_nodes):
-            logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", name)
-        self._spec = spec = replace(spec, versions=versions())
+        self._spec = spec = replace(options.spec(name), versions=versions())
+        for node in placement.unknown_names(spec.exclude_nodes):
+            logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
         with contextlib.ExitStack() as on_error:
             with ray_private.fast_actor_requests():
                 coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
                 on_error.callback(ray.kill, coordinator)
-                config = _worker_config(spec, setup, coordinator, command, logs or Logs(), may_train=may_train)
+                config = _worker_config(spec, options, coordinator, command, logs or Logs(), may_train=may_train)
                 folder = os.path.join(config.log_dir or log_root(), spec.run_id)
                 make_as_rays_user(session_folder(), folder)
                 journal = Journal(folder, spec.run_id, config.command.target)
                 kind, cluster = "launcher" if held else "run", ray.get_runtime_context().gcs_address
                 logger.info("%s %s: uses the Ray cluster at %s; journal %s", kind, spec.run_id, cluster, journal.path)
                 self._uses_ray, self._journal = config.namespace is not None, journal.path
-                if reason := _why_fresh_interpreter(setup, config.command):
+                if reason := _why_fresh_interpreter(options, config.command):
                     journal.note(f"each worker starts a new interpreter: {reason}")
                 if self._uses_ray and not config.worker_actors:
                     journal.note(f"workers use Ray as jobs of their own: Ray {ray.__version__} is untested")
@@ -189,18 +131,15 @@ class Session:
                 on_error.push(self)
             on_error.pop_all()
 
-    def request(self, packed: Packed | None, **own: Any) -> Run:
-        """Queue a run. Runs are carried out in the order of their requests.
-
-        `own`: fields of the session's `RunSpec` that have another value in this run.
-        """
+    def request(self, packed: Packed | None, run_id: str, max_restarts: int) -> Run:
+        """Queue a run of a function, or with None of the session's command. Runs are carried out in this order."""
         if not ray.is_initialized():  # otherwise ray.put would start a new Ray session (2.60)
             raise ConfigError("ray.shutdown() was called while the launcher was open, which ended its workers")
         if packed is not None and packed.references and not self._uses_ray:
             raise ConfigError(
                 "args, kwargs: contain an ObjectRef, but Ray isn't available with isolation='process': pass its value"
             )
-        spec = replace(self._spec, **own)
+        spec = replace(self._spec, run_id=plain(run_id), max_restarts=plain(max_restarts))
         function = None if packed is None else ray.put((packed.call, packed.references))
         config = RunConfig(spec.run_id, function, spec.max_restarts, packed is not None and packed.imports_ray)
         run = Run(spec, config, self._journal)
@@ -266,13 +205,13 @@ class Session:
 
 
 def _worker_config(
-    spec: RunSpec, setup: Setup, coordinator: Any, command: RankCommand | None, logs: Logs, *, may_train: bool
+    spec: RunSpec, options: Options, coordinator: Any, command: RankCommand | None, logs: Logs, *, may_train: bool
 ) -> WorkerConfig:
-    context, environ, runtime_env = ray.get_runtime_context(), dict(os.environ), dict(setup.runtime_env or {})
+    context, environ, runtime_env = ray.get_runtime_context(), dict(os.environ), dict(options.runtime_env or {})
     if ray_private.in_worker():
         environ.pop("OMP_NUM_THREADS", None)  # set by Ray for this task or actor only
-    uses_ray = setup.isolation == "actor" and command is None
-    preload = tuple(plain(setup.preload))
+    uses_ray = options.isolation == "actor" and command is None
+    preload = tuple(spec.preload)
     command = command or RankCommand(Entry.FUNCTION, "")
     return WorkerConfig(
         spec=spec,
@@ -281,37 +220,37 @@ def _worker_config(
         ray_options={"num_cpus": 0, "max_restarts": 0, **({"runtime_env": runtime_env} if runtime_env else {})},
         coordinator_node=raylet_addresses()[context.get_node_id()],
         code_path=_code_path(),
-        copied_env=copied_env(environ, tuple(setup.copy_env)),
-        home_env={} if _OWN_PYTHON & set(runtime_env) else machine_env(environ, tuple(setup.copy_env)),
+        copied_env=copied_env(environ, tuple(options.copy_env)),
+        home_env={} if _OWN_PYTHON & set(runtime_env) else machine_env(environ, tuple(options.copy_env)),
         home=(context.get_node_id(), os.getuid()),
-        env=plain(dict(setup.env or {})),
-        preload=(*preload, "ray") if uses_ray and _ray_sets_up(setup) else preload,
+        env=plain(dict(options.env or {})),
+        preload=(*preload, "ray") if uses_ray and _ray_sets_up(options) else preload,
         may_train=may_train and command.entry is Entry.FUNCTION,
-        log_dir="" if setup.log_dir is None else os.path.abspath(os.path.expanduser(setup.log_dir)),
+        log_dir="" if options.log_dir is None else os.path.abspath(os.path.expanduser(options.log_dir)),
         log_generations=_log_generations(),
         logs=logs,
-        command=replace(command, fresh_interpreter=bool(_why_fresh_interpreter(setup, command))),
+        command=replace(command, fresh_interpreter=bool(_why_fresh_interpreter(options, command))),
         namespace=context.namespace if uses_ray else None,
         worker_actors=ray.__version__.startswith(ray_private.HANDOVER_RELEASES),
-        health_check=pack_check(setup.health_check, ray.cloudpickle.dumps),
+        health_check=pack_check(options.health_check, ray.cloudpickle.dumps),
     )
 
 
-def _why_fresh_interpreter(setup: Setup, command: RankCommand) -> str:
+def _why_fresh_interpreter(options: Options, command: RankCommand) -> str:
     """Return why each rank needs a new interpreter, or ''."""
     if command.entry is not Entry.FUNCTION:
         return "--no-preload is set" if command.fresh_interpreter else ""
-    if not setup.preload:
+    if not options.preload:
         return "preload is empty"
-    for runtime_env in (setup.runtime_env or {}, ray.get_runtime_context().runtime_env):
+    for runtime_env in (options.runtime_env or {}, ray.get_runtime_context().runtime_env):
         if "nsight" in runtime_env or "_nsight" in runtime_env:  # it follows only new programs
             return "runtime_env has nsight"
     return ""
 
 
-def _ray_sets_up(setup: Setup) -> bool:
+def _ray_sets_up(options: Options) -> bool:
     """Return whether Ray has to call a hook or to configure logging in each worker, before the user's code."""
-    runtime_env = {**ray.get_runtime_context().runtime_env, **(setup.runtime_env or {})}
+    runtime_env = {**ray.get_runtime_context().runtime_env, **(options.runtime_env or {})}
     return "worker_process_setup_hook" in runtime_env or ray_private.has_logging_config()
 
 
@@ -320,15 +259,18 @@ def _ends(run: Run, seconds: float) -> bool:
     return bool(futures.wait([run.future], seconds).done)
 
 
-def check_with_ray(spec: RunSpec, setup: Setup) -> None:
+def check_with_ray(options: Options) -> None:
     """Raise `ConfigError` for arguments that Ray would refuse only later. Needs no connection."""
-    labels = [spec.label_selector] if spec.label_selector else None
+    pack_check(options.health_check, ray.cloudpickle.dumps)
+    _log_generations()
+    spec = options.spec("")
+    labels = [dict(spec.label_selector)] if spec.label_selector else None
     try:
         validate_placement_group([spec.bundle_resources], spec.placement_strategy, bundle_label_selector=labels)
     except Exception as error:
         shown = f"label_selector={spec.label_selector!r}, resources_per_worker={spec.resources_per_worker!r}"
         raise ConfigError(f"{shown}: Ray refuses them: {error}") from error
-    runtime_env = dict(setup.runtime_env or {})
+    runtime_env = dict(options.runtime_env or {})
     try:
         RuntimeEnv(**runtime_env)
     except Exception as error:

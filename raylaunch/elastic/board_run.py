@@ -7,17 +7,18 @@ from contextlib import AbstractContextManager, ExitStack
 
 from raylaunch.driver.gpu_indices import chosen_gpus
 from raylaunch.driver.run import Run
-from raylaunch.driver.session import Job, Session, Setup, check_with_ray, connect
-from raylaunch.options import RunSpec
+from raylaunch.driver.serialization import pack
+from raylaunch.driver.session import Session, check_with_ray, connect
+from raylaunch.options import Options, RunOptions
 from raylaunch.protocol.board import Board
 from raylaunch.protocol.command import Logs
 from raylaunch.result import RunResult
 
 
 def launch_with_board(
-    spec: RunSpec,
-    setup: Setup,
-    job: Job,
+    options: Options,
+    run_id: str,
+    call: RunOptions,
     board: Board,
     *,
     logs: Logs,
@@ -28,23 +29,22 @@ def launch_with_board(
     """Carry out one run. See `raylaunch.run` for its exceptions.
 
     Args:
-        spec: the run.
-        setup: the workers' environment, and the log folder.
-        job: the function and its arguments.
+        options: the run's options.
+        run_id: its id.
+        call: the function and its arguments.
         board: the driver's board.
         logs: which rank output is forwarded to the console.
         indices: the indices of the GPUs that each node's ranks must have; None: any GPUs.
         meanwhile: a context that is entered during the run.
         before_stop: called before an interrupted run is stopped. It must return in bounded time.
     """
-    setup.check()
-    packed = job.pack()
+    packed = pack(call.train_fn, call.args, call.kwargs, tuple(call.no_retry))
+    check_with_ray(options)
     connect()
-    check_with_ray(spec, setup)
     with ExitStack() as stack:
         if indices is not None:
-            spec = stack.enter_context(chosen_gpus(spec, indices))
-        session = stack.enter_context(Session(spec, setup, held=False, logs=logs, board=board))
+            options = stack.enter_context(chosen_gpus(options, run_id, indices))
+        session = stack.enter_context(Session(options, run_id, held=False, logs=logs, board=board))
         stack.enter_context(meanwhile)
-        run = session.request(packed)
+        run = session.request(packed, run_id, call.max_restarts)
         return session.result(run, lambda: before_stop(run))

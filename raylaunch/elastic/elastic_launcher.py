@@ -9,13 +9,13 @@ from dataclasses import FrozenInstanceError, replace
 from typing import TYPE_CHECKING, Any
 
 from raylaunch.context import get_context
-from raylaunch.driver.call import check_call
 from raylaunch.elastic.current import LauncherState, current, state_of
 from raylaunch.elastic.device_strings import NodeDevices, parse_devices, resolve
 from raylaunch.elastic.params import NAMES, Params, unknown_parameter
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.elastic.run_events import Events
 from raylaunch.errors import ConfigError
+from raylaunch.options import RunOptions
 from raylaunch.protocol.board import Board
 
 if TYPE_CHECKING:
@@ -185,7 +185,7 @@ class ElasticLauncher(RankInfo):
             raise ConfigError("this launcher is already running a launch; use clone() to get another launcher")
         try:
             self.freeze()
-            check_call(entrypoint, args, kwargs)
+            RunOptions(entrypoint, args=args, kwargs=kwargs)  # checks the call
             from raylaunch.elastic.rank_launch import announced_id, launch
 
             run_id = "" if self._params.eager_mode else announced_id(self._params)

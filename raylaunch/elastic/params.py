@@ -11,7 +11,7 @@ from typing import Any
 
 from raylaunch.elastic.device_strings import parse_devices
 from raylaunch.errors import ConfigError
-from raylaunch.options import BACKENDS, check_max_restarts
+from raylaunch.options import BACKENDS, Options, check_max_restarts
 from raylaunch.protocol.command import PerLocalRank
 from raylaunch.torchrun import values
 from raylaunch.torchrun.rendezvous_options import check_backend, parse_conf, timeouts_of
@@ -30,14 +30,12 @@ WITHOUT_EFFECT = {
     "monitor_interval": "failures are reported at once",
     "start_method": "the ranks are forked from a clean process on their node",
 }
-#: The arguments of `raylaunch.run` that `run_options` may contain. The others follow from the launcher's parameters.
-SPEC_OPTIONS = (
-    *("resources_per_worker", "label_selector", "exclude_nodes", "no_progress", "health_check"),
-    *("grow", "spares", "timeouts"),
+#: The options of `raylaunch.run` that the launcher sets itself. `run_options` may contain all others.
+OWN_OPTIONS = (
+    *("num_workers", "use_gpu", "workers_per_node", "placement_strategy"),
+    *("backend", "virtual_local_rank", "isolation", "log_dir"),
 )
-SETUP_OPTIONS = ("preload", "env", "copy_env", "runtime_env")
-JOB_OPTIONS = ("no_retry",)
-RUN_OPTIONS = (*SPEC_OPTIONS, *SETUP_OPTIONS, *JOB_OPTIONS)
+RUN_OPTIONS = (*(item.name for item in fields(Options) if item.name not in OWN_OPTIONS), "no_retry")
 
 
 @dataclass(frozen=True)
@@ -91,7 +89,7 @@ class Params:
         for name in ("standalone", "eager_mode"):
             if not isinstance(getattr(self, name), bool):
                 raise ConfigError(f"{name}={getattr(self, name)!r}: must be True or False")
-        check_max_restarts(self.max_restarts)
+        check_max_restarts("max_restarts", self.max_restarts)
         self._check_numbers()
         self.streams("redirects")
         self.streams("tee")

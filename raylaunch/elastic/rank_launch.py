@@ -11,20 +11,18 @@ from typing import TYPE_CHECKING, Any
 from raylaunch.driver.console_logging import announce
 from raylaunch.elastic.call import Call, DevicesTakenError
 from raylaunch.elastic.device_strings import NodeDevices
-from raylaunch.elastic.params import JOB_OPTIONS, OMP, SPEC_OPTIONS, Params
+from raylaunch.elastic.params import OMP, Params
 from raylaunch.elastic.progress_bar import ProgressDisplay
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.elastic.run_events import Events
 from raylaunch.errors import ConfigError
-from raylaunch.options import RunSpec, Timeouts, make_spec
+from raylaunch.options import Options, RunOptions, Timeouts, random_id
 from raylaunch.protocol.board import SAVE, STOP, Board
 from raylaunch.protocol.command import Logs
-from raylaunch.protocol.env import DEFAULT_COPY_ENV
 from raylaunch.torchrun.rendezvous_options import run_id_for
 
 if TYPE_CHECKING:
     from raylaunch.driver.run import Run
-    from raylaunch.driver.session import Setup
 
 logger = logging.getLogger("raylaunch")
 
@@ -40,7 +38,7 @@ def nodes() -> list[Mapping[str, float]]:
 
 def announced_id(params: Params) -> str:
     """Choose the run's id, and write the run's first message."""
-    run_id = make_spec(run_id=run_id_for(params.rdzv_id)).run_id
+    run_id = run_id_for(params.rdzv_id) or random_id()
     announce("run", run_id)
     return run_id
 
@@ -51,13 +49,12 @@ def launch(
     """Launch the function. Returns the return values by rank."""
     params, settled = launcher.config, launcher._settled  # noqa: SLF001 - the launcher's own helper
     assert settled is not None, "the launcher has resolved its devices"
-    spec, setup = replace(spec_of(params, settled, launcher.dist_backend), run_id=run_id), setup_of(params)
+    options = options_of(params, settled, launcher.dist_backend)
     if note := params.threads_note(os.environ):
         logger.warning("%s", note)
     given = params.without_effect()
     if given:
         logger.warning("without effect on Ray: %s", "; ".join(given))
-    from raylaunch.driver.session import Job
     from raylaunch.elastic.board_run import launch_with_board
 
     board: Board = launcher._board  # noqa: SLF001
@@ -66,9 +63,11 @@ def launch(
         no_retry = (*no_retry, DevicesTakenError)
     try:
         result = launch_with_board(
-            spec,
-            setup,
-            Job(Call(launcher, function), args, kwargs, no_retry),
+            options,
+            run_id,
+            RunOptions(
+                Call(launcher, function), args=args, kwargs=kwargs, max_restarts=params.max_restarts, no_retry=no_retry
+            ),
             board,
             logs=Logs(redirects=params.streams("redirects"), tee=params.streams("tee")),
             indices=settled.indices,
@@ -80,10 +79,10 @@ def launch(
     return list(result)
 
 
-def spec_of(params: Params, settled: NodeDevices, backend: str | None) -> RunSpec:
-    """Return the run's spec for the parameters. Raises `ConfigError`."""
+def options_of(params: Params, settled: NodeDevices, backend: str | None) -> Options:
+    """Return the run's options for the parameters. Raises `ConfigError`."""
     low, high = params.nodes
-    options = {name: value for name, value in params.run_options.items() if name in SPEC_OPTIONS}
+    options = {name: value for name, value in params.run_options.items() if name != "no_retry"}
     asked = options.pop("resources_per_worker", None) or {}
     if not isinstance(asked, Mapping):
         raise ConfigError(f"run_options['resources_per_worker']={asked!r}: must map names of resources to numbers")
@@ -98,31 +97,20 @@ def spec_of(params: Params, settled: NodeDevices, backend: str | None) -> RunSpe
     timeouts = options.pop("timeouts", None) or Timeouts()
     if not isinstance(timeouts, Timeouts):
         raise ConfigError(f"run_options['timeouts']={timeouts!r}: must be a raylaunch.Timeouts")
-    return make_spec(
+    env = options.pop("env", None) or {}
+    if params.omp_num_threads is not None and isinstance(env, Mapping):
+        env = {OMP: str(params.omp_num_threads), **env}
+    return Options(
         num_workers=(low * settled.per_node, high * settled.per_node),
         workers_per_node=settled.per_node,
         use_gpu=settled.kind == "cuda",
         resources_per_worker=resources,
         backend=backend,
-        max_restarts=params.max_restarts,
-        run_id=run_id_for(params.rdzv_id),
+        env=env,
+        log_dir=params.log_dir,
         timeouts=replace(timeouts, **params.timeouts()),
         **options,
     )
-
-
-def setup_of(params: Params) -> Setup:
-    """Return the workers' setup: modules, environment and log folder."""
-    from raylaunch.driver.session import Setup
-
-    options = {name: value for name, value in params.run_options.items() if name not in (*SPEC_OPTIONS, *JOB_OPTIONS)}
-    env = options.get("env") or {}
-    if params.omp_num_threads is not None and isinstance(env, Mapping):
-        env = {OMP: str(params.omp_num_threads), **env}
-    log_dir = None if params.log_dir is None else os.fspath(params.log_dir)
-    preload, copy_env = options.get("preload", ("torch",)), options.get("copy_env", DEFAULT_COPY_ENV)
-    check = params.run_options.get("health_check")
-    return Setup(preload, env, copy_env, options.get("runtime_env"), log_dir, health_check=check)
 
 
 def _save_first(params: Params, board: Board, run: Run) -> None:

@@ -8,19 +8,16 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raylaunch.driver.console_logging import announce
 from raylaunch.errors import ConfigError, RunFailedError, RunInUseError
-from raylaunch.options import RunSpec
+from raylaunch.options import Options, RunOptions, random_id
 from raylaunch.result import RunResult
 from raylaunch.torchrun.failure import exit_code
 from raylaunch.torchrun.plan import Plan
 from raylaunch.torchrun.signal_handlers import interrupt, raising
 from raylaunch.torchrun.sizing import settled, size_for
-
-if TYPE_CHECKING:
-    from raylaunch.driver.session import Setup
 
 #: When this launcher was started, on this machine's monotonic clock.
 _STARTED = time.monotonic()
@@ -49,7 +46,7 @@ class Followed(SystemExit):
 
 def launch(
     asked: Plan,
-    work: Callable[[RunSpec], RunResult],
+    work: Callable[[Options, str], RunResult],
     *,
     connection: AbstractContextManager[None],
     say: Callable[[str], None],
@@ -59,7 +56,7 @@ def launch(
 
     Args:
         asked: the plan.
-        work: runs the spec; called while connected to Ray.
+        work: takes the options and the run id, and runs; called while connected to Ray.
         connection: the context manager that connects to Ray.
         say: prints a message for the user.
         made: returns the exception to raise for a signal.
@@ -71,7 +68,7 @@ def launch(
     """
     from raylaunch import ray_private
 
-    run_id = asked.trial().run_id
+    run_id = asked.run_id or random_id()
     announce("run", run_id)
     for note in asked.notes:
         say(note)
@@ -84,7 +81,7 @@ def launch(
             size = size_for(asked.size_request, list(total_resources().values()))
         if size.note:
             say(size.note)
-        return work(replace(asked.spec(size), run_id=run_id))
+        return work(asked.options(size), run_id)
 
 
 def own_connection(asked: Plan, say: Callable[[str], None]) -> AbstractContextManager[None]:
@@ -97,7 +94,7 @@ def own_connection(asked: Plan, say: Callable[[str], None]) -> AbstractContextMa
         if missing and "working_dir" not in (asked.runtime_env or {}):
             raise ConfigError(missing)
 
-    check_with_ray(asked.trial(), _setup(asked))
+    check_with_ray(asked.trial())
     per_node = asked.size_request.per_node
     if per_node is None:
         nodes, workers = 1, asked.bounds[1]
@@ -115,23 +112,22 @@ def own_connection(asked: Plan, say: Callable[[str], None]) -> AbstractContextMa
 
 
 def alone_or_following(
-    asked: Plan, work: Callable[[RunSpec], RunResult], say: Callable[[str], None], spec: RunSpec
+    asked: Plan, work: Callable[[Options, str], RunResult], say: Callable[[str], None], options: Options, run_id: str
 ) -> RunResult:
     """Launch the run, or follow it if a launcher on another node has already started it.
 
     Raises `Followed` when the other launcher's run has ended.
     """
     if asked.run_id is None or asked.standalone:  # no other launcher can have the same run
-        return work(spec)
+        return work(options, run_id)
     from raylaunch.driver.attach import follow, last_end, note_end
 
-    run_id = spec.run_id
     last = last_end(run_id)
     if last is not None and last.is_news() and last.age() < time.monotonic() - _STARTED:  # ended after our start
         say(f"run {run_id} has already been run by another launcher, which ended with exit code {last.code}")
         raise Followed(run_id, last.code)
     try:
-        result = work(spec)
+        result = work(options, run_id)
     except RunInUseError as error:
         say(f"run {run_id} was started by another launcher; following it")
         code = follow(run_id, last)
@@ -148,35 +144,20 @@ def alone_or_following(
     return result
 
 
-def run_command(asked: Plan, spec: RunSpec) -> RunResult:
+def run_command(asked: Plan, options: Options, run_id: str) -> RunResult:
     """Run the plan's command on every rank."""
     from raylaunch.driver.connection import shipped
     from raylaunch.driver.session import launch_command
 
-    asked = replace(asked, runtime_env=shipped(asked.runtime_env))
-    return launch_command(spec, _setup(asked), asked.command, asked.logs)
+    options = replace(options, runtime_env=shipped(options.runtime_env))
+    return launch_command(options, run_id, asked.max_restarts, asked.command, asked.logs)
 
 
-def run_function(asked: Plan, function: Callable[..., Any], args: Sequence[Any], spec: RunSpec) -> RunResult:
+def run_function(
+    asked: Plan, function: Callable[..., Any], args: Sequence[Any], options: Options, run_id: str
+) -> RunResult:
     """Run a function on every rank."""
-    from raylaunch.driver.session import Job
     from raylaunch.driver.session import launch as launch_function
 
-    job = Job(function, tuple(args), None, ())
-    return launch_function(spec, _setup(asked), job, command=asked.command, logs=asked.logs)
-
-
-def _setup(asked: Plan) -> Setup:
-    from raylaunch.driver.session import Setup
-
-    # As under torchrun, workers get the launcher's environment, except for the variables that the coordinator sets, and
-    # functions aren't connected to Ray.
-    return Setup(
-        asked.preload,
-        None,
-        ("*", *asked.env),
-        asked.runtime_env,
-        asked.log_dir,
-        isolation="process",
-        health_check=asked.health_check,
-    )
+    call = RunOptions(function, args=tuple(args), max_restarts=asked.max_restarts)
+    return launch_function(options, run_id, call, command=asked.command, logs=asked.logs)

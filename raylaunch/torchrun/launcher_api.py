@@ -18,7 +18,7 @@ from torch.distributed.launcher import api as torch_api
 from torch.numa.binding import NumaOptions
 
 from raylaunch.errors import ConfigError, Failure, PlacementTimeout, RunFailedError
-from raylaunch.options import RunSpec, Timeouts
+from raylaunch.options import Options, Timeouts
 from raylaunch.protocol.command import Logs
 from raylaunch.result import RunResult
 from raylaunch.torchrun.entry import Entrypoint, command_for
@@ -112,13 +112,15 @@ def launch_agent(
     metrics.initialize_metrics(metrics.MetricsConfig(config.metrics_cfg))
     report = Reporter(asked)
 
-    def own(spec: RunSpec) -> RunResult:
-        return run_function(asked, entrypoint, args, spec) if callable(entrypoint) else run_command(asked, spec)
+    def own(options: Options, run_id: str) -> RunResult:
+        if callable(entrypoint):
+            return run_function(asked, entrypoint, args, options, run_id)
+        return run_command(asked, options, run_id)
 
-    def work(spec: RunSpec) -> RunResult:
-        config.run_id = spec.run_id  # as torch does with a generated id
+    def work(options: Options, run_id: str) -> RunResult:
+        config.run_id = run_id  # as torch does with a generated id
         try:
-            return alone_or_following(asked, own, logger.warning, spec)
+            return alone_or_following(asked, own, logger.warning, options, run_id)
         except Followed as followed:
             return followed.result()
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raylaunch.errors import ConfigError
-from raylaunch.options import RunSpec, Timeouts, make_spec
+from raylaunch.options import Options, Timeouts, check_max_restarts
 from raylaunch.protocol.command import Logs, RankCommand
 from raylaunch.torchrun import rendezvous_options, values
 from raylaunch.torchrun.entry import command_of
@@ -58,13 +58,14 @@ class Plan:
     #: Messages for the user, one line each.
     notes: tuple[str, ...] = ()
 
-    def spec(self, size: Size) -> RunSpec:
-        """Return the run's spec for this size. Raises `ConfigError`."""
+    def options(self, size: Size) -> Options:
+        """Return the run's options for this size. Raises `ConfigError`."""
+        check_max_restarts("max_restarts", self.max_restarts)
         unit = size.per_node or 1
         resources = {
             name: amount for name, amount in self.size_request.resources.items() if name != "GPU" or size.use_gpu
         }
-        return make_spec(
+        return Options(
             num_workers=(self.bounds[0] * unit, self.bounds[1] * unit),
             workers_per_node=size.per_node,
             use_gpu=size.use_gpu,
@@ -75,18 +76,22 @@ class Plan:
             no_progress=self.no_progress,
             health_check=self.health_check,
             backend=None,
-            max_restarts=self.max_restarts,
             spares=self.spares,
             timeouts=self.timeouts,
-            run_id=self.run_id,
             virtual_local_rank=self.virtual_local_rank,
+            preload=self.preload,
+            runtime_env=self.runtime_env,
+            log_dir=self.log_dir,
+            # As under torchrun, ranks inherit the launcher's environment, and aren't connected to Ray.
+            copy_env=("*", *self.env),
+            isolation="process",
         )
 
-    def trial(self) -> RunSpec:
-        """Return the spec, as far as it is known without the cluster. Raises `ConfigError` if it can't work."""
+    def trial(self) -> Options:
+        """Return the options, as far as they are known without the cluster. Raises `ConfigError`."""
         request = self.size_request
         per_node = 1 if isinstance(request.per_node, str) else request.per_node
-        return self.spec(settled(request) or Size(per_node, bool(request.use_gpu)))
+        return self.options(settled(request) or Size(per_node, bool(request.use_gpu)))
 
 
 def plan(chosen: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan:

@@ -16,7 +16,7 @@ from typing import Any
 from raylaunch.errors import ConfigError
 from raylaunch.options import LONGEST_TIMEOUT
 from raylaunch.protocol.command import PerLocalRank, Streams
-from raylaunch.protocol.env import copied_env
+from raylaunch.protocol.user_env import copied_env
 
 
 def seconds(option: str, text: str) -> float:

@@ -12,6 +12,7 @@ import pytest
 from simulator.long_run import write_long_run
 from simulator.schedules import Fault
 from simulator.simulation import simulate
+from specs import make_spec
 
 from raylaunch import cli
 from raylaunch.cli.history import History
@@ -20,7 +21,7 @@ from raylaunch.cli.trace import write_trace
 from raylaunch.coordinator.commands import Outcome
 from raylaunch.coordinator.costs import duration
 from raylaunch.coordinator.journal import Journal
-from raylaunch.options import Timeouts, make_spec
+from raylaunch.options import Timeouts
 from raylaunch.result import RunResult
 
 DAY = 86400.0

@@ -11,13 +11,14 @@ from typing import Any, TypeVar
 
 from simulator.invariants import check
 from simulator.witness import Witness
+from specs import make_spec
 
 from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.phase import Phase
 from raylaunch.errors import Ending, EndKind
-from raylaunch.options import Timeouts, make_spec
+from raylaunch.options import Timeouts
 
 C = TypeVar("C", bound=c.Command)
 

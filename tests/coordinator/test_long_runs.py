@@ -5,12 +5,12 @@ from __future__ import annotations
 import pickle
 
 import pytest
+from specs import make_spec
 
 from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.machine import Coordinator
 from raylaunch.errors import Ending, EndKind
-from raylaunch.options import make_spec
 
 SIGKILL = Ending(EndKind.SIGNALED, signal=9)
 

@@ -21,7 +21,7 @@ from raylaunch.coordinator import events as e
 from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.phase import Phase
 from raylaunch.errors import UNHEALTHY, Ending, EndKind
-from raylaunch.options import Bounds, RunSpec, Timeouts
+from raylaunch.options import RunSpec, Timeouts
 
 BAD_NODE = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="GPU 3 computes wrong results")
 FAILURES = st.sampled_from([RAISED, CLOSED, CLOSED, FATAL, BAD_NODE, Ending(EndKind.EXITED, exit_code=3)])
@@ -47,7 +47,9 @@ def specs(draw: st.DrawFn) -> RunSpec:
     high = low + draw(st.integers(0, 2))
     return RunSpec(
         run_id="stateful",
-        bounds=Bounds(low * unit, high * unit, unit),
+        num_workers=(low * unit, high * unit),
+        workers_per_node=unit if unit > 1 else None,
+        resources_per_worker={"CPU": 1.0},
         placement_strategy="STRICT_SPREAD" if unit > 1 else draw(st.sampled_from(["PACK", "SPREAD", "STRICT_PACK"])),
         max_restarts=draw(st.sampled_from([0, 1, 3, -1])),
         no_progress=draw(st.sampled_from([None, 1, 5])),

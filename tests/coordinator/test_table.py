@@ -6,13 +6,13 @@ import pickle
 from typing import Any
 
 import pytest
+from specs import make_spec
 from story_driver import KILLED, RAISED, Story, in_phase
 
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.machine import HANDLERS, TABLE, Coordinator
 from raylaunch.coordinator.phase import Phase
 from raylaunch.errors import InternalError
-from raylaunch.options import make_spec
 
 SPEC = Story(2).spec
 #: The fields of each event after `at`, about worker 1 and group 1, which every run has had.

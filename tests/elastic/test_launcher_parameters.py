@@ -15,7 +15,7 @@ import raylaunch
 from raylaunch import ConfigError, ElasticLauncher
 from raylaunch.elastic.device_strings import NodeDevices
 from raylaunch.elastic.params import RUN_OPTIONS, WITHOUT_EFFECT, Params
-from raylaunch.elastic.rank_launch import setup_of, spec_of
+from raylaunch.elastic.rank_launch import announced_id, options_of
 
 
 def test_every_parameter_is_documented_with_its_default():
@@ -148,22 +148,21 @@ def test_parameters_become_a_run_specification():
         nnodes="1:4",
         rdzv_id="my run",
         rdzv_configs="join_timeout=30,last_call_timeout=2",
-        max_restarts=5,
         omp_num_threads=3,
         run_options={"spares": 2, "env": {"A": "1"}, "resources_per_worker": {"CPU": 2}, "preload": ["json"]},
     )
-    spec = spec_of(params, NodeDevices("cuda", 4, 2, (0, 3)), "gloo")
+    options = options_of(params, NodeDevices("cuda", 4, 2, (0, 3)), "gloo")
+    spec = options.spec(announced_id(params))
     assert (spec.bounds.min_workers, spec.bounds.max_workers, spec.bounds.unit) == (4, 16, 4)
     assert spec.resources_per_worker == {"CPU": 2.0, "GPU": 0.5}
-    assert (spec.run_id[:7], spec.max_restarts, spec.spares) == ("my-run-", 5, 2)
+    assert (spec.run_id[:7], spec.spares) == ("my-run-", 2)
     assert (spec.timeouts.placement, spec.timeouts.last_call) == (30.0, 2.0)
-    setup = setup_of(params)
-    assert setup.env == {"OMP_NUM_THREADS": "3", "A": "1"}
-    assert setup.preload[0] == "json"
+    assert options.env == {"OMP_NUM_THREADS": "3", "A": "1"}
+    assert options.preload[0] == "json"
     for resources, words in (({"GPU": 1}, "GPU.*devices"), (5, "resources_per_worker.*=5")):
         given = dataclasses.replace(params, run_options={"resources_per_worker": resources})
         with pytest.raises(ConfigError, match=words):
-            spec_of(given, NodeDevices("cpu", 1), "gloo")
+            options_of(given, NodeDevices("cpu", 1), "gloo")
 
 
 def test_every_option_of_a_run_can_be_given():

@@ -18,6 +18,7 @@ from pathlib import Path
 import psutil
 import pytest
 from harness import eventually, runs
+from specs import make_spec
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, EndKind
@@ -31,7 +32,7 @@ from raylaunch.node.forkserver_supervisor import (
 from raylaunch.node.helper_process import HelperError, printed
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, end_process, ending_from_status, strays
-from raylaunch.options import Timeouts, make_spec
+from raylaunch.options import Timeouts
 from raylaunch.protocol.command import Entry, RankCommand
 from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.exit_record import exit_record_path

@@ -12,12 +12,12 @@ from unittest.mock import AsyncMock
 
 import pytest
 import ray.cloudpickle
+from specs import make_spec
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import ConfigError
 from raylaunch.node.agent import NodeAgent
 from raylaunch.node.health_check import pack_check, run_check
-from raylaunch.options import make_spec
 
 CHILD = "import subprocess, sys, time; subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(60)'])"
 

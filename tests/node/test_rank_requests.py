@@ -8,9 +8,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from specs import make_spec
 
 from raylaunch.node.rank_requests import RankRequests
-from raylaunch.options import make_spec
 
 
 def test_systemd_does_not_delete_the_folder(tmp_path: Path):

@@ -10,14 +10,11 @@ import pytest
 from raylaunch.coordinator.commands import Assignment
 from raylaunch.errors import ConfigError
 from raylaunch.protocol.env import (
-    DEFAULT_COPY_ENV,
-    check_env,
-    copied_env,
-    machine_env,
     process_env,
     rank_env,
     tracker_env,
 )
+from raylaunch.protocol.user_env import DEFAULT_COPY_ENV, check_env, copied_env, machine_env
 
 ASSIGNMENT = Assignment(
     generation=4,

@@ -13,8 +13,9 @@ import pytest
 import ray.cloudpickle
 from facts import facts
 
-from raylaunch.driver.call import check_call, dump
+from raylaunch.driver.call import dump
 from raylaunch.errors import ConfigError, EndKind
+from raylaunch.options import RunOptions
 from raylaunch.protocol.function_file import PayloadError, load
 from raylaunch.rank.train_function import EXCEPTION_LIMIT, run_function
 
@@ -72,7 +73,7 @@ def injecting(function):
     ],
 )
 def test_a_call_that_fits(fn, args, kwargs):
-    check_call(fn, args, kwargs)
+    RunOptions(fn, args=args, kwargs=kwargs)
 
 
 @pytest.mark.parametrize(
@@ -94,7 +95,7 @@ def test_a_call_that_fits(fn, args, kwargs):
 )
 def test_a_call_that_does_not_fit_is_refused(fn, args, kwargs, words):
     with pytest.raises(ConfigError, match=words):
-        check_call(fn, args, kwargs)
+        RunOptions(fn, args=args, kwargs=kwargs)
 
 
 def test_what_was_packed_is_called_with_its_arguments():

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field, replace
 
-from raylaunch.options import Bounds, RunSpec, Timeouts
+from raylaunch.options import RunSpec, Timeouts
 
 #: No fault begins later than this, in virtual seconds; so every run must end. Most begin much earlier.
 FAULTS_END = 60.0
@@ -148,7 +148,8 @@ def _spec(rng: random.Random) -> RunSpec:
     gpus = rng.choice((0.0, 0.0, 1.0, 1.0, 0.5))
     return RunSpec(
         run_id="simulated",
-        bounds=Bounds(low * unit, high * unit, unit),
+        num_workers=(low * unit, high * unit),
+        workers_per_node=unit if unit > 1 else None,
         resources_per_worker={"CPU": 1.0, "GPU": gpus} if gpus else {"CPU": 1.0},
         placement_strategy="STRICT_SPREAD" if unit > 1 else rng.choice(("PACK", "PACK", "SPREAD", "STRICT_PACK")),
         max_restarts=rng.choice((0, 1, 3, 5, 8, 8, -1, -1, -1)),

@@ -280,13 +280,12 @@ def test_teed_ranks_have_prefixes_and_redirected_none(one_node, start_command, s
 
 #: A driver in its own process, whose ranks run the given script.
 DRIVER = """
-from raylaunch.driver.session import Setup, launch_command
+from raylaunch.driver.session import launch_command
 from raylaunch.protocol.command import RankCommand, Entry, Logs
-from raylaunch.options import make_spec
+from raylaunch.options import Options
 
-spec = make_spec(num_workers=2, spares=0, run_id=run_id, timeouts=raylaunch.Timeouts(stop=float(sys.argv[5])))
-setup = Setup(("torch",), None, (), None, log_dir)
-launch_command(spec, setup, RankCommand(Entry.SCRIPT, sys.argv[4], (str(gates),)), Logs())
+options = Options(num_workers=2, spares=0, log_dir=log_dir, timeouts=raylaunch.Timeouts(stop=float(sys.argv[5])))
+launch_command(options, run_id, 3, RankCommand(Entry.SCRIPT, sys.argv[4], (str(gates),)), Logs())
 """
 
 #: Every rank has children of all kinds, as in test_nothing_left.py, and ignores SIGTERM.

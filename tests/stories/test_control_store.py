@@ -10,10 +10,10 @@ import signal
 
 import pytest
 from harness import eventually, runs
+from specs import make_spec
 from steps import step_until
 
 from raylaunch.driver import placement
-from raylaunch.options import make_spec
 from raylaunch.testing.cluster import LocalCluster
 from raylaunch.testing.surroundings import sigterm_untouched
 

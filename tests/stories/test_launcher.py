@@ -24,10 +24,10 @@ from raylaunch.coordinator import journal
 from raylaunch.coordinator.actor import NAMESPACE
 from raylaunch.coordinator.run_status import Activity
 from raylaunch.driver.executor import Executor
-from raylaunch.driver.session import Session, Setup
+from raylaunch.driver.session import Session
 from raylaunch.driver.signals import ONE_REQUEST_SECONDS
 from raylaunch.driver.status_publisher import published
-from raylaunch.options import make_spec
+from raylaunch.options import Options
 
 
 @pytest.fixture
@@ -268,10 +268,10 @@ def test_a_node_lost_between_runs_costs_nothing(two_nodes, launcher, tmp_path):
 
 @pytest.mark.slow
 def test_a_cancelled_run_leaves_nothing(two_nodes, tmp_path):
-    spec, setup = make_spec(run_id="taken-back"), Setup((), None, (), None, tmp_path / "runs")
-    with Session(spec, setup, held=False):  # as after an interrupt between the run's request and its beginning
+    with Session(Options(preload=(), log_dir=tmp_path / "runs"), "taken-back", held=False):
+        # as after an interrupt between the run's request and its beginning
         began = time.monotonic()
-    assert time.monotonic() - began < spec.timeouts.stop
+    assert time.monotonic() - began < raylaunch.Timeouts().stop
     nothing_is_left(tmp_path / "runs")
 
 
@@ -291,7 +291,9 @@ def test_an_interrupted_start_leaves_nothing(two_nodes, tmp_path, monkeypatch, m
     monkeypatch.setattr(f"raylaunch.{name}", replacement)
     monkeypatch.setattr("raylaunch.driver.loop.PRESTART_SECONDS", 60)
     with pytest.raises(KeyboardInterrupt):
-        Session(make_spec(num_workers=4), Setup((), None, (), None, tmp_path / "runs"), held=moment == "serializers")
+        Session(
+            Options(num_workers=4, preload=(), log_dir=tmp_path / "runs"), "interrupted", held=moment == "serializers"
+        )
     nothing_is_left(tmp_path / "runs")
 
 

@@ -26,7 +26,7 @@ def spec(line: str):
     asked = planned(line)
     size = settled(asked.size_request)
     assert size is not None
-    return asked.spec(size)
+    return asked.options(size).spec(asked.run_id or "random", asked.max_restarts)
 
 
 # -- how many ---------------------------------------------------------------------------------------------------------
