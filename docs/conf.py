@@ -1,7 +1,7 @@
 """The documentation site: `make docs` builds it with Sphinx from the Markdown files of this folder.
 
 GitHub shows the same files, so they use ordinary links. This module converts them for Sphinx: the lists of links in
-`index.md` and `design.md` become the site's navigation, links out of `docs/` lead to the repository,
+`index.md` and `design.md` become the site's navigation, links out of `docs/` become downloads,
 `reference/commands.md` gets the help texts of all commands, and `reference/metrics.md` the gauges.
 """
 # ruff: noqa: INP001 - Sphinx runs it
@@ -54,8 +54,6 @@ intersphinx_mapping = {
     "ray": ("https://docs.ray.io/en/latest/", "inventories/ray.txt"),
 }
 
-REPOSITORY = "https://github.com/raylaunch/raylaunch/blob/main/"
-
 
 def prepare(_app: Sphinx, page: str, source: list[str]) -> None:
     """Convert a page from GitHub's Markdown to Sphinx's."""
@@ -68,7 +66,7 @@ def prepare(_app: Sphinx, page: str, source: list[str]) -> None:
         text += _table_of_gauges()
     up = "../" * (page.count("/") + 1)
     text = text.replace(f"]({up}ARCHITECTURE.md", f"]({up[3:]}architecture.md")
-    source[0] = text.replace(f"]({up}", f"]({REPOSITORY}")
+    source[0] = text.replace(f"]({up}", f"](path:{up}")
 
 
 def _with_toctree(section: re.Match[str]) -> str:
