@@ -56,7 +56,7 @@ def main(slots: int) -> None:
     promoted = [worker for command in commands if isinstance(command, do.Promote) for worker in command.workers]
     total += cost
     assert len(promoted) == slots
-    assert coordinator.generation == 1
+    assert coordinator.generation.number == 1
     joins = [handle(e.WorkerJoined(now, worker, 1))[0] for worker in promoted]
     total += sum(joins)
     assert coordinator.phase is Phase.RUNNING
@@ -68,7 +68,7 @@ def main(slots: int) -> None:
     warm_up(commands)
     recovery, commands = handle(e.WorkerLost(now, promoted[0], Ending(EndKind.SIGNALED, signal=9)))
     ranks = sum(len(command.workers) for command in commands if isinstance(command, do.Promote))
-    assert ranks == (slots if coordinator.generation == 2 else 0)
+    assert ranks == (slots if coordinator.generation.number == 2 else 0)
     state = pickle.dumps(coordinator)
     began = time.process_time()
     pickle.loads(state)

@@ -14,6 +14,7 @@ from raylaunch.coordinator import events as e
 from raylaunch.coordinator import journal
 from raylaunch.coordinator.commands import Finish, Promote
 from raylaunch.coordinator.costs import Costs
+from raylaunch.coordinator.generation import Shortage
 from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.root_cause import Incident
@@ -137,7 +138,7 @@ class History:
         self._hosts: dict[str, str] = {}
         self._stage: Stage | None = None
         self._open: dict[int, Incident] = {}
-        self._left_out: set[str] = set()
+        self._excluded: set[str] = set()
         self._repeated_before = 0
         for entry in journal.read(path):
             if entry.event is not None:
@@ -147,7 +148,7 @@ class History:
         for incident in self._open.values():
             self._add_failure(incident)
         if self.runs[-1].finish is None:
-            self.runs[-1].costs = self._coordinator.costs
+            self.runs[-1].costs = self._coordinator.run.costs(self._coordinator.now)
         self.failures.sort(key=lambda failure: failure.at)
         self._share_costs()
 
@@ -167,10 +168,10 @@ class History:
         return next((run for run in reversed(self.runs) if run.began <= at), self.runs[0])
 
     def _replay(self, event: e.Event) -> None:
-        c = self._coordinator
-        leaving = c.leaving
+        state = self._coordinator
+        leaving = state.generation.leaving
         try:
-            decision = c.handle(event)
+            decision = state.handle(event)
         except InternalError:  # the driver has reported it, and the run has gone on
             return
         now = event.at + self._epoch
@@ -196,42 +197,42 @@ class History:
 
     def _follow(self, decision: Decision, leaving: str) -> None:
         """Update the current generation after a decision, or begin the next one."""
-        c = self._coordinator
-        self._stage = _STAGES.get(c.phase)
+        state = self._coordinator
+        self._stage = _STAGES.get(state.phase)
         if self._stage is None:
             return
-        if c.phase is Phase.RENDEZVOUS and c.gathering.short_of == "room":
+        if state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.ROOM:
             self._stage = Stage.WAITING
-        number = c.generation + (c.phase in (Phase.RENDEZVOUS, Phase.PINGING))
+        number = state.generation.number + (state.phase in (Phase.RENDEZVOUS, Phase.PINGING))
         if not self.generations or self.generations[-1].number != number:
-            failed = c.incident is not None and c.incident.generation == number - 1
+            failed = state.run.incidents.newest is not None and state.run.incidents.newest.generation == number - 1
             if self.generations and leaving and not failed and decision.before is not Phase.HELD:
                 self.generations[-1].planned = leaving
             self.generations.append(Generation(number, self.ended, self.ended))
-            self._repeated_before = c.steps.repeated
+            self._repeated_before = state.run.progress.steps.repeated
         generation = self.generations[-1]
         for command in decision.commands:
             if isinstance(command, Promote):
-                generation.assigned, generation.world_size = self.ended, c.world_size
+                generation.assigned, generation.world_size = self.ended, state.generation.world_size
                 first = command.first.rank
-                generation.ranks[c.cluster.workers[command.workers[0]].node] = range(
+                generation.ranks[state.cluster.workers[command.workers[0]].node] = range(
                     first, first + len(command.workers)
                 )
-        if Phase.RUNNING in c.entered:
+        if Phase.RUNNING in state.output.phases:
             generation.formed = self.ended
 
     def _add_steps(self, event: e.StepReached) -> None:
-        c, generation = self._coordinator, self.generations[-1]
-        self.runs[-1].step, self.runs[-1].total_steps = c.highest_step, c.total_steps
+        state, generation = self._coordinator, self.generations[-1]
+        self.runs[-1].step, self.runs[-1].total_steps = state.run.progress.highest_step, state.run.progress.total_steps
         if event.generation == generation.number:
             generation.step = max(generation.step, event.step)
-            generation.repeated_steps = c.steps.repeated - self._repeated_before
+            generation.repeated_steps = state.run.progress.steps.repeated - self._repeated_before
             self.curve.append((self.ended, event.step))
             if len(self.curve) > CURVE_POINTS:
                 del self.curve[1::2]
 
     def _watch_failures(self) -> None:
-        for incident in self._coordinator.open_incidents:
+        for incident in self._coordinator.run.incidents.open:
             self._open[id(incident)] = incident
         for key, incident in list(self._open.items()):
             if incident.settled:
@@ -243,9 +244,9 @@ class History:
 
     def _watch_exclusions(self) -> None:
         cluster = self._coordinator.cluster
-        if cluster.unhealthy == self._left_out:
+        if cluster.unhealthy == self._excluded:
             return
-        self._left_out = set(cluster.unhealthy)
+        self._excluded = set(cluster.unhealthy)
         going_on = {one.node: one for one in self.exclusions if one.ended is None}
         for node in cluster.unhealthy - going_on.keys():
             self.exclusions.append(Exclusion(node, self.ended, cluster.nodes[node].unhealthy))

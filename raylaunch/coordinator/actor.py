@@ -177,11 +177,11 @@ class CoordinatorActor:
         workers = machine.cluster.workers
         members = {
             rank: Member(rank, worker.node, worker.host, worker.process)
-            for rank, number in sorted(machine.members.items())
+            for rank, number in sorted(machine.generation.members.items())
             if (worker := workers.get(number)) is not None and worker.process is not None
         }
         spares = sum(worker.state is WorkerState.READY for worker in workers.values())
-        return Status(machine.phase.value, machine.generation, members, spares, machine.restarts)
+        return Status(machine.phase.value, machine.generation.number, members, spares, machine.run.restarts.total)
 
     async def run_status(self, epoch: float) -> RunStatus:
         """Return what the driver publishes about the run. See `status_of`."""
@@ -214,7 +214,7 @@ class CoordinatorActor:
             heard = self._heartbeats.nodes_heard(cluster.workers)
             due = now - self._heartbeats.interval(self._node_count)
             self._node_count = sum(bool(node.bundles) for node in cluster.nodes.values())
-            late = {node for node, at in heard.items() if at < due} | self._machine.suspects()
+            late = {node for node, at in heard.items() if at < due} | self._machine.run.incidents.suspects()
             nodes = await asyncio.get_running_loop().run_in_executor(None, self._reachability.check, heard, late)
             if workers or nodes:
                 return Silence(workers, nodes)

@@ -195,7 +195,7 @@ class ClusterState:
         self.silent: dict[int, Worker] = {}
         self.draining: set[str] = set()
         self.unhealthy: set[str] = set()
-        #: Whether the run's nodes, or their fitness, have changed. `scaling.ask_for_growth` resets it.
+        #: Whether the run's nodes, or their fitness, have changed. See `clear_moved`.
         self.moved = False
         #: Number of bundles of the minimum group that are not reserved.
         self.minimum_pending = 0
@@ -301,10 +301,10 @@ class ClusterState:
     @property
     def reserved(self) -> int:
         """The number of bundles that Ray has reserved for the run."""
-        return self.asked - self.bundle_states[BundleState.PENDING]
+        return self.requested - self.bundle_states[BundleState.PENDING]
 
     @property
-    def asked(self) -> int:
+    def requested(self) -> int:
         """The number of bundles that the run has requested, reserved or pending."""
         return len(self._counted)
 
@@ -315,6 +315,10 @@ class ClusterState:
         if node not in self.nodes:
             self.nodes[node] = Node(node, order=len(self.nodes))
         return self.nodes[node]
+
+    def clear_moved(self) -> None:
+        """Record that the growth requests reflect the current nodes."""
+        self.moved = False
 
     def suspect(self, node: str, suspect: bool) -> None:
         """Mark a node as possibly gone, or clear the mark."""

@@ -196,7 +196,7 @@ class Level(str, enum.Enum):
 
 
 @dataclass(frozen=True)
-class Tell(Command):
+class Log(Command):
     """Log a message for the user. `shortage`: the driver adds which resources the cluster has and lacks."""
 
     text: str

@@ -18,14 +18,12 @@ from raylaunch.coordinator import exclusion
 from raylaunch.coordinator.cluster_state import Bundle, BundleState, Node, WorkerState
 from raylaunch.coordinator.commands import Level, Outcome
 from raylaunch.coordinator.events import Growth
-from raylaunch.coordinator.phase import Phase
+from raylaunch.coordinator.generation import Reminder, Shortage
 from raylaunch.coordinator.ranks import promotions
-from raylaunch.coordinator.run_state import Gathering, RunState
+from raylaunch.coordinator.state import State
 from raylaunch.errors import short_id
 from raylaunch.options import describe_resources
 
-#: The user is told what a rendezvous waits for after this many seconds, and then at doubling intervals.
-FIRST_TELL_SECONDS = 10.0
 #: With `timeouts.placement=0`, Ray still gets this many seconds. It places a group that fits in about 5 ms.
 PLACEMENT_FLOOR_SECONDS = 1.0
 #: How long to wait for another node to join after the last one, in seconds. Not measured.
@@ -46,7 +44,7 @@ SHOWN_NODES = 8
 #: If no steps are known, only generations that last less than this many seconds lead to a pause.
 SHORT_SECONDS = 2.0
 #: Pauses after one, two, three and more generations in a row that have failed without progress, in seconds.
-PAUSES = (0.0, 0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0)
+BACKOFF_SECONDS = (0.0, 0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,57 +55,57 @@ class GiveUp:
     reason: str
 
 
-def begin(c: RunState) -> None:
-    """Start a rendezvous, and a spare in every slot that has none."""
-    c.gathering = Gathering(c.now + _pause(c), ask_at=c.gathering.ask_at)
-    c.enter(Phase.RENDEZVOUS)
-    fill_slots(c, given_up=True)
+def begin(state: State, *, expected: int = 0) -> None:
+    """Start a rendezvous, and a spare in every slot that has none. See `Rendezvous.expected`."""
+    state.begin_rendezvous(backoff=_backoff(state), expected=expected)
+    fill_slots(state, given_up=True)
 
 
-def _pause(c: RunState) -> float:
+def _backoff(state: State) -> float:
     """Return how long to wait before the next generation, because the last ones have failed without progress.
 
     A file system or network that they need may be overloaded or restarting. Planned changes don't wait.
     """
-    trained = c.highest_step < 0 and c.now >= c.promoted_at + SHORT_SECONDS
-    if not c.recovering or not c.fruitless or trained:
+    failures = state.run.progress.failures_without_progress
+    trained = state.run.progress.highest_step < 0 and state.now >= state.generation.promoted_at + SHORT_SECONDS
+    if not state.run.incidents.recovering or not failures or trained:
         return 0.0
-    longest = PAUSES[min(c.fruitless, len(PAUSES)) - 1]
-    pause = longest * (0.5 + _share(f"{c.spec.run_id} {c.generation}") / 2)
+    longest = BACKOFF_SECONDS[min(failures, len(BACKOFF_SECONDS)) - 1]
+    pause = longest * (0.5 + _jitter(f"{state.spec.run_id} {state.generation.number}") / 2)
     if pause > 1:
-        why = f"{c.fruitless} generations in a row have failed without progress"
-        c.tell(f"{why}: the next one starts in {pause:.0f} s", Level.WARNING)
+        why = f"{failures} generations in a row have failed without progress"
+        state.log(f"{why}: the next one starts in {pause:.0f} s", Level.WARNING)
     return pause
 
 
-def _share(text: str) -> float:
+def _jitter(text: str) -> float:
     """Return a number from 0 to 1 that differs between runs. No random numbers here: it is derived from a text."""
     return zlib.crc32(text.encode()) % 1000 / 1000
 
 
-def predict_ranks(c: RunState) -> None:
+def predict_ranks(state: State) -> None:
     """Predict the next generation's ranks, so that workers can be named after them before it forms.
 
     The size of an elastic run's first generation is unknown until the maximum is placed.
     """
-    bounds = c.spec.bounds
-    bundles = [bundle for bundle in c.cluster.bundles() if bundle.state in (BundleState.USABLE, BundleState.COMING)]
-    if (bounds.min_units if c.generation else bounds.max_units) <= len(bundles) <= bounds.max_units:
-        c.rank_order.predict(bundles, c.cluster.nodes)
+    bounds = state.spec.bounds
+    bundles = [bundle for bundle in state.cluster.bundles() if bundle.state in (BundleState.USABLE, BundleState.COMING)]
+    if (bounds.min_units if state.generation.number else bounds.max_units) <= len(bundles) <= bounds.max_units:
+        state.rank_order.predict(bundles, state.cluster.nodes)
 
 
-def fill_slots(c: RunState, *, given_up: bool) -> None:
+def fill_slots(state: State, *, given_up: bool) -> None:
     """Start a spare in every slot that has none. With `given_up`, also in slots that were given up.
 
     This includes lost bundles. Their workers wait until Ray has placed the bundle again. Spares are replaced where the
     health check must run first.
     """
-    if c.spec.health_check:
-        spares = [slot.spare for bundle in c.cluster.bundles() for slot in bundle.slots if slot.unchecked]
-        c.kill([spare for spare in spares if spare is not None and not spare.checks])
-    predict_ranks(c)
-    for bundle in c.cluster.bundles():
-        node = c.cluster.nodes[bundle.node] if bundle.node else None
+    if state.spec.health_check:
+        spares = [slot.spare for bundle in state.cluster.bundles() for slot in bundle.slots if slot.unchecked]
+        state.kill([spare for spare in spares if spare is not None and not spare.checks])
+    predict_ranks(state)
+    for bundle in state.cluster.bundles():
+        node = state.cluster.nodes[bundle.node] if bundle.node else None
         if node is not None and (node.lost or (node.unhealthy and node.unhealthy_until == math.inf)):
             continue
         for slot in bundle.slots:
@@ -117,223 +115,195 @@ def fill_slots(c: RunState, *, given_up: bool) -> None:
             if given_up:
                 slot.failed_starts = 0
             if (bundle.placed or lost) and not slot.given_up:
-                c.start_worker(slot)
+                state.start_worker(slot)
 
 
-def decide(c: RunState) -> GiveUp | None:
+def decide(state: State) -> GiveUp | None:
     """Form a generation or wait. Return a `GiveUp` if the rendezvous has timed out."""
-    g, bounds, usable = c.gathering, c.spec.bounds, c.cluster.bundle_states[BundleState.USABLE]
-    if c.now < g.since:
-        c.wake(g.since)
+    rendezvous, bounds, usable = state.rendezvous, state.spec.bounds, state.cluster.bundle_states[BundleState.USABLE]
+    if state.now < rendezvous.began_at:
+        state.output.wake_at(rendezvous.began_at)
         return None
-    if c.recovering and exclusion.is_undecided(c):
+    if state.run.incidents.recovering and exclusion.is_undecided(state):
         return None  # the incident will soon be settled
     if usable >= bounds.max_units:
-        form(c)
+        form(state)
         return None
     if usable >= bounds.min_units:
-        _last_call(c, usable)
+        _last_call(state, usable)
         return None
-    g.min_since = None
-    if g.ask_at is not None:  # no group is requested, so time without room doesn't count
-        _record_shortage(c, "")
+    if state.placement.retry_at is not None:  # no group is requested, so time without room doesn't count
+        rendezvous.record_shortage(None, state.now)
         return None
-    return _wait(c)
+    return _wait(state)
 
 
-def _last_call(c: RunState, usable: int) -> None:
-    g, last_call = c.gathering, c.spec.timeouts.last_call
-    if g.min_since is None:
-        _record_shortage(c, "")
-        g.min_since = c.now
-    until = c.now
-    if c.cluster.bundle_states[BundleState.COMING]:
-        until = g.min_since + max(last_call, g.min_since - g.since)
-        if usable < g.expected:
-            until = g.since + c.spec.timeouts.start
-    if not c.generation and c.cluster.asked > c.cluster.reserved + c.cluster.minimum_pending:
-        until = max(until, g.last_growth_asked + last_call)
-    if c.now < until:
-        c.wake(until)
+def _last_call(state: State, usable: int) -> None:
+    rendezvous, last_call = state.rendezvous, state.spec.timeouts.last_call
+    ready_at = rendezvous.reach_minimum(state.now)
+    until = state.now
+    if state.cluster.bundle_states[BundleState.COMING]:
+        until = ready_at + max(last_call, ready_at - rendezvous.began_at)
+        if usable < rendezvous.expected:
+            until = rendezvous.began_at + state.spec.timeouts.start
+    if not state.generation.number and state.cluster.requested > state.cluster.reserved + state.cluster.minimum_pending:
+        until = max(until, rendezvous.growth_requested_at + last_call)
+    if state.now < until:
+        state.output.wake_at(until)
     else:
-        form(c)
+        form(state)
 
 
-def _record_shortage(c: RunState, short_of: str) -> float:
-    """Record what the rendezvous is short of. Return the total time of this shortage, in seconds."""
-    g = c.gathering
-    if short_of != g.short_of:
-        if g.short_of:
-            g.spent[g.short_of] += c.now - g.short_since
-        g.short_of, g.short_since = short_of, c.now
-    return g.spent[short_of] + c.now - g.short_since if short_of else 0.0
-
-
-def _wait(c: RunState) -> GiveUp | None:
-    g, limits, bundle_states = c.gathering, c.spec.timeouts, c.cluster.bundle_states
+def _wait(state: State) -> GiveUp | None:
+    rendezvous, limits, bundle_states = state.rendezvous, state.spec.timeouts, state.cluster.bundle_states
     room = bundle_states[BundleState.USABLE] + bundle_states[BundleState.COMING]
-    if room >= c.spec.bounds.min_units:
-        spent, limit = _record_shortage(c, "ready workers"), limits.start
-        g.spent["room"], g.renewed = 0.0, False  # a later lack of room counts from zero
+    if room >= state.spec.bounds.min_units:
+        spent, limit = rendezvous.record_shortage(Shortage.READY_WORKERS, state.now), limits.start
     else:
-        spent = _record_shortage(c, "room")
-        limit = _room_limit(c, spent)
-        if exclusion.left_out(c):
-            c.wake(g.short_since + exclusion.REPLACED_SECONDS)
+        spent = rendezvous.record_shortage(Shortage.ROOM, state.now)
+        limit = _room_limit(state, spent)
+        if exclusion.excluded(state):
+            state.output.wake_at(rendezvous.shortage_began_at + exclusion.REPLACED_SECONDS)
     if spent >= limit:
-        return _give_up(c, spent, room)
-    if g.short_of == "room" and not g.renewed and (c.cluster.reserved or c.cluster.workers):
+        return _give_up(state, spent, room)
+    if (
+        rendezvous.shortage is Shortage.ROOM
+        and not rendezvous.renewed
+        and (state.cluster.reserved or state.cluster.workers)
+    ):
         # Ray moves no bundle off a draining node, and may have placed lost bundles on an unreachable node.
-        drained = any(_keeps_bundles(c, c.cluster.nodes[node]) for node in c.cluster.draining)
+        drained = any(_keeps_bundles(state, state.cluster.nodes[node]) for node in state.cluster.draining)
         share, share_if_others_wait = RENEWAL_SHARES
-        patience = limit * (share_if_others_wait if c.others_waiting else share)
+        patience = limit * (share_if_others_wait if state.placement.others_waiting else share)
         if drained or spent >= patience:
-            _renew(c, "a node is being drained" if drained else f"there has been no room for {spent:.0f} s")
+            _renew(state, "a node is being drained" if drained else f"there has been no room for {spent:.0f} s")
             return None
-        c.wake(c.now + patience - spent)
-    c.wake(c.now + limit - spent)
-    _tell_waiting(c, room, limit - spent)
+        state.output.wake_at(state.now + patience - spent)
+    state.output.wake_at(state.now + limit - spent)
+    _log_waiting(state, room, limit - spent)
     return None
 
 
-def _keeps_bundles(c: RunState, node: Node) -> bool:
+def _keeps_bundles(state: State, node: Node) -> bool:
     """Return whether a draining node has bundles, and doesn't end soon. Ray moves them only when it ends."""
-    near = max(NODE_END_SECONDS, c.spec.timeouts.stop)
-    return bool(node.bundles) and (node.ends_at is None or abs(node.ends_at - c.now) > near)
+    near = max(NODE_END_SECONDS, state.spec.timeouts.stop)
+    return bool(node.bundles) and (node.ends_at is None or abs(node.ends_at - state.now) > near)
 
 
-def _room_limit(c: RunState, spent: float) -> float:
+def _room_limit(state: State, spent: float) -> float:
     """Return how long the rendezvous may be short of room in total, in seconds. `spent`: how long it has been."""
-    limits, cluster = c.spec.timeouts, c.measured
-    first = limits.placement is None and not c.generation  # later, a lost node may come back
+    limits, cluster = state.spec.timeouts, state.placement.capacity
+    first = limits.placement is None and not state.generation.number  # later, a lost node may come back
     if first and cluster is not None and not cluster.enough and cluster.growth is not Growth.MANAGED:
         joining = JOINING_SECONDS if cluster.growth is Growth.BY_HAND else COUNTING_SECONDS
-        return spent + max(0.0, cluster.at + joining - c.now)
+        return spent + max(0.0, cluster.at + joining - state.now)
     return max(limits.longest_placement, PLACEMENT_FLOOR_SECONDS)
 
 
-def _too_small(c: RunState) -> str:
+def _too_small(state: State) -> str:
     """Return why the cluster is too small for the minimum, with a remedy, or ''."""
-    if c.measured is None or c.measured.enough:
+    if state.placement.capacity is None or state.placement.capacity.enough:
         return ""
-    bounds = c.spec.bounds
+    bounds = state.spec.bounds
     where = f" ({bounds.unit} on each node)" if bounds.unit > 1 else ""
-    cluster = "the cluster without exclude_nodes" if c.spec.exclude_nodes else "the cluster"
+    cluster = "the cluster without exclude_nodes" if state.spec.exclude_nodes else "the cluster"
     return (
         f"{cluster} is too small for {bounds.min_workers} workers{where} with"
-        f" {describe_resources(c.spec.resources_per_worker)} each, even when nothing else runs there: ask for fewer"
+        f" {describe_resources(state.spec.resources_per_worker)} each, even when nothing else runs there: ask for fewer"
         " workers, let each reserve less (resources_per_worker), or add nodes"
     )
 
 
-def _give_up(c: RunState, spent: float, room: int) -> GiveUp:
+def _give_up(state: State, spent: float, room: int) -> GiveUp:
     """Return the `GiveUp` for what the rendezvous is short of."""
-    g, bounds = c.gathering, c.spec.bounds
-    after = f" after {c.recovering[-1].describe()}" if c.recovering else ""
-    if g.short_of == "room":
+    rendezvous, bounds = state.rendezvous, state.spec.bounds
+    after = f" after {state.run.incidents.recovering[-1].describe()}" if state.run.incidents.recovering else ""
+    if rendezvous.shortage is Shortage.ROOM:
         text = (
-            f"run {c.spec.run_id} failed{after}: the cluster had no room for {bounds.min_workers} workers for"
+            f"run {state.spec.run_id} failed{after}: the cluster had no room for {bounds.min_workers} workers for"
             f" {spent:.0f} s (timeouts.placement): {room} of {bounds.min_units} bundles of"
-            f" {describe_resources(c.spec.bundle_resources)} could be used"
+            f" {describe_resources(state.spec.bundle_resources)} could be used"
         )
-        if too_small := _too_small(c):
+        if too_small := _too_small(state):
             text += f"; {too_small}"
-        unhealthy = sorted(node.unhealthy for node in c.cluster.nodes.values() if node.unhealthy)
+        unhealthy = sorted(node.unhealthy for node in state.cluster.nodes.values() if node.unhealthy)
         if unhealthy:
             more = f"; and {len(unhealthy) - SHOWN_NODES} more nodes" if len(unhealthy) > SHOWN_NODES else ""
             text += f"; not used: {'; '.join(unhealthy[:SHOWN_NODES])}{more}"
-        if g.refusal:
-            text += f"; Ray: {g.refusal}"
+        if rendezvous.refusal:
+            text += f"; Ray: {rendezvous.refusal}"
         return GiveUp(Outcome.NO_ROOM, text)
-    slow = sorted({_where(bundle) for bundle in c.cluster.bundles() if bundle.state is BundleState.COMING})
-    g.spent["ready workers"], g.short_since = 0.0, c.now
+    slow = sorted({_where(bundle) for bundle in state.cluster.bundles() if bundle.state is BundleState.COMING})
+    rendezvous.restart_start_timeout(state.now)
     return GiveUp(Outcome.FAILED, f"not ready after {spent:.0f} s (timeouts.start): {'; '.join(slow[:SHOWN_NODES])}")
 
 
-def _renew(c: RunState, why: str) -> None:
+def _renew(state: State, why: str) -> None:
     """Release all groups and request them again, once per lack of room."""
-    g = c.gathering
-    g.renewed = True
-    _record_shortage(c, "")  # time without requested groups doesn't count
+    state.rendezvous.record_renewal(state.now)
     low, high = RENEWAL_PAUSE_SECONDS
-    g.ask_at = c.now + low + (high - low) * _share(c.spec.run_id)
-    c.wake(g.ask_at)
-    c.release_groups(list(c.cluster.groups.values()))
-    c.tell(f"{why}: releasing all resources and requesting them again", Level.WARNING, shortage=True)
+    retry_at = state.now + low + (high - low) * _jitter(state.spec.run_id)
+    state.placement.schedule_retry(retry_at)
+    state.output.wake_at(retry_at)
+    state.release_groups(list(state.cluster.groups.values()))
+    state.log(f"{why}: releasing all resources and requesting them again", Level.WARNING, shortage=True)
 
 
-def form(c: RunState) -> None:
+def form(state: State) -> None:
     """Form a generation: assign ranks to the ready spares and promote them."""
-    bundles = c.rank_order.assign(list(c.cluster.usable.values()), c.cluster.nodes)
-    c.generation += 1
-    # A step may be reported after the end of its generation.
-    c.restarts_before = {g: n for g, n in c.restarts_before.items() if g >= c.generation - 2} | {
-        c.generation: c.restarts
-    }
-    c.members = {}
-    c.joined = c.collected = 0
-    promoted = promotions(
-        bundles, generation=c.generation, restart_count=c.restarts, gpus_per_worker=c.spec.gpus_per_worker
+    bundles = state.rank_order.assign(list(state.cluster.usable.values()), state.cluster.nodes)
+    state.begin_generation(
+        promotions(
+            bundles,
+            generation=state.generation.number + 1,
+            restart_count=state.run.restarts.total,
+            gpus_per_worker=state.spec.gpus_per_worker,
+        )
     )
-    for command in promoted:
-        c.command(command)
-        for local_rank, number in enumerate(command.workers):
-            worker = c.cluster.workers[number]
-            worker.generation, worker.rank, worker.local_rank = (
-                c.generation,
-                command.first.rank + local_rank,
-                local_rank,
-            )
-            c.members[worker.rank] = number
-    c.cluster.set_states([c.cluster.workers[number] for number in c.members.values()], WorkerState.JOINING)
-    c.world_size, c.num_nodes = len(c.members), len(promoted)
-    c.promoted_at = c.now
-    c.gathering.tell_at, c.gathering.told = c.now + FIRST_TELL_SECONDS, 0
-    low, high = c.spec.bounds.min_workers, c.spec.bounds.max_workers
-    short = "" if c.world_size == high else f", minimum is {low}"
-    c.because(f"forming with {c.world_size} of {high}{short}")
-    c.enter(Phase.FORMING)
+    low, high = state.spec.bounds.min_workers, state.spec.bounds.max_workers
+    short = "" if state.generation.world_size == high else f", minimum is {low}"
+    state.output.explain(f"forming with {state.generation.world_size} of {high}{short}")
 
 
-def tell_forming(c: RunState) -> None:
+def log_forming(state: State) -> None:
     """Tell the user from time to time how many ranks have not joined yet."""
-    waiting = c.world_size - c.joined
-    _tell_now_and_then(c, f"forming generation {c.generation}: {waiting} of {c.world_size} ranks have not joined yet")
+    generation = state.generation
+    waiting = f"{generation.world_size - generation.joined} of {generation.world_size} ranks"
+    _remind(state, generation.reminder, f"forming generation {generation.number}: {waiting} have not joined yet")
 
 
-def _tell_waiting(c: RunState, room: int, left: float) -> None:
-    g, wanted = c.gathering, c.spec.bounds.min_units
-    if not g.tell_at:
-        g.tell_at = g.since + FIRST_TELL_SECONDS
-    if c.now < g.tell_at:
-        c.wake(g.tell_at)
+def _log_waiting(state: State, room: int, left: float) -> None:
+    rendezvous, wanted = state.rendezvous, state.spec.bounds.min_units
+    if state.now < rendezvous.reminder.due_at:
+        state.output.wake_at(rendezvous.reminder.due_at)
         return
-    if g.short_of == "room" and not g.told and (too_small := _too_small(c)):
+    if rendezvous.shortage is Shortage.ROOM and not rendezvous.reminder.count and (too_small := _too_small(state)):
         text = too_small
-    elif g.short_of == "room":
-        each = describe_resources(c.spec.bundle_resources)
+    elif rendezvous.shortage is Shortage.ROOM:
+        each = describe_resources(state.spec.bundle_resources)
         text = f"waiting for room: {room} of {wanted} bundles of {each} can be used"
     else:
-        spares = [slot.spare for bundle in c.cluster.bundles() for slot in bundle.slots if slot.spare and bundle.placed]
+        spares = [
+            slot.spare for bundle in state.cluster.bundles() for slot in bundle.slots if slot.spare and bundle.placed
+        ]
         nodes = len({spare.slot.bundle.node for spare in spares})
         ready = sum(spare.state is WorkerState.READY for spare in spares)
         processes = f"{len(spares)} process{'es'[: 2 * (len(spares) != 1)]}"
         text = f"starting {processes} on {nodes} node{'s'[: nodes != 1]}: {ready} of them are ready"
         late = [spare for spare in spares if spare.state is not WorkerState.READY]
-        if g.told and late and late[0].process:
+        if rendezvous.reminder.count and late and late[0].process:
             text += f" (process {late[0].process.pid} on node {short_id(late[0].node)} isn't)"
-        elif g.told:  # Ray 2.60 retries without reporting errors
+        elif rendezvous.reminder.count:  # Ray 2.60 retries without reporting errors
             text += " (if Ray can't start raylaunch's agent, the reason is in raylet.err in Ray's logs on that node)"
-    _tell_now_and_then(c, f"{text}; gives up in {left:.0f} s", shortage=g.short_of == "room")
+    _remind(
+        state, rendezvous.reminder, f"{text}; gives up in {left:.0f} s", shortage=rendezvous.shortage is Shortage.ROOM
+    )
 
 
-def _tell_now_and_then(c: RunState, text: str, *, shortage: bool = False) -> None:
-    g = c.gathering
-    if c.now >= g.tell_at:
-        g.told += 1
-        g.tell_at = c.now + FIRST_TELL_SECONDS * 2**g.told
-        c.tell(text, Level.WARNING, shortage=shortage)
-    c.wake(g.tell_at)
+def _remind(state: State, reminder: Reminder, text: str, *, shortage: bool = False) -> None:
+    if reminder.fire(state.now):
+        state.log(text, Level.WARNING, shortage=shortage)
+    state.output.wake_at(reminder.due_at)
 
 
 def _where(bundle: Bundle) -> str:

@@ -6,15 +6,14 @@ something that has already ended is late and changes nothing.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator import exclusion, failures, formation, hangs, leaving, scaling, starts
-from raylaunch.coordinator.cluster_state import MEMBER_STATES, Bundle, ClusterState, Worker, WorkerState
+from raylaunch.coordinator.cluster_state import MEMBER_STATES, Bundle, Worker, WorkerState
 from raylaunch.coordinator.commands import CollectResult, Level, Outcome, Process
 from raylaunch.coordinator.phase import Phase
-from raylaunch.coordinator.run_state import Gathering, RunState
+from raylaunch.coordinator.state import State
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.options import RunSpec
 
@@ -25,76 +24,67 @@ FENCE_SECONDS = 1.0
 DOUBT_SECONDS = 1.0
 
 
-def hold_requested(c: RunState, event: e.HoldRequested) -> None:
-    c.held = True
-    c.because(f"{_span(event.spec)} workers are to be reserved")
-    _reserve(c, event.spec)
-    c.enter(Phase.HELD)
+def hold_requested(state: State, event: e.HoldRequested) -> None:
+    state.output.explain(f"{_span(event.spec)} workers are to be reserved")
+    state.reserve(event.spec, held=True)
+    state.enter(Phase.HELD)
 
 
-def run_requested(c: RunState, event: e.RunRequested) -> None:
-    c.requested_at = c.now
-    c.because(f"a run of {_span(event.spec)} workers was requested")
-    if c.phase is Phase.NEW:
-        _reserve(c, event.spec)
-        return c.enter(Phase.RENDEZVOUS)
-    for incident in tuple(c.open_incidents):
-        failures.settle(c, incident)
-    c.spec = event.spec
-    c.forget_run()
-    exclusion.use_again(c, exclusion.left_out(c), "another run begins")
-    if not c.cluster.groups and c.gathering.ask_at is None:  # the previous run released its groups: no room
-        c.gathering.ask_at = c.now
-    return failures.prepare_next(c)
+def run_requested(state: State, event: e.RunRequested) -> None:
+    state.output.explain(f"a run of {_span(event.spec)} workers was requested")
+    if state.phase is Phase.NEW:
+        state.reserve(event.spec, held=False)
+        state.begin_run(event.spec)
+        return state.enter(Phase.RENDEZVOUS)
+    for incident in tuple(state.run.incidents.open):
+        failures.settle(state, incident)
+    state.begin_run(event.spec)
+    exclusion.readmit(state, exclusion.excluded(state), "another run begins")
+    if not state.cluster.groups and state.placement.retry_at is None:  # the previous run released its groups: no room
+        state.placement.schedule_retry(state.now)
+    return failures.prepare_next(state)
 
 
-def _reserve(c: RunState, spec: RunSpec) -> None:
-    c.spec = spec
-    c.cluster = ClusterState(spec.bounds.unit)
-    c.gathering = Gathering(c.now)
-    c.request_group(spec.bounds.min_units, minimum=True)
-
-
-def bundles_placed(c: RunState, event: e.BundlesPlaced) -> None:
-    group = c.cluster.groups.get(event.group)
+def bundles_placed(state: State, event: e.BundlesPlaced) -> None:
+    group = state.cluster.groups.get(event.group)
     if group is None:
-        return c.ignore("the group was released")
-    if c.phase in (Phase.STOPPING, Phase.SETTLING) and not c.held:
-        return c.because("the run is about to end")
+        return state.output.ignore("the group was released")
+    if state.phase in (Phase.STOPPING, Phase.SETTLING) and not state.held:
+        return state.output.explain("the run is about to end")
     for bundle, node in zip(group.bundles, event.nodes, strict=True):
         if not bundle.placed:
-            c.cluster.place(bundle, node)
-    forget_bundles(c, [bundle for bundle in group.bundles if bundle.node in c.cluster.dead])
+            state.cluster.place(bundle, node)
+    forget_bundles(state, [bundle for bundle in group.bundles if bundle.node in state.cluster.dead])
     # Not for each growth bundle: that would be quadratic.
-    if not c.members and (group.minimum or c.cluster.reserved == c.spec.bounds.max_units):
-        formation.predict_ranks(c)
-    for bundle in group.bundles if group.id in c.cluster.groups else ():
+    if not state.generation.members and (group.minimum or state.cluster.reserved == state.spec.bounds.max_units):
+        formation.predict_ranks(state)
+    for bundle in group.bundles if group.id in state.cluster.groups else ():
         for slot in bundle.slots:
             if bundle.placed and slot.spare is None and slot.member is None:
-                c.start_worker(slot)
-    c.because(f"group {group.id} is placed on {len(set(event.nodes))} nodes")
+                state.start_worker(slot)
+    state.output.explain(f"group {group.id} is placed on {len(set(event.nodes))} nodes")
     return None
 
 
-def bundles_lost(c: RunState, event: e.BundlesLost) -> None:
-    group = c.cluster.groups.get(event.group)
+def bundles_lost(state: State, event: e.BundlesLost) -> None:
+    group = state.cluster.groups.get(event.group)
     if group is None:
-        return c.ignore("the group was released")
+        return state.output.ignore("the group was released")
     ending = Ending(EndKind.KILLED, message=f"its placement group is gone: {event.reason}")
     for slot in [slot for bundle in group.bundles for slot in bundle.slots]:
         if slot.member is not None:
-            failures.member_ended(c, slot.member, ending)
-    if event.group in c.cluster.groups:
-        c.release_groups([group])
-        c.because(f"group {group.id} is gone: {event.reason}")
+            failures.member_ended(state, slot.member, ending)
+    if event.group in state.cluster.groups:
+        state.release_groups([group])
+        state.output.explain(f"group {group.id} is gone: {event.reason}")
         if group.minimum:
-            c.gathering.refusal = event.reason
-            c.gathering.ask_at = c.now + 1.0
+            state.rendezvous.record_refusal(event.reason)
+            state.placement.schedule_retry(state.now + 1.0)
     return None
 
 
-def worker_started(c: RunState, event: e.WorkerStarted) -> None:
-    worker = _spare(c, event.worker, WorkerState.STARTING)
+def worker_started(state: State, event: e.WorkerStarted) -> None:
+    worker = _spare(state, event.worker, WorkerState.STARTING)
     if worker is None:
         return
     bundle = worker.slot.bundle
@@ -102,10 +92,10 @@ def worker_started(c: RunState, event: e.WorkerStarted) -> None:
     worker.process = Process(event.pid, event.pid_started)
     bundle.devices, worker.own_devices = event.devices, event.own_devices
     if not bundle.placed or bundle.node != event.node:
-        c.cluster.place(bundle, event.node)
-    c.cluster.set_state(worker, WorkerState.WARMING)
-    c.cluster.suspect(event.node, suspect=False)
-    wrong = differences(c.spec.versions, event.versions)
+        state.cluster.place(bundle, event.node)
+    state.cluster.set_state(worker, WorkerState.WARMING)
+    state.cluster.suspect(event.node, suspect=False)
+    wrong = differences(state.spec.versions, event.versions)
     if wrong:
         ending = Ending(
             EndKind.CANNOT_WORK,
@@ -113,309 +103,299 @@ def worker_started(c: RunState, event: e.WorkerStarted) -> None:
             message=f"node {short_id(event.node)} has {wrong}",
             fatal=True,
         )
-        starts.spare_failed(c, worker, ending)
+        starts.spare_failed(state, worker, ending)
     elif worker.early is not None:
-        worker_ready(c, worker.early)
+        worker_ready(state, worker.early)
 
 
-def worker_ready(c: RunState, event: e.WorkerReady) -> None:
-    known = c.cluster.workers.get(event.worker)
+def worker_ready(state: State, event: e.WorkerReady) -> None:
+    known = state.cluster.workers.get(event.worker)
     if known is not None and known.state is WorkerState.STARTING:  # this event came before WorkerStarted
         known.early = event
         return
-    worker = _spare(c, event.worker, WorkerState.WARMING)
+    worker = _spare(state, event.worker, WorkerState.WARMING)
     if worker is None:
         return
     worker.port = event.port
     if worker.checks:
         worker.slot.unchecked = False
     worker.slot.failed = None
-    c.cluster.suspect(worker.node, suspect=False)
-    c.cluster.set_state(worker, WorkerState.READY)
+    state.cluster.suspect(worker.node, suspect=False)
+    state.cluster.set_state(worker, WorkerState.READY)
 
 
-def worker_answered(c: RunState, event: e.WorkerAnswered) -> None:
-    worker = c.cluster.workers.get(event.worker)
+def worker_answered(state: State, event: e.WorkerAnswered) -> None:
+    worker = state.cluster.workers.get(event.worker)
     if worker is None or worker.ping != event.ping or worker.state is WorkerState.DYING:
-        return c.ignore("the ping is over")
-    worker.ping = 0
-    c.unanswered.pop(worker.node, None)
-    node = c.cluster.node(worker.node)
+        return state.output.ignore("the ping is over")
+    state.pings.record_answer(worker)
+    node = state.cluster.node(worker.node)
     spares = [slot.spare for bundle in node.bundles.values() for slot in bundle.slots if slot.spare is not None]
     silent = [spare for spare in spares if spare.state is WorkerState.SILENT]
-    c.cluster.set_states(silent, WorkerState.READY)
-    c.cluster.suspect(worker.node, suspect=False)
+    state.cluster.set_states(silent, WorkerState.READY)
+    state.cluster.suspect(worker.node, suspect=False)
     return None
 
 
-def worker_joined(c: RunState, event: e.WorkerJoined) -> None:
-    worker = _member(c, event.worker, event.generation, WorkerState.JOINING)
+def worker_joined(state: State, event: e.WorkerJoined) -> None:
+    worker = _member(state, event.worker, event.generation, WorkerState.JOINING)
     if worker is not None:
-        c.cluster.suspect(worker.node, suspect=False)
-        c.cluster.set_state(worker, WorkerState.RUNNING)
-        c.cluster.forget_predecessors(worker.slot)
+        state.cluster.suspect(worker.node, suspect=False)
+        state.cluster.set_state(worker, WorkerState.RUNNING)
+        state.cluster.forget_predecessors(worker.slot)
         worker.slot.failed_starts = 0
-        c.joined += 1
-        if c.phase is Phase.STOPPING:
-            leaving.joined_late(c, worker)
+        state.generation.record_joined()
+        if state.phase is Phase.STOPPING:
+            leaving.joined_late(state, worker)
 
 
-def worker_returned(c: RunState, event: e.WorkerReturned) -> None:
-    known = c.cluster.workers.get(event.worker)
+def worker_returned(state: State, event: e.WorkerReturned) -> None:
+    known = state.cluster.workers.get(event.worker)
     if known is not None and known.state is WorkerState.JOINING:  # this event came before WorkerJoined
-        worker_joined(c, e.WorkerJoined(event.at, event.worker, event.generation))
-    worker = _member(c, event.worker, event.generation, WorkerState.RUNNING)
+        worker_joined(state, e.WorkerJoined(event.at, event.worker, event.generation))
+    worker = _member(state, event.worker, event.generation, WorkerState.RUNNING)
     if worker is not None:
-        c.cluster.set_state(worker, WorkerState.RETURNED)
-        if event.left or c.ranks_end:  # or it returned because of SIGTERM
-            leaving.left(c)
-        elif c.phase is not Phase.FORMING:  # a collected rank leaves its group: joining ranks would fail
-            c.command(CollectResult(worker.id, c.generation))
-        c.idle = {}
+        state.cluster.set_state(worker, WorkerState.RETURNED)
+        if event.left or state.generation.exiting:  # or it returned because of SIGTERM
+            leaving.left(state)
+        elif state.phase is not Phase.FORMING:  # a collected rank leaves its group: joining ranks would fail
+            state.output.add(CollectResult(worker.id, state.generation.number))
+        state.generation.record_returned()
 
 
-def result_collected(c: RunState, event: e.ResultCollected) -> None:
-    worker = _member(c, event.worker, event.generation, WorkerState.RETURNED)
+def result_collected(state: State, event: e.ResultCollected) -> None:
+    worker = _member(state, event.worker, event.generation, WorkerState.RETURNED)
     if worker is not None:
-        c.cluster.set_state(worker, WorkerState.COLLECTED)
-        c.collected += 1
+        state.cluster.set_state(worker, WorkerState.COLLECTED)
+        state.generation.record_collected()
 
 
-def worker_failed(c: RunState, event: e.WorkerFailed) -> None:
-    worker = c.cluster.workers.get(event.worker)
+def worker_failed(state: State, event: e.WorkerFailed) -> None:
+    worker = state.cluster.workers.get(event.worker)
     if worker is None:
-        return c.ignore("the worker is gone")
-    if worker.state in MEMBER_STATES and event.generation == c.generation:
-        return failures.member_ended(c, worker, event.ending)
+        return state.output.ignore("the worker is gone")
+    if worker.state in MEMBER_STATES and event.generation == state.generation.number:
+        return failures.member_ended(state, worker, event.ending)
     if worker.state in (WorkerState.STARTING, WorkerState.WARMING):
-        return starts.spare_failed(c, worker, event.ending)
+        return starts.spare_failed(state, worker, event.ending)
     if worker.state is WorkerState.DYING and event.generation == worker.generation:
-        return failures.learnt(c, worker.id, event.ending)
-    return c.ignore("the worker's generation is over")
+        return failures.record_late_failure(state, worker.id, event.ending)
+    return state.output.ignore("the worker's generation is over")
 
 
-def worker_lost(c: RunState, event: e.WorkerLost) -> None:
-    worker = c.cluster.workers.get(event.worker)
+def worker_lost(state: State, event: e.WorkerLost) -> None:
+    worker = state.cluster.workers.get(event.worker)
     silent = event.ending.kind is EndKind.NODE_LOST
     if worker is not None and silent:
-        c.cluster.suspect(worker.node or worker.slot.bundle.node, suspect=True)
+        state.cluster.suspect(worker.node or worker.slot.bundle.node, suspect=True)
     if worker is None or worker.state is WorkerState.DYING:
         if event.killed or (event.killed is None and event.ending.kind is EndKind.KILLED):
-            c.nothing_new = True  # the run has killed it
+            state.output.skip_transitions()  # the run has killed it
         else:
-            failures.learnt(c, event.worker, event.ending)
+            failures.record_late_failure(state, event.worker, event.ending)
         if worker is not None and silent:
-            c.nothing_new = False  # the run may be waiting for workers on that node
+            state.output.skip_transitions(False)  # the run may be waiting for workers on that node
     elif worker.state in MEMBER_STATES:
-        failures.member_ended(c, worker, event.ending)
+        failures.member_ended(state, worker, event.ending)
     else:
-        starts.spare_failed(c, worker, event.ending)
+        starts.spare_failed(state, worker, event.ending)
     # A process that may still be alive has been killed. It stays among its slot's predecessors.
     if worker is not None and worker.state is not WorkerState.GONE and event.certain:
-        c.cluster.set_state(worker, WorkerState.GONE)
+        state.cluster.set_state(worker, WorkerState.GONE)
 
 
-def node_lost(c: RunState, event: e.NodeLost) -> None:
-    node = c.cluster.nodes.get(event.node)
-    c.cluster.dead.add(event.node)
+def node_lost(state: State, event: e.NodeLost) -> None:
+    node = state.cluster.nodes.get(event.node)
+    state.cluster.dead.add(event.node)
     if node is None or node.lost:
-        return c.because("the run doesn't use this node")
-    failures.node_explains(c, node.id)
+        return state.output.explain("the run doesn't use this node")
+    failures.node_explains(state, node.id)
     node.lost = True
-    c.cluster.unhealthy.discard(node.id)
+    state.cluster.unhealthy.discard(node.id)
     slots = [slot for bundle in node.bundles.values() for slot in bundle.slots]
-    c.kill([slot.spare for slot in slots if slot.spare is not None])
+    state.kill([slot.spare for slot in slots if slot.spare is not None])
     for slot in slots:
         if slot.member is not None:
-            failures.member_ended(c, slot.member, Ending(EndKind.NODE_LOST))
-    c.cluster.draining.discard(node.id)  # only now: the loss of a drained node isn't charged
-    for worker in [w for w in c.cluster.workers.values() if w.state is WorkerState.DYING and w.node == node.id]:
-        c.cluster.set_state(worker, WorkerState.GONE)  # a dead node has no processes left
-    forget_bundles(c, [bundle for bundle in node.bundles.values() if bundle.group.id in c.cluster.groups])
-    return c.because(f"Ray has declared node {short_id(event.node)} dead")
+            failures.member_ended(state, slot.member, Ending(EndKind.NODE_LOST))
+    state.cluster.draining.discard(node.id)  # only now: the loss of a drained node isn't charged
+    for worker in [w for w in state.cluster.workers.values() if w.state is WorkerState.DYING and w.node == node.id]:
+        state.cluster.set_state(worker, WorkerState.GONE)  # a dead node has no processes left
+    forget_bundles(state, [bundle for bundle in node.bundles.values() if bundle.group.id in state.cluster.groups])
+    return state.output.explain(f"Ray has declared node {short_id(event.node)} dead")
 
 
-def node_unreachable(c: RunState, event: e.NodeUnreachable) -> None:
+def node_unreachable(state: State, event: e.NodeUnreachable) -> None:
     """Give up an unreachable node once its ranks have ended themselves, or at once if its raylet has ended.
 
     Its bundles stay reserved. Workers requested there start when the node is back, unless Ray declares it dead first.
     """
-    node = c.cluster.nodes.get(event.node)
+    node = state.cluster.nodes.get(event.node)
     if node is None or node.lost:
-        return c.because("the run doesn't use this node")
-    limit = c.spec.timeouts.unreachable + FENCE_SECONDS
+        return state.output.explain("the run doesn't use this node")
+    limit = state.spec.timeouts.unreachable + FENCE_SECONDS
     lost = event.refused or event.seconds >= limit
-    explains = event.seconds >= DOUBT_SECONDS and node.id in c.suspects()
+    explains = event.seconds >= DOUBT_SECONDS and node.id in state.run.incidents.suspects()
     if lost or explains:
-        failures.node_explains(c, node.id)
+        failures.node_explains(state, node.id)
     if not lost:
-        return c.because(f"node {short_id(node.id)} counts as lost once it has been unreachable for {limit:g} s")
+        return state.output.explain(
+            f"node {short_id(node.id)} counts as lost once it has been unreachable for {limit:g} s"
+        )
     slots = [slot for bundle in node.bundles.values() for slot in bundle.slots]
     for slot in slots:
         if slot.spare is not None and slot.spare.process is not None:
-            starts.spare_failed(c, slot.spare, Ending(EndKind.NODE_LOST))
-    c.cluster.suspect(node.id, suspect=True)
+            starts.spare_failed(state, slot.spare, Ending(EndKind.NODE_LOST))
+    state.cluster.suspect(node.id, suspect=True)
     why = "its raylet has ended" if event.refused else f"unreachable for {event.seconds:.0f} s"
     for slot in slots:
         if slot.member is not None:
-            failures.member_ended(c, slot.member, Ending(EndKind.NODE_LOST, message=why))
+            failures.member_ended(state, slot.member, Ending(EndKind.NODE_LOST, message=why))
     return None
 
 
-def forget_bundles(c: RunState, bundles: list[Bundle]) -> None:
+def forget_bundles(state: State, bundles: list[Bundle]) -> None:
     """Handle bundles that were lost with their node: release growth units; Ray places the minimum's bundles again."""
     growth = {bundle.group.id: bundle.group for bundle in bundles if not bundle.group.minimum}
     for bundle in bundles:
-        c.kill([slot.spare for slot in bundle.slots if slot.spare is not None])
+        state.kill([slot.spare for slot in bundle.slots if slot.spare is not None])
         if bundle.group.minimum:
-            c.cluster.lose(bundle)
+            state.cluster.lose(bundle)
             for slot in bundle.slots:
-                c.cluster.set_due(slot, c.now + starts.RETRY_SECONDS[0])
-    c.release_groups(list(growth.values()))
+                state.cluster.set_due(slot, state.now + starts.RETRY_SECONDS[0])
+    state.release_groups(list(growth.values()))
 
 
-def node_draining(c: RunState, event: e.NodeDraining) -> None:
-    node = c.cluster.node(event.node)
+def node_draining(state: State, event: e.NodeDraining) -> None:
+    node = state.cluster.node(event.node)
     if not node.draining:
         node.draining = True
-        node.ends_at = None if event.seconds is None else c.now + event.seconds
-        c.cluster.draining.add(node.id)
-        c.cluster.refresh_node(node)
-        if c.phase is Phase.RUNNING and not c.ranks_end:
-            c.plan = c.leaving = None  # without this node, too, the run may fall below its minimum
+        node.ends_at = None if event.seconds is None else state.now + event.seconds
+        state.cluster.draining.add(node.id)
+        state.cluster.refresh_node(node)
+        if state.phase is Phase.RUNNING and not state.generation.exiting:
+            state.generation.cancel_change()  # without this node, too, the run may fall below its minimum
         if node.bundles:
-            c.tell(f"node {short_id(event.node)} is being drained{': ' + event.reason if event.reason else ''}")
+            state.log(f"node {short_id(event.node)} is being drained{': ' + event.reason if event.reason else ''}")
 
 
-def preemption_announced(c: RunState, event: e.PreemptionAnnounced) -> None:
-    if c.phase in (Phase.HELD, Phase.STOPPING, Phase.SETTLING):
-        return c.ignore("the run is about to end")
-    c.tell(f"{event.reason}: the ranks are told to save a checkpoint", Level.WARNING)
-    c.save_asked, c.save_until = event.reason, math.inf
-    return leaving.ask_to_save(c) if c.phase is Phase.RUNNING else None
+def preemption_announced(state: State, event: e.PreemptionAnnounced) -> None:
+    if state.phase in (Phase.HELD, Phase.STOPPING, Phase.SETTLING):
+        return state.output.ignore("the run is about to end")
+    state.log(f"{event.reason}: the ranks are told to save a checkpoint", Level.WARNING)
+    state.run.request_save(event.reason)
+    return leaving.ask_to_save(state) if state.phase is Phase.RUNNING else None
 
 
-def notice_ignored(c: RunState, event: e.NoticeIgnored) -> None:
-    if event.generation != c.generation or not c.members:
-        return c.ignore("the generation has ended")
-    told, c.ignores_notices = c.ignores_notices, True
-    if c.leaving is not None:
-        return leaving.ignored(c)
-    if not told:
-        c.tell("the ranks save when they call `between_steps`, which they haven't done so far", Level.WARNING)
+def notice_ignored(state: State, event: e.NoticeIgnored) -> None:
+    if event.generation != state.generation.number or not state.generation.members:
+        return state.output.ignore("the generation has ended")
+    first = state.generation.record_ignored_notice()
+    if state.generation.leaving is not None:
+        return leaving.ignored(state)
+    if first:
+        state.log("the ranks save when they call `between_steps`, which they haven't done so far", Level.WARNING)
     return None
 
 
-def others_waiting(c: RunState, event: e.OthersWaiting) -> None:
-    c.others_waiting, c.others = event.waiting, event.groups
-    if c.phase is Phase.RUNNING:
-        scaling.tell_what_blocks(c)
+def others_waiting(state: State, event: e.OthersWaiting) -> None:
+    state.placement.record_others(event)
+    if state.phase is Phase.RUNNING:
+        scaling.log_blocked_growth(state)
 
 
-def cluster_measured(c: RunState, event: e.ClusterMeasured) -> None:
-    known, c.measured = c.measured, event
-    if c.phase is Phase.RENDEZVOUS and not event.enough and (known is None or known.enough):
-        c.gathering.tell_at, c.gathering.told = c.now, 0  # tell the user at once
+def cluster_measured(state: State, event: e.ClusterMeasured) -> None:
+    known = state.placement.capacity
+    state.placement.record_capacity(event)
+    if state.phase is Phase.RENDEZVOUS and not event.enough and (known is None or known.enough):
+        state.rendezvous.remind_now(state.now)
 
 
-def heartbeat_missed(c: RunState, event: e.HeartbeatMissed) -> None:
-    worker = c.cluster.workers.get(event.worker)
+def heartbeat_missed(state: State, event: e.HeartbeatMissed) -> None:
+    worker = state.cluster.workers.get(event.worker)
     if worker is None or worker.state is WorkerState.DYING:
-        return c.ignore("the worker has been killed")
-    spec = c.spec.timeouts
+        return state.output.ignore("the worker has been killed")
+    spec = state.spec.timeouts
     if worker.state in MEMBER_STATES:
         if event.silent >= spec.unresponsive:
             ending = Ending(EndKind.UNRESPONSIVE, message=f"no heartbeat for {event.silent:.0f} s")
-            return failures.member_ended(c, worker, ending)
-        if worker.id not in c.silence_told:
-            c.silence_told.add(worker.id)
-            c.tell(
+            return failures.member_ended(state, worker, ending)
+        if state.generation.first_warning(f"heartbeat of {worker.id}"):
+            state.log(
                 f"rank {worker.rank} (node {short_id(worker.node)}) has sent no heartbeat for {event.silent:.0f} s;"
                 f" after {spec.unresponsive:.0f} s it counts as failed",
                 Level.WARNING,
             )
     elif event.silent >= (spec.lease if worker.state is WorkerState.READY else spec.unresponsive):
         # Imports may hold the GIL for a long time. A ready spare only waits, so it must send heartbeats.
-        starts.spare_failed(c, worker, Ending(EndKind.UNRESPONSIVE))
+        starts.spare_failed(state, worker, Ending(EndKind.UNRESPONSIVE))
     return None
 
 
-def rank_idle(c: RunState, event: e.RankIdle) -> None:
-    worker = _member(c, event.worker, event.generation, WorkerState.RUNNING)
+def rank_idle(state: State, event: e.RankIdle) -> None:
+    worker = _member(state, event.worker, event.generation, WorkerState.RUNNING)
     if worker is not None:
-        c.idle[worker.id] = event
-        hangs.end_if_hung(c)
+        state.generation.record_idle(event)
+        hangs.end_if_hung(state)
 
 
-def rank_active(c: RunState, event: e.RankActive) -> None:
-    worker = _member(c, event.worker, event.generation, WorkerState.RUNNING)
+def rank_active(state: State, event: e.RankActive) -> None:
+    worker = _member(state, event.worker, event.generation, WorkerState.RUNNING)
     if worker is not None:
-        c.idle.pop(worker.id, None)
+        state.generation.record_active(worker.id)
 
 
-def step_reached(c: RunState, event: e.StepReached) -> None:
-    if event.generation <= c.earlier_generation:
-        return c.ignore("the launcher's earlier run is over")
-    if event.generation == c.generation:
-        c.reported = event
-    c.steps.reached(event, c.highest_step)
-    if event.step > c.highest_step:
-        c.highest_step, c.total_steps = event.step, event.total
-        c.forgiven = c.restarts_before.get(event.generation, c.forgiven)
-        c.made_progress()
-        if event.generation > c.hung_in:
-            c.hung_at.clear()
+def step_reached(state: State, event: e.StepReached) -> None:
+    if event.generation < state.run.first_generation:
+        return state.output.ignore("the launcher's earlier run is over")
+    return state.run.record_step(event, current=event.generation == state.generation.number)
+
+
+def stop_requested(state: State, event: e.StopRequested) -> None:
+    if state.phase is Phase.HELD:
+        return state.output.ignore("no run is going on")
+    if state.phase is Phase.SETTLING:
+        assert state.run.incidents.newest is not None
+        return state.run.incidents.newest.close_window(state.now)
+    if state.phase not in (Phase.FORMING, Phase.RUNNING):
+        return failures.finish(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {event.reason}")
+    if state.phase is Phase.FORMING:
+        failures.collect_returned(state)
+    state.enter(Phase.STOPPING)
+    state.run.stop(event.reason, state.now + state.spec.timeouts.stop)
+    if not state.held:
+        failures.dismiss_spares(state)
+    state.log(f"stopping: {event.reason}; the workers have {state.spec.timeouts.stop:g} s", Level.WARNING)
+    if not state.generation.exiting:  # otherwise they would get a second SIGTERM while they save
+        leaving.begin(state, f"the run is stopped: {event.reason}", graceful=True, seconds=state.spec.timeouts.stop)
     return None
 
 
-def stop_requested(c: RunState, event: e.StopRequested) -> None:
-    if c.phase is Phase.HELD:
-        return c.ignore("no run is going on")
-    if c.phase is Phase.SETTLING:
-        assert c.incident is not None
-        c.incident.settle_at = c.now
-        return None
-    c.verdict = event.reason
-    if c.phase not in (Phase.FORMING, Phase.RUNNING):
-        return failures.finish(c, Outcome.STOPPED, f"run {c.spec.run_id} was stopped: {event.reason}")
-    if c.phase is Phase.FORMING:
-        failures.collect_returned(c)
-    c.enter(Phase.STOPPING)
-    c.stop_until = c.now + c.spec.timeouts.stop
-    if not c.held:
-        failures.dismiss_spares(c)
-    c.tell(f"stopping: {event.reason}; the workers have {c.spec.timeouts.stop:g} s", Level.WARNING)
-    if not c.ranks_end:  # otherwise they would get a second SIGTERM while they save
-        leaving.begin(c, f"the run is stopped: {event.reason}", patient=True, seconds=c.spec.timeouts.stop)
-    return None
+def release_requested(state: State, event: e.ReleaseRequested) -> None:
+    if state.phase is Phase.HELD:
+        return failures.release(state, event.reason)
+    state.close_launcher()
+    if state.phase not in (Phase.STOPPING, Phase.SETTLING):
+        return stop_requested(state, e.StopRequested(state.now, event.reason))
+    return failures.dismiss_spares(state)  # the run is about to end and releases everything
 
 
-def release_requested(c: RunState, event: e.ReleaseRequested) -> None:
-    if c.phase is Phase.HELD:
-        return failures.release(c, event.reason)
-    c.held = False
-    if c.phase not in (Phase.STOPPING, Phase.SETTLING):
-        return stop_requested(c, e.StopRequested(c.now, event.reason))
-    return failures.dismiss_spares(c)  # the run is about to end and releases everything
-
-
-def tick(c: RunState, event: e.Tick) -> None:
+def tick(state: State, event: e.Tick) -> None:
     pass
 
 
-def _spare(c: RunState, worker: int, state: WorkerState) -> Worker | None:
+def _spare(state: State, worker: int, expected: WorkerState) -> Worker | None:
     """Return the worker if it is a spare in this state, otherwise None: the event is late or repeated."""
-    known = c.cluster.workers.get(worker)
-    if known is None or known.state is not state:
-        c.ignore("it has already ended, or the event is repeated")
+    known = state.cluster.workers.get(worker)
+    if known is None or known.state is not expected:
+        state.output.ignore("it has already ended, or the event is repeated")
         return None
     return known
 
 
-def _member(c: RunState, worker: int, generation: int, state: WorkerState) -> Worker | None:
-    known = c.cluster.workers.get(worker)
-    if known is None or known.state is not state or generation != c.generation:
-        c.ignore("it has already ended, or the event is repeated")
+def _member(state: State, worker: int, generation: int, expected: WorkerState) -> Worker | None:
+    known = state.cluster.workers.get(worker)
+    if known is None or known.state is not expected or generation != state.generation.number:
+        state.output.ignore("it has already ended, or the event is repeated")
         return None
     return known
 

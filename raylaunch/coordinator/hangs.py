@@ -21,27 +21,28 @@ from raylaunch.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.coordinator.commands import KeepStacks, Level
 from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.root_cause import ranges
-from raylaunch.coordinator.run_state import RunState
+from raylaunch.coordinator.state import State
 from raylaunch.errors import Ending, EndKind
 
 #: With `timeouts.hang="auto"`, busy ranks may wait for this long, in seconds: the first checkpoint may take minutes.
 BUSY_SECONDS = 300.0
 
 
-def end_if_hung(c: RunState) -> None:
+def end_if_hung(state: State) -> None:
     """End the live generation if it hangs."""
-    if c.phase is not Phase.RUNNING or c.ranks_end:
+    if state.phase is not Phase.RUNNING or state.generation.exiting:
         return
-    running = [worker for worker in failures.present_members(c) if worker.state is WorkerState.RUNNING]
-    if not running or any(worker.id not in c.idle for worker in running):
+    idle = state.generation.idle
+    running = [worker for worker in state.members() if worker.state is WorkerState.RUNNING]
+    if not running or any(worker.id not in idle for worker in running):
         return
-    reports = [c.idle[worker.id] for worker in running]
+    reports = [idle[worker.id] for worker in running]
     if not any(report.trains for report in reports):
         return
     busy = sum(report.busy for report in reports)
     if busy and not 0 < sum(not report.waits and not report.busy for report in reports) < busy:
         return
-    if busy and c.spec.timeouts.hang == "auto" and min(report.seconds for report in reports) < BUSY_SECONDS:
+    if busy and state.spec.timeouts.hang == "auto" and min(report.seconds for report in reports) < BUSY_SECONDS:
         return  # the agents report again
     places: dict[tuple[str, bool], list[Worker]] = defaultdict(list)
     for worker, report in zip(running, reports, strict=True):
@@ -51,18 +52,16 @@ def end_if_hung(c: RunState) -> None:
     culprit = places[cause][0]
     found = sorted(places, key=lambda place: place != cause)
     where = [f"{_ranks(places[place])} {'in' if not place[1] else 'waiting in'} {place[0]}" for place in found]
-    message = f"nothing has moved for {c.idle[culprit.id].seconds:.0f} s: {'; '.join(where)}"
+    message = f"nothing has moved for {idle[culprit.id].seconds:.0f} s: {'; '.join(where)}"
     step = max((report.step, report.since) for report in reports)
-    if step in c.hung_at:
-        if c.left_alone != c.generation:
-            c.left_alone = c.generation
-            c.tell(f"{message}. A restart hasn't helped at this step, so the ranks are left alone", Level.WARNING)
+    if step in state.run.hangs.positions:
+        if state.generation.first_warning("hang"):
+            state.log(f"{message}. A restart hasn't helped at this step, so the ranks are left alone", Level.WARNING)
         return
-    c.hung_at.add(step)
-    c.hung_in = c.generation
-    stacks = "\n\n".join([f"{_ranks(places[place])}:\n{c.idle[places[place][0].id].stack}" for place in found])
-    c.command(KeepStacks(c.generation, stacks))
-    failures.fail(c, culprit, Ending(EndKind.HUNG, message=message, traceback=stacks))
+    state.run.hangs.add(step, state.generation.number)
+    stacks = "\n\n".join([f"{_ranks(places[place])}:\n{idle[places[place][0].id].stack}" for place in found])
+    state.output.add(KeepStacks(state.generation.number, stacks))
+    failures.fail(state, culprit, Ending(EndKind.HUNG, message=message, traceback=stacks))
 
 
 def _ranks(workers: list[Worker]) -> str:

@@ -7,77 +7,75 @@ get SIGTERM if a node goes or the run is stopped: many frameworks then save a ch
 
 from __future__ import annotations
 
-from raylaunch.coordinator import failures
 from raylaunch.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.coordinator.commands import Notify, StopWorkers
-from raylaunch.coordinator.run_state import Leaving, RunState
+from raylaunch.coordinator.state import State
 
 #: After the first rank has left, the others have this many seconds. They have all saved by then.
 LEAVE_SECONDS = 10.0
-#: Ranks that fail within this many seconds after a request to save may not have saved. So the next generation gets the
-#: request, too.
-SAVE_SECONDS = 600.0
 
 
-def announce(c: RunState, reason: str, *, leaves: bool, seconds: float | None = None) -> None:
+def announce(state: State, reason: str, *, leaves: bool, seconds: float | None = None) -> None:
     """Give notice to all running ranks."""
-    running = _running(c)
+    running = _running(state)
     if running:
-        c.notices += 1
-        c.command(Notify(running, c.generation, c.notices, reason, leaves, seconds))
+        state.output.add(Notify(running, state.generation.number, state.next_notice(), reason, leaves, seconds))
 
 
-def ask_to_save(c: RunState) -> None:
+def ask_to_save(state: State) -> None:
     """Tell the ranks to save if that was requested, unless an earlier group has done so, or they are about to leave."""
-    if c.save_asked and c.leaving is None and c.now < c.save_until:
-        c.save_until = min(c.save_until, c.now + SAVE_SECONDS)
-        announce(c, c.save_asked, leaves=False)
+    request = state.run.save_request
+    if request is not None and state.generation.leaving is None and request.deliver(state.now):
+        announce(state, request.reason, leaves=False)
 
 
-def begin(c: RunState, reason: str, *, patient: bool, seconds: float | None = None) -> None:
+def begin(state: State, reason: str, *, graceful: bool, seconds: float | None = None) -> None:
     """Ask all ranks to leave.
 
-    `patient`: if they ignore notices, they get SIGTERM, and `seconds` to end, or `timeouts.stop`.
+    `graceful`: if they ignore notices, they get SIGTERM, and `seconds` to end, or `timeouts.stop`.
     """
-    c.leaving = Leaving(reason, (seconds or c.spec.timeouts.stop) if patient else 0.0)
-    announce(c, reason, leaves=True, seconds=seconds)
+    state.generation.begin_leaving(reason, (seconds or state.spec.timeouts.stop) if graceful else 0.0)
+    announce(state, reason, leaves=True, seconds=seconds)
 
 
-def ignored(c: RunState) -> None:
+def ignored(state: State) -> None:
     """End the ranks of a program that ignores notices."""
-    assert c.leaving is not None
-    if c.leaving.until is None:
-        c.leaving.until = c.now + c.leaving.grace
-        if c.leaving.grace:
-            c.command(StopWorkers(_running(c), c.leaving.grace))
+    leaving = state.generation.leaving
+    assert leaving is not None
+    if leaving.deadline is None:
+        leaving.deadline = state.now + leaving.grace
+        if leaving.grace:
+            state.output.add(StopWorkers(_running(state), leaving.grace))
 
 
-def joined_late(c: RunState, worker: Worker) -> None:
+def joined_late(state: State, worker: Worker) -> None:
     """End a rank that has joined after the stop began: by a notice, unless the program ignores them."""
-    seconds = max(0.0, c.stop_until - c.now)
-    if c.leaving is not None and c.leaving.until is None:
-        announce(c, c.leaving.reason, leaves=True, seconds=seconds)
+    seconds = max(0.0, state.run.stop_deadline - state.now)
+    leaving = state.generation.leaving
+    if leaving is not None and leaving.deadline is None:
+        announce(state, leaving.reason, leaves=True, seconds=seconds)
     else:
-        c.command(StopWorkers((worker.id,), seconds))
+        state.output.add(StopWorkers((worker.id,), seconds))
 
 
-def left(c: RunState) -> None:
+def left(state: State) -> None:
     """Record that a rank has left. All ranks have saved by then, so the others get only `LEAVE_SECONDS`."""
-    c.leaving = c.leaving or Leaving("the ranks have left", 0.0)
-    c.leaving.until = c.leaving.until or c.now + LEAVE_SECONDS
+    leaving = state.generation.leaving or state.generation.begin_leaving("the ranks have left", 0.0)
+    leaving.deadline = leaving.deadline or state.now + LEAVE_SECONDS
 
 
-def have_left(c: RunState) -> bool:
+def have_left(state: State) -> bool:
     """Return whether all ranks have left, or had enough time for it."""
-    assert c.leaving is not None
-    if c.leaving.until is None:  # none has left: ranks that have returned have finished the training
+    leaving = state.generation.leaving
+    assert leaving is not None
+    if leaving.deadline is None:  # none has left: ranks that have returned have finished the training
         return False
-    if all(worker.state not in (WorkerState.JOINING, WorkerState.RUNNING) for worker in failures.present_members(c)):
+    if all(worker.state not in (WorkerState.JOINING, WorkerState.RUNNING) for worker in state.members()):
         return True
-    if c.now < c.leaving.until:
-        c.wake(c.leaving.until)
-    return c.now >= c.leaving.until
+    if state.now < leaving.deadline:
+        state.output.wake_at(leaving.deadline)
+    return state.now >= leaving.deadline
 
 
-def _running(c: RunState) -> tuple[int, ...]:
-    return tuple(worker.id for worker in failures.present_members(c) if worker.state is WorkerState.RUNNING)
+def _running(state: State) -> tuple[int, ...]:
+    return tuple(worker.id for worker in state.members() if worker.state is WorkerState.RUNNING)

@@ -19,6 +19,7 @@ To add a kind of failure, add an `EndKind` and its strength in `root_cause.py`. 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -26,12 +27,10 @@ from typing import Any
 
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator import handlers, transitions
-from raylaunch.coordinator.commands import (
-    Command,
-    WakeAt,
-)
+from raylaunch.coordinator.commands import Command, WakeAt
+from raylaunch.coordinator.output import Output
 from raylaunch.coordinator.phase import Phase
-from raylaunch.coordinator.run_state import RunState
+from raylaunch.coordinator.state import State
 from raylaunch.errors import InternalError
 
 
@@ -55,49 +54,46 @@ class Decision:
         return not self.commands and not self.reason and self.before is self.after
 
 
-class Coordinator(RunState):
+class Coordinator(State):
     """Controls a run, or the runs of a launcher. The module's docstring describes how."""
 
-    # -- events ------------------------------------------------------------------------------------------------------
+    #: The time of the last `WakeAt`.
+    _timer = -math.inf
 
     def handle(self, event: e.Event) -> Decision:
         """Process one event. An impossible event raises `InternalError` and changes nothing."""
         self._check(event)
         before = self.phase
         self.now = event.at
-        self._out, self._reasons, self._wake, self.entered = [], [], None, []
-        self.nothing_new = False
+        self.output = output = Output()
         if before is Phase.DONE:
-            self.ignore("the run is over")
+            output.ignore("the run is over")
         else:
             HANDLERS[type(event)](self, event)
-        for _ in range(0 if self.nothing_new else len(Phase)):  # one event leads to each phase at most once
+        for _ in range(0 if output.skips_transitions else len(Phase)):  # one event leads to each phase at most once
             phase = self.phase
             TABLE[phase].decide(self)
             if self.phase is phase:
                 break
-        for phase, following in pairwise((before, *self.entered)):
+        for phase, following in pairwise((before, *output.phases)):
             assert following in TABLE[phase].leads_to, f"phase {following.value!r} can't follow {phase.value!r}"
-        if self.phase is not Phase.DONE and self._wake is not None:
-            asked = self._wake_asked
-            if asked is None or asked <= self.now or asked > self._wake:
-                self._wake_asked = self._wake
-                self._out.append(WakeAt(self._wake))
-        reason = "; ".join(self._reasons)
+        if self.phase is not Phase.DONE and output.timer is not None and not self.now < self._timer <= output.timer:
+            self._timer = output.timer
+            output.add(WakeAt(output.timer))
         return Decision(
-            tuple(self._out),
-            reason,
+            tuple(output.commands),
+            "; ".join(output.reasons),
             before,
             self.phase,
-            self.generation,
-            world_size=len(self.members),
-            restarts=self.restarts,
+            self.generation.number,
+            world_size=len(self.generation.members),
+            restarts=self.run.restarts.total,
         )
 
     def refuse(self, error: InternalError) -> Decision:
         """Return the decision to record for an event that `handle` has refused: no commands, and the reason."""
         reason = f"InternalError, please report it: {error}"
-        return Decision((), reason, self.phase, self.phase, self.generation, refused=True)
+        return Decision((), reason, self.phase, self.phase, self.generation.number, refused=True)
 
     def _check(self, event: e.Event) -> None:
         if type(event) not in TABLE[self.phase].accepts:
@@ -124,7 +120,7 @@ class Row:
     """The events that a phase accepts, its function in `transitions.py`, and the phases that may follow it."""
 
     accepts: frozenset[type[e.Event]]
-    decide: Callable[[RunState], None]
+    decide: Callable[[State], None]
     leads_to: frozenset[Phase]
 
 
@@ -138,7 +134,7 @@ TABLE: dict[Phase, Row] = {
     Phase.HELD: Row(
         _ANY_FACT | {e.RunRequested}, transitions.held, frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.DONE})
     ),
-    Phase.RENDEZVOUS: Row(_ANY_FACT, transitions.gathering, _ENDS | {Phase.FORMING}),
+    Phase.RENDEZVOUS: Row(_ANY_FACT, transitions.rendezvous, _ENDS | {Phase.FORMING}),
     Phase.PINGING: Row(_ANY_FACT, transitions.pinging, _ENDS | {Phase.RENDEZVOUS}),
     Phase.FORMING: Row(
         _ANY_FACT,
@@ -152,7 +148,7 @@ TABLE: dict[Phase, Row] = {
 }
 
 #: The function that records each event. After the end of a run every event is late and ignored.
-HANDLERS: dict[type[e.Event], Callable[[RunState, Any], None]] = {
+HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
     e.HoldRequested: handlers.hold_requested,
     e.RunRequested: handlers.run_requested,
     e.BundlesPlaced: handlers.bundles_placed,

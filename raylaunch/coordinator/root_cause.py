@@ -60,7 +60,7 @@ class EndedRank:
 
 @dataclass(slots=True)
 class Incident:
-    """Failures that belong together, from the first one until the cause is settled."""
+    """Related failures, from the first one until the cause is settled. `failures.py` sets `charged` and `logged`."""
 
     opened_at: float
     generation: int  # the generation that it ended; 0: there was none yet
@@ -77,7 +77,8 @@ class Incident:
     #: Other ranks that had not joined the group before it.
     not_joined: tuple[int, ...] = ()
     settled: bool = False
-    told: str = ""
+    #: The description of the cause that was logged when the generation ended.
+    logged: str = ""
 
     def add(self, worker: int, failure: Failure, now: float) -> None:
         """Add a failure, or replace a worker's known failure by one that explains more."""
@@ -99,6 +100,18 @@ class Incident:
         self.lost_nodes.add(node)
         if lost:
             self.settle_at = min(self.settle_at, now + WINDOW)
+
+    def record_ended(self, members: list[Worker], failed: Worker, now: float) -> None:
+        """Record the ranks of a generation that ends because of `failed`."""
+        if not self.failures and self.generation == failed.generation:
+            self.returned = _ranks_in(members, WorkerState.RETURNED, WorkerState.COLLECTED)
+            self.not_joined = tuple(rank for rank in _ranks_in(members, WorkerState.JOINING) if rank != failed.rank)
+        for member in members:
+            self.members[member.id] = EndedRank(member, member.node, member.state, now)
+
+    def close_window(self, now: float) -> None:
+        """Wait for no further failures."""
+        self.settle_at = now
 
     def suspects(self) -> set[str]:
         """Return the nodes that may be lost: all nodes of the generation, until a cause is known."""
@@ -165,16 +178,60 @@ class Recovered:
         self.cause, self.incident = self.describe(), None
 
 
+@dataclass(slots=True, eq=False)
+class Incidents:
+    """The incidents of one run, and the recoveries from them."""
+
+    newest: Incident | None = None
+    #: Those whose cause isn't settled yet, oldest first.
+    open: list[Incident] = field(default_factory=list)
+    #: Those that have ended a generation since the last one that formed.
+    recovering: list[Incident] = field(default_factory=list)
+    recoveries: list[Recovered] = field(default_factory=list)
+
+    def begin(self, now: float, generation: int) -> Incident:
+        """Open an incident. It stays open for `LONGEST_WINDOW`, unless a failure is added that is a cause by itself."""
+        self.newest = Incident(opened_at=now, generation=generation, settle_at=now + LONGEST_WINDOW)
+        self.open.append(self.newest)
+        return self.newest
+
+    def settle(self, incident: Incident) -> None:
+        """Close an incident: its cause is final."""
+        incident.settled = True
+        self.open.remove(incident)
+        for recovered in self.recoveries:
+            if recovered.incident is incident:
+                recovered.settle()
+
+    def begin_recovery(self, incident: Incident) -> None:
+        """Record that the run restarts because of an incident."""
+        if incident not in self.recovering:
+            self.recovering.append(incident)
+
+    def end_recovery(self, generation: int, world_size: int, now: float) -> float:
+        """Record that a generation has formed. Return the seconds since the first failure before it."""
+        for incident in self.recovering:
+            recovered = Recovered(incident, generation, now - incident.opened_at, world_size, incident.generation)
+            if incident.settled:
+                recovered.settle()
+            self.recoveries.append(recovered)
+        first, self.recovering = self.recovering[0], []
+        return now - first.opened_at
+
+    def suspects(self) -> set[str]:
+        """Return the nodes whose loss may have ended a generation. The actor checks whether they are reachable."""
+        return {node for incident in self.open for node in incident.suspects()}
+
+
+def _ranks_in(members: list[Worker], *states: WorkerState) -> tuple[int, ...]:
+    return tuple(worker.rank for worker in members if worker.state in states and worker.rank is not None)
+
+
 def _with_node_loss(failure: Failure, lost: set[str]) -> Failure:
     """Return the failure, with the ending NODE_LOST if its node is lost and nothing else explains it."""
     if failure.node not in lost or failure.ending.fatal or is_cause(failure.ending):
         return failure
     return replace(failure, ending=Ending(EndKind.NODE_LOST))
-
-
-def open_incident(now: float, generation: int) -> Incident:
-    """Return a new incident. It stays open for `LONGEST_WINDOW` unless a failure is added that is a cause by itself."""
-    return Incident(opened_at=now, generation=generation, settle_at=now + LONGEST_WINDOW)
 
 
 def is_cause(ending: Ending) -> bool:

@@ -11,8 +11,9 @@ from collections import defaultdict
 from dataclasses import dataclass
 
 from raylaunch.coordinator.costs import Costs
+from raylaunch.coordinator.generation import Shortage
 from raylaunch.coordinator.phase import Phase
-from raylaunch.coordinator.run_state import RunState
+from raylaunch.coordinator.state import State
 
 
 class Activity(str, enum.Enum):
@@ -123,72 +124,73 @@ class RunStatus:
     driver_pid: int = 0
 
 
-def status_of(c: RunState, epoch: float) -> RunStatus:
+def status_of(state: State, epoch: float) -> RunStatus:
     """Return a run's status. `epoch`: what to add to the times of events, to get seconds since the epoch."""
-    recovery = c.recoveries[-1] if c.recoveries and c.recoveries[-1].generation == c.generation else None
-    bounds, steps = c.spec.bounds, c.reported
-    begun = c.generation in c.restarts_before  # otherwise it belongs to the launcher's previous run
+    recoveries = state.run.incidents.recoveries
+    recovery = recoveries[-1] if recoveries and recoveries[-1].generation == state.generation.number else None
+    bounds, steps = state.spec.bounds, state.run.progress.last_report
+    begun = state.generation.number >= state.run.first_generation  # otherwise it belongs to the launcher's previous run
     return RunStatus(
-        run=c.spec.run_id,
-        state=_activity(c),
-        ranks=len(c.members),
+        run=state.spec.run_id,
+        state=_activity(state),
+        ranks=len(state.generation.members),
         min_ranks=bounds.min_workers,
         max_ranks=bounds.max_workers,
-        generation=c.generation if begun else 0,
-        formed=c.formed_at + epoch if begun and c.formed_at >= c.promoted_at else 0.0,
+        generation=state.generation.number if begun else 0,
+        formed=0.0 if state.generation.formed_at is None else state.generation.formed_at + epoch,
         cause="" if recovery is None else recovery.describe(),
-        failed=_failed(c),
-        restarts=c.restarts,
-        restarts_used=c.restarts - c.forgiven,
-        max_restarts=c.spec.max_restarts,
+        failed=_failed(state),
+        restarts=state.run.restarts.total,
+        restarts_used=state.run.restarts.used,
+        max_restarts=state.spec.max_restarts,
         step=-1 if steps is None else steps.step,
         step_time=0.0 if steps is None else steps.at + epoch,
-        total_steps=c.total_steps,
+        total_steps=state.run.progress.total_steps,
         steps_per_second=(steps.step - steps.first) / steps.seconds if steps is not None and steps.seconds else 0.0,
-        costs=c.costs,
-        idle=_idle(c),
-        messages=tuple([StatusMessage(at + epoch, text) for at, text in c.told]),
-        nodes=_nodes(c),
-        started=c.requested_at + epoch,
+        costs=state.run.costs(state.now),
+        idle=_idle(state),
+        messages=tuple([StatusMessage(at + epoch, text) for at, text in state.run.messages]),
+        nodes=_nodes(state),
+        started=state.run.requested_at + epoch,
     )
 
 
-def _activity(c: RunState) -> Activity:
-    if c.phase is Phase.RUNNING:
-        return Activity.TRAINING if c.leaving is None else Activity.SAVING
-    if c.phase is Phase.STOPPING:
+def _activity(state: State) -> Activity:
+    if state.phase is Phase.RUNNING:
+        return Activity.TRAINING if state.generation.leaving is None else Activity.SAVING
+    if state.phase is Phase.STOPPING:
         return Activity.STOPPING
-    if c.phase in (Phase.SETTLING, Phase.HELD, Phase.DONE):
+    if state.phase in (Phase.SETTLING, Phase.HELD, Phase.DONE):
         return Activity.FAILED
-    if c.phase is Phase.RENDEZVOUS and c.gathering.short_of == "room":
+    if state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.ROOM:
         return Activity.WAITING
-    earlier = len(c.restarts_before) - (c.phase is Phase.FORMING)
+    earlier = state.generation.number - state.run.first_generation + (state.phase is not Phase.FORMING)
     return Activity.RE_FORMING if earlier else Activity.STARTING
 
 
-def _failed(c: RunState) -> FailedRank | None:
-    if c.incident is None or not c.incident.failures:
+def _failed(state: State) -> FailedRank | None:
+    if state.run.incidents.newest is None or not state.run.incidents.newest.failures:
         return None
-    _, cause = c.incident.cause()
+    _, cause = state.run.incidents.newest.cause()
     return None if cause.rank is None else FailedRank(cause.generation, cause.rank, cause.node)
 
 
-def _idle(c: RunState) -> tuple[IdleRanks, ...]:
+def _idle(state: State) -> tuple[IdleRanks, ...]:
     ranks: dict[tuple[str, bool], list[int]] = defaultdict(list)
     seconds: dict[tuple[str, bool], float] = defaultdict(float)
-    for rank, number in c.members.items():
-        if (report := c.idle.get(number)) is not None:
+    for rank, number in state.generation.members.items():
+        if (report := state.generation.idle.get(number)) is not None:
             place = report.place, report.waits
             ranks[place].append(rank)
-            seconds[place] = max(seconds[place], report.seconds + c.now - report.at)
+            seconds[place] = max(seconds[place], report.seconds + state.now - report.at)
     return tuple([IdleRanks(tuple(ranks[place]), *place, seconds[place]) for place in ranks])
 
 
-def _nodes(c: RunState) -> tuple[NodeRanks, ...]:
+def _nodes(state: State) -> tuple[NodeRanks, ...]:
     """Return the nodes of the live generation. The ranks of a node follow one another."""
     ranks: dict[tuple[str, str], list[int]] = defaultdict(list)
-    for rank, number in c.members.items():
-        worker = c.cluster.workers.get(number)
+    for rank, number in state.generation.members.items():
+        worker = state.cluster.workers.get(number)
         if worker is not None:
             ranks[worker.node, worker.host].append(rank)
     return tuple([NodeRanks(*where, some[0], len(some)) for where, some in ranks.items()])

@@ -10,14 +10,15 @@ from __future__ import annotations
 from raylaunch.coordinator import exclusion, failures, formation, leaving
 from raylaunch.coordinator.cluster_state import Bundle, BundleState, WorkerState
 from raylaunch.coordinator.commands import Level
+from raylaunch.coordinator.generation import PlannedChange
 from raylaunch.coordinator.phase import Phase
-from raylaunch.coordinator.run_state import PlannedChange, RunState
+from raylaunch.coordinator.state import NodeConstraints, State
 from raylaunch.errors import short_id
 
 #: Spares start this many seconds after a generation has formed, so that they don't slow down its first steps.
 SPARES_AFTER_SECONDS = 0.3
 #: How long a ready new node waits for others that are starting, in seconds: one change then takes in all of them.
-TOGETHER_SECONDS = 2.0
+BATCH_SECONDS = 2.0
 #: How many bundles above the minimum are requested at a time: enough for a new node, without overloading Ray.
 GROWTH_AT_ONCE = 16
 
@@ -25,265 +26,280 @@ GROWTH_AT_ONCE = 16
 # -- growth ----------------------------------------------------------------------------------------------------------
 
 
-def ask_for_growth(c: RunState) -> None:
+def request_growth(state: State) -> None:
     """Request the minimum again if its group is gone; otherwise request bundles above the minimum, or withdraw them.
 
     Pending bundles take freed resources from other jobs' groups and from the run's own minimum (Ray 2.60). So growth is
     withdrawn while any of those wait.
     """
-    _release_doubled(c)
-    if _is_complete(c):
+    _release_doubled(state)
+    if _is_complete(state):
         return
-    exclusion.review(c)
-    _release_unused(c)
-    cluster, bounds, gathering = c.cluster, c.spec.bounds, c.gathering
-    if gathering.ask_at is not None and c.now >= gathering.ask_at:
-        gathering.ask_at = None
-        needed = {node.id for node in exclusion.left_out(c)}  # perhaps there is no room without them
-        c.request_group(bounds.min_units, minimum=True, avoid=tuple(n for n in _nodes_to_avoid(c) if n not in needed))
-    if gathering.ask_at is not None:
-        c.wake(gathering.ask_at)
-    nodes = _nodes_for_growth(c) if cluster.moved else c.growth_nodes
-    wanted = c.phase in (Phase.RENDEZVOUS, Phase.HELD) or c.spec.grow
-    blocked = cluster.minimum_pending or gathering.ask_at is not None or c.others_waiting or not wanted
-    pending = cluster.asked - cluster.reserved - cluster.minimum_pending
-    if pending and (blocked or nodes != c.growth_nodes):  # Ray can't change the allowed nodes of a group
-        c.release_groups([g for g in cluster.groups.values() if not g.minimum and not g.bundles[0].placed])
+    exclusion.review(state)
+    _release_unused(state)
+    cluster, bounds, placement = state.cluster, state.spec.bounds, state.placement
+    if placement.retry_at is not None and state.now >= placement.retry_at:
+        placement.schedule_retry(None)
+        needed = {node.id for node in exclusion.excluded(state)}  # perhaps there is no room without them
+        state.request_group(
+            bounds.min_units, minimum=True, avoid=tuple(n for n in _nodes_to_avoid(state) if n not in needed)
+        )
+    if placement.retry_at is not None:
+        state.output.wake_at(placement.retry_at)
+    nodes = _nodes_for_growth(state) if cluster.moved else placement.growth_nodes
+    wanted = state.phase in (Phase.RENDEZVOUS, Phase.HELD) or state.spec.grow
+    blocked = cluster.minimum_pending or placement.retry_at is not None or placement.others_waiting or not wanted
+    pending = cluster.requested - cluster.reserved - cluster.minimum_pending
+    if pending and (blocked or nodes != placement.growth_nodes):  # Ray can't change the allowed nodes of a group
+        state.release_groups([g for g in cluster.groups.values() if not g.minimum and not g.bundles[0].placed])
         pending = 0
-    c.growth_nodes, cluster.moved = nodes, False
-    at_once = 1 if c.spec.placement_strategy == "STRICT_SPREAD" else GROWTH_AT_ONCE
-    room = min(bounds.max_units - cluster.asked + exclusion.replaceable(c), at_once - pending)
+    placement.constrain_growth(nodes)
+    cluster.clear_moved()
+    at_once = 1 if state.spec.placement_strategy == "STRICT_SPREAD" else GROWTH_AT_ONCE
+    room = min(bounds.max_units - cluster.requested + exclusion.replaceable(state), at_once - pending)
     if blocked or room <= 0:
         return
     avoid, only = nodes
     for _ in range(room):
-        c.request_group(1, minimum=False, avoid=avoid, only=only)
-    c.gathering.last_growth_asked = c.now
+        state.request_group(1, minimum=False, avoid=avoid, only=only)
+    state.rendezvous.record_growth_request(state.now)
 
 
-def _is_complete(c: RunState) -> bool:
+def _is_complete(state: State) -> bool:
     """Return whether the run has all bundles that it may have, on usable nodes. This is the usual case."""
-    cluster = c.cluster
-    changing = cluster.moved or cluster.draining or cluster.unhealthy or c.gathering.ask_at is not None
-    return not changing and cluster.reserved == cluster.asked == c.spec.bounds.max_units
+    cluster = state.cluster
+    changing = cluster.moved or cluster.draining or cluster.unhealthy or state.placement.retry_at is not None
+    return not changing and cluster.reserved == cluster.requested == state.spec.bounds.max_units
 
 
-def tell_what_blocks(c: RunState) -> None:
+def log_blocked_growth(state: State) -> None:
     """Tell the user why the run stays smaller than it could be."""
-    if c.others_waiting and c.spec.grow and c.world_size < c.spec.bounds.max_workers:
-        c.tell(f"the run doesn't grow while other placement groups wait for resources: {', '.join(c.others[:8])}")
+    if (
+        state.placement.others_waiting
+        and state.spec.grow
+        and state.generation.world_size < state.spec.bounds.max_workers
+    ):
+        others = ", ".join(state.placement.other_groups[:8])
+        state.log(f"the run doesn't grow while other placement groups wait for resources: {others}")
 
 
-def _nodes_for_growth(c: RunState) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _nodes_for_growth(state: State) -> NodeConstraints:
     """Return the nodes that new bundles must avoid, and the only nodes that they may use (empty: any)."""
-    used = [node.id for node in c.cluster.nodes.values() if node.bundles and not node.lost]
-    one_per_node = c.spec.placement_strategy == "STRICT_SPREAD"
-    avoid = tuple(sorted({*_nodes_to_avoid(c), *(used if one_per_node else ())}))
-    return avoid, tuple(sorted(used)) if c.spec.placement_strategy == "STRICT_PACK" else ()
+    used = [node.id for node in state.cluster.nodes.values() if node.bundles and not node.lost]
+    one_per_node = state.spec.placement_strategy == "STRICT_SPREAD"
+    avoid = tuple(sorted({*_nodes_to_avoid(state), *(used if one_per_node else ())}))
+    return avoid, tuple(sorted(used)) if state.spec.placement_strategy == "STRICT_PACK" else ()
 
 
-def _release_unused(c: RunState) -> None:
+def _release_unused(state: State) -> None:
     """Release unused growth bundles on unhealthy nodes, and on draining nodes, which can end sooner then."""
-    if not c.cluster.draining and not c.cluster.unhealthy:
+    if not state.cluster.draining and not state.cluster.unhealthy:
         return
-    nodes = [c.cluster.nodes[node] for node in sorted(c.cluster.draining | c.cluster.unhealthy)]
+    nodes = [state.cluster.nodes[node] for node in sorted(state.cluster.draining | state.cluster.unhealthy)]
     bundles = [bundle for node in nodes for bundle in node.bundles.values()]
-    c.release_groups([bundle.group for bundle in bundles if not bundle.group.minimum and not bundle.occupied])
+    state.release_groups([bundle.group for bundle in bundles if not bundle.group.minimum and not bundle.occupied])
 
 
-def _release_doubled(c: RunState) -> None:
+def _release_doubled(state: State) -> None:
     """With STRICT_SPREAD, release unused growth bundles on nodes that have another bundle.
 
     Ray may place a lost bundle of the minimum again on a node that already has a growth bundle.
     """
-    if c.spec.placement_strategy != "STRICT_SPREAD":
+    if state.spec.placement_strategy != "STRICT_SPREAD":
         return
-    growth = [group for group in c.cluster.groups.values() if not group.minimum and group.bundles[0].placed]
-    c.release_groups(
+    growth = [group for group in state.cluster.groups.values() if not group.minimum and group.bundles[0].placed]
+    state.release_groups(
         [
             group
             for group in growth
-            if len(c.cluster.nodes[group.bundles[0].node].bundles) > 1 and not group.bundles[0].occupied
+            if len(state.cluster.nodes[group.bundles[0].node].bundles) > 1 and not group.bundles[0].occupied
         ]
     )
 
 
-def _nodes_to_avoid(c: RunState) -> tuple[str, ...]:
+def _nodes_to_avoid(state: State) -> tuple[str, ...]:
     """Return the nodes that must not be used, because they are draining or unhealthy."""
-    return tuple(sorted(n.id for n in c.cluster.nodes.values() if not n.lost and (n.unhealthy or n.draining)))
+    return tuple(sorted(n.id for n in state.cluster.nodes.values() if not n.lost and (n.unhealthy or n.draining)))
 
 
 # -- planned changes -------------------------------------------------------------------------------------------------
 
 
-def decide(c: RunState) -> None:
+def decide(state: State) -> None:
     """Plan a change of the running group, wait for its spares, or ask the ranks to leave."""
-    if c.collected:  # ranks that have finished aren't started again
-        c.plan = None
-        return _save_before_losses(c)
-    if c.plan is None:
-        draining = _reason_to_leave(c)
-        reason = draining or _reason_to_grow(c)
+    generation, plan = state.generation, state.generation.plan
+    if generation.collected:  # ranks that have finished aren't started again
+        generation.plan_change(None)
+        return _save_before_losses(state)
+    if plan is None:
+        draining = _reason_to_leave(state)
+        reason = draining or _reason_to_grow(state)
         if not reason:
-            return _save_before_losses(c)
-        c.because(reason)
-        if c.spec.spares:
-            _fill(c)
-        left = _until_drained(c) if draining else None
-        patience = c.spec.timeouts.start if left is None else min(left / 2, c.spec.timeouts.start)
-        c.plan = PlannedChange(reason, _warming(c), together=c.now + TOGETHER_SECONDS, latest=c.now + patience)
-    draining = _reason_to_leave(c)
-    if not draining and not _fresh(c):
-        c.plan = None  # its reason no longer applies
-        return _save_before_losses(c)
-    late = c.now >= c.plan.latest
-    if (late or _together(c, c.plan)) and (_warm(c, c.plan) or (late and draining)):
-        leaving.begin(c, c.plan.reason, patient=bool(draining), seconds=_until_drained(c))
+            return _save_before_losses(state)
+        state.output.explain(reason)
+        if state.spec.spares:
+            _fill(state)
+        left = _until_drained(state) if draining else None
+        patience = state.spec.timeouts.start if left is None else min(left / 2, state.spec.timeouts.start)
+        plan = PlannedChange(
+            reason, _warming(state), batch_until=state.now + BATCH_SECONDS, deadline=state.now + patience
+        )
+        generation.plan_change(plan)
+    draining = _reason_to_leave(state)
+    if not draining and not _fresh(state):
+        generation.plan_change(None)  # its reason no longer applies
+        return _save_before_losses(state)
+    late = state.now >= plan.deadline
+    if (late or _batch_is_complete(state, plan)) and (_warm(state, plan) or (late and draining)):
+        leaving.begin(state, plan.reason, graceful=bool(draining), seconds=_until_drained(state))
     elif late:  # spares hang: without them the group would not grow
-        c.kill([c.cluster.workers[worker] for worker in sorted(c.plan.awaited & _warming(c))])
-        c.plan = None
-        decide(c)
+        state.kill([state.cluster.workers[worker] for worker in sorted(plan.awaited & _warming(state))])
+        generation.plan_change(None)
+        decide(state)
     else:
-        c.wake(c.plan.latest)
+        state.output.wake_at(plan.deadline)
     return None
 
 
-def _until_drained(c: RunState) -> float | None:
+def _until_drained(state: State) -> float | None:
     """Return how many seconds the first draining node with ranks has left, or None if that isn't known."""
-    nodes = [c.cluster.nodes[node] for node in c.cluster.draining]
+    nodes = [state.cluster.nodes[node] for node in state.cluster.draining]
     ends = [node.ends_at for node in nodes if any(bundle.occupied for bundle in node.bundles.values())]
     known = [at for at in ends if at is not None]
-    return max(0.0, min(known) - c.now) if known else None
+    return max(0.0, min(known) - state.now) if known else None
 
 
-def _fresh(c: RunState) -> int:
+def _fresh(state: State) -> int:
     """Return the number of unused bundles whose workers are ready or starting."""
-    return c.cluster.unoccupied[BundleState.USABLE] + c.cluster.unoccupied[BundleState.COMING]
+    return state.cluster.unoccupied[BundleState.USABLE] + state.cluster.unoccupied[BundleState.COMING]
 
 
-def _reason_to_grow(c: RunState) -> str:
-    if not c.spec.grow or not c.cluster.unoccupied[BundleState.USABLE]:
+def _reason_to_grow(state: State) -> str:
+    if not state.spec.grow or not state.cluster.unoccupied[BundleState.USABLE]:
         return ""
-    if _next_size(c) <= c.world_size // c.spec.bounds.unit:
+    if _next_size(state) <= state.generation.world_size // state.spec.bounds.unit:
         return ""
-    if c.highest_step >= 0 and (c.reported is None or c.reported.generation != c.generation):
+    report = state.run.progress.last_report
+    if state.run.progress.highest_step >= 0 and (report is None or report.generation != state.generation.number):
         return ""  # the ranks still load their checkpoint, and would not see a notice
-    old_enough = c.formed_at + c.spec.timeouts.min_generation_age
-    if c.now < old_enough:
-        c.wake(old_enough)
+    assert state.generation.formed_at is not None, "only a running generation grows"
+    old_enough = state.generation.formed_at + state.spec.timeouts.min_generation_age
+    if state.now < old_enough:
+        state.output.wake_at(old_enough)
         return ""
     return "new slots are free"
 
 
-def _reason_to_leave(c: RunState) -> str:
+def _reason_to_leave(state: State) -> str:
     """Return which draining nodes to leave, or ''. The run leaves them only if the minimum remains."""
-    if not c.cluster.draining:
+    if not state.cluster.draining:
         return ""
-    nodes = [c.cluster.nodes[node] for node in sorted(c.cluster.draining)]
+    nodes = [state.cluster.nodes[node] for node in sorted(state.cluster.draining)]
     draining = [node for node in nodes if any(bundle.occupied for bundle in node.bundles.values())]
     if not draining:
         return ""
     leaving = sum(bundle.occupied for node in draining for bundle in node.bundles.values())
-    staying = c.world_size // c.spec.bounds.unit - leaving
-    if staying + c.cluster.unoccupied[BundleState.USABLE] < c.spec.bounds.min_units:
+    staying = state.generation.world_size // state.spec.bounds.unit - leaving
+    if staying + state.cluster.unoccupied[BundleState.USABLE] < state.spec.bounds.min_units:
         return ""
     return f"node {', '.join(short_id(node.id) for node in draining)} is being drained"
 
 
-def _stays(c: RunState, bundle: Bundle) -> bool:
-    node = c.cluster.nodes[bundle.node]
+def _stays(state: State, bundle: Bundle) -> bool:
+    node = state.cluster.nodes[bundle.node]
     return not (node.draining or node.lost or node.unhealthy)
 
 
-def _next_size(c: RunState) -> int:
+def _next_size(state: State) -> int:
     """Return how many bundles the next generation would have. On suspect nodes, only those with ready spares count."""
     staying = sum(
         bundle.occupied
-        and _stays(c, bundle)
-        and (bundle.state is BundleState.USABLE or not c.cluster.nodes[bundle.node].suspect)
-        for bundle in c.cluster.bundles()
+        and _stays(state, bundle)
+        and (bundle.state is BundleState.USABLE or not state.cluster.nodes[bundle.node].suspect)
+        for bundle in state.cluster.bundles()
     )
-    return min(staying + c.cluster.unoccupied[BundleState.USABLE], c.spec.bounds.max_units)
+    return min(staying + state.cluster.unoccupied[BundleState.USABLE], state.spec.bounds.max_units)
 
 
-def _together(c: RunState, plan: PlannedChange) -> bool:
-    """Return whether all new bundles are ready, or have had `TOGETHER_SECONDS` to get ready."""
-    if not c.cluster.unoccupied[BundleState.COMING]:
+def _batch_is_complete(state: State, plan: PlannedChange) -> bool:
+    """Return whether all new bundles are ready, or have had `BATCH_SECONDS` to get ready."""
+    if not state.cluster.unoccupied[BundleState.COMING]:
         return True
-    if c.now < plan.together:
-        c.wake(plan.together)
-    return c.now >= plan.together
+    if state.now < plan.batch_until:
+        state.output.wake_at(plan.batch_until)
+    return state.now >= plan.batch_until
 
 
-def _warming(c: RunState) -> set[int]:
+def _warming(state: State) -> set[int]:
     """Return the ids of spares that are starting in occupied slots."""
     starting = (WorkerState.STARTING, WorkerState.WARMING)
-    return {w.id for w in c.cluster.workers.values() if w.state in starting and w.slot.member is not None}
+    return {w.id for w in state.cluster.workers.values() if w.state in starting and w.slot.member is not None}
 
 
-def _warm(c: RunState, plan: PlannedChange) -> bool:
+def _warm(state: State, plan: PlannedChange) -> bool:
     """Return whether none of the spares that the plan waits for is still starting."""
     while plan.awaited:
-        worker = c.cluster.workers.get(next(iter(plan.awaited)))
+        worker = state.cluster.workers.get(next(iter(plan.awaited)))
         starting = worker is not None and worker.state in (WorkerState.STARTING, WorkerState.WARMING)
-        if worker is not None and starting and worker.slot.bundle.placed and _stays(c, worker.slot.bundle):
+        if worker is not None and starting and worker.slot.bundle.placed and _stays(state, worker.slot.bundle):
             return False
         plan.awaited.pop()
     return True
 
 
-def _save_before_losses(c: RunState) -> None:
+def _save_before_losses(state: State) -> None:
     """Tell the ranks to save and continue, if the run can't leave a node that is being drained.
 
     They save at once, and again `timeouts.stop` before the node's end. Programs that ignore notices get SIGTERM then.
     """
-    for node in [c.cluster.nodes[node] for node in sorted(c.cluster.draining)]:
+    for node in [state.cluster.nodes[node] for node in sorted(state.cluster.draining)]:
         if not any(bundle.occupied for bundle in node.bundles.values()):
             continue
         saves, reason = 1, f"node {short_id(node.id)} is being drained"
-        if node.ends_at is not None and c.now < (last := node.ends_at - c.spec.timeouts.stop):
-            c.wake(last)
+        if node.ends_at is not None and state.now < (last := node.ends_at - state.spec.timeouts.stop):
+            state.output.wake_at(last)
         elif node.ends_at is not None:
-            if c.ignores_notices and not c.collected:
-                return leaving.begin(c, reason, patient=True, seconds=_until_drained(c))
+            if state.generation.ignores_notices and not state.generation.collected:
+                return leaving.begin(state, reason, graceful=True, seconds=_until_drained(state))
             saves = 2
         if node.saves < saves:
             node.saves = saves
-            leaving.announce(c, reason, leaves=False, seconds=_until_drained(c))
+            leaving.announce(state, reason, leaves=False, seconds=_until_drained(state))
     return None
 
 
-def carry_out(c: RunState) -> None:
+def carry_out(state: State) -> None:
     """End the generation, whose ranks have left, and form the next one."""
-    assert c.leaving is not None
-    before, reason, expected = c.world_size, c.leaving.reason, _next_size(c)
-    failures.end_generation(c)
-    c.tell(f"generation {c.generation} ({before} workers) ended in order to re-form: {reason}", Level.WARNING)
-    formation.begin(c)
-    c.gathering.expected = expected
+    assert state.generation.leaving is not None
+    before, reason, expected = state.generation.world_size, state.generation.leaving.reason, _next_size(state)
+    failures.end_generation(state)
+    state.log(
+        f"generation {state.generation.number} ({before} workers) ended in order to re-form: {reason}", Level.WARNING
+    )
+    formation.begin(state, expected=expected)
 
 
 # -- spares ----------------------------------------------------------------------------------------------------------
 
 
-def replenish_spares(c: RunState) -> None:
+def replenish_spares(state: State) -> None:
     """Start spares for the next failure, once per generation."""
-    if c.spares_due is None:
+    if state.generation.spares_due_at is None:
         return
-    if c.now < c.spares_due:
-        c.wake(c.spares_due)
+    if state.now < state.generation.spares_due_at:
+        state.output.wake_at(state.generation.spares_due_at)
         return
-    c.spares_due = None
-    _fill(c)
+    state.generation.schedule_spares(None)
+    _fill(state)
 
 
-def _fill(c: RunState) -> None:
+def _fill(state: State) -> None:
     """Start spares in occupied slots that have none, up to each node's limit."""
-    for node in c.cluster.nodes.values():
+    for node in state.cluster.nodes.values():
         slots = [slot for bundle in node.bundles.values() for slot in bundle.slots]
-        limit = c.spec.spares if c.spec.spares >= 0 else len(slots)
+        limit = state.spec.spares if state.spec.spares >= 0 else len(slots)
         allowed = limit - sum(slot.spare is not None for slot in slots)
         for slot in slots:
-            if allowed > 0 and slot.spare is None and slot.member is not None and _stays(c, slot.bundle):
-                c.start_worker(slot)
+            if allowed > 0 and slot.spare is None and slot.member is not None and _stays(state, slot.bundle):
+                state.start_worker(slot)
                 allowed -= 1

@@ -79,7 +79,7 @@ class DriverLoop:
         #: The commands that don't involve Ray. The executor carries out the others.
         self._own_commands: dict[type[do.Command], Callable[[Any], None]] = {
             do.WakeAt: self._wake_at,
-            do.Tell: self._tell,
+            do.Log: self._log,
             do.Finish: self._finished,
         }
         self._inbox: list[e.Event] = []
@@ -333,14 +333,14 @@ class DriverLoop:
     def _tick(self) -> None:
         self.post(e.Tick(time.monotonic()))
 
-    def _tell(self, command: do.Tell) -> None:
+    def _log(self, command: do.Log) -> None:
         level = logging.WARNING if command.level is do.Level.WARNING else logging.INFO
         if command.shortage:
-            self._background.start(self._tell_shortage(level, command.text))
+            self._background.start(self._log_shortage(level, command.text))
         else:
             logger.log(level, "%s", command.text)
 
-    async def _tell_shortage(self, level: int, text: str) -> None:
+    async def _log_shortage(self, level: int, text: str) -> None:
         logger.log(level, "%s\n%s", text, await self._describe_shortage())
 
     async def _describe_shortage(self) -> str:

@@ -135,7 +135,7 @@ class Story:
 
     def join(self) -> Decision:
         """Let all ranks of the newest generation join."""
-        for rank in range(self.coordinator.world_size):
+        for rank in range(self.coordinator.generation.world_size):
             self.send(e.WorkerJoined, self.rank(rank), self.generation)
         return self.decisions[-1]
 
@@ -167,7 +167,7 @@ class Story:
 
     def succeed(self) -> c.Finish:
         """Let every rank return."""
-        for rank in range(self.coordinator.world_size):
+        for rank in range(self.coordinator.generation.world_size):
             worker, generation = self.rank(rank), self.generation
             self.send(e.WorkerReturned, worker, generation)
             self.send(e.ResultCollected, worker, generation)
@@ -196,7 +196,7 @@ class Story:
 
     @property
     def generation(self) -> int:
-        return self.coordinator.generation
+        return self.coordinator.generation.number
 
     @property
     def finish(self) -> c.Finish:
@@ -221,9 +221,9 @@ class Story:
         """Return the workers killed since the last `mark`."""
         return {worker for command in self.new(c.KillWorkers) for worker in command.workers}
 
-    def told(self) -> str:
+    def logged(self) -> str:
         """Return all messages to the user."""
-        return "\n".join(command.text for command in self.all(c.Tell))
+        return "\n".join(command.text for command in self.all(c.Log))
 
     def rank(self, rank: int) -> int:
         """Return the worker that holds a rank of the newest generation."""

@@ -45,6 +45,6 @@ def test_every_run_ends_with_its_costs(end):
     else:
         story.send(e.StopRequested, "Ctrl-C")
         story.wait(60)
-    assert "1 recovery cost" in story.all(c.Tell)[-1].text
+    assert "1 recovery cost" in story.all(c.Log)[-1].text
     if end != "success":  # `raylaunch status` still says why
         assert {"failure": "no such column", "stop": "Ctrl-C"}[end] in status_of(story.coordinator, 0).messages[-1].text

@@ -56,7 +56,7 @@ def test_an_elastic_launcher_grows_between_its_runs():
     story.place(growth.group, "c")
     story.start()
     story.request()
-    assert story.coordinator.world_size == 3
+    assert story.coordinator.generation.world_size == 3
 
 
 # -- one run after the other -----------------------------------------------------------------------------------------
@@ -123,7 +123,7 @@ def test_an_open_cause_is_settled_between_the_runs():
     story.succeed()
     story.lose(old, Ending(EndKind.OUT_OF_MEMORY), after=0.01)
     story.wait(5)
-    assert "out of memory" in story.told()
+    assert "out of memory" in story.logged()
 
 
 # -- failures of one run ---------------------------------------------------------------------------------------------
@@ -387,4 +387,4 @@ def test_late_steps_belong_to_the_earlier_run():
     story.succeed()
     story.request()
     story.send(e.StepReached, 5001, 1)
-    assert story.coordinator.highest_step == -1
+    assert story.coordinator.run.progress.highest_step == -1

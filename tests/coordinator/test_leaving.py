@@ -7,9 +7,9 @@ from story_driver import CLOSED, NODE_LOST, RAISED, SIGKILL, Story
 
 from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
-from raylaunch.coordinator import leaving
 from raylaunch.coordinator.commands import Outcome
 from raylaunch.coordinator.phase import Phase
+from raylaunch.coordinator.run import SAVE_SECONDS
 from raylaunch.errors import Ending, EndKind
 
 SIGTERM = Ending(EndKind.SIGNALED, signal=15)
@@ -65,7 +65,7 @@ def test_one_rank_can_not_delay_the_others():
     story.send(e.WorkerFailed, story.rank(1), 1, RAISED)
     assert story.generation == 1
     story.wait(11)
-    assert (story.generation, story.coordinator.restarts) == (2, 0)
+    assert (story.generation, story.coordinator.run.restarts.total) == (2, 0)
 
 
 def test_other_programs_get_sigterm_before_a_node_goes():
@@ -77,7 +77,7 @@ def test_other_programs_get_sigterm_before_a_node_goes():
     story.lose(members[1], SIGTERM)
     assert story.generation == 1
     story.wait(31)
-    assert (story.generation, story.coordinator.restarts) == (2, 0)
+    assert (story.generation, story.coordinator.run.restarts.total) == (2, 0)
     assert members[2] in story.killed()
 
 
@@ -91,7 +91,7 @@ def test_a_needed_node_is_saved_before():
     story.wait(19)
     assert [notice.leaves for notice in story.new(c.Notify)] == [False, False]
     story.lose(story.rank(1), NODE_LOST)
-    assert story.coordinator.restarts == 0
+    assert story.coordinator.run.restarts.total == 0
 
 
 def test_two_nodes_are_drained_at_once():
@@ -148,14 +148,14 @@ def test_a_failure_before_leaving_is_a_failure():
     story = on_three_nodes(asks=True)
     story.send(e.NodeDraining, "c")
     story.lose(story.rank(0), SIGKILL)
-    assert (story.generation, story.coordinator.restarts) == (2, 1)
+    assert (story.generation, story.coordinator.run.restarts.total) == (2, 1)
 
 
 def test_a_preempted_run_saves_and_goes_on():
     story = Story(2).run("a", "a")
     story.send(e.PreemptionAnnounced, "SIGUSR1")
     assert [notice.leaves for notice in story.new(c.Notify)] == [False]
-    assert "between_steps" in story.told(), "it doesn't ask for notices"
+    assert "between_steps" in story.logged(), "it doesn't ask for notices"
     assert story.phase is Phase.RUNNING
     assert story.succeed().outcome is Outcome.SUCCEEDED
 
@@ -182,7 +182,7 @@ def test_a_request_to_save_outlives_a_failure():
     story.join()
     assert saves(story) == [1, 2]
     story.warm()
-    story.wait(leaving.SAVE_SECONDS)  # they have saved by now
+    story.wait(SAVE_SECONDS)  # they have saved by now
     story.fail(0)
     story.join()
     assert (story.generation, saves(story)) == (3, [])
@@ -207,8 +207,8 @@ def test_a_stop_that_interrupts_a_save_is_told():
     story.send(e.WorkerReturned, story.rank(1), 1, True)
     story.wait(8)
     assert story.finish.outcome is Outcome.STOPPED
-    assert "ranks 0, 2 " in story.told()
-    assert "timeouts.stop=7 " in story.told()
+    assert "ranks 0, 2 " in story.logged()
+    assert "timeouts.stop=7 " in story.logged()
 
 
 @pytest.mark.parametrize("asks", [True, False])
@@ -221,8 +221,8 @@ def test_a_save_that_fails_during_a_stop(asks: bool):
     story.fail(1, CLOSED)
     story.fail(0, RAISED)
     assert story.finish.outcome is Outcome.STOPPED
-    assert (RAISED.message in story.told()) == asks
-    assert CLOSED.message not in story.told()
+    assert (RAISED.message in story.logged()) == asks
+    assert CLOSED.message not in story.logged()
 
 
 def test_the_user_learns_what_blocks_growth():
@@ -232,7 +232,7 @@ def test_the_user_learns_what_blocks_growth():
     story.start()
     story.wait(5)
     story.join()
-    assert "their-group" in story.told()
+    assert "their-group" in story.logged()
 
 
 def test_a_finished_run_is_not_started_over():
@@ -271,4 +271,4 @@ def test_a_node_may_die_while_ranks_leave():
     story.send(e.WorkerReturned, story.rank(0), 1, True)
     story.send(e.NodeLost, "b")
     story.wait(20)
-    assert story.coordinator.restarts == 0
+    assert story.coordinator.run.restarts.total == 0

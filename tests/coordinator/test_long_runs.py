@@ -48,14 +48,14 @@ class LongRun:
             for seconds in (1.0, 40.0):
                 self.now += seconds
                 self.send(e.Tick(self.now))
-            self.send(e.WorkerLost(self.now, self.coordinator.members[0], SIGKILL, killed=False))
+            self.send(e.WorkerLost(self.now, self.coordinator.generation.members[0], SIGKILL, killed=False))
 
 
 def size(coordinator: Coordinator) -> int:
     """Return the size of the state without the list of recoveries, which grows: the result contains it."""
-    recoveries, coordinator.recoveries = coordinator.recoveries, []
+    recoveries, coordinator.run.incidents.recoveries = coordinator.run.incidents.recoveries, []
     state = pickle.dumps(coordinator)
-    coordinator.recoveries = recoveries
+    coordinator.run.incidents.recoveries = recoveries
     return len(state)
 
 
@@ -65,7 +65,7 @@ def test_nothing_grows_with_the_generations(generations: int):
     run.fail(10)
     few = size(run.coordinator)
     run.fail(generations - 10)
-    assert run.coordinator.generation == generations + 1
+    assert run.coordinator.generation.number == generations + 1
     assert size(run.coordinator) <= few + 100
 
 
@@ -74,6 +74,6 @@ def test_a_recovery_has_no_record_per_rank():
     for ranks in (2, 100):
         run = LongRun(ranks)
         run.fail(10)
-        settled = run.coordinator.recoveries[:-1]
+        settled = run.coordinator.run.incidents.recoveries[:-1]
         sizes.append(len(pickle.dumps(settled)))
     assert sizes[1] <= sizes[0] + 100

@@ -246,14 +246,14 @@ class AnyOrder(RuleBasedStateMachine):
 
     @rule()
     def all_ranks_join(self) -> None:
-        for worker in list(self.coordinator.members.values()):
-            self.send(e.WorkerJoined, worker, self.coordinator.generation)
+        for worker in list(self.coordinator.generation.members.values()):
+            self.send(e.WorkerJoined, worker, self.coordinator.generation.number)
 
     @rule()
     def all_ranks_return(self) -> None:
-        for worker in list(self.coordinator.members.values()):
-            self.send(e.WorkerReturned, worker, self.coordinator.generation)
-            self.send(e.ResultCollected, worker, self.coordinator.generation)
+        for worker in list(self.coordinator.generation.members.values()):
+            self.send(e.WorkerReturned, worker, self.coordinator.generation.number)
+            self.send(e.ResultCollected, worker, self.coordinator.generation.number)
 
     @precondition(lambda self: self.workers)
     @rule(data=st.data())

@@ -95,7 +95,7 @@ def test_pauses_grow_while_nothing_moves_on():
     assert max(seconds[:2]) < 0.1  # the first recoveries are as fast as ever
     assert all(least <= took for least, took in zip((0.5, 1, 2, 4, 7.5, 15), seconds[2:], strict=False))
     assert max(seconds) <= 30.1
-    assert "without progress" in story.told()
+    assert "without progress" in story.logged()
 
 
 def test_two_runs_pause_differently():
@@ -152,7 +152,7 @@ def test_a_node_that_fails_twice_is_excluded_temporarily():
         fail_on(story, "b")
         recover(story, after=2)
     assert nodes(story) == ["a", "c"]
-    assert "node b" in story.told()
+    assert "node b" in story.logged()
     replacement = story.all(c.RequestBundles)[-1]
     assert (replacement.minimum, replacement.avoid_nodes) == (False, ("b",))
     story.wait(HALF_AN_HOUR - 60)
@@ -221,7 +221,7 @@ def test_a_node_that_the_minimum_needs_returns():
         fail_on(story, "b")
         assert recover(story, after=2) < 5
     assert nodes(story) == ["a", "b"]
-    assert "used again" in story.told()
+    assert "used again" in story.logged()
 
 
 def test_a_launchers_next_run_starts_with_all_nodes():
@@ -255,7 +255,7 @@ def test_an_unhealthy_node_is_left_out():
     story.fail(nodes(story).index("b"), NO_LOGS)
     recover(story)
     assert nodes(story) == ["a", "c"]
-    assert NO_LOGS.message in story.told()
+    assert NO_LOGS.message in story.logged()
 
 
 def test_a_late_explanation_leaves_a_node_out():
@@ -325,7 +325,7 @@ def test_a_failed_check_excludes_the_node():
     story.send(e.WorkerFailed, start.worker, 0, BAD)
     recover(story)
     assert nodes(story) == ["a", "c"]
-    assert "GPU 3 computes wrong results" in story.told()
+    assert "GPU 3 computes wrong results" in story.logged()
     story.wait(100 * HALF_AN_HOUR)
     story.mark()
     fail_on(story, "c")

@@ -21,6 +21,7 @@ from raylaunch.coordinator import events as e
 from raylaunch.coordinator import exclusion
 from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.phase import Phase
+from raylaunch.options import RunSpec
 
 CHUNK = 250
 CHUNKS = range(0, 1_500, CHUNK)
@@ -325,17 +326,17 @@ class FreeRestarts(Mutant):
     """Charges nothing for failures."""
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
-        self.restarts = 0
+        self.run.restarts.total = 0
         return list(decision.commands)
 
 
 class SharedBudget(Mutant):
     """Charges a run for the failures of the one before."""
 
-    def forget_run(self) -> None:
-        restarts = getattr(self, "restarts", 0)
-        super().forget_run()
-        self.restarts = restarts
+    def begin_run(self, spec: RunSpec) -> None:
+        restarts = self.run.restarts.total
+        super().begin_run(spec)
+        self.run.restarts.total = restarts
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
         return list(decision.commands)
@@ -388,7 +389,7 @@ class RepeatedHangs(Mutant):
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
         if decision.after is not Phase.NEW:
-            self.hung_at = set()
+            self.run.hangs.positions.clear()
         return list(decision.commands)
 
 
@@ -397,7 +398,7 @@ class ChargedChanges(Mutant):
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
         if decision.before is Phase.RUNNING and "in order to re-form" in decision.reason:
-            self.restarts += 1
+            self.run.restarts.charge()
         return list(decision.commands)
 
 
@@ -407,7 +408,7 @@ class IgnoredSteps(Mutant):
     seeds = range(479, 10_000)  # few find it
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
-        self.forgiven = 0
+        self.run.restarts.before_progress = 0
         return list(decision.commands)
 
 
@@ -495,8 +496,8 @@ class StaleMessage(Mutant):
     """Ends the new generation after a message from an old one."""
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
-        late = isinstance(event, e.WorkerFailed) and 0 < event.generation < self.generation
-        live = tuple(self.members.values()) if late and decision.after is Phase.RUNNING else ()
+        late = isinstance(event, e.WorkerFailed) and 0 < event.generation < self.generation.number
+        live = tuple(self.generation.members.values()) if late and decision.after is Phase.RUNNING else ()
         return [*decision.commands, *([c.KillWorkers(live)] if live else [])]
 
 
@@ -505,7 +506,7 @@ class CommandsAfterEnd(Mutant):
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
         over = decision.before is Phase.DONE
-        return [*decision.commands, *([c.Tell("still here")] if over else [])]
+        return [*decision.commands, *([c.Log("still here")] if over else [])]
 
 
 class HiddenState(Mutant):
@@ -519,7 +520,7 @@ class HiddenState(Mutant):
         self.own_text = str(self.instances[0])
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
-        return [replace(x, text=x.text + self.own_text) if isinstance(x, c.Tell) else x for x in decision.commands]
+        return [replace(x, text=x.text + self.own_text) if isinstance(x, c.Log) else x for x in decision.commands]
 
 
 class CrashOnDrain(Mutant):

@@ -31,9 +31,9 @@ def test_only_a_slow_start_is_reported():
     story = Story(2, spares=0)
     story.place(1, "a", "b")
     story.wait(9)
-    assert not story.all(c.Tell)
+    assert not story.all(c.Log)
     story.wait(2)
-    (told,) = story.all(c.Tell)
+    (told,) = story.all(c.Log)
     assert told.text.startswith("starting 2 processes on 2 nodes")
 
 
@@ -46,7 +46,7 @@ def test_a_node_that_cannot_start_workers_gets_time(ending: Ending):
     story.wait(60)
     story.start()
     assert story.phase is Phase.FORMING
-    assert story.coordinator.restarts == 1
+    assert story.coordinator.run.restarts.total == 1
 
 
 def test_failed_starts_end_a_run_in_the_end():
@@ -117,7 +117,7 @@ def test_a_hanging_spare_is_replaced_in_time(held: bool):
     assert story.killed() == {hanging}
     (start,) = story.new(c.StartWorker)
     assert start.bundle == story.starts[hanging].bundle
-    assert story.coordinator.restarts == 0
+    assert story.coordinator.run.restarts.total == 0
 
 
 def test_a_spare_in_a_lost_bundle_may_wait():

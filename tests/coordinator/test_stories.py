@@ -109,7 +109,7 @@ def test_last_call_waits_for_slots_above_the_minimum():
     assert story.phase is Phase.RENDEZVOUS
     story.wait(0.2)
     assert story.phase is Phase.FORMING
-    assert story.coordinator.world_size == 2
+    assert story.coordinator.generation.world_size == 2
 
 
 def test_all_slots_ready_needs_no_last_call():
@@ -118,7 +118,7 @@ def test_all_slots_ready_needs_no_last_call():
     story.place(2, "c")
     story.start()
     assert story.phase is Phase.FORMING
-    assert story.coordinator.world_size == 3
+    assert story.coordinator.generation.world_size == 3
 
 
 def test_growth_is_requested_after_the_minimum():
@@ -142,8 +142,8 @@ def test_a_killed_rank_is_replaced_by_a_spare():
     assert [story.rank(0), story.rank(1)] == spares
     assert story.assignment(0).restart_count == 1
     story.join()
-    assert "rank 1" in story.told()
-    assert "SIGKILL" in story.told()
+    assert "rank 1" in story.logged()
+    assert "SIGKILL" in story.logged()
     finish = story.succeed()
     assert finish.restarts == 1
     assert [(r.generation, r.world_size) for r in finish.recoveries] == [(2, 2)]
@@ -214,7 +214,7 @@ def test_a_dead_spare_is_replaced_while_running():
     story.wait(1)
     (start,) = story.new(c.StartWorker)
     assert (start.group, start.bundle) == (1, 0)
-    assert (story.phase, story.generation, story.coordinator.restarts) == (Phase.RUNNING, 1, 0)
+    assert (story.phase, story.generation, story.coordinator.run.restarts.total) == (Phase.RUNNING, 1, 0)
 
 
 def test_a_failed_start_is_repeated():
@@ -255,7 +255,7 @@ def test_hanging_starts_are_replaced_and_charged():
     assert story.phase is Phase.RENDEZVOUS
     story.wait(1)
     assert story.phase is Phase.RENDEZVOUS
-    assert story.coordinator.restarts == 1
+    assert story.coordinator.run.restarts.total == 1
     story.wait(25)
     assert story.finish.outcome is Outcome.FAILED
     assert "timeouts.start" in story.finish.reason
@@ -282,7 +282,7 @@ def test_a_group_that_never_forms_is_given_up():
     story.start()
     story.send(e.WorkerJoined, story.rank(0), 1)
     story.wait(31)
-    assert "rank 1" in story.told()
+    assert "rank 1" in story.logged()
     story.start()
     assert (story.phase, story.generation) == (Phase.FORMING, 2)
 
@@ -489,7 +489,7 @@ def test_a_later_failure_explains_no_earlier_end():
     story.lose(story.rank(1), KILLED)
     story.lose(story.rank(1), SIGKILL)
     story.wait(4)
-    assert "generation 1 ended because" not in story.told()
+    assert "generation 1 ended because" not in story.logged()
 
 
 def test_two_nodes_lost_at_once_are_one_recovery():
@@ -529,11 +529,11 @@ def test_a_lost_node_shrinks_an_elastic_run():
     story.wait(0.2)
     assert story.phase is Phase.FORMING
     assert story.now - before < 0.7
-    assert story.coordinator.world_size == 2
+    assert story.coordinator.generation.world_size == 2
     story.join()
     story.lose(3, NODE_LOST, after=1.0)
     story.wait(5)
-    assert "node c was lost" in story.told()
+    assert "node c was lost" in story.logged()
     assert story.succeed().restarts == 1
 
 
@@ -554,7 +554,7 @@ def test_a_node_lost_under_nccl_costs_one_restart(first: Ending):
     story.join()
     story.send(e.NodeLost, "b", after=1.5)
     story.wait(1)
-    assert "node b was lost with rank 1" in story.told()
+    assert "node b was lost with rank 1" in story.logged()
     assert story.succeed().restarts == 1
 
 
@@ -584,13 +584,13 @@ def test_a_spare_that_answers_late_joins_by_growth():
     story.fail(0, CLOSED)
     story.answer(story.spare_of(0), story.spare_of(1))
     story.wait(0.2)
-    assert story.coordinator.world_size == 2
+    assert story.coordinator.generation.world_size == 2
     story.join()
     story.answer(late)
     for _ in range(4):
         story.wait(5)
         story.start()
-    assert story.coordinator.world_size == 3
+    assert story.coordinator.generation.world_size == 3
     assert story.generation == 3
 
 
@@ -604,7 +604,7 @@ def test_rank_0_stays_on_its_node_until_that_is_replaced():
     story.start()
     story.start()
     story.wait(3)
-    assert story.coordinator.world_size == 2
+    assert story.coordinator.generation.world_size == 2
     assert [node for node, *_ in story.ranks()] == ["b", "a"]
     story.join()
     story.lose(story.rank(1))
@@ -628,7 +628,7 @@ def test_below_the_minimum_a_run_waits_for_room():
     del story.where[1, 1]
     story.wait(20)
     assert story.phase is Phase.RENDEZVOUS
-    assert "waiting for room" in story.told()
+    assert "waiting for room" in story.logged()
     story.move(1, 1, "c")
     story.start()
     story.join()
@@ -712,8 +712,8 @@ def test_a_cluster_without_room_ends_the_run():
 def test_a_small_cluster_is_reported_at_once(growth, timeouts, longest):
     story = Story(4, timeouts=timeouts, exclude_nodes=["gpu-12"])
     story.send(e.ClusterMeasured, 2, False, growth, after=0.5)
-    assert "too small for 4 workers" in story.told()
-    assert "exclude_nodes" in story.told(), "the reason may be there"
+    assert "too small for 4 workers" in story.logged()
+    assert "exclude_nodes" in story.logged(), "the reason may be there"
     story.wait(longest / 2)
     assert story.phase is Phase.RENDEZVOUS
     story.wait(longest / 2)
@@ -770,7 +770,7 @@ def test_a_lost_unit_of_growth_is_requested_again():
     story.start()
     story.wait(3)
     story.join()
-    assert story.coordinator.world_size == 1
+    assert story.coordinator.generation.world_size == 1
     assert [r.minimum for r in story.new(c.RequestBundles)] == [False]
 
 
@@ -802,7 +802,7 @@ def test_a_new_node_is_taken_in_free():
     story.wait(20)
     grown(story)
     story.wait(3)
-    assert (story.generation, story.coordinator.world_size) == (2, 3)
+    assert (story.generation, story.coordinator.generation.world_size) == (2, 3)
     story.join()
     finish = story.succeed()
     assert (finish.restarts, finish.recoveries) == (0, ())
@@ -816,7 +816,7 @@ def test_growth_first_warms_every_slot():
     story.start()
     story.wait(3)
     assert story.phase is Phase.FORMING
-    assert story.coordinator.world_size == 3
+    assert story.coordinator.generation.world_size == 3
 
 
 def test_a_hanging_spare_is_replaced_before_growth():
@@ -829,7 +829,7 @@ def test_a_hanging_spare_is_replaced_before_growth():
     story.wait(story.spec.timeouts.min_generation_age + story.spec.timeouts.start)
     assert (story.phase, story.generation, story.killed()) == (Phase.RUNNING, 1, {hanging})
     story.start()
-    assert (story.phase, story.coordinator.world_size) == (Phase.FORMING, 3)
+    assert (story.phase, story.coordinator.generation.world_size) == (Phase.FORMING, 3)
 
 
 def test_growth_without_spares_waits_for_emptied_slots():
@@ -841,7 +841,7 @@ def test_growth_without_spares_waits_for_emptied_slots():
     story.wait(1)
     story.start()
     story.wait(3)
-    assert (story.generation, story.coordinator.world_size) == (2, 4)
+    assert (story.generation, story.coordinator.generation.world_size) == (2, 4)
 
 
 def two_units_placed(story: Story) -> tuple[int, int]:
@@ -861,7 +861,7 @@ def test_nodes_that_join_together_are_taken_in_together():
     story.wait(1.9)
     assert (story.phase, story.generation) == (Phase.RUNNING, 1)
     story.start(other)
-    assert (story.phase, story.generation, story.coordinator.world_size) == (Phase.FORMING, 2, 4)
+    assert (story.phase, story.generation, story.coordinator.generation.world_size) == (Phase.FORMING, 2, 4)
 
 
 @pytest.mark.parametrize("last_call", [0.0, 1.0])
@@ -873,7 +873,7 @@ def test_a_slow_new_node_delays_little(last_call: float):
     story.wait(1.99)
     assert (story.phase, story.generation) == (Phase.RUNNING, 1)
     story.wait(0.02 + last_call)
-    assert (story.phase, story.generation, story.coordinator.world_size) == (Phase.FORMING, 2, 3)
+    assert (story.phase, story.generation, story.coordinator.generation.world_size) == (Phase.FORMING, 2, 3)
 
 
 def test_growth_waits_until_the_generation_is_old_enough():
@@ -899,7 +899,7 @@ def test_growth_waits_for_the_first_step():
     assert story.generation == 2
     story.send(e.StepReached, 90, 2)
     story.wait(1)
-    assert story.coordinator.world_size == 3
+    assert story.coordinator.generation.world_size == 3
 
 
 def test_growth_may_use_a_node_again():
@@ -928,7 +928,7 @@ def test_without_growth_a_run_keeps_its_size():
     story.send(e.OthersWaiting, True)
     story.send(e.OthersWaiting, False)
     story.wait(60)
-    assert (story.generation, story.coordinator.world_size) == (1, 2)
+    assert (story.generation, story.coordinator.generation.world_size) == (1, 2)
     assert not story.new(c.RequestBundles)
 
 
@@ -940,7 +940,7 @@ def test_a_failed_unit_of_growth_disturbs_nothing():
     story.start(worker, get_ready=False)
     story.lose(worker)
     story.wait(30)
-    assert (story.phase, story.generation, story.coordinator.restarts) == (Phase.RUNNING, 1, 0)
+    assert (story.phase, story.generation, story.coordinator.run.restarts.total) == (Phase.RUNNING, 1, 0)
 
 
 def test_a_draining_node_is_left_early():
@@ -955,7 +955,7 @@ def test_a_draining_node_is_left_early():
     assert [node for node, *_ in story.ranks()] == ["a", "b"]
     story.join()
     assert 2 in [group for release in story.all(c.ReleaseBundles) for group in release.groups]  # so the node can end
-    assert "spot instance reclaimed" in story.told()
+    assert "spot instance reclaimed" in story.logged()
     assert story.succeed().restarts == 0
 
 
@@ -1017,7 +1017,7 @@ def test_an_unreachable_node_is_given_up():
     story.send(e.NodeUnreachable, "b", 8.0, after=8)
     assert story.phase is Phase.RUNNING
     story.send(e.NodeUnreachable, "b", 10.0, after=2)
-    assert not story.coordinator.members
+    assert not story.coordinator.generation.members
     assert story.killed() >= {old, spares[1]}
     story.answer(spares[0])
     story.join()
@@ -1071,12 +1071,12 @@ def test_missed_heartbeats_are_fatal_only_after_the_timeout():
     story = Story(2, timeouts={"unresponsive": 60}).run("a", "b").warm()
     story.send(e.HeartbeatMissed, story.rank(1), 10.0)
     assert story.phase is Phase.RUNNING
-    assert "rank 1" in story.told()
+    assert "rank 1" in story.logged()
     spares = story.spare_of(0), story.spare_of(1)
     story.send(e.HeartbeatMissed, story.rank(1), 61.0, after=50)
     assert story.phase is Phase.PINGING
     story.answer(*spares)
-    assert "unresponsive" in story.told()
+    assert "unresponsive" in story.logged()
     assert story.generation == 2
 
 
@@ -1120,8 +1120,8 @@ def test_a_generation_hangs_when_all_ranks_are_idle():
     assert story.phase is Phase.RUNNING, "rank 1 works"
     idle(story, 1, "load (data.py:12)", waits=False)
     assert story.generation == 2
-    assert "rank 1 " in story.told()
-    assert "load (data.py:12)" in story.told()
+    assert "rank 1 " in story.logged()
+    assert "load (data.py:12)" in story.logged()
     (kept,) = story.all(c.KeepStacks)
     assert (kept.generation, "load (data.py:12) stack" in kept.text) == (1, True)
 
@@ -1134,7 +1134,7 @@ def test_ranks_that_wait_for_their_gpus_are_busy():
             idle(story, rank, f"train (train.py:{rank})", waits=False, busy=True, seconds=seconds)
         idle(story, 3, "load (data.py:12)", waits=False, seconds=seconds)
     assert story.generation == 2
-    assert "rank 3 in load (data.py:12)" in story.told()
+    assert "rank 3 in load (data.py:12)" in story.logged()
 
 
 @pytest.mark.parametrize(
@@ -1177,7 +1177,7 @@ def test_no_two_generations_are_ended_at_one_step():
             story.start()
             story.join()
         assert story.generation == before + ends
-    assert story.told().count("left alone") == 1
+    assert story.logged().count("left alone") == 1
 
 
 def test_a_hang_after_progress_is_a_new_one():
@@ -1196,7 +1196,7 @@ def test_the_rank_in_another_collective_is_the_cause():
     story = Story(3).run("a", "b", "c").warm()
     for rank in range(3):
         idle(story, rank, "barrier (train.py:7)" if rank == 2 else "all_reduce (train.py:40)", waits=True)
-    assert "rank 2 " in story.told()
+    assert "rank 2 " in story.logged()
 
 
 def test_ranks_hang_that_wait_for_a_returned_one():
@@ -1251,10 +1251,10 @@ def test_a_lost_nodes_worker_is_fenced():
     keeper = story.spare_of(0)
     story.lose(story.rank(1), NODE_LOST)
     assert story.phase is Phase.PINGING
-    assert not story.coordinator.members
+    assert not story.coordinator.generation.members
     story.answer(keeper)
     story.wait(0.2)
-    assert [story.rank(rank) for rank in range(story.coordinator.world_size)] == [keeper]
+    assert [story.rank(rank) for rank in range(story.coordinator.generation.world_size)] == [keeper]
 
 
 def test_a_return_may_overtake_its_joining():
@@ -1296,7 +1296,7 @@ def test_a_returning_bundle_replaces_growth_on_its_node():
     story.wait(3)
     story.start()
     story.join()
-    assert story.coordinator.world_size == 2
+    assert story.coordinator.generation.world_size == 2
     story.warm()
     spare = story.spare_of(1)
     story.send(e.NodeLost, "a")
@@ -1310,7 +1310,7 @@ def test_a_returning_bundle_replaces_growth_on_its_node():
     story.wait(3)
     story.start()
     story.join()
-    assert story.coordinator.world_size == 1
+    assert story.coordinator.generation.world_size == 1
     assert [release.groups for release in story.new(c.ReleaseBundles)] == [(growth.group,)]
     (again,) = story.new(c.RequestBundles)
     assert again.avoid_nodes == ("b",)
@@ -1432,7 +1432,7 @@ def test_a_spare_that_keeps_dying_is_replaced_slowly():
         for spare in spares:
             story.lose(spare)
     assert len(story.all(c.StartWorker)) < 15
-    assert story.coordinator.restarts == 0
+    assert story.coordinator.run.restarts.total == 0
 
 
 def test_ranks_that_share_gpus_are_spread():

@@ -63,7 +63,7 @@ class FakeCluster:
             c.KillWorkers: self._kill,
             c.KeepStacks: lambda _: None,
             c.WakeAt: self._wake_at,
-            c.Tell: lambda _: None,
+            c.Log: lambda _: None,
             c.Finish: lambda _: None,
         }
         for slots in schedule.nodes:

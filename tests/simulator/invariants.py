@@ -25,14 +25,15 @@ def check(coordinator: Coordinator) -> None:
     # Bundles of the minimum on unhealthy nodes stay reserved, and others are requested in their place.
     spare = spec.bounds.min_units if any(node.unhealthy or node.exclusions for node in cluster.nodes.values()) else 0
     allowed = spec.bounds.max_units + spare
-    assert cluster.asked <= allowed, f"{cluster.asked} bundles asked for, {allowed} allowed"
+    assert cluster.requested <= allowed, f"{cluster.requested} bundles asked for, {allowed} allowed"
     minimum = [group for group in cluster.groups.values() if group.minimum]
     assert len(minimum) <= 1, "two groups hold the minimum"
-    assert spec.max_restarts < 0 or coordinator.restarts - coordinator.forgiven <= spec.max_restarts, (
-        "the budget is overdrawn"
-    )
-    assert phase is Phase.PINGING or not coordinator.unanswered, "a ping is open outside its phase"
-    assert phase is not Phase.SETTLING or coordinator.incident is not None, "there is no incident to settle"
+    assert (
+        spec.max_restarts < 0
+        or coordinator.run.restarts.total - coordinator.run.restarts.before_progress <= spec.max_restarts
+    ), "the budget is overdrawn"
+    assert phase is Phase.PINGING or not coordinator.pings.unanswered, "a ping is open outside its phase"
+    assert phase is not Phase.SETTLING or coordinator.run.incidents.newest is not None, "there is no incident to settle"
     if phase is Phase.DONE:
         assert not cluster.groups, f"groups {sorted(cluster.groups)} are held after the end"
     if phase is Phase.HELD:
@@ -96,7 +97,7 @@ def _check_workers(coordinator: Coordinator) -> None:
             assert worker.node, f"worker {number} is ready on no node"
             assert worker.port, f"worker {number} is ready without a store"
         if worker.state in MEMBER_STATES:
-            assert coordinator.members.get(worker.rank if worker.rank is not None else -1) == number, (
+            assert coordinator.generation.members.get(worker.rank if worker.rank is not None else -1) == number, (
                 f"worker {number} holds rank {worker.rank} of no live generation"
             )
 
@@ -111,24 +112,28 @@ def _check_held(cluster: ClusterState) -> None:
 
 
 def _check_members(coordinator: Coordinator) -> None:
-    members, workers = coordinator.members, coordinator.cluster.workers
+    members, workers = coordinator.generation.members, coordinator.cluster.workers
     if coordinator.phase not in LIVE_PHASES:
-        assert not members, f"generation {coordinator.generation} is live in phase {coordinator.phase.value}"
+        assert not members, f"generation {coordinator.generation.number} is live in phase {coordinator.phase.value}"
         return
-    assert sorted(members) == list(range(coordinator.world_size)), (
-        f"ranks {sorted(members)} of {coordinator.world_size}"
+    assert sorted(members) == list(range(coordinator.generation.world_size)), (
+        f"ranks {sorted(members)} of {coordinator.generation.world_size}"
     )
-    assert coordinator.is_current(coordinator.generation), "the newest generation is fenced in a live phase"
-    assert not coordinator.is_current(coordinator.generation - 1), "an old generation is not fenced"
-    if coordinator.phase is Phase.STOPPING or coordinator.ranks_end:
+    assert coordinator.is_current(coordinator.generation.number), "the newest generation is fenced in a live phase"
+    assert not coordinator.is_current(coordinator.generation.number - 1), "an old generation is not fenced"
+    if coordinator.phase is Phase.STOPPING or coordinator.generation.exiting:
         return
     states = [workers[worker].state if worker in workers else WorkerState.GONE for worker in members.values()]
     # Ranks that have delivered their values may end.
     states = [WorkerState.COLLECTED if state in (WorkerState.DYING, WorkerState.GONE) else state for state in states]
     assert all(state in MEMBER_STATES for state in states), f"the live generation has members that are {states}"
     joined = sum(state is not WorkerState.JOINING for state in states)
-    assert joined == coordinator.joined, f"{joined} have joined, {coordinator.joined} were counted"
+    assert joined == coordinator.generation.joined, (
+        f"{joined} have joined, {coordinator.generation.joined} were counted"
+    )
     collected = sum(state is WorkerState.COLLECTED for state in states)
-    assert collected == coordinator.collected, f"{collected} results are there, {coordinator.collected} were counted"
+    assert collected == coordinator.generation.collected, (
+        f"{collected} results are there, {coordinator.generation.collected} were counted"
+    )
     if coordinator.phase is Phase.RUNNING:
-        assert joined == coordinator.world_size, "running, but not all have joined"
+        assert joined == coordinator.generation.world_size, "running, but not all have joined"

@@ -86,7 +86,7 @@ class SimulationResult:
 
     def story(self) -> list[str]:
         """Return the run, one line per event."""
-        return [tell_step(step) for step in self.trace]
+        return [describe_step(step) for step in self.trace]
 
 
 def simulate(
@@ -107,7 +107,7 @@ def simulate(
     raise SimulationFailed(message)
 
 
-def tell_step(step: Step) -> str:
+def describe_step(step: Step) -> str:
     """Return one event and its decision as a line."""
     event, decision = step
     commands = ", ".join(_short(command) for command in decision.commands) or "-"
@@ -211,7 +211,7 @@ class _Run:
             return
         machine, bounds = self.coordinator, self.schedule.spec.bounds
         self.fired_when_requested = len(self.faults.fired)
-        warm = machine.cluster.bundle_states[BundleState.USABLE] == bounds.max_units and not machine.ping_owed
+        warm = machine.cluster.bundle_states[BundleState.USABLE] == bounds.max_units and not machine.pings.needed
         allowed = self.schedule.runs[number].max_restarts
         spec = replace(self.schedule.spec, run_id=f"simulated-{number + 1}", max_restarts=allowed)
         self._handle(e.RunRequested(self.cluster.clock.now, spec))
@@ -238,12 +238,12 @@ class _Run:
             assert alone, f"more than one unit on a node: {dict(sizes)}"
 
     def _handle(self, event: e.Event) -> None:
-        before, restarts = self.coordinator.generation, self.coordinator.restarts
+        before, restarts = self.coordinator.generation.number, self.coordinator.run.restarts.total
         planned = self.coordinator.phase is Phase.RUNNING and (
-            self.coordinator.ranks_end or not isinstance(event, _FAILURES)
+            self.coordinator.generation.exiting or not isinstance(event, _FAILURES)
         )
         decision = self.coordinator.handle(event)
-        assert not planned or self.coordinator.restarts == restarts, "a planned change uses up a restart"
+        assert not planned or self.coordinator.run.restarts.total == restarts, "a planned change uses up a restart"
         self.steps.append((event, decision))
         for command in decision.commands:
             self.cluster.carry_out(command)
@@ -263,7 +263,7 @@ class _Run:
         # A start that hangs is charged each time it is tried, and a frozen node makes them all hang.
         self.hung_starts += "timeouts.start" in decision.reason
         charged = sum([finish.restarts for finish in self.finishes])  # no failure is charged to two runs
-        charged += self.coordinator.restarts if self.witness.running else 0
+        charged += self.coordinator.run.restarts.total if self.witness.running else 0
         if charged:
             explained = self.faults.harm + self.hung_starts
             assert charged <= explained, f"{charged} restarts were charged, but the faults so far explain {explained}"
@@ -276,24 +276,34 @@ class _Run:
         self.faults.on_phase(phase.name)
 
     def _members(self) -> list[FakeWorker]:
-        return [self.cluster.workers[worker] for worker in self.coordinator.members.values()]
+        return [self.cluster.workers[worker] for worker in self.coordinator.generation.members.values()]
 
     def _watch_growth(self) -> None:
         """Check that a run that is smaller than allowed grows soon after there is room."""
         machine, spec, now = self.coordinator, self.schedule.spec, self.cluster.clock.now
-        wanting = machine.phase is Phase.RUNNING and spec.grow and machine.world_size < spec.bounds.max_workers
+        wanting = (
+            machine.phase is Phase.RUNNING and spec.grow and machine.generation.world_size < spec.bounds.max_workers
+        )
         # Ray brings lost bundles of the minimum back all or none, and growth waits for them.
         wanting = wanting and not machine.cluster.minimum_pending and not machine.cluster.unhealthy
-        wanting = wanting and not machine.collected  # ranks that have finished aren't started again
-        if machine.highest_step >= 0:  # ranks that make no steps yet are left alone
-            wanting = wanting and machine.reported is not None and machine.reported.generation == machine.generation
-        if machine.leaving is not None:  # the ranks have notice, but can leave only after their step
+        wanting = wanting and not machine.generation.collected  # ranks that have finished aren't started again
+        if machine.run.progress.highest_step >= 0:  # ranks that make no steps yet are left alone
+            wanting = (
+                wanting
+                and machine.run.progress.last_report is not None
+                and machine.run.progress.last_report.generation == machine.generation.number
+            )
+        if machine.generation.leaving is not None:  # the ranks have notice, but can leave only after their step
             wanting = wanting and not any(worker.hung for worker in self._members())
         placement = self.cluster.placement
-        if not wanting or placement.others_told or placement.units() <= machine.world_size // spec.bounds.unit:
+        if (
+            not wanting
+            or placement.others_told
+            or placement.units() <= machine.generation.world_size // spec.bounds.unit
+        ):
             self.could_grow_since = None
-        elif self.could_grow_since is None or self.could_grow_since[1] != machine.generation:
-            self.could_grow_since = now, machine.generation
+        elif self.could_grow_since is None or self.could_grow_since[1] != machine.generation.number:
+            self.could_grow_since = now, machine.generation.number
         elif not any(fault.kind in _SPOILS_GROWTH for fault in self.faults.fired):
             patience = spec.timeouts.min_generation_age + spec.timeouts.start + 2 * spec.timeouts.unresponsive + 10
             seconds = now - self.could_grow_since[0]
@@ -308,7 +318,7 @@ class _Run:
         # A slot without a spare starts its worker after that, and the coordinator can't know that this start will fail.
         surprised = self.cluster.bad_starts != self.bad_starts
         if outgrown and not (silent or surprised) and count == happened:
-            world = self.coordinator.world_size
+            world = self.coordinator.generation.world_size
             # With one unit per node, a lost bundle that Ray brings back on a node of growth replaces the growth there.
             replaced = self.schedule.spec.placement_strategy == "STRICT_SPREAD" and world == outgrown
             assert world > outgrown or replaced, f"a generation of {outgrown} was ended in order to grow to {world}"
@@ -331,7 +341,7 @@ class _Run:
         if finish.outcome is Outcome.FAILED:
             assert self.faults.harm, "failed, but nothing had happened"
         if finish.outcome is Outcome.NO_ROOM:
-            assert not exclusion.left_out(self.coordinator), "the minimum can't be held, and a node is left out"
+            assert not exclusion.excluded(self.coordinator), "the minimum can't be held, and a node is left out"
         impatient = self.schedule.spec.timeouts.longest_placement < 2 and kinds & _DOUBTS
         blocked = kinds & _BLOCKS or (self.schedule.spec.health_check and "bad_node" in kinds)
         if finish.outcome is Outcome.NO_ROOM and not blocked and not impatient:
@@ -351,7 +361,7 @@ class _Run:
     def _judge_causes(self, finish: Finish, *, knowable: bool) -> None:
         """Check that no consequence is reported where the cause could be known, and never our own kill."""
         # A generation that fails while it forms may belong to the incident of the one before.
-        ended = [(one.ended, one.cause) for one in self.coordinator.recoveries]
+        ended = [(one.ended, one.cause) for one in self.coordinator.run.incidents.recoveries]
         if finish.root_cause is not None:
             ended.append((finish.root_cause.generation, finish.root_cause.describe()))
         for number, told in ended:
@@ -380,7 +390,9 @@ class _Run:
         ]
         groups = [f"{g.id}: {g.nodes}" for g in self.cluster.placement.groups.values()]
         machine = self.coordinator
-        state = f"phase {machine.phase.name}, generation {machine.generation}, members {machine.members}"
+        state = (
+            f"phase {machine.phase.name}, generation {machine.generation.number}, members {machine.generation.members}"
+        )
         return f"{state}; workers {{{', '.join(workers)}}}; groups {{{', '.join(groups)}}}"
 
 
@@ -405,7 +417,7 @@ def _shrunk(seed: int, schedule: Schedule, factory: Callable[[], Coordinator], b
         f"spec: {schedule.spec}",
         f"nodes: {schedule.nodes}",
         f"the last {min(SHOWN, len(broken.steps))} of {len(broken.steps)} events:",
-        *(tell_step(step) for step in broken.steps[-SHOWN:]),
+        *(describe_step(step) for step in broken.steps[-SHOWN:]),
     ]
     return "\n".join(lines)
 

@@ -65,7 +65,7 @@ class Witness:
     restarts: int = 0
     #: The highest step that was reached, and the restarts before that.
     highest_step: int = -1
-    forgiven: int = 0
+    restarts_before_progress: int = 0
     #: The generation that has reached it.
     furthest: int = 0
     #: Where the live generation's idle ranks are, and where generations were ended because all were idle.
@@ -94,7 +94,11 @@ class Witness:
         late = self._is_late(event)
         self._take_in(event)
         if isinstance(event, e.StepReached) and self.running and event.step > self.highest_step:
-            self.highest_step, self.forgiven, self.furthest = event.step, self.restarts, event.generation
+            self.highest_step, self.restarts_before_progress, self.furthest = (
+                event.step,
+                self.restarts,
+                event.generation,
+            )
             if event.generation > self.hung_in:
                 self.hung_at = set()
         self._watch_growth(event, decision)
@@ -109,7 +113,7 @@ class Witness:
         for command in decision.commands:
             ended = not (self.running or self.held or isinstance(event, e.ReleaseRequested))
             assert not ended, f"a command after the end: {command}"
-            assert not late or isinstance(command, (c.Tell, c.WakeAt)), f"{event} is late, and led to {command}"
+            assert not late or isinstance(command, (c.Log, c.WakeAt)), f"{event} is late, and led to {command}"
             getattr(self, f"_see_{type(command).__name__}")(command, event)
         promoted = [command for command in decision.commands if isinstance(command, c.Promote)]
         assert bool(promoted) == (decision.generation > self.generation), (
@@ -212,7 +216,7 @@ class Witness:
         """Begin a run with fresh counters."""
         self.spec, self.running, self.finish = spec, True, None
         self.restarts, self.outgrown, self.owed, self.stop_requested = 0, 0, False, False
-        self.highest_step, self.forgiven, self.hung_at = -1, 0, set()
+        self.highest_step, self.restarts_before_progress, self.hung_at = -1, 0, set()
 
     def _take_in_worker(self, event: e.Event, seen: _Seen) -> None:
         if isinstance(event, e.WorkerStarted):
@@ -308,7 +312,7 @@ class Witness:
         assert command.at > event.at - 1e-6, f"{command} lies in the past at {event.at}"
         self.wake = command.at
 
-    def _see_Tell(self, command: c.Tell, _: e.Event) -> None:
+    def _see_Log(self, command: c.Log, _: e.Event) -> None:
         assert command.text.strip(), "an empty sentence"
 
     def _see_Finish(self, command: c.Finish, _: e.Event) -> None:
@@ -342,7 +346,7 @@ class Witness:
 
     def _see_budget(self, restarts: int) -> None:
         assert self.spec is not None
-        assert self.spec.max_restarts < 0 or restarts - self.forgiven <= self.spec.max_restarts, (
+        assert self.spec.max_restarts < 0 or restarts - self.restarts_before_progress <= self.spec.max_restarts, (
             "the budget is overdrawn"
         )
 

@@ -1,0 +1,175 @@
+"""State that lasts for one run. A launcher creates a new `Run` for each of its runs."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass, field
+
+from raylaunch.coordinator.commands import Outcome
+from raylaunch.coordinator.costs import Costs, StepCount
+from raylaunch.coordinator.events import StepReached
+from raylaunch.coordinator.root_cause import Incidents
+
+#: A generation that fails within this many seconds of a save request may not have saved, so the next one is asked too.
+SAVE_SECONDS = 600.0
+
+
+@dataclass(slots=True, eq=False)
+class Progress:
+    """How far training has got, and what has failed since it last advanced."""
+
+    #: -1: the program has reported no step.
+    highest_step: int = -1
+    total_steps: int = 0
+    #: The newest report. After a restart its step may be lower than `highest_step`.
+    last_report: StepReached | None = None
+    steps: StepCount = field(default_factory=StepCount)
+    advanced_at: float = -math.inf
+    #: The number of consecutive generations that have failed without progress.
+    failures_without_progress: int = 0
+    #: The node of each root cause since `advanced_at`.
+    blamed_nodes: list[str] = field(default_factory=list)
+
+    def record(self, report: StepReached, *, current: bool) -> bool:
+        """Record a report, and return whether it has a new highest step. `current`: it is of the newest generation."""
+        if current:
+            self.last_report = report
+        self.steps.reached(report, self.highest_step)
+        if report.step <= self.highest_step:
+            return False
+        self.highest_step, self.total_steps = report.step, report.total
+        return True
+
+    def advance(self, now: float) -> None:
+        """Record progress, which clears the failure counts."""
+        self.advanced_at, self.failures_without_progress, self.blamed_nodes = now, 0, []
+
+    def count_failure(self, promoted_at: float) -> None:
+        """Count a failed generation, unless training has advanced since its ranks were promoted."""
+        if self.advanced_at <= promoted_at:
+            self.failures_without_progress += 1
+
+    def blame(self, node: str) -> int:
+        """Count a root cause against a node, and return its count."""
+        self.blamed_nodes.append(node)
+        return self.blamed_nodes.count(node)
+
+    def clear_blame(self, node: str) -> None:
+        """Reset a node's count."""
+        self.blamed_nodes = [other for other in self.blamed_nodes if other != node]
+
+
+@dataclass(slots=True, eq=False)
+class Restarts:
+    """Counts restarts. Only those since the last progress count against `max_restarts`."""
+
+    total: int = 0
+    #: `total` at the start of the generation that reached the highest step.
+    before_progress: int = 0
+    #: `total` at the start of each of the last three generations: a step may be reported after its generation ended.
+    _at_start: dict[int, int] = field(default_factory=dict)
+
+    @property
+    def used(self) -> int:
+        """The number of restarts that count against `max_restarts`."""
+        return self.total - self.before_progress
+
+    def charge(self) -> None:
+        """Count a restart."""
+        self.total += 1
+
+    def begin_generation(self, generation: int) -> None:
+        """Record the count at the start of a generation."""
+        self._at_start[generation] = self.total
+        self._at_start.pop(generation - 3, None)
+
+    def record_progress(self, generation: int) -> None:
+        """Stop counting the restarts before a generation that has reached a new highest step."""
+        self.before_progress = self._at_start.get(generation, self.before_progress)
+
+
+@dataclass(slots=True, eq=False)
+class HangHistory:
+    """Where generations were restarted for hanging since the last progress."""
+
+    #: Each position is the last reported step and the number of steps counted after it.
+    positions: set[tuple[int, int]] = field(default_factory=set)
+    _last_generation: int = 0
+
+    def add(self, position: tuple[int, int], generation: int) -> None:
+        """Record that a generation is restarted because it hangs at this position."""
+        self.positions.add(position)
+        self._last_generation = generation
+
+    def record_progress(self, generation: int) -> None:
+        """Clear the history if a generation after the last hang has reached a new highest step."""
+        if generation > self._last_generation:
+            self.positions.clear()
+
+
+@dataclass(slots=True, eq=False)
+class SaveRequest:
+    """A request that the ranks save a checkpoint and continue."""
+
+    reason: str
+    expires_at: float = math.inf
+
+    def deliver(self, now: float) -> bool:
+        """Return whether the live generation should get the request. It expires `SAVE_SECONDS` after the first one."""
+        self.expires_at = min(self.expires_at, now + SAVE_SECONDS)
+        return now < self.expires_at
+
+
+@dataclass(slots=True, eq=False)
+class Run:
+    """One run, from its request to `Finish`."""
+
+    requested_at: float = 0.0
+    #: The number of its first generation. In a launcher, the numbers continue from run to run.
+    first_generation: int = 1
+    progress: Progress = field(default_factory=Progress)
+    restarts: Restarts = field(default_factory=Restarts)
+    incidents: Incidents = field(default_factory=Incidents)
+    hangs: HangHistory = field(default_factory=HangHistory)
+    save_request: SaveRequest | None = None
+    #: The newest log messages with their times, for the run's status.
+    messages: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=10))
+    #: Why and how the run ends, once that is decided.
+    end_reason: str = ""
+    outcome: Outcome = Outcome.FAILED
+    #: When the ranks of a stopped run are killed.
+    stop_deadline: float = 0.0
+
+    def record_step(self, report: StepReached, *, current: bool) -> None:
+        """Record a reported step. `current`: it is of the newest generation."""
+        if self.progress.record(report, current=current):
+            self.restarts.record_progress(report.generation)
+            self.hangs.record_progress(report.generation)
+            self.advance(report.at)
+
+    def advance(self, now: float) -> None:
+        """Record that training has made progress."""
+        self.progress.advance(now)
+        self.outcome = Outcome.FAILED  # a late report refutes NO_PROGRESS, although the run still fails
+
+    def request_save(self, reason: str) -> None:
+        """Record that the ranks should save a checkpoint."""
+        self.save_request = SaveRequest(reason)
+
+    def stop(self, reason: str, deadline: float) -> None:
+        """Record that the run is being stopped."""
+        self.end_reason, self.stop_deadline = reason, deadline
+
+    def fail(self, reason: str, outcome: Outcome) -> None:
+        """Record that the run fails, and why no restart follows."""
+        self.end_reason, self.outcome = reason, outcome
+
+    def costs(self, now: float) -> Costs:
+        """Return what the run has cost so far."""
+        seconds, steps, recoveries = now - self.requested_at, self.progress.steps, self.incidents.recoveries
+        lost: dict[int, float] = {}  # one generation may follow several incidents
+        for one in recoveries:
+            lost[one.generation] = max(one.seconds, lost.get(one.generation, 0.0))
+        goodput = min(1.0, steps.productive / seconds) if self.progress.highest_step >= 0 and seconds else None
+        return Costs(seconds, len(recoveries), sum(lost.values()), steps.repeated, goodput)
