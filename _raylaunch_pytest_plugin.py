@@ -43,13 +43,13 @@ def raylaunch_cluster_factory(_raylaunch_keeper: ClusterKeeper) -> Iterator[Call
     """
     taken = False
 
-    def make(**wanted: Any) -> LocalCluster:
+    def make(**arguments: Any) -> LocalCluster:
         nonlocal taken
         if taken:
             pytest.fail(
                 "raylaunch_cluster_factory: a test has one cluster, and this test already has it", pytrace=False
             )
-        cluster = _raylaunch_keeper.take(wanted)
+        cluster = _raylaunch_keeper.take(arguments)
         taken = True
         return cluster
 

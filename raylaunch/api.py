@@ -68,7 +68,7 @@ def run(arguments: RunArguments) -> RunResult:
         The return values by rank, and information about the run.
 
     Raises:
-        ConfigError: an argument can't work. Nothing was started.
+        ConfigError: an argument is invalid. Nothing was started.
         NoProgressError: `no_progress` generations in a row have failed without progress.
         RunStoppedError: `raylaunch stop` has stopped the run.
         RunFailedError: the run failed. The error is also an instance of the type of the exception that `train_fn`
@@ -105,7 +105,7 @@ class Launcher:
         """Check the arguments. Nothing starts before the with block.
 
         Raises:
-            ConfigError: an argument can't work.
+            ConfigError: an argument is invalid.
         """
         self.name: str = plain(arguments.name or random_id())
         self._options = arguments
@@ -131,7 +131,7 @@ class Launcher:
     def submit(self, call: RunOptions) -> futures.Future[RunResult]:
         """Start a run as `run` does, but return a future of its result at once.
 
-        Runs are carried out in the order of their submission. The future's `cancel` withdraws a run that hasn't begun.
+        Runs are executed in the order of their submission. The future's `cancel` withdraws a run that hasn't begun.
         Leaving the with block waits for all runs. If an exception leaves the block, the current run is stopped, and the
         others fail with `LauncherClosedError`.
         """

@@ -1,8 +1,8 @@
 """The exceptions that raylaunch raises, and the types that describe how a worker ended.
 
     RaylaunchError
-    ├── ConfigError          an argument that can't work (also a ValueError)
-    │   └── RunInUseError    a run with this id is already going on in the cluster
+    ├── ConfigError          an invalid argument (also a ValueError)
+    │   └── RunInUseError    a run with this id is already active in the cluster
     ├── RunFailedError       a run that ended without success; `.root_cause` says why
     │   ├── NoProgressError  `no_progress` generations in a row have failed without progress
     │   ├── RunStoppedError  `raylaunch stop` has stopped the run
@@ -29,11 +29,11 @@ from typing import Any
 #: Signal numbers for the coordinator, which must not import `signal`.
 SIGABRT, SIGTERM = int(_signal.SIGABRT), int(_signal.SIGTERM)
 
-#: `Ending.error_type` if the node is at fault: it has other versions than the driver, or no rank can begin there.
+#: `Ending.error_type` if the node is at fault: its versions differ from the driver's, or no rank can start there.
 UNHEALTHY = "Unhealthy"
 
-#: Maximum length of an `Ending`'s message and traceback, in characters. Longer ones are cut. The exception itself is
-#: sent to the driver separately and is not cut.
+#: Maximum length of an `Ending`'s message and traceback, in characters. Longer ones are truncated. The exception
+#: itself is sent to the driver separately, in full.
 MESSAGE_LIMIT = 2_000
 TRACEBACK_LIMIT = 20_000
 #: Maximum length of a message's first line within a sentence, in characters.
@@ -77,8 +77,8 @@ class Ending:
     pid: int = 0
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "message", _cut(_plain(self.message), MESSAGE_LIMIT))
-        object.__setattr__(self, "traceback", _cut(_plain(self.traceback), TRACEBACK_LIMIT))
+        object.__setattr__(self, "message", _truncate(_encodable(self.message), MESSAGE_LIMIT))
+        object.__setattr__(self, "traceback", _truncate(_encodable(self.traceback), TRACEBACK_LIMIT))
 
     def describe(self) -> str:
         """Return a clause such as `killed by SIGKILL` or `raised ValueError: no such column`."""
@@ -98,11 +98,11 @@ class Ending:
         elif self.kind is EndKind.KILLED and self.message.strip():
             text = "died"
         else:
-            text = _PLAIN[self.kind]
+            text = _DESCRIPTIONS[self.kind]
         return f"{text} ({self.message.strip().splitlines()[0]})" if self.message.strip() else text
 
 
-_PLAIN = {
+_DESCRIPTIONS = {
     EndKind.RETURNED: "returned",
     EndKind.OUT_OF_MEMORY: "killed: the node ran out of memory",
     EndKind.KILLED: "died (it is not known how)",
@@ -126,7 +126,7 @@ class Failure:
     pid: int = 0
     generation: int = 0
     phase: str = ""  # what the worker was doing: "forming", "running", ...
-    at: float = 0.0  # when the coordinator learnt of it, in seconds of the driver's monotonic clock
+    at: float = 0.0  # when the coordinator received it, in seconds of the driver's monotonic clock
 
     def describe(self) -> str:
         """Return a sentence such as `rank 2 (node 3f2a, pid 71) killed by SIGKILL while running`."""
@@ -150,11 +150,11 @@ class RaylaunchError(Exception):
 
 
 class ConfigError(RaylaunchError, ValueError):
-    """An argument that can't work. The message names the argument, its value and what is allowed."""
+    """An invalid argument. The message names the argument, its value and what is allowed."""
 
 
 class RunInUseError(ConfigError):
-    """A run with this id is already going on in the cluster."""
+    """A run with this id is already active in the cluster."""
 
 
 class LauncherClosedError(RaylaunchError, RuntimeError):
@@ -191,8 +191,8 @@ class RunFailedError(RaylaunchError):
     def __new__(cls, *_args: Any, **_kwargs: Any) -> RunFailedError:  # noqa: PYI034, D102 - shared by all subclasses
         # The nearest base class that is written in C: OSError, for example, only accepts its own __new__.
         built_in: Any = next(base for base in cls.__mro__ if not base.__flags__ & _HEAP_TYPE)
-        made: RunFailedError = built_in.__new__(cls)
-        return made
+        instance: RunFailedError = built_in.__new__(cls)
+        return instance
 
     def __init__(
         self,
@@ -227,7 +227,7 @@ class RunFailedError(RaylaunchError):
 
     def __reduce__(self) -> tuple[Any, ...]:
         arguments = (self.message, self.root_cause, self.failures, self.run_id, self.journal)
-        return _rebuild, (_plain_type(type(self)), arguments, _pickled(self.__cause__))
+        return _rebuild, (_importable_type(type(self)), arguments, _pickled(self.__cause__))
 
 
 class PlacementTimeout(RunFailedError, TimeoutError):  # noqa: N818 - a common name for it
@@ -257,13 +257,13 @@ def run_failed(error: RunFailedError, cause: BaseException | None) -> RunFailedE
     plain = type(error)
     if plain is not PlacementTimeout and isinstance(cause, Exception) and not isinstance(cause, control_flow):
         with contextlib.suppress(Exception):  # some types can't be a base class: return the plain error
-            both = type(type(cause).__name__, (plain, type(cause)), {"__module__": RunFailedError.__module__})
-            error = both(error.message, error.root_cause, error.failures, error.run_id, error.journal)
+            combined = type(type(cause).__name__, (plain, type(cause)), {"__module__": RunFailedError.__module__})
+            error = combined(error.message, error.root_cause, error.failures, error.run_id, error.journal)
     error.__cause__ = cause
     return error
 
 
-def _plain_type(cls: type[RunFailedError]) -> type[RunFailedError]:
+def _importable_type(cls: type[RunFailedError]) -> type[RunFailedError]:
     """Return the importable base class of a class that `run_failed` has made."""
     return next(
         base for base in cls.__mro__ if base in (PlacementTimeout, NoProgressError, RunStoppedError, RunFailedError)
@@ -296,12 +296,12 @@ def ending_of(error: BaseException, *, collateral: bool = False, fatal: bool = F
         trace = trace.tb_next if trace is not None and trace.tb_next is not None else trace
     try:
         text = "".join(_traceback.format_exception(type(error), error, trace))
-    except Exception as broken:  # the user's __str__ or __repr__ raises
-        text = f"(the traceback can't be shown: {type(broken).__name__})"
+    except Exception as inner:  # the user's __str__ or __repr__ raises
+        text = f"(the traceback can't be shown: {type(inner).__name__})"
     try:
         message = str(error)
-    except Exception as broken:
-        message = f"(its message can't be shown: {type(broken).__name__})"
+    except Exception as inner:
+        message = f"(its message can't be shown: {type(inner).__name__})"
     if isinstance(error, SystemExit):
         code = error.code
         if code is None or code == 0:
@@ -330,13 +330,13 @@ def short_id(node: str) -> str:
     return node[:8]
 
 
-def _plain(text: str) -> str:
-    """Return `text` with characters escaped that can't be encoded as UTF-8, such as lone surrogates."""
+def _encodable(text: str) -> str:
+    """Escape the characters that UTF-8 can't encode, such as lone surrogates."""
     return text.encode("utf-8", "backslashreplace").decode()
 
 
-def _cut(text: str, limit: int) -> str:
-    """Return `text`, without its middle part if it is too long."""
+def _truncate(text: str, limit: int) -> str:
+    """Return `text`, truncated in the middle if it is too long."""
     if len(text) <= limit:
         return text
     half = limit // 2 - 20

@@ -62,12 +62,12 @@ def spelling_checked(function: Callable[P, R]) -> Callable[P, R]:
 
 @dataclass(frozen=True)
 class Timeouts:
-    """How long each phase of a run may take, in seconds. Training itself has no limit.
+    """The timeouts of a run's phases, in seconds. Training itself has none.
 
     The defaults are choices, not measurements, except where a comment names a source.
     """
 
-    #: How long to wait for room for the minimum; 0: fail at once if there is none. None: 600, but less for the first
+    #: How long to wait for the minimum's resources; 0: fail if they aren't free. None: 600, but less for the first
     #: start on a cluster that is too small and can't grow.
     placement: float | None = None
     #: From the placement of a worker's bundle until the worker is ready: process start and imports. After promotion,
@@ -77,18 +77,18 @@ class Timeouts:
     process_group: float = 300.0
     #: How long to wait for more slots once the minimum is ready (torchrun: 30).
     last_call: float = 1.0
-    #: How long workers have to stop before they are killed (torchrun: 30; `ray job stop` gives the driver 3).
+    #: The grace period from SIGTERM to SIGKILL (torchrun: 30; `ray job stop` gives the driver 3).
     stop: float = 10.0
-    #: A worker that can't reach its coordinator for this long ends itself. Longer than a coordinator's restart (1.7).
+    #: A worker that can't reach its coordinator for this long exits. Longer than a coordinator's restart (1.7).
     lease: float = 30.0
-    #: The ranks of a node that is unreachable for this long end themselves. One second later the others re-form.
+    #: The ranks of a node that is unreachable for this long exit. One second later the others re-form.
     unreachable: float = 9.0
     #: A worker that sends no heartbeat for this long has failed.
     unresponsive: float = 300.0
-    #: A generation in which nothing moves for this long has failed. "auto": 60, or five times the longest pause between
-    #: two steps. None: never.
+    #: A generation in which no rank makes progress for this long has failed. "auto": 60, or five times the longest
+    #: pause between two steps. None: never.
     hang: float | str | None = "auto"
-    #: How long a generation runs at least before it is ended in order to grow.
+    #: The minimum age of a generation before it is restarted to grow.
     min_generation_age: float = 10.0
 
     def __post_init__(self) -> None:
@@ -322,7 +322,7 @@ class SharedOptions:
     timeouts: Timeouts | None = option(
         None,
         _optional(_must("be a raylaunch.Timeouts", lambda value: isinstance(value, Timeouts))),
-        "how long each phase may take.",
+        "the timeouts of the run's phases.",
     )
     virtual_local_rank: bool = option(
         False, _boolean, "whether each worker sees only its own GPU, as device 0, with LOCAL_RANK=0."

@@ -18,7 +18,7 @@ import psutil
 from raylaunch.options import Options, random_id
 from raylaunch.protocol.command import Logs, RankCommand
 from raylaunch.testing import BackgroundRun
-from raylaunch.testing.background_run import PATIENCE_SECONDS as LONGEST
+from raylaunch.testing.background_run import DEFAULT_TIMEOUT as LONGEST
 
 #: With this folder on PYTHONPATH, any Python behaves like conda's.
 CONDA = str(Path(__file__).with_name("conda"))
@@ -60,7 +60,7 @@ class CommandRun(Run):
     def __init__(self, cluster: Any, command: RankCommand, arguments: dict[str, Any]) -> None:
         super().__init__(cluster, lambda: command, arguments)
 
-    def _carry_out(self, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> Any:
+    def _run(self, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> Any:
         from raylaunch.driver.session import launch_command
 
         run_id, max_restarts = arguments.pop("run_id", random_id()), arguments.pop("max_restarts", 3)

@@ -4,7 +4,7 @@ raylaunch run [options] PROGRAM [arguments ...]    run a program as `torchrun` d
 raylaunch status [RUN]      show all runs, or one in detail
 raylaunch stop RUN          stop a run
 raylaunch logs [RUN]        show the output of ranks
-raylaunch stacks [RUN]      show where all ranks of a run are at the moment
+raylaunch stacks [RUN]      show the current stacks of a run's ranks
 raylaunch profile [RUN]     record a trace of a running rank with torch's profiler
 raylaunch report [RUN]      write a page about a run: its timeline, failures and costs
 raylaunch replay [RUN]      show the events of a run, and check that this version makes the same decisions
@@ -27,7 +27,7 @@ import raylaunch
 from raylaunch.coordinator import journal
 
 #: The argument of commands that read a journal.
-_WHICH_JOURNAL: dict[str, Any] = {
+_JOURNAL_ARGUMENT: dict[str, Any] = {
     "metavar": "RUN|JOURNAL",
     "nargs": "?",
     "help": "the run's id, or the path of its journal; default: the newest run",
@@ -35,7 +35,7 @@ _WHICH_JOURNAL: dict[str, Any] = {
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Carry out a command line. Returns the exit code."""
+    """Run a command line. Returns the exit code."""
     arguments = sys.argv[1:] if arguments is None else arguments
     if arguments and arguments[0] == "run":  # has its own parser, because the program has options too
         from raylaunch.torchrun.run_command import main as run
@@ -57,9 +57,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _add_doctor,
     ):
         add(commands)
-    chosen = parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
     try:
-        code: int = chosen.carry_out(chosen)
+        code: int = args.handler(args)
         sys.stdout.flush()
     except BrokenPipeError:  # as with `raylaunch replay JOURNAL | head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise the flush at exit fails too
@@ -67,7 +67,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:  # ends `raylaunch logs -f`
         code = 130
     except (OSError, ValueError) as error:  # a `ConfigError` is a ValueError
-        print(f"raylaunch {chosen.command}: {error}", file=sys.stderr)  # noqa: T201
+        print(f"raylaunch {args.command}: {error}", file=sys.stderr)  # noqa: T201
         code = 2
     return code
 
@@ -81,21 +81,21 @@ def _add_status(commands: Any) -> None:
     )
     status.add_argument("run", metavar="RUN", nargs="?", help="the run's id")
     status.add_argument("--json", action="store_true", help="print JSON: one object with RUN, otherwise a list")
-    status.set_defaults(carry_out=_status)
+    status.set_defaults(handler=_status)
 
 
-def _status(chosen: argparse.Namespace) -> int:
+def _status(args: argparse.Namespace) -> int:
     from raylaunch.cli.runs import connected, find
-    from raylaunch.cli.status import picture, table
+    from raylaunch.cli.status import details, table
     from raylaunch.driver.status_publisher import published
 
     with connected():
-        one = find(chosen.run, ended=True) if chosen.run else None
+        one = find(args.run, ended=True) if args.run else None
         runs = published() if one is None else []
-    if chosen.json:
+    if args.json:
         _print(journal.encode(runs if one is None else one))
     else:
-        _print(table(runs, time.time()) if one is None else picture(one, time.time()))
+        _print(table(runs, time.time()) if one is None else details(one, time.time()))
     return 0
 
 
@@ -109,15 +109,15 @@ def _add_stop(commands: Any) -> None:
     stop.add_argument("run", metavar="RUN", help="the run's id")
     stop.add_argument("--now", action="store_true", help="end it at once, without a checkpoint")
     stop.add_argument("--json", action="store_true", help="print one JSON object")
-    stop.set_defaults(carry_out=_stop)
+    stop.set_defaults(handler=_stop)
 
 
-def _stop(chosen: argparse.Namespace) -> int:
+def _stop(args: argparse.Namespace) -> int:
     from raylaunch.cli.stop import stop
 
-    ended = stop(chosen.run, at_once=chosen.now, say=_say if chosen.json else _print)
+    ended = stop(args.run, at_once=args.now, log=_print_stderr if args.json else _print)
     state = ended.state.value
-    _print(json.dumps({"run": ended.run, "state": state}) if chosen.json else f"run {ended.run}: {state}")
+    _print(json.dumps({"run": ended.run, "state": state}) if args.json else f"run {ended.run}: {state}")
     return 0
 
 
@@ -131,30 +131,30 @@ def _add_logs(commands: Any) -> None:
     )
     logs.add_argument("run", metavar="RUN", nargs="?", help="the run's id; default: the only run, or the newest")
     logs.add_argument("--rank", metavar="RANKS", help="ranks and ranges of ranks, such as 3,8-15")
-    logs.add_argument("--generation", metavar="N", type=int, help="the number of the group; default: the newest")
+    logs.add_argument("--generation", metavar="N", type=int, help="the generation's number; default: the newest")
     logs.add_argument(
         "--tail", metavar="N", type=int, help="number of last lines; default: 100, or 10 for each of several ranks"
     )
     logs.add_argument("--grep", metavar="REGEX", default="", help="only show lines that match this regular expression")
     logs.add_argument("-f", "--follow", action="store_true", help="show new output until the run ends")
     logs.add_argument("--json", action="store_true", help="print one JSON object for each line")
-    logs.set_defaults(carry_out=_logs)
+    logs.set_defaults(handler=_logs)
 
 
-def _logs(chosen: argparse.Namespace) -> int:
-    from raylaunch.cli.logs import Wanted, json_writer, parse_ranks, show_logs
+def _logs(args: argparse.Namespace) -> int:
+    from raylaunch.cli.logs import LogSelection, json_writer, parse_ranks, show_logs
     from raylaunch.node.rank_output import Merger
 
     def write(data: bytes) -> None:
         sys.stdout.buffer.write(data)
         sys.stdout.buffer.flush()
 
-    ranks = None if chosen.rank is None else parse_ranks(chosen.rank)
-    wanted = Wanted(ranks, chosen.generation, chosen.tail, chosen.grep)
+    ranks = None if args.rank is None else parse_ranks(args.rank)
+    selection = LogSelection(ranks, args.generation, args.tail, args.grep)
     merger = Merger(write)
     try:
-        show = json_writer(write) if chosen.json else merger.show
-        show_logs(chosen.run, wanted, follow=chosen.follow, show=show, say=_say)
+        show = json_writer(write) if args.json else merger.show
+        show_logs(args.run, selection, follow=args.follow, show=show, log=_print_stderr)
     finally:
         merger.finish()
     return 0
@@ -163,19 +163,19 @@ def _logs(chosen: argparse.Namespace) -> int:
 def _add_stacks(commands: Any) -> None:
     stacks = commands.add_parser(
         "stacks",
-        help="show where all ranks of a run are at the moment",
+        help="show the current stacks of a run's ranks",
         description="Prints the Python stacks of a run's ranks. Ranks with the same stack are shown together. Works on "
         "every node of the cluster, also while the ranks hang. Exit code: 0, or 2 without a run.",
     )
     stacks.add_argument("run", metavar="RUN", nargs="?", help="the run's id; it isn't needed if there is only one run")
     stacks.add_argument("--json", action="store_true", help="print one JSON object")
-    stacks.set_defaults(carry_out=_stacks)
+    stacks.set_defaults(handler=_stacks)
 
 
-def _stacks(chosen: argparse.Namespace) -> int:
+def _stacks(args: argparse.Namespace) -> int:
     from raylaunch.cli.stacks import show_stacks
 
-    _print(show_stacks(chosen.run, as_json=chosen.json))
+    _print(show_stacks(args.run, as_json=args.json))
     return 0
 
 
@@ -184,7 +184,7 @@ def _add_profile(commands: Any) -> None:
         "profile",
         help="record a trace of a running rank with torch's profiler",
         description="Records a trace of a rank from one step of its optimizer to another, for "
-        "https://ui.perfetto.dev. The rank goes on training. Exit code: 0, or 2 if there is no trace.",
+        "https://ui.perfetto.dev. The rank keeps training. Exit code: 0, or 2 if there is no trace.",
     )
     profile.add_argument("run", metavar="RUN", nargs="?", help="the run's id; it isn't needed if there is only one run")
     profile.add_argument("--rank", metavar="N", type=int, default=0, help="the rank; default: 0")
@@ -193,18 +193,18 @@ def _add_profile(commands: Any) -> None:
         "-o", "--output", metavar="FILE", help="the trace; default: a new file with the time in its name"
     )
     profile.add_argument("--json", action="store_true", help="print one JSON object")
-    profile.set_defaults(carry_out=_profile)
+    profile.set_defaults(handler=_profile)
 
 
-def _profile(chosen: argparse.Namespace) -> int:
+def _profile(args: argparse.Namespace) -> int:
     from raylaunch.cli.profile import record_trace
 
-    output = chosen.output or time.strftime(f"trace-rank{chosen.rank}-%Y%m%d-%H%M%S.json")
-    os.stat(os.path.dirname(output) or ".")  # fails before the trace costs the run time
-    trace = record_trace(chosen.run, chosen.rank, chosen.seconds)
+    output = args.output or time.strftime(f"trace-rank{args.rank}-%Y%m%d-%H%M%S.json")
+    os.stat(os.path.dirname(output) or ".")  # fail before profiling slows the run down
+    trace = record_trace(args.run, args.rank, args.seconds)
     with open(output, "wb") as file:
         file.write(trace)
-    _print(json.dumps({"rank": chosen.rank, "trace": output}) if chosen.json else output)
+    _print(json.dumps({"rank": args.rank, "trace": output}) if args.json else output)
     return 0
 
 
@@ -213,32 +213,32 @@ def _add_report(commands: Any) -> None:
         "report",
         help="write an HTML page about a run: its timeline, failures and costs",
         description="Writes one HTML page about a run from its journal: timeline, failures, costs, nodes and settings. "
-        "It works while the run goes on, and after its driver was killed. Exit code: 0, or 2 without a run.",
+        "It works while the run is active, and after its driver was killed. Exit code: 0, or 2 without a run.",
     )
-    report.add_argument("run", **_WHICH_JOURNAL)
+    report.add_argument("run", **_JOURNAL_ARGUMENT)
     report.add_argument("-o", "--output", metavar="FILE", help="the page; RUN.html by default")
     report.add_argument("--trace", metavar="FILE", help="also write a trace for https://ui.perfetto.dev")
     report.add_argument("--json", action="store_true", help="print one JSON object")
-    report.set_defaults(carry_out=_report)
+    report.set_defaults(handler=_report)
 
 
-def _report(chosen: argparse.Namespace) -> int:
+def _report(args: argparse.Namespace) -> int:
     from raylaunch.cli.history import History
     from raylaunch.cli.journals import journal_of
     from raylaunch.cli.report import page
     from raylaunch.cli.trace import write_trace
 
-    with journal_of(chosen.run) as path:
+    with journal_of(args.run) as path:
         history = History(path)
-    output = chosen.output or f"{history.header.run}.html"
+    output = args.output or f"{history.header.run}.html"
     text = page(history, ask_cluster=True)
     with open(output, "w", encoding="utf-8") as file:
         file.write(text)
-    if chosen.trace:
-        with open(chosen.trace, "w", encoding="utf-8") as file:
+    if args.trace:
+        with open(args.trace, "w", encoding="utf-8") as file:
             write_trace(history, file)
-    about = {"run": history.header.run, "page": output, "trace": chosen.trace}
-    _print(json.dumps(about) if chosen.json else output)
+    summary = {"run": history.header.run, "page": output, "trace": args.trace}
+    _print(json.dumps(summary) if args.json else output)
     return 0
 
 
@@ -250,15 +250,15 @@ def _add_replay(commands: Any) -> None:
         "same decisions. "
         "Exit code: 0 when every recorded decision was reproduced, 1 when not, 2 when there is no such journal.",
     )
-    replay.add_argument("run", **_WHICH_JOURNAL)
-    replay.set_defaults(carry_out=_replay)
+    replay.add_argument("run", **_JOURNAL_ARGUMENT)
+    replay.set_defaults(handler=_replay)
 
 
-def _replay(chosen: argparse.Namespace) -> int:
+def _replay(args: argparse.Namespace) -> int:
     from raylaunch.cli.journals import journal_of
     from raylaunch.cli.replay import replay
 
-    with journal_of(chosen.run) as path:
+    with journal_of(args.run) as path:
         return replay(path)
 
 
@@ -270,13 +270,13 @@ def _add_grafana(commands: Any) -> None:
         "serve to Prometheus.",
     )
     grafana.add_argument("--alerts", action="store_true", help="print a file of alert rules for Prometheus instead")
-    grafana.set_defaults(carry_out=_grafana)
+    grafana.set_defaults(handler=_grafana)
 
 
-def _grafana(chosen: argparse.Namespace) -> int:
+def _grafana(args: argparse.Namespace) -> int:
     from raylaunch.cli.grafana import alert_rules, dashboard
 
-    _print(json.dumps(alert_rules() if chosen.alerts else dashboard(), indent=2))
+    _print(json.dumps(alert_rules() if args.alerts else dashboard(), indent=2))
     return 0
 
 
@@ -288,22 +288,22 @@ def _add_doctor(commands: Any) -> None:
         "Takes at most five minutes, and leaves nothing behind. Exit code: 0, or 1 if a check has failed.",
     )
     doctor.add_argument("--json", action="store_true", help="print one JSON object for each check")
-    doctor.set_defaults(carry_out=_doctor)
+    doctor.set_defaults(handler=_doctor)
 
 
-def _doctor(chosen: argparse.Namespace) -> int:
-    from raylaunch.cli.doctor import LIMIT_SECONDS, examine, time_limit
+def _doctor(args: argparse.Namespace) -> int:
+    from raylaunch.cli.doctor import TOTAL_TIMEOUT, run_checks, time_limit
 
     ok = True
-    with time_limit(LIMIT_SECONDS):
-        for check in examine():
-            _print(journal.encode(check) if chosen.json else str(check))
+    with time_limit(TOTAL_TIMEOUT):
+        for check in run_checks():
+            _print(journal.encode(check) if args.json else str(check))
             ok = ok and check.ok is not False
     return 0 if ok else 1
 
 
-def _say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)  # noqa: T201 - about the output
+def _print_stderr(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)  # noqa: T201 - a message, not the command's output
 
 
 def _print(text: str) -> None:

@@ -20,7 +20,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private
 from raylaunch.api import run
-from raylaunch.cli.node_probe import TORCH_SECONDS, Facts, NodeProbe
+from raylaunch.cli.node_probe import TORCH_TIMEOUT, NodeInfo, NodeProbe
 from raylaunch.cli.runs import connected
 from raylaunch.coordinator.handlers import differences
 from raylaunch.driver.status_publisher import forget
@@ -28,18 +28,18 @@ from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, shor
 from raylaunch.options import Timeouts
 from raylaunch.protocol.versions import versions
 
-#: The longest time that all checks may take together, in seconds. On a healthy cluster they take about 15.
-LIMIT_SECONDS = 300.0
-#: How long a node may take to answer, in seconds. Ray starts a process there, and that may import torch.
-NODE_SECONDS = TORCH_SECONDS + 10
+#: Timeout for all checks together, in seconds. On a healthy cluster they take about 15.
+TOTAL_TIMEOUT = 300.0
+#: Timeout for a node's answer. Ray starts a process there, which may import torch.
+NODE_TIMEOUT = TORCH_TIMEOUT + 10
 #: The number of other nodes to which each node connects.
 PEERS = 8
-#: How long the phases of a test run may take.
+#: The timeouts of a test run.
 TIMEOUTS = Timeouts(placement=15, start=90, process_group=30, hang=30, stop=1)
 #: The free memory, free disk and open files that a node should have: chosen values. Docker's /dev/shm has 64 MB.
 SHM_BYTES, DISK_BYTES, OPEN_FILES = 1 << 30, 5 << 30, 4096
-#: How many nodes one line names.
-NAMED = 3
+#: The maximum number of nodes that one line names.
+MAX_NAMED_NODES = 3
 
 
 @dataclasses.dataclass(frozen=True)
@@ -60,14 +60,14 @@ class Check:
 
 @contextlib.contextmanager
 def time_limit(seconds: float) -> Iterator[None]:
-    """End this process if the block takes longer. Ray then ends everything that the process has started."""
+    """Exit this process if the block takes longer. Ray then cleans up everything that it has created."""
 
-    def give_up() -> None:
+    def abort() -> None:
         text = f"raylaunch doctor: stopped after {seconds:g} s: the cluster doesn't answer; `ray status` may show more"
         print(text, file=sys.stderr, flush=True)  # noqa: T201 - the command's output
         os._exit(1)
 
-    timer = threading.Timer(seconds, give_up)
+    timer = threading.Timer(seconds, abort)
     timer.daemon = True
     timer.start()
     try:
@@ -76,17 +76,17 @@ def time_limit(seconds: float) -> Iterator[None]:
         timer.cancel()
 
 
-def examine() -> Iterator[Check]:
-    """Carry out all checks. Yields each result as soon as it is known."""
+def run_checks() -> Iterator[Check]:
+    """Run all checks. Yields each result as soon as it is known."""
     logging.getLogger("raylaunch").addHandler(logging.NullHandler())  # hides the log messages of the test runs
     try:
         with connected():
-            yield from _examine()
+            yield from _run_checks()
     except ConfigError as error:
         yield Check("cluster", False, str(error))
 
 
-def _examine() -> Iterator[Check]:
+def _run_checks() -> Iterator[Check]:
     nodes = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]}
     probes: dict[str, Any] = {}
     for node in nodes:
@@ -94,7 +94,7 @@ def _examine() -> Iterator[Check]:
         probe: Any = ray.remote(NodeProbe)
         probes[node] = probe.options(num_cpus=0, scheduling_strategy=where).remote()
     counts = {node: int(about["Resources"].get("GPU", 0)) for node, about in nodes.items()}
-    facts, errors = _ask({node: probe.facts.remote(counts[node]) for node, probe in probes.items()})
+    facts, errors = _gather({node: probe.facts.remote(counts[node]) for node, probe in probes.items()})
     names = {node: f"{short_id(node)} ({about['NodeManagerAddress']})" for node, about in nodes.items()}
     yield _cluster(names, errors)
     token = ray_private.token_required()
@@ -123,12 +123,12 @@ def _examine() -> Iterator[Check]:
             yield _all_reduce("nccl", gpus, "PACK", probes, errors)
 
 
-def _ask(calls: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+def _gather(calls: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
     """Return the answers of the nodes that answer in time, and the errors of the others."""
     nodes = {call: node for node, call in calls.items()}
-    answered, silent = ray.wait(list(nodes), num_returns=len(nodes), timeout=NODE_SECONDS)
+    answered, pending = ray.wait(list(nodes), num_returns=len(nodes), timeout=NODE_TIMEOUT)
     answers: dict[str, Any] = {}
-    errors = {nodes[call]: f"no answer within {NODE_SECONDS:g} s" for call in silent}
+    errors = {nodes[call]: f"no answer within {NODE_TIMEOUT:g} s" for call in pending}
     for call in answered:
         try:
             answers[nodes[call]] = ray.get(call)
@@ -141,15 +141,15 @@ def _cluster(names: Mapping[str, str], errors: Mapping[str, str]) -> Check:
     if not errors:
         return Check("cluster", True, f"{_count(names, 'node')} at {ray.get_runtime_context().gcs_address}")
     remedy = "restart Ray there, with the same Python packages as here; look at its log raylet.out"
-    return Check("cluster", False, _named({names[node]: error for node, error in errors.items()}), remedy)
+    return Check("cluster", False, _group_by_problem({names[node]: error for node, error in errors.items()}), remedy)
 
 
-def compare(facts: Sequence[Facts], here: Mapping[str, str]) -> Iterator[Check]:
-    """Check the facts about each node. `here`: the versions of this process."""
+def compare(facts: Sequence[NodeInfo], here: Mapping[str, str]) -> Iterator[Check]:
+    """Check what the probes have found on each node. `here`: the versions of this process."""
 
-    def check(name: str, problem: Callable[[Facts], str], found: str, remedy: str) -> Check:
+    def check(name: str, problem: Callable[[NodeInfo], str], found: str, remedy: str) -> Check:
         bad = {f"{short_id(one.node)} ({one.host})": text for one in facts if (text := problem(one))}
-        return Check(name, False, _named(bad), remedy) if bad else Check(name, True, found)
+        return Check(name, False, _group_by_problem(bad), remedy) if bad else Check(name, True, found)
 
     same = ", ".join([f"{name} {version}" for name, version in here.items()])
     yield check(
@@ -185,7 +185,7 @@ def compare(facts: Sequence[Facts], here: Mapping[str, str]) -> Iterator[Check]:
     )
 
 
-def missing_gpus(one: Facts) -> str:
+def missing_gpus(one: NodeInfo) -> str:
     """Return why torch can't use all GPUs that Ray counts on a node, or ""."""
     seen = one.torch_gpus
     short = seen if isinstance(seen, str) else f"torch sees {seen}" if seen < one.ray_gpus else ""
@@ -194,21 +194,21 @@ def missing_gpus(one: Facts) -> str:
 
 def _connections(probes: Mapping[str, Any], names: Mapping[str, str]) -> Check:
     """Check TCP connections from each node to `PEERS` others."""
-    doors, errors = _ask({node: probe.listen.remote() for node, probe in probes.items()})
-    nodes = list(doors)
+    endpoints, errors = _gather({node: probe.listen.remote() for node, probe in probes.items()})
+    nodes = list(endpoints)
     peers = {
-        node: {names[peer]: doors[peer] for peer in [*nodes[number + 1 :], *nodes[:number]][:PEERS]}
+        node: {names[peer]: endpoints[peer] for peer in [*nodes[number + 1 :], *nodes[:number]][:PEERS]}
         for number, node in enumerate(nodes)
     }
-    answers, more = _ask({node: probes[node].unreachable.remote(peers[node]) for node in nodes})
+    answers, more = _gather({node: probes[node].unreachable.remote(peers[node]) for node in nodes})
     bad = {
-        f"from {names[node]}": f"no connection to {', '.join(found[:NAMED])}"
+        f"from {names[node]}": f"no connection to {', '.join(found[:MAX_NAMED_NODES])}"
         for node, found in answers.items()
         if found
     }
     bad.update({names[node]: error for node, error in (errors | more).items()})
     if bad:
-        return Check("TCP", False, _named(bad), "open all ports between the nodes: runs use free ones")
+        return Check("TCP", False, _group_by_problem(bad), "open all ports between the nodes: runs use free ones")
     return Check("TCP", True, "every node reaches the others" if len(nodes) > 1 else "there is only one node")
 
 
@@ -218,7 +218,7 @@ def _all_reduce(backend: str, ranks: int, strategy: str, probes: Mapping[str, An
     began = time.monotonic()
     try:
         values = run(
-            add_up,
+            count_ranks,
             num_workers=ranks,
             use_gpu=backend == "nccl",
             resources_per_worker={"CPU": 0.001},
@@ -241,10 +241,10 @@ def _all_reduce(backend: str, ranks: int, strategy: str, probes: Mapping[str, An
         return Check(name, False, str(error).splitlines()[0], remedy)
     finally:
         forget(run_id)
-        _ask({node: probe.remove_logs.remote(run_id) for node, probe in probes.items()})
+        _gather({node: probe.remove_logs.remote(run_id) for node, probe in probes.items()})
 
 
-def add_up() -> float:
+def count_ranks() -> float:
     """Return the number of ranks, by an all-reduce."""
     import torch
 
@@ -253,15 +253,15 @@ def add_up() -> float:
     return float(total.item())
 
 
-def _named(problems: Mapping[str, str]) -> str:
+def _group_by_problem(problems: Mapping[str, str]) -> str:
     """Return a text that lists each problem once, with the first nodes that have it."""
     places: dict[str, list[str]] = defaultdict(list)
     for place, problem in problems.items():
         places[problem].append(place)
     texts = []
     for problem, where in places.items():
-        more = f" and {len(where) - NAMED} more" if len(where) > NAMED else ""
-        texts.append(f"{', '.join(where[:NAMED])}{more}: {problem}")
+        more = f" and {len(where) - MAX_NAMED_NODES} more" if len(where) > MAX_NAMED_NODES else ""
+        texts.append(f"{', '.join(where[:MAX_NAMED_NODES])}{more}: {problem}")
     return "; ".join(texts)
 
 

@@ -150,7 +150,7 @@ class History:
         if self.runs[-1].finish is None:
             self.runs[-1].costs = self._coordinator.run.costs(self._coordinator.now)
         self.failures.sort(key=lambda failure: failure.at)
-        self._share_costs()
+        self._attribute_costs()
 
     @property
     def nodes(self) -> list[NodeRecord]:
@@ -164,7 +164,7 @@ class History:
         return {stage: sum(generation.spent[stage] for generation in self.generations) for stage in Stage}
 
     def run_at(self, at: float) -> RunRecord:
-        """Return the run that was going on at this time."""
+        """Return the run that was active at this time."""
         return next((run for run in reversed(self.runs) if run.began <= at), self.runs[0])
 
     def _replay(self, event: e.Event) -> None:
@@ -186,7 +186,7 @@ class History:
             self._hosts[event.node] = event.host
         elif isinstance(event, e.StepReached):
             self._add_steps(event)
-        self._follow(decision, "" if leaving is None else leaving.reason)
+        self._update_generation(decision, "" if leaving is None else leaving.reason)
         if self.runs and self.runs[-1].finish is None:
             self.runs[-1].ended = now
         for command in decision.commands:
@@ -195,7 +195,7 @@ class History:
         self._watch_failures()
         self._watch_exclusions()
 
-    def _follow(self, decision: Decision, leaving: str) -> None:
+    def _update_generation(self, decision: Decision, leaving: str) -> None:
         """Update the current generation after a decision, or begin the next one."""
         state = self._coordinator
         self._stage = _STAGES.get(state.phase)
@@ -247,13 +247,13 @@ class History:
         if cluster.unhealthy == self._excluded:
             return
         self._excluded = set(cluster.unhealthy)
-        going_on = {one.node: one for one in self.exclusions if one.ended is None}
-        for node in cluster.unhealthy - going_on.keys():
+        active = {one.node: one for one in self.exclusions if one.ended is None}
+        for node in cluster.unhealthy - active.keys():
             self.exclusions.append(Exclusion(node, self.ended, cluster.nodes[node].unhealthy))
-        for node in going_on.keys() - cluster.unhealthy:
-            going_on[node].ended = self.ended
+        for node in active.keys() - cluster.unhealthy:
+            active[node].ended = self.ended
 
-    def _share_costs(self) -> None:
+    def _attribute_costs(self) -> None:
         """Set the costs of each failure."""
         formed = [generation.formed for generation in self.generations if generation.formed]
         for failure, after in itertools.zip_longest(self.failures, self.failures[1:]):

@@ -14,8 +14,8 @@ from raylaunch.coordinator.journal import sessions
 from raylaunch.coordinator.run_status import Activity, RunStatus
 from raylaunch.errors import ConfigError
 
-#: How long the driver's node may take to send a journal, in seconds.
-NODE_SECONDS = 60.0
+#: Timeout for fetching a journal from the driver's node.
+NODE_TIMEOUT = 60.0
 
 
 @contextlib.contextmanager
@@ -70,7 +70,7 @@ def _fetch(run: RunStatus) -> bytes | None:
     where = NodeAffinitySchedulingStrategy(run.driver_node, soft=False)
     try:
         reading = read.options(num_cpus=0, max_retries=0, scheduling_strategy=where).remote(run.journal)
-        data: bytes = ray.get(reading, timeout=NODE_SECONDS)
+        data: bytes = ray.get(reading, timeout=NODE_TIMEOUT)
     except ray.exceptions.RayError:
         return None
     return data

@@ -31,17 +31,17 @@ from raylaunch.protocol.paths import rank_folder
 #: The default number of lines from each file: for one rank, and for several.
 TAIL, TAIL_OF_SEVERAL = 100, 10
 #: How many bytes at the end of a file are searched for the first line to show. With --grep this takes about a second.
-SEARCHED = 1 << 26
-#: How long a node may take to answer, in seconds. Ray may have to start a process there, which may search many files.
-NODE_SECONDS = 60.0
-#: How much the nodes' clocks may differ, in seconds. Older output is of an earlier run with the same id.
-CLOCK_SECONDS = 10.0
-#: How often to look for more output and for the end of the run, in seconds: as often as `tail -f`.
+MAX_SEARCH_BYTES = 1 << 26
+#: Timeout for a node's answer. Ray may have to start a process there, which may search many files.
+NODE_TIMEOUT = 60.0
+#: The tolerated clock skew between nodes, in seconds. Older output belongs to an earlier run with the same id.
+MAX_CLOCK_SKEW = 10.0
+#: Poll interval for new output and for the end of the run; that of `tail -f`.
 POLL_INTERVAL = 1.0
 
 
 @dataclass(frozen=True)
-class Wanted:
+class LogSelection:
     """Selects the output to show. A field that is None has its default."""
 
     ranks: Sequence[int] | None = None
@@ -80,54 +80,54 @@ def parse_ranks(text: str) -> list[int]:
 
 def show_logs(
     run: str | None,
-    wanted: Wanted,
+    selection: LogSelection,
     *,
     follow: bool,
     show: Callable[[Source, bytes], None],
-    say: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> None:
-    """Show the output of a run's ranks. With `follow`, go on until the run ends. Raises `ConfigError`.
+    """Show the output of a run's ranks. With `follow`, continue until the run ends. Raises `ConfigError`.
 
-    `show` is called with whole lines of output, and `say` with messages for the user.
+    `show` is called with whole lines of output, and `log` with messages for the user.
     """
     try:
-        re.compile(wanted.pattern.encode())
+        re.compile(selection.pattern.encode())
     except re.error as error:
-        raise ConfigError(f"--grep {wanted.pattern}: not a regular expression: {error}") from error
+        raise ConfigError(f"--grep {selection.pattern}: not a regular expression: {error}") from error
     with connected():
         status = find(run, ended=True)
         while follow and not status.generation and status.state not in ENDED:
             time.sleep(POLL_INTERVAL)
             status = find(status.run, ended=True)
-        generation, ranks = wanted.of(status)
+        generation, ranks = selection.of(status)
         if not generation:
             raise ConfigError(f"run {status.run} had no ranks yet: `raylaunch status {status.run}` shows why")
-        lines = wanted.lines
+        lines = selection.lines
         if lines is None:
             lines = TAIL if len(ranks) == 1 else TAIL_OF_SEVERAL
-        nodes = _LogReaders(status, wanted.pattern, say)
+        nodes = _LogReaders(status, selection.pattern, log)
         while True:
-            say(f"run {status.run}, generation {generation}, {ranges(ranks)}:")
+            log(f"run {status.run}, generation {generation}, {ranges(ranks)}:")
             missing = set(ranks)
             while True:
-                over = not follow or status.state in ENDED or status.generation > generation
+                finished = not follow or status.state in ENDED or status.generation > generation
                 missing = nodes.open(generation, missing, lines, prefixed=len(ranks) > 1)
-                output = nodes.read(ended=over)
+                output = nodes.read(ended=finished)
                 for source, data in output:
                     show(source, data)
-                if not output and over:
+                if not output and finished:
                     break
                 if not output:
                     time.sleep(POLL_INTERVAL)
                     status = find(status.run, ended=True)
             failed = status.failed
             if failed is not None and failed.generation == generation and failed.rank not in ranks:
-                say(f"rank {failed.rank} ended this generation: add --generation {generation} --rank {failed.rank}")
+                log(f"rank {failed.rank} ended this generation: add --generation {generation} --rank {failed.rank}")
             if status.state in ENDED and generation == status.generation:
-                say(last_event(status, time.time()))  # a function's exception isn't in its rank's output
-            if not follow or wanted.generation is not None or generation >= status.generation:
+                log(last_event(status, time.time()))  # a function's exception isn't in its rank's output
+            if not follow or selection.generation is not None or generation >= status.generation:
                 break
-            generation, ranks = Wanted(wanted.ranks, generation + 1).of(status)
+            generation, ranks = LogSelection(selection.ranks, generation + 1).of(status)
             lines = None  # all of it
         if missing:
             raise ConfigError(
@@ -144,17 +144,17 @@ def ends_of(run: str, generation: int, rank: int, lines: int) -> dict[str, bytes
         ends[source.stream] += data
 
     with contextlib.suppress(ConfigError, RuntimeError, ray.exceptions.RayError):  # such as another version of Ray
-        show_logs(run, Wanted([rank], generation, lines), follow=False, show=add, say=lambda _: None)
+        show_logs(run, LogSelection([rank], generation, lines), follow=False, show=add, log=lambda _: None)
     return ends
 
 
 class _LogReaders:
     """The readers on all nodes of the cluster."""
 
-    def __init__(self, status: RunStatus, pattern: str, say: Callable[[str], None]) -> None:
+    def __init__(self, status: RunStatus, pattern: str, log: Callable[[str], None]) -> None:
         root = os.path.dirname(os.path.dirname(status.journal))
-        self._where = root, status.run, pattern, status.started - CLOCK_SECONDS
-        self._say = say
+        self._where = root, status.run, pattern, status.started - MAX_CLOCK_SKEW
+        self._log = log
         self._readers: dict[str, Any] = {}
         #: The nodes that have output, with the first rank there.
         self._reading: dict[str, int] = {}
@@ -171,9 +171,9 @@ class _LogReaders:
                     *self._where
                 )
         calls = {reader.find.remote(generation, ranks): node for node, reader in self._readers.items()}
-        until = time.monotonic() + NODE_SECONDS
+        deadline = time.monotonic() + NODE_TIMEOUT
         while ranks and calls:
-            answered, _ = ray.wait(list(calls), timeout=max(0.0, until - time.monotonic()))
+            answered, _ = ray.wait(list(calls), timeout=max(0.0, deadline - time.monotonic()))
             if not answered:
                 break
             node = calls.pop(answered[0])
@@ -193,9 +193,9 @@ class _LogReaders:
         output: Output = []
         for node in sorted(self._reading, key=self._reading.__getitem__):
             try:
-                output += ray.get(self._readers[node].read.remote(ended=ended), timeout=NODE_SECONDS)
+                output += ray.get(self._readers[node].read.remote(ended=ended), timeout=NODE_TIMEOUT)
             except ray.exceptions.RayError as error:
-                self._say(f"node {short_id(node)} sends no more output: {type(error).__name__}")
+                self._log(f"node {short_id(node)} sends no more output: {type(error).__name__}")
                 self._drop(node)
         return output
 
@@ -256,7 +256,7 @@ def visible(data: bytes) -> bytes:
 
 
 def tail_offset(path: str, lines: int, pattern: re.Pattern[bytes] | None = None) -> int:
-    """Return the offset of the last `lines` matching lines of a file. Searches only its last `SEARCHED` bytes."""
+    """Return the offset of the last `lines` matching lines of a file, within its last `MAX_SEARCH_BYTES` bytes."""
     try:
         file = open(path, "rb")  # noqa: SIM115 - closed below
     except FileNotFoundError:
@@ -266,7 +266,7 @@ def tail_offset(path: str, lines: int, pattern: re.Pattern[bytes] | None = None)
         if not size:
             return 0
         with mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ) as data:
-            lowest, found = max(0, size - SEARCHED), size
+            lowest, found = max(0, size - MAX_SEARCH_BYTES), size
             end = size - 1 if data[size - 1 :] == b"\n" else size
             while lines > 0 and end >= lowest:
                 begin = data.rfind(b"\n", lowest, end) + 1 or lowest

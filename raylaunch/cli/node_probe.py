@@ -1,4 +1,4 @@
-"""Collects the facts about a node that `raylaunch doctor` checks."""
+"""The actor with which `raylaunch doctor` inspects a node."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ import ray
 from raylaunch.protocol.paths import log_root
 from raylaunch.protocol.versions import versions
 
-#: How long torch may take to count the GPUs, and a TCP connection, in seconds.
-TORCH_SECONDS, CONNECT_SECONDS = 35.0, 5.0
+#: Timeouts for torch to count the GPUs, and for a TCP connection.
+TORCH_TIMEOUT, CONNECT_TIMEOUT = 35.0, 5.0
 
 
 @dataclasses.dataclass(frozen=True)
-class Facts:
-    """The facts about a node."""
+class NodeInfo:
+    """A node's versions, GPUs and limits."""
 
     node: str
     host: str
     versions: dict[str, str]
-    #: The number of GPUs by Ray's count, and by torch's; a text: why torch can't count them.
+    #: The number of GPUs by Ray's count, and by torch's; a string: why torch can't count them.
     ray_gpus: int
     torch_gpus: int | str
     free_shm: int
@@ -37,17 +37,17 @@ class Facts:
 
 
 class NodeProbe:
-    """Looks at one node. A Ray actor."""
+    """Inspects one node. A Ray actor."""
 
     def __init__(self) -> None:
         self._listener: socket.socket | None = None
 
-    def facts(self, ray_gpus: int) -> Facts:
-        """Return the facts about this node."""
+    def facts(self, ray_gpus: int) -> NodeInfo:
+        """Return this node's versions, GPUs and limits."""
         root = log_root()
         os.makedirs(root, exist_ok=True)
         shm = "/dev/shm"  # noqa: S108 - NCCL and DataLoader use it
-        return Facts(
+        return NodeInfo(
             node=ray.get_runtime_context().get_node_id(),
             host=ray.util.get_node_ip_address(),
             versions=versions(),
@@ -60,7 +60,7 @@ class NodeProbe:
         )
 
     def listen(self) -> tuple[str, int]:
-        """Accept connections on a free port. Returns the address."""
+        """Listen on a free port, and return the endpoint."""
         host = ray.util.get_node_ip_address()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._listener = socket.create_server((host, 0), family=family)
@@ -71,7 +71,7 @@ class NodeProbe:
         found = []
         for name, address in peers.items():
             try:
-                socket.create_connection(address, CONNECT_SECONDS).close()
+                socket.create_connection(address, CONNECT_TIMEOUT).close()
             except OSError:
                 found.append(name)
         return found
@@ -87,7 +87,7 @@ def _torch_gpus() -> int | str:
     environ = {name: value for name, value in os.environ.items() if name != "CUDA_VISIBLE_DEVICES"}
     line = [sys.executable, "-c", "import torch; print(torch.cuda.device_count())"]
     try:
-        done = subprocess.run(line, env=environ, capture_output=True, text=True, timeout=TORCH_SECONDS, check=True)
+        done = subprocess.run(line, env=environ, capture_output=True, text=True, timeout=TORCH_TIMEOUT, check=True)
         return int(done.stdout.split()[-1])
     except subprocess.CalledProcessError as error:
         last = (error.stderr.strip().splitlines() or [f"exit code {error.returncode}"])[-1]

@@ -1,4 +1,4 @@
-"""`raylaunch profile`: a trace of a running rank, by torch's profiler. The rank goes on training."""
+"""`raylaunch profile`: a trace of a running rank, by torch's profiler. The rank keeps training."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from raylaunch.protocol.linux import start_time
 
 #: Upper limit for a trace, in seconds: a large model makes 100,000 events per second, which the rank keeps in memory.
 LONGEST_SECONDS = 60.0
-#: How long the next steps and the writing of the trace may take, in seconds.
+#: Timeout for the next optimizer steps and for writing the trace.
 STEP_SECONDS = 120.0
-#: How long Ray may take to start a process on the rank's node, in seconds.
-NODE_SECONDS = 30.0
+#: Timeout for Ray to start a process on the rank's node.
+NODE_TIMEOUT = 30.0
 
 
 def record_trace(run: str | None, rank: int, seconds: float) -> bytes:
@@ -38,7 +38,7 @@ def record_trace(run: str | None, rank: int, seconds: float) -> bytes:
         where = NodeAffinitySchedulingStrategy(member.node, soft=False)
         task: Any = ray.remote(trace_here).options(num_cpus=0, max_retries=0, scheduling_strategy=where)
         try:
-            trace, error = ray.get(task.remote(member.process, seconds), timeout=seconds + STEP_SECONDS + NODE_SECONDS)
+            trace, error = ray.get(task.remote(member.process, seconds), timeout=seconds + STEP_SECONDS + NODE_TIMEOUT)
         except ray.exceptions.RayError as lost:
             trace, error = b"", f"its node doesn't answer: {type(lost).__name__}"
     if error:
@@ -57,14 +57,14 @@ def trace_here(worker: Process, seconds: float) -> tuple[bytes, str]:
     error = path.with_suffix(".error")
     for old in (path, error):  # left by a request that timed out
         old.unlink(missing_ok=True)
-    began, until = start_time(pid), time.monotonic() + seconds + STEP_SECONDS
+    began, deadline = start_time(pid), time.monotonic() + seconds + STEP_SECONDS
     try:
         request_trace(steps, seconds)
     except FileNotFoundError:
         return b"", "its process has ended"
     ended = False
-    while time.monotonic() < until and not ended:
-        ended = start_time(pid) != began  # before the files are looked for: the rank may end right after it has written
+    while time.monotonic() < deadline and not ended:
+        ended = start_time(pid) != began  # check first: the rank may exit right after it has written the file
         for one in (path, error):
             if one.exists():
                 data = one.read_bytes()

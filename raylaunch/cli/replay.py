@@ -23,7 +23,7 @@ def replay(path: str) -> int:
     for step in journal.replay(path):
         assert header is not None, "a journal with events has a header"
         if not count:
-            _say(f"{header.run}: {time.strftime('%Y-%m-%d', time.localtime(header.time))} on {header.host}")
+            _print(f"{header.run}: {time.strftime('%Y-%m-%d', time.localtime(header.time))} on {header.host}")
         decision = step.decision
         change = decision.before.value
         if decision.after is not decision.before:
@@ -36,17 +36,17 @@ def replay(path: str) -> int:
             mark = "  (the recorded decision differs)"
         at = _time_of_day(step.event.at - header.clock + header.time)
         what = f"{_describe(step.event, ranks):42}  {change:24}  g{decision.generation}  {decision.reason}{mark}"
-        _say(f"{step.seq:5}  {at}  {what}".rstrip())
+        _print(f"{step.seq:5}  {at}  {what}".rstrip())
         for command in decision.commands:
             if isinstance(command, Promote):
                 ranks.update({worker: assigned.rank for worker, assigned in command.assignments()})
     if not count:
         raise ValueError(f"{path} contains no events")
-    _say(_summary(count, unrecorded, different))
+    _print(_summary(count, unrecorded, different))
     return 1 if different else 0
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     print(text)  # noqa: T201 - the command's output
 
 

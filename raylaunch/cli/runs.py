@@ -19,10 +19,10 @@ from raylaunch.driver.connection import check_listener
 from raylaunch.driver.status_publisher import published
 from raylaunch.errors import ConfigError
 
-#: Ray leaves jobs in such a namespace out of its list of jobs.
+#: Ray hides jobs in a namespace with this prefix from its list of jobs.
 _NAMESPACE = "_ray_internal_raylaunch"
-#: How long a coordinator may take to answer, in seconds.
-ANSWER_SECONDS = 30.0
+#: Timeout for a call to a coordinator.
+COORDINATOR_TIMEOUT = 30.0
 
 
 @contextlib.contextmanager
@@ -52,19 +52,19 @@ def connected() -> Iterator[None]:
 
 
 def find(run: str | None, *, ended: bool = False) -> RunStatus:
-    """Return the status of a run, given by its id or its launcher's name. None: the only one that is going on.
+    """Return the status of a run, given by its id or its launcher's name. None: the only active one.
 
-    With `ended`, the run may have ended; None is then the newest run if none is going on. Raises `ConfigError` if there
+    With `ended`, the run may have ended; None is then the newest run if none is active. Raises `ConfigError` if there
     is no such run.
     """
     known = published()
-    going_on = [one for one in known if one.state not in ENDED and one.state is not Activity.IDLE]
-    chosen = [one for one in (known if ended else going_on) if run in (one.run, one.launcher)]
+    active = [one for one in known if one.state not in ENDED and one.state is not Activity.IDLE]
+    chosen = [one for one in (known if ended else active) if run in (one.run, one.launcher)]
     if run is None:
-        chosen = going_on if going_on or not ended else [one for one in known if one.state in ENDED][-1:]
+        chosen = active if active or not ended else [one for one in known if one.state in ENDED][-1:]
     if chosen and (run is not None or len(chosen) == 1):
         return chosen[-1]
-    there = f"going on: {', '.join(one.run for one in going_on)}" if going_on else "none is going on in this cluster"
+    there = f"going on: {', '.join(one.run for one in active)}" if active else "none is going on in this cluster"
     over = [one.state for one in known if run in (one.run, one.launcher)]
     if Activity.IDLE in over:
         raise ConfigError(f"launcher {run!r} has no run at the moment")
@@ -79,6 +79,6 @@ def ask_coordinator(run: RunStatus, method: str, **arguments: Any) -> Any:
     """Call a method of a run's coordinator. Raises `ConfigError` if it doesn't answer."""
     try:
         coordinator = ray.get_actor(actor_name(run.launcher), namespace=NAMESPACE)
-        return ray.get(getattr(coordinator, method).remote(**arguments), timeout=ANSWER_SECONDS)
+        return ray.get(getattr(coordinator, method).remote(**arguments), timeout=COORDINATOR_TIMEOUT)
     except (ray.exceptions.RayError, TimeoutError, ValueError) as error:
         raise ConfigError(f"run {run.run}: its coordinator doesn't answer: {type(error).__name__}") from error

@@ -1,4 +1,4 @@
-"""`raylaunch stacks`: where all ranks of a run are, with equal stacks merged."""
+"""`raylaunch stacks`: the current stacks of a run's ranks, with equal ones merged."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from raylaunch.coordinator.root_cause import ranges
 from raylaunch.node.stack_reader import main_thread, place_of, read_stacks
 from raylaunch.protocol.linux import open_files, start_time
 
-#: How long a node may take to answer, in seconds. Ray may have to start a process there.
-NODE_SECONDS = 30.0
+#: Timeout for a node's answer. Ray may have to start a process there.
+NODE_TIMEOUT = 30.0
 NO_STACK = "an unknown place: the node doesn't answer, or the process has ended or is in a debugger"
 
 
@@ -58,7 +58,7 @@ def _ask_nodes(on_node: dict[str, dict[int, Process]]) -> dict[int, str]:
     for node, processes in on_node.items():
         where = NodeAffinitySchedulingStrategy(node, soft=False)
         calls.append(task.options(num_cpus=0, max_retries=0, scheduling_strategy=where).remote(processes))
-    answered, _ = ray.wait(calls, num_returns=len(calls), timeout=NODE_SECONDS) if calls else ([], [])
+    answered, _ = ray.wait(calls, num_returns=len(calls), timeout=NODE_TIMEOUT) if calls else ([], [])
     stacks: dict[int, str] = {}
     for call in answered:
         try:

@@ -19,14 +19,14 @@ from raylaunch.errors import short_id
 SHOWN_ENDED = 5
 #: In the details of a run: the largest number of lines about idle ranks, nodes, and messages.
 IDLE_LINES, NODE_LINES, MESSAGE_LINES = 4, 5, 5
-#: About a launcher that is idle.
+#: Shown for an idle launcher.
 NO_RUN = "no run at the moment"
-#: Longer lines are cut.
+#: Longer lines are truncated.
 LINE_LENGTH = 160
 
 
 def table(runs: Sequence[RunStatus], now: float) -> str:
-    """Return one line for each run that is going on, and for the last ones that have ended."""
+    """Return one line for each active run, and for the last ones that have ended."""
     ended = [one for one in runs if one.state in ENDED]
     shown = [one for one in runs if one.state not in ENDED] + ended[-SHOWN_ENDED:]
     if not shown:
@@ -49,22 +49,22 @@ def table(runs: Sequence[RunStatus], now: float) -> str:
     lines = ["  ".join([cell.ljust(width) for cell, width in zip(row, widths, strict=True)]) for row in rows]
     if len(ended) > SHOWN_ENDED:
         lines.append(f"{len(ended) - SHOWN_ENDED} more have ended: raylaunch status --json")
-    return "\n".join(map(_cut, lines))
+    return "\n".join(map(_truncate, lines))
 
 
-def picture(status: RunStatus, now: float) -> str:
+def details(status: RunStatus, now: float) -> str:
     """Return the details of a run, in at most 24 lines."""
     if status.state is Activity.IDLE:
         return f"launcher  {status.run}: {NO_RUN}\njournal   {status.journal}"
-    over = status.state in ENDED
+    ended = status.state in ENDED
     lines = [("run", f"{status.run}: {_state(status, now)}")]
     if status.step >= 0:
         lines.append(("step", _steps(status)))
     size = f"{status.ranks} of {status.max_ranks}"
-    if status.nodes and not over:
+    if status.nodes and not ended:
         size += f" on {_count(len(status.nodes), 'node')}"
     if status.formed and status.ranks:
-        size += f", generation {status.generation}" + (f", for {duration(now - status.formed)}" if not over else "")
+        size += f", generation {status.generation}" + (f", for {duration(now - status.formed)}" if not ended else "")
     lines.append(("ranks", size))
     restarts = f"{status.restarts_used} of {_allowed(status)}"
     if status.restarts > status.restarts_used:
@@ -78,8 +78,8 @@ def picture(status: RunStatus, now: float) -> str:
     lines += _titled("messages", [line.splitlines()[0] for line in messages[-MESSAGE_LINES:]])
     driver = f"process {status.driver_pid} on {status.driver_host} (node {short_id(status.driver_node)})"
     lines.append(("driver", driver))
-    more = f"raylaunch {'report' if over else 'stacks'} {status.run}, raylaunch logs {status.run}"
-    text = [_cut(f"{title:10}{text}") for title, text in lines]
+    more = f"raylaunch {'report' if ended else 'stacks'} {status.run}, raylaunch logs {status.run}"
+    text = [_truncate(f"{title:10}{text}") for title, text in lines]
     return "\n".join([*text, f"journal   {status.journal}", f"more      {more}"])
 
 
@@ -164,6 +164,6 @@ def _count(number: int, what: str) -> str:
     return f"{number} {what}{'s'[: number != 1]}"
 
 
-def _cut(line: str) -> str:
+def _truncate(line: str) -> str:
     line = line.rstrip()
     return line if len(line) <= LINE_LENGTH else f"{line[: LINE_LENGTH - 3]}..."

@@ -74,15 +74,15 @@ def read(config: Any) -> Config:
     missing = [name for name in _REQUIRED if name not in given]
     if missing:
         raise ConfigError(f"config: missing field{'s' if len(missing) > 1 else ''}: {', '.join(missing)}")
-    chosen = Config(**{name: value for name, value in given.items() if value is not None or name in _REQUIRED})
-    for name, (holds, what) in _CHECKS.items():
-        if not holds(getattr(chosen, name)):
-            raise ConfigError(f"config field {name}={getattr(chosen, name)!r}: must be {what}")
-    if chosen.init_method == "file" and chosen.shared_file_dir is None:
+    parsed = Config(**{name: value for name, value in given.items() if value is not None or name in _REQUIRED})
+    for name, (is_valid, expected) in _CHECKS.items():
+        if not is_valid(getattr(parsed, name)):
+            raise ConfigError(f"config field {name}={getattr(parsed, name)!r}: must be {expected}")
+    if parsed.init_method == "file" and parsed.shared_file_dir is None:
         raise ConfigError("config field init_method='file': needs shared_file_dir, a folder that all ranks can access")
-    if chosen.cpu and chosen.distributed_backend == "nccl":
+    if parsed.cpu and parsed.distributed_backend == "nccl":
         raise ConfigError("config fields cpu=True and distributed_backend='nccl': NCCL needs GPUs; use 'gloo'")
-    return chosen
+    return parsed
 
 
 def _given(config: Any) -> dict[str, Any]:

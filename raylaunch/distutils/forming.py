@@ -32,19 +32,19 @@ def setup(config: Any) -> None:
         RuntimeError: the other ranks' address is unknown, there is no GPU, or `submit` is True outside of Slurm.
         torch.distributed.DistError: the other ranks did not join.
     """
-    chosen = read(config)
+    parsed = read(config)
     if initialized():
-        _check_same(chosen)
-        assign_device_for_local_rank(chosen.cpu, 0 if chosen.cpu else int(os_environ_get_or_throw("LOCAL_RANK")))
+        _check_same(parsed)
+        assign_device_for_local_rank(parsed.cpu, 0 if parsed.cpu else int(os_environ_get_or_throw("LOCAL_RANK")))
         return
-    place = from_slurm(chosen) if chosen.submit else from_environment(chosen)
-    assign_device_for_local_rank(chosen.cpu, place.local_rank)
+    place = from_slurm(parsed) if parsed.submit else from_environment(parsed)
+    assign_device_for_local_rank(parsed.cpu, place.local_rank)
     dist.init_process_group(
-        chosen.distributed_backend,
+        parsed.distributed_backend,
         init_method=place.init_method,
         rank=place.rank,
         world_size=place.world_size,
-        timeout=timedelta(minutes=chosen.timeout),
+        timeout=timedelta(minutes=parsed.timeout),
     )
 
 

@@ -74,26 +74,26 @@ def from_slurm(config: Config) -> Place:
     )
 
 
-def _world_size(config: Config, said: str | None) -> int:
+def _world_size(config: Config, launcher_size: str | None) -> int:
     """Return the world size. Raises `ConfigError` if the configuration and the launcher differ."""
-    if said is None:
+    if launcher_size is None:
         return 1 if config.world_size is None else config.world_size
-    if config.world_size not in (None, int(said)):
+    if config.world_size not in (None, int(launcher_size)):
         raise ConfigError(
-            f"config field world_size={config.world_size}: the launcher has started {said} ranks;"
+            f"config field world_size={config.world_size}: the launcher has started {launcher_size} ranks;"
             " use None to accept their number"
         )
-    return int(said)
+    return int(launcher_size)
 
 
 def _first_host(nodes: str) -> str:
     """Return the first host of a Slurm node list, such as `gpu[07-12]`."""
     try:
-        answer = subprocess.run(["scontrol", "show", "hostnames", nodes], capture_output=True, text=True, check=True)
-        return answer.stdout.split()[0]
+        completed = subprocess.run(["scontrol", "show", "hostnames", nodes], capture_output=True, text=True, check=True)
+        return completed.stdout.split()[0]
     except (OSError, subprocess.CalledProcessError, IndexError) as error:
-        told = getattr(error, "stderr", None) or error
-        raise RuntimeError(f"submit=True, but `scontrol show hostnames {nodes}` failed: {told}") from error
+        details = getattr(error, "stderr", None) or error
+        raise RuntimeError(f"submit=True, but `scontrol show hostnames {nodes}` failed: {details}") from error
 
 
 def _file(config: Config, *job: str) -> str:

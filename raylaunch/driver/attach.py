@@ -48,7 +48,7 @@ class End:
     at: float
     node: str
 
-    def is_news(self) -> bool:
+    def is_foreign(self) -> bool:
         """Return whether this process took no part in the run. If it did, its next launch with this id is a new run."""
         return self not in _TAKEN_PART
 
@@ -67,7 +67,7 @@ class End:
 _TAKEN_PART: set[End] = set()
 
 
-def note_end(run_id: str, code: int, outcome: RunResult | BaseException) -> None:
+def record_end(run_id: str, code: int, outcome: RunResult | BaseException) -> None:
     """Store the launcher's exit code and the run's result or exception for the launchers that follow it."""
     with contextlib.suppress(Exception):  # without Ray, no launcher follows the run
         end = End(code, time.monotonic(), ray.get_runtime_context().get_node_id())

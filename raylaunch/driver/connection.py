@@ -33,7 +33,7 @@ def connected(
     min_nodes: int,
     runtime_env: Mapping[str, Any] | None = None,
     before_start: Callable[[], None],
-    say: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> Iterator[None]:
     """Connect to Ray for the duration of the block. If this starts a new Ray, it ends with the block.
 
@@ -44,7 +44,7 @@ def connected(
         min_nodes: how many nodes the run needs.
         runtime_env: the workers' runtime_env. Its local folders are uploaded. See `shipped`.
         before_start: called before this starts a new Ray. All workers will then run on this machine. It may raise.
-        say: called with messages for the user.
+        log: called with messages for the user.
 
     Raises:
         ConfigError: a run can't use this kind of `address`, or Ray can't upload `runtime_env`.
@@ -80,7 +80,7 @@ def connected(
                     " --head`), or give its address (--address, RAY_ADDRESS)"
                 ) from error
             before_start()
-            say("no Ray cluster runs on this machine: starting one with one node, as with --standalone")
+            log("no Ray cluster runs on this machine: starting one with one node, as with --standalone")
             own = True
     if own:
         # ray.init (2.60) starts Ray's processes in the launcher's process group. Signals to the group, from a closing

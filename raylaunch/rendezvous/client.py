@@ -16,16 +16,16 @@ if TYPE_CHECKING:
     from raylaunch.rendezvous.messages import Report
 
 
-#: How long the process may take to end after it has closed its end of the pipe, in seconds.
-EXIT_SECONDS = 5.0
+#: Seconds to wait for the process to exit after it has closed the pipe.
+EXIT_TIMEOUT = 5.0
 
 
 class RendezvousLostError(Exception):
-    """The connection to the rendezvous is lost for good."""
+    """The connection to the rendezvous is lost permanently."""
 
 
 class RendezvousClient:
-    """The agent's end of a `raylaunch.rendezvous.client_process`. Only for the agent's thread."""
+    """The agent's end of a `raylaunch.rendezvous.client_process`. Not thread-safe."""
 
     def __init__(self, address: str, job: str) -> None:
         self._connection, theirs = multiprocessing.Pipe()
@@ -65,10 +65,10 @@ class RendezvousClient:
 
     def end(self, timeout: float) -> bool:
         """Close the connection. Returns whether the process ends in time; otherwise it is killed."""
-        until = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         self._connection.close()
         try:
-            self._process.wait(max(0.0, until - time.monotonic()))
+            self._process.wait(max(0.0, deadline - time.monotonic()))
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
@@ -87,14 +87,14 @@ class RendezvousClient:
         return message
 
     def _lost(self) -> RendezvousLostError:
-        """Return the reason, after the process has closed its end of the pipe."""
+        """Return the error to raise once the process has closed the pipe."""
         with contextlib.suppress(EOFError, OSError):
             while self._connection.poll():
                 message = self._connection.recv()
                 if isinstance(message, Lost):
                     return RendezvousLostError(message.reason)
         with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(EXIT_SECONDS)
+            self._process.wait(EXIT_TIMEOUT)
         code = self._process.returncode
         return RendezvousLostError(
             f"its process has ended (exit code {code}): Ray has stopped, or the traceback above names the error"

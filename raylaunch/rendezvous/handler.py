@@ -38,13 +38,13 @@ from raylaunch.rendezvous.parameters import read_conf
 logger = logging.getLogger("raylaunch")
 
 #: The timeout of one attempt to reach rank 0's store, in seconds. The round may end meanwhile.
-STORE_ATTEMPT_SECONDS = 10.0
+STORE_CONNECT_TIMEOUT = 10.0
 #: torch's default timeout for a store (2.13), in seconds. The agents of a round wait for each other in the store.
-STORE_SECONDS = 300.0
+STORE_TIMEOUT = 300.0
 
 _ERRORS = {
     Refusal.CLOSED: RendezvousClosedError,
-    Refusal.DISAGREES: RendezvousStateError,
+    Refusal.SETTINGS_DIFFER: RendezvousStateError,
     Refusal.TIMEOUT: RendezvousTimeoutError,
 }
 
@@ -107,21 +107,21 @@ class RayRendezvousHandler(RendezvousHandler):  # type: ignore[misc]  # torch's 
         client = self._connect()
         if self._report.number == 0:
             self._send(client)
-        while (answer := self._newest()) is None:
-            self._hear(client, None)
+        while (answer := self._latest_answer()) is None:
+            self._receive(client, None)
         return answer.closed
 
     def set_closed(self) -> None:
         """See base class."""
         client = self._connect()
         self._send(client, closing=Closing("closed the rendezvous", at_once=False))
-        until = time.monotonic() + self._conf.close_timeout
+        deadline = time.monotonic() + self._conf.close_timeout
         while self._answer is None:
-            left = until - time.monotonic()
-            if left <= 0:
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
                 limit = f"close_timeout={self._conf.close_timeout:g} s"
-                raise RendezvousTimeoutError(f"{self._us()}: not closed within {limit}")
-            self._hear(client, left)
+                raise RendezvousTimeoutError(f"{self._describe()}: not closed within {limit}")
+            self._receive(client, remaining)
 
     def num_nodes_waiting(self) -> int:
         """Return 1 if the agent must re-form, else 0.
@@ -129,7 +129,7 @@ class RayRendezvousHandler(RendezvousHandler):  # type: ignore[misc]  # torch's 
         torch's agent only checks whether it is 0. So 1 also means that a node was lost, even if no node is waiting.
         """
         before = self._answer
-        answer = self._newest()
+        answer = self._latest_answer()
         if answer is None or not answer.reform:
             return 0
         if before is None or not before.reform:
@@ -150,14 +150,14 @@ class RayRendezvousHandler(RendezvousHandler):  # type: ignore[misc]  # torch's 
         closing = Closing(how, at_once=failed) if self._report.place is not None else None
         try:
             self._send(client, closing=closing, leaving=how)
-            self._hear(client, self._conf.close_timeout)
+            self._receive(client, self._conf.close_timeout)
         except RendezvousConnectionError as error:
             logger.warning("%s", error)
             client.end(0.0)
             return False
         return client.end(self._conf.close_timeout)
 
-    # -- inside ------------------------------------------------------------------------------------------------------
+    # -- internals ---------------------------------------------------------------------------------------------------
 
     def _connect(self) -> RendezvousClient:
         """Return the connection to the rendezvous. The first call opens it."""
@@ -181,7 +181,7 @@ class RayRendezvousHandler(RendezvousHandler):  # type: ignore[misc]  # torch's 
         except RendezvousLostError as error:
             self._raise_lost(error)
 
-    def _hear(self, client: RendezvousClient, timeout: float | None) -> bool:
+    def _receive(self, client: RendezvousClient, timeout: float | None) -> bool:
         """Receive the next answer. Returns whether one came in time."""
         try:
             answer = client.answer(timeout)
@@ -191,45 +191,45 @@ class RayRendezvousHandler(RendezvousHandler):  # type: ignore[misc]  # torch's 
             self._answer = answer
         return answer is not None
 
-    def _newest(self) -> Answer | None:
+    def _latest_answer(self) -> Answer | None:
         """Return the newest answer that has arrived."""
         if self._client is not None:
-            while self._hear(self._client, 0.0):
+            while self._receive(self._client, 0.0):
                 pass
         return self._answer
 
     def _wait(self, client: RendezvousClient, condition: Callable[[Answer], object]) -> Answer:
         """Wait for an answer that meets `condition`. The rendezvous applies the timeouts and sends a refusal."""
         while True:
-            answer = self._newest()
+            answer = self._latest_answer()
             if answer is not None and answer.refusal is not None:
-                raise _ERRORS[answer.refusal](f"{self._us()}: {self._refused(answer)}")
+                raise _ERRORS[answer.refusal](f"{self._describe()}: {self._refusal_message(answer)}")
             if answer is not None and condition(answer):
                 return answer
-            self._hear(client, None)
+            self._receive(client, None)
 
     def _take_place(self, client: RendezvousClient, server: dist.TCPStore) -> tuple[GroupPlace, dist.Store]:
         """Wait for a place in a round, and connect to the round's store."""
-        until: float | None = None
+        deadline: float | None = None
         while True:
             place = self._wait(client, lambda answer: answer.place).place
             assert place is not None
             if place.rank == 0:
                 return place, server
-            if until is None:
-                until = time.monotonic() + self._conf.join_timeout
+            if deadline is None:
+                deadline = time.monotonic() + self._conf.join_timeout
             try:
-                attempt = timedelta(seconds=STORE_ATTEMPT_SECONDS)
+                attempt = timedelta(seconds=STORE_CONNECT_TIMEOUT)
                 store = dist.TCPStore(place.host, place.port, is_master=False, timeout=attempt)
             except dist.DistError as error:
-                if time.monotonic() >= until:
+                if time.monotonic() >= deadline:
                     raise RendezvousConnectionError(
-                        f"{self._us()}: can't reach node 0's store at {place.host}:{place.port}, although Ray"
+                        f"{self._describe()}: can't reach node 0's store at {place.host}:{place.port}, although Ray"
                         " can be reached: check the firewall between the nodes, and the interface of --local-addr."
                         f" {error}"
                     ) from error
                 continue  # try again, perhaps with another place: node 0 may be gone
-            store.set_timeout(timedelta(seconds=STORE_SECONDS))
+            store.set_timeout(timedelta(seconds=STORE_TIMEOUT))
             return place, store
 
     def _info(self, place: GroupPlace, store: dist.Store) -> RendezvousInfo:
@@ -240,13 +240,13 @@ class RayRendezvousHandler(RendezvousHandler):  # type: ignore[misc]  # torch's 
             info = RendezvousStoreInfo.build(place.rank, store, local_addr=place.host)
         return RendezvousInfo(store, place.rank, place.size, info)
 
-    def _refused(self, answer: Answer) -> str:
+    def _refusal_message(self, answer: Answer) -> str:
         if answer.refusal is Refusal.TIMEOUT:
             return f"no round formed within join_timeout={self._conf.join_timeout:g} s: {answer.reason}"
         return f"it is closed: {answer.reason}" if answer.refusal is Refusal.CLOSED else answer.reason
 
-    def _us(self) -> str:
+    def _describe(self) -> str:
         return f"rendezvous {self._conf.job} (this node is {self._report.name})"
 
     def _raise_lost(self, error: RendezvousLostError) -> NoReturn:
-        raise RendezvousConnectionError(f"{self._us()}: no connection: {error}") from error
+        raise RendezvousConnectionError(f"{self._describe()}: no connection: {error}") from error

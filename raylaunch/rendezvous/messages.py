@@ -16,12 +16,12 @@ class RendezvousSettings:
 
     min_agents: int
     max_agents: int
-    #: How long the first round waits for more agents once the minimum is there.
+    #: How long the first round waits for more agents once the minimum has joined.
     last_call: float
-    #: How often an agent repeats its report.
+    #: The interval at which an agent repeats its report.
     keep_alive: float
-    #: An agent without a report for this long is lost.
-    silence: float
+    #: An agent is lost after this long without a report.
+    keep_alive_timeout: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class Refusal(str, enum.Enum):
     """Why an agent will never get a place."""
 
     CLOSED = "closed"
-    DISAGREES = "disagrees"
+    SETTINGS_DIFFER = "settings_differ"
     TIMEOUT = "timeout"
 
 
@@ -98,13 +98,13 @@ class Connected:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """The client process has lost the rendezvous for good."""
+    """The client process has lost the rendezvous permanently."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class ReportReceived:
     """A report has arrived."""
 
     at: float
@@ -113,7 +113,7 @@ class Heard:
 
 @dataclass(frozen=True, slots=True)
 class RoundsTick:
-    """The time `RoundsDecision.wake_at` has come."""
+    """The timer that `RoundsDecision.wake_at` asked for has fired."""
 
     at: float
 

@@ -21,7 +21,7 @@ DEFAULTS = {
     "keep_alive_max_attempt": 10.0,
 }
 #: Keys that only torch's own backends use. LaunchConfig (torch 2.13) always sets `timeout`.
-WITHOUT_MEANING = frozenset({"timeout", "heartbeat_timeout", "read_timeout", "is_host", "store_type"})
+IGNORED_KEYS = frozenset({"timeout", "heartbeat_timeout", "read_timeout", "is_host", "store_type"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ def read_conf(parameters: RendezvousParameters) -> Conf:
             f"--rdzv-endpoint={address}: a Ray Client address can't be used, because every node must"
             " be part of the cluster; use auto, or the address of the cluster's head as HOST:PORT"
         )
-    known = sorted({*DEFAULTS, *WITHOUT_MEANING})
+    known = sorted({*DEFAULTS, *IGNORED_KEYS})
     if unknown := sorted(set(parameters.config) - set(known)):
         raise ValueError(f"--rdzv-conf: unknown key: {', '.join(unknown)}; the keys are {', '.join(known)}")
     values = {name: _seconds(name, parameters.config.get(name, default)) for name, default in DEFAULTS.items()}
@@ -55,7 +55,7 @@ def read_conf(parameters: RendezvousParameters) -> Conf:
         max_agents=parameters.max_nodes,
         last_call=values["last_call_timeout"],
         keep_alive=values["keep_alive_interval"],
-        silence=values["keep_alive_interval"] * values["keep_alive_max_attempt"],
+        keep_alive_timeout=values["keep_alive_interval"] * values["keep_alive_max_attempt"],
     )
     return Conf(
         job=parameters.run_id,

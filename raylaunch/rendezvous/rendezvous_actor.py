@@ -16,15 +16,15 @@ from typing import Any
 import ray
 
 from raylaunch.coordinator.actor import NAMESPACE
-from raylaunch.rendezvous.messages import Answer, Heard, Report, RoundsTick
+from raylaunch.rendezvous.messages import Answer, Report, ReportReceived, RoundsTick
 from raylaunch.rendezvous.rounds import AgentRendezvous
 
 logger = logging.getLogger("raylaunch")
 
-#: How long the actor waits for its first agent, in seconds. The agent that started it may have been killed.
-FIRST_REPORT_SECONDS = 60.0
-#: How long the actor lives after the last agent has left, in seconds: the last answer must arrive.
-FAREWELL_SECONDS = 0.2
+#: The actor exits if no agent reports within this time: the one that created it may have been killed.
+FIRST_REPORT_TIMEOUT = 60.0
+#: The actor lingers this long after the last agent has left, so that the last answer is delivered.
+LINGER_SECONDS = 0.2
 #: A resource that only the head node has (Ray 2.60). The actor reserves a tiny part of it.
 _ON_THE_HEAD = {"node:__internal_head__": 0.0001}
 
@@ -43,29 +43,29 @@ class RendezvousActor:
         self._timer: asyncio.TimerHandle | None = None
         self._wake_at = float("inf")
         # A thread, because the event loop doesn't run yet.
-        self._end_if_unused = threading.Timer(FIRST_REPORT_SECONDS, _end)
+        self._end_if_unused = threading.Timer(FIRST_REPORT_TIMEOUT, _end)
         self._end_if_unused.daemon = True
         self._end_if_unused.start()
 
-    async def take_report(self, report: Report, known: Answer | None) -> Answer:
-        """Take an agent's report. Returns as soon as the answer differs from `known`.
+    async def take_report(self, report: Report, last_answer: Answer | None) -> Answer:
+        """Process an agent's report. A long poll: it returns as soon as the answer differs from `last_answer`.
 
         Returns after `keep_alive` seconds at the latest: the agent's next report is due then.
         """
         if not report.leaving:
             self._end_if_unused.cancel()
-        self._handle(Heard(time.monotonic(), report))
-        until = time.monotonic() + report.settings.keep_alive
+        self._handle(ReportReceived(time.monotonic(), report))
+        deadline = time.monotonic() + report.settings.keep_alive
         while True:
             changed = self._changed
             answer = self._core.answer(report)
-            left = until - time.monotonic()
-            if answer != known or left <= 0 or report.leaving:
+            left = deadline - time.monotonic()
+            if answer != last_answer or left <= 0 or report.leaving:
                 return answer
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(changed.wait(), left)
 
-    def _handle(self, event: Heard | RoundsTick) -> None:
+    def _handle(self, event: ReportReceived | RoundsTick) -> None:
         decision = self._core.handle(event)
         loop = asyncio.get_running_loop()
         if decision.reason:
@@ -73,8 +73,8 @@ class RendezvousActor:
         if decision.changed:
             self._changed.set()
             self._changed = asyncio.Event()
-        if self._core.deserted:
-            loop.call_later(FAREWELL_SECONDS, self._end_if_deserted)
+        if self._core.abandoned:
+            loop.call_later(LINGER_SECONDS, self._end_if_abandoned)
         elif decision.wake_at != self._wake_at:
             self._wake_at = decision.wake_at
             if self._timer is not None:
@@ -85,8 +85,8 @@ class RendezvousActor:
         self._wake_at = float("inf")
         self._handle(RoundsTick(time.monotonic()))
 
-    def _end_if_deserted(self) -> None:
-        if self._core.deserted:
+    def _end_if_abandoned(self) -> None:
+        if self._core.abandoned:
             _end()
 
 

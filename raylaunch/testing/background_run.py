@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: Default limit for everything that a test waits for, in seconds.
-PATIENCE_SECONDS = 180.0
-#: How often `wait_until` checks its condition, in seconds.
+#: Default timeout of all waits, in seconds.
+DEFAULT_TIMEOUT = 180.0
+#: Poll interval of `wait_until`.
 POLL_INTERVAL = 0.02
 
 
@@ -58,17 +58,17 @@ class BackgroundRun:
 
         def work() -> None:
             try:
-                self._result = self._carry_out(train_fn, arguments)
+                self._result = self._run(train_fn, arguments)
             except BaseException as error:  # also SystemExit: the test gets it from `result`
                 self._error = error
 
         self._thread = threading.Thread(target=work, name=f"raylaunch-background-{self.id}", daemon=True)
         self._thread.start()
 
-    def _carry_out(self, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> RunResult:
+    def _run(self, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> RunResult:
         return run(train_fn, **arguments)
 
-    def running(self, generation: int = 1, *, spares: int = 0, seconds: float = PATIENCE_SECONDS) -> Status:
+    def running(self, generation: int = 1, *, spares: int = 0, seconds: float = DEFAULT_TIMEOUT) -> Status:
         """Wait until `generation` or a later one runs with at least `spares` ready spares; return the run's status.
 
         The status has `members` by rank, each with `node`, `host` and `process.pid`.
@@ -78,7 +78,7 @@ class BackgroundRun:
             TimeoutError: it took longer than `seconds`.
         """
 
-        def there() -> Status | None:
+        def status_if_running() -> Status | None:
             try:
                 now = self._cluster.status(self)
             except (ConfigError, TimeoutError):  # its coordinator has not started yet, or is restarting
@@ -87,24 +87,24 @@ class BackgroundRun:
             return now if ready else None
 
         what = f"generation {generation} running" + (f" with {spares} ready spares" if spares else "")
-        return self.wait_until(there, what, seconds=seconds)
+        return self.wait_until(status_if_running, what, seconds=seconds)
 
-    def wait_until(self, condition: Callable[[], T | None], what: str, *, seconds: float = PATIENCE_SECONDS) -> T:
+    def wait_until(self, condition: Callable[[], T | None], what: str, *, seconds: float = DEFAULT_TIMEOUT) -> T:
         """Wait until `condition()` is true, and return its value. Raises the same errors as `running`.
 
         Args:
             condition: called every 0.02 s.
             what: what the test waits for, for error messages: "a checkpoint".
-            seconds: the longest time to wait.
+            seconds: the timeout.
         """
-        until = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
         while True:
-            over = self.done()
+            ended = self.done()
             if found := condition():
                 return found
-            if over:
+            if ended:
                 raise AssertionError(f"run {self.id} ended before there was {what}: {self._outcome()}") from self._error
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise TimeoutError(f"run {self.id}: no {what} within {seconds:g} s; {self._outcome()}")
             time.sleep(POLL_INTERVAL)
 
@@ -112,7 +112,7 @@ class BackgroundRun:
         """Return whether the run has ended."""
         return not self._thread.is_alive()
 
-    def result(self, seconds: float = PATIENCE_SECONDS) -> RunResult:
+    def result(self, seconds: float = DEFAULT_TIMEOUT) -> RunResult:
         """Wait for the run's end, and return its result or raise its exception.
 
         Raises:
@@ -124,7 +124,7 @@ class BackgroundRun:
         assert self._result is not None, "a run that is over has a result or an error"
         return self._result
 
-    def error(self, seconds: float = PATIENCE_SECONDS) -> Any:
+    def error(self, seconds: float = DEFAULT_TIMEOUT) -> Any:
         """Wait for the run's end, and return the exception that it raised.
 
         Raises:
@@ -148,7 +148,7 @@ class BackgroundRun:
             return f"it returned {self._result!r}"
         try:
             now = self._cluster.status(self)
-        except Exception as error:  # the message that needs this text is about another error
+        except Exception as error:  # must not mask the error that is being reported
             return f"its status is unknown ({error}); journal {self.journal}"
         return (
             f"it is in phase {now.phase!r} of generation {now.generation}, with ranks {sorted(now.members)} and"

@@ -56,12 +56,12 @@ FAST_HEALTH_CHECKS = {
 }
 
 RAY_ADDRESS = "RAY_ADDRESS"
-#: How long a run's coordinator may take to answer, in seconds. Its restart takes Ray 1.7 s.
-STATUS_SECONDS = 30.0
-#: How long a run may take to end after `ray.shutdown()`, in seconds.
-END_SECONDS = 10.0
-#: How long Ray may take to release the resources of ended processes, in seconds.
-SETTLE_SECONDS = 5.0
+#: Timeout for a call to a run's coordinator. Ray needs 1.7 s to restart it.
+STATUS_TIMEOUT = 30.0
+#: Timeout for a run to end after `ray.shutdown()`.
+END_TIMEOUT = 10.0
+#: Timeout for Ray to release the resources of processes that have exited.
+RELEASE_TIMEOUT = 5.0
 
 
 class LocalCluster:
@@ -77,7 +77,7 @@ class LocalCluster:
         fast_health_checks: declare a dead node dead after about 2 s instead of 15.
 
     Attributes:
-        nodes: the living nodes: Ray's own objects, each with a `node_id`. The first is the driver's.
+        nodes: the live nodes: Ray's own objects, each with a `node_id`. The first is the driver's.
         address: for `ray.init(address=...)` in another process.
         log_dir: Ray's log folder, with the workers' output. Its subfolder `raylaunch` has the journals. It is not
             deleted.
@@ -106,7 +106,7 @@ class LocalCluster:
         )
         os.close(own)
         self._ray_address: str | None = None  # the variable's value before `connect`
-        self._connected = self._changed = self._over = False
+        self._connected = self._changed = self._shut_down = False
         try:
             # With a port, Ray 2.61 logs an error if another program has it.
             settings: dict[str, Any] = {"_system_config": FAST_HEALTH_CHECKS} if fast_health_checks else {}
@@ -128,7 +128,7 @@ class LocalCluster:
 
     def connect(self) -> None:
         """Connect this process to the cluster again, after `disconnect`. A new cluster is already connected."""
-        self._check_there()
+        self._check_not_shut_down()
         if self._connected:
             return
         _check_not_connected()
@@ -152,15 +152,15 @@ class LocalCluster:
             ray.shutdown()
             # Runs end by themselves when the connection is closed. Until then any Ray call of theirs may reconnect (Ray
             # 2.60). So RAY_ADDRESS keeps this cluster's address, and `ray.shutdown()` is called again.
-            until = time.monotonic() + END_SECONDS
+            deadline = time.monotonic() + END_TIMEOUT
             runs = _run_threads()
             for thread in runs:
-                thread.join(max(0.0, until - time.monotonic()))
+                thread.join(max(0.0, deadline - time.monotonic()))
             ray.shutdown()
         finally:
             set_environment({RAY_ADDRESS: self._ray_address})
         if alive := [thread.name for thread in runs if thread.is_alive()]:
-            raise RuntimeError(f"{', '.join(alive)}: still running {END_SECONDS:g} s after ray.shutdown()")
+            raise RuntimeError(f"{', '.join(alive)}: still running {END_TIMEOUT:g} s after ray.shutdown()")
 
     # -- runs, workers and nodes -------------------------------------------------------------------------------------
 
@@ -186,7 +186,7 @@ class LocalCluster:
         except ValueError as error:
             raise ConfigError(f"run={run_id!r}: no such run is going on in the cluster at {self.address}") from error
         try:
-            status: Status = ray.get(coordinator.status.remote(), timeout=STATUS_SECONDS)
+            status: Status = ray.get(coordinator.status.remote(), timeout=STATUS_TIMEOUT)
         except (ray.exceptions.RayActorError, ray.exceptions.GetTimeoutError) as error:
             raise TimeoutError(f"run={run_id!r}: its coordinator does not answer: {error}") from error
         return status
@@ -217,7 +217,7 @@ class LocalCluster:
             gpus: its GPUs; default: as the other nodes.
             options: Ray's other options of a node: `labels={"zone": "a"}`, `resources={"disk": 1}`.
         """
-        self._check_there()
+        self._check_not_shut_down()
         if wrong := {"num_cpus", "num_gpus"} & options.keys():
             raise ConfigError(f"{', '.join(sorted(wrong))}: no such argument; write cpus=, gpus=")
         _check_main_thread()
@@ -237,18 +237,18 @@ class LocalCluster:
 
     def kill_nodes(self, nodes: Sequence[Any]) -> None:
         """Kill several nodes at once, but not the first one: Ray would end the driver with it."""
-        doomed = list(nodes)
-        for node in doomed:
+        victims = list(nodes)
+        for node in victims:
             self._check_node(node)
             if node is self.nodes[0]:
                 raise ConfigError(
-                    f"node={_shown(node)}: the driver's own node can't be killed: Ray would end this process with it"
+                    f"node={_describe(node)}: the driver's own node can't be killed: Ray would end this process with it"
                 )
-        raylets = [psutil.Process(raylet.pid) for node in doomed for raylet in ray_private.raylets_of(node)]
+        raylets = [psutil.Process(raylet.pid) for node in victims for raylet in ray_private.raylets_of(node)]
         for process in [one for raylet in raylets for one in (raylet, *raylet.children(recursive=True))]:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
-        for node in doomed:
+        for node in victims:
             self.forget_node(node)
 
     def forget_node(self, node: Any) -> None:
@@ -273,20 +273,20 @@ class LocalCluster:
 
         Waits up to 5 s for processes that are ending.
         """
-        if self._over or self._changed or any(_raylet_ended(node) for node in self.nodes):
+        if self._shut_down or self._changed or any(_raylet_ended(node) for node in self.nodes):
             return False
-        until = time.monotonic() + SETTLE_SECONDS
+        deadline = time.monotonic() + RELEASE_TIMEOUT
         while self._in_use():
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 return False
             time.sleep(0.05)
         return True
 
     def shutdown(self) -> None:
         """Disconnect, and end the cluster and everything that was started in it."""
-        if self._over:
+        if self._shut_down:
             return
-        self._over = True
+        self._shut_down = True
         try:
             self.disconnect()
         finally:
@@ -297,7 +297,7 @@ class LocalCluster:
             finally:
                 self._reap()
 
-    def __enter__(self) -> LocalCluster:  # noqa: PYI034 - Self is of Python 3.11
+    def __enter__(self) -> LocalCluster:  # noqa: PYI034 - Self needs Python 3.11
         return self
 
     def __exit__(
@@ -326,25 +326,25 @@ class LocalCluster:
             left = [pid for pid, _ in processes(self._mark)]
             raise RuntimeError(f"processes {left} of the cluster have not ended {KILL_SECONDS:g} s after SIGKILL")
 
-    def _check_there(self) -> None:
-        if self._over:
+    def _check_not_shut_down(self) -> None:
+        if self._shut_down:
             raise ConfigError("this LocalCluster has been shut down")
 
     def _check_connected(self) -> None:
-        self._check_there()
+        self._check_not_shut_down()
         if not self._connected or not ray.is_initialized():
             raise ConfigError("this process is not connected to its LocalCluster; call its connect()")
 
     def _check_node(self, node: Any) -> None:
-        self._check_there()
+        self._check_not_shut_down()
         if not any(node is known for known in self.nodes):
-            known = ", ".join(map(_shown, self.nodes))
-            raise ConfigError(f"node={_shown(node)}: must be one of the cluster's `nodes`, which are {known}")
+            known = ", ".join(map(_describe, self.nodes))
+            raise ConfigError(f"node={_describe(node)}: must be one of the cluster's `nodes`, which are {known}")
 
 
-def _check_count(name: str, value: Any, least: int) -> None:
-    if not isinstance(value, int) or isinstance(value, bool) or value < least:
-        raise ConfigError(f"{name}={value!r}: must be a whole number, {least} or more")
+def _check_count(name: str, value: Any, minimum: int) -> None:
+    if not isinstance(value, int) or isinstance(value, bool) or value < minimum:
+        raise ConfigError(f"{name}={value!r}: must be a whole number, {minimum} or more")
 
 
 def _check_main_thread() -> None:
@@ -363,7 +363,7 @@ def _check_not_connected() -> None:
         )
 
 
-def _shown(node: Any) -> str:
+def _describe(node: Any) -> str:
     return str(getattr(node, "node_id", None) or repr(node))[:60]
 
 

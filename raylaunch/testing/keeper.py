@@ -12,13 +12,13 @@ class ClusterKeeper:
 
     def __init__(self) -> None:
         self._cluster: LocalCluster | None = None
-        self._wanted: dict[str, Any] = {}
+        self._arguments: dict[str, Any] = {}
 
-    def take(self, wanted: dict[str, Any]) -> LocalCluster:
+    def take(self, arguments: dict[str, Any]) -> LocalCluster:
         """Return an unused cluster with these arguments. This process is its driver."""
-        if self._cluster is None or wanted != self._wanted or not self._renewed(self._cluster):
+        if self._cluster is None or arguments != self._arguments or not self._reconnect(self._cluster):
             self.close()
-            self._cluster, self._wanted = LocalCluster(**wanted), wanted
+            self._cluster, self._arguments = LocalCluster(**arguments), arguments
         return self._cluster
 
     def give_back(self) -> None:
@@ -40,7 +40,7 @@ class ClusterKeeper:
             cluster.shutdown()
 
     @staticmethod
-    def _renewed(cluster: LocalCluster) -> bool:
+    def _reconnect(cluster: LocalCluster) -> bool:
         if not cluster.as_new():  # it was shut down or has died since the last test
             return False
         try:

@@ -14,7 +14,7 @@ from raylaunch.protocol.command import Entry, RankCommand
 Entrypoint = Callable[..., Any] | str | None
 
 LOCAL_RANK = "${local_rank}"
-#: Endings of the file names that the Python interpreter can run.
+#: Extensions of the files that the Python interpreter can run.
 PYTHON_FILES = (".py", ".pyw", ".pyc", ".pyz", ".zip")
 
 

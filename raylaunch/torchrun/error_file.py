@@ -1,4 +1,4 @@
-"""torch's error files: reads the file that `@record` writes for a rank (torch 2.13), and passes on the root cause.
+"""torch's error files: reads the file that `@record` writes for a rank (torch 2.13), and propagates the root cause.
 
 If TORCHELASTIC_ERROR_FILE is set, this launcher was started by another one, which expects the root cause in that file.
 """
@@ -46,7 +46,7 @@ def write_error_file(error: RunFailedError, failure: Failure) -> str:
     return path
 
 
-def hand_on_error_file(error: RunFailedError) -> None:
+def propagate_error_file(error: RunFailedError) -> None:
     """Write the root cause to this process's own error file, if it has one, as torchrun does."""
     path, cause = os.environ.get(VARIABLE), error.root_cause
     if not path or cause is None:

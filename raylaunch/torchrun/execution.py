@@ -16,7 +16,7 @@ from raylaunch.options import Options, RunOptions, random_id
 from raylaunch.result import RunResult
 from raylaunch.torchrun.failure import exit_code
 from raylaunch.torchrun.plan import Plan
-from raylaunch.torchrun.signal_handlers import interrupt, raising
+from raylaunch.torchrun.signal_handlers import interrupt, raise_on_signals
 from raylaunch.torchrun.sizing import settled, size_for
 
 #: When this launcher was started, on this machine's monotonic clock.
@@ -49,17 +49,17 @@ def launch(
     work: Callable[[Options, str], RunResult],
     *,
     connection: AbstractContextManager[None],
-    say: Callable[[str], None],
-    made: Callable[[int], BaseException] = interrupt,
+    log: Callable[[str], None],
+    exception_for: Callable[[int], BaseException] = interrupt,
 ) -> RunResult:
     """Run a plan, and wait for its end.
 
     Args:
         asked: the plan.
-        work: takes the options and the run id, and runs; called while connected to Ray.
+        work: launches the run, given its options and its id; called while connected to Ray.
         connection: the context manager that connects to Ray.
-        say: prints a message for the user.
-        made: returns the exception to raise for a signal.
+        log: shows a message for the user.
+        exception_for: returns the exception to raise for a signal.
 
     Raises:
         ConfigError: the plan can't work.
@@ -71,8 +71,12 @@ def launch(
     run_id = asked.run_id or random_id()
     announce("run", run_id)
     for note in asked.notes:
-        say(note)
-    with raising(asked.signals, made) as install_again, ray_private.sigterm_handler_kept(), connection:
+        log(note)
+    with (
+        raise_on_signals(asked.signals, exception_for) as install_again,
+        ray_private.sigterm_handler_kept(),
+        connection,
+    ):
         install_again()
         size = settled(asked.size_request)
         if size is None:
@@ -80,11 +84,11 @@ def launch(
 
             size = size_for(asked.size_request, list(total_resources().values()))
         if size.note:
-            say(size.note)
+            log(size.note)
         return work(asked.options(size), run_id)
 
 
-def own_connection(asked: Plan, say: Callable[[str], None]) -> AbstractContextManager[None]:
+def cli_connection(asked: Plan, log: Callable[[str], None]) -> AbstractContextManager[None]:
     """Return the command's connection to Ray. Raises `ConfigError` for what Ray would refuse."""
     from raylaunch.driver.connection import connected
     from raylaunch.driver.session import check_with_ray
@@ -107,12 +111,12 @@ def own_connection(asked: Plan, say: Callable[[str], None]) -> AbstractContextMa
         min_nodes=nodes,
         runtime_env=asked.runtime_env,
         before_start=check_here,
-        say=say,
+        log=log,
     )
 
 
-def alone_or_following(
-    asked: Plan, work: Callable[[Options, str], RunResult], say: Callable[[str], None], options: Options, run_id: str
+def launch_or_follow(
+    asked: Plan, work: Callable[[Options, str], RunResult], log: Callable[[str], None], options: Options, run_id: str
 ) -> RunResult:
     """Launch the run, or follow it if a launcher on another node has already started it.
 
@@ -120,27 +124,27 @@ def alone_or_following(
     """
     if asked.run_id is None or asked.standalone:  # no other launcher can have the same run
         return work(options, run_id)
-    from raylaunch.driver.attach import follow, last_end, note_end
+    from raylaunch.driver.attach import follow, last_end, record_end
 
     last = last_end(run_id)
-    if last is not None and last.is_news() and last.age() < time.monotonic() - _STARTED:  # ended after our start
-        say(f"run {run_id} has already been run by another launcher, which ended with exit code {last.code}")
+    if last is not None and last.is_foreign() and last.age() < time.monotonic() - _STARTED:  # ended after our start
+        log(f"run {run_id} has already been run by another launcher, which ended with exit code {last.code}")
         raise Followed(run_id, last.code)
     try:
         result = work(options, run_id)
     except RunInUseError as error:
-        say(f"run {run_id} was started by another launcher; following it")
+        log(f"run {run_id} was started by another launcher; following it")
         code = follow(run_id, last)
         if code is None:
             raise ConnectionError(
                 f"the launcher of run {run_id} has ended without an exit code; it was probably killed"
             ) from error
-        say(f"run {run_id} has ended; its launcher's exit code is {code}")
+        log(f"run {run_id} has ended; its launcher's exit code is {code}")
         raise Followed(run_id, code) from None
     except BaseException as error:
-        note_end(run_id, exit_code(error), error)
+        record_end(run_id, exit_code(error), error)
         raise
-    note_end(run_id, 0, result)
+    record_end(run_id, 0, result)
     return result
 
 

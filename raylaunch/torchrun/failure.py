@@ -23,7 +23,7 @@ NO_PROGRESS = 94
 #: How many of the last lines of a traceback, or of a rank's stderr, the table shows.
 TEXT_LINES = 40
 #: How many failures the table shows besides the root cause, which may have caused thousands of others.
-OTHERS = 16
+MAX_OTHER_FAILURES = 16
 
 
 def exit_code(error: BaseException) -> int:
@@ -65,20 +65,20 @@ def rank_file(error: RunFailedError, failure: Failure, name: str) -> str:
 
 
 def wall_clock(at: float) -> float:
-    """Convert a time on this process's monotonic clock to seconds since 1970."""
+    """Convert a time on this process's monotonic clock to seconds since the epoch."""
     return time.time() - (time.monotonic() - at)
 
 
-def table_says_more(error: RunFailedError) -> bool:
-    """Return whether the table of failures has more than raylaunch's messages.
+def needs_table(error: RunFailedError) -> bool:
+    """Return whether the table of failures would add to the messages that were already logged.
 
-    It hasn't if a script is missing, or if the run was stopped.
+    It adds nothing if a script is missing, or if the run was stopped.
     """
     ending = None if error.root_cause is None else error.root_cause.ending
-    told = logging.getLogger("raylaunch").isEnabledFor(logging.WARNING)
+    logged = logging.getLogger("raylaunch").isEnabledFor(logging.WARNING)
     if isinstance(error, RunStoppedError):
-        return not told
-    return ending is None or ending.kind is not EndKind.CANNOT_WORK or bool(ending.traceback) or not told
+        return not logged
+    return ending is None or ending.kind is not EndKind.CANNOT_WORK or bool(ending.traceback) or not logged
 
 
 def failure_table(program: str, error: RunFailedError) -> str:
@@ -91,11 +91,11 @@ def failure_table(program: str, error: RunFailedError) -> str:
         others = [failure for failure in error.failures.values() if failure.rank != cause.rank]
         if others:
             lines += ["-" * 60, "Other failures:"]
-            for failure in others[:OTHERS]:
+            for failure in others[:MAX_OTHER_FAILURES]:
                 mark = "  <- caused by the root cause" if failure.ending.collateral else ""
                 lines.append(f"  {_when(failure)}{failure.describe()}, exit code {process_exit_code(failure)}{mark}")
-            if len(others) > OTHERS:
-                lines.append(f"  ... and {len(others) - OTHERS} more, in the journal")
+            if len(others) > MAX_OTHER_FAILURES:
+                lines.append(f"  ... and {len(others) - MAX_OTHER_FAILURES} more, in the journal")
     if error.journal:
         lines += ["-" * 60, f"journal: {error.journal}"]
     lines.append("=" * max(60, len(title)))

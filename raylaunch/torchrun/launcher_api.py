@@ -24,7 +24,7 @@ from raylaunch.result import RunResult
 from raylaunch.torchrun.entry import Entrypoint, command_for
 from raylaunch.torchrun.error_file import error_data, write_error_file
 from raylaunch.torchrun.event_records import Reporter
-from raylaunch.torchrun.execution import Followed, alone_or_following, launch, run_command, run_function
+from raylaunch.torchrun.execution import Followed, launch, launch_or_follow, run_command, run_function
 from raylaunch.torchrun.failure import process_exit_code, wall_clock
 from raylaunch.torchrun.logs_specs import log_dir_of, logs_of, notes_on
 from raylaunch.torchrun.plan import Plan, signals_for
@@ -120,13 +120,13 @@ def launch_agent(
     def work(options: Options, run_id: str) -> RunResult:
         config.run_id = run_id  # as torch does with a generated id
         try:
-            return alone_or_following(asked, own, logger.warning, options, run_id)
+            return launch_or_follow(asked, own, logger.warning, options, run_id)
         except Followed as followed:
             return followed.result()
 
     try:
         with _health_checks(health_check_server):
-            result = launch(asked, work, connection=_session(), say=logger.warning, made=_signal_exception)
+            result = launch(asked, work, connection=_session(), log=logger.warning, exception_for=_signal_exception)
     except PlacementTimeout as error:
         report.failed(error)
         raise RendezvousTimeoutError(str(error)) from error

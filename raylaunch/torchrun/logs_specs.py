@@ -31,7 +31,7 @@ def with_logs_specs(asked: Plan) -> Plan:
         raise ConfigError(f"--logs-specs: could not find entrypoint under '{GROUP}[{asked.logs_specs}]' key")
     from torch.distributed.elastic.multiprocessing import Std
 
-    def torchs(streams: PerLocalRank) -> Any:
+    def as_std(streams: PerLocalRank) -> Any:
         if isinstance(streams, Streams):
             return Std(streams.value)
         return {rank: Std(one.value) for rank, one in streams.items()}
@@ -40,8 +40,8 @@ def with_logs_specs(asked: Plan) -> Plan:
     try:
         specs = found[0].load()(
             log_dir=asked.log_dir,
-            redirects=torchs(asked.logs.redirects),
-            tee=torchs(asked.logs.tee),
+            redirects=as_std(asked.logs.redirects),
+            tee=as_std(asked.logs.tee),
             local_ranks_filter=None if chosen is None else set(chosen),
         )
         logs, log_dir = logs_of(specs, asked.logs), log_dir_of(specs)
@@ -65,14 +65,14 @@ def logs_of(specs: Any, logs: Logs) -> Logs:
     )
 
 
-def notes_on(specs: Any, shown: str) -> tuple[str, ...]:
-    """Return messages for the user about a LogsSpecs. `shown` is its name in them."""
+def notes_on(specs: Any, label: str) -> tuple[str, ...]:
+    """Return messages for the user about a LogsSpecs. `label` is its name in them."""
     from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 
     if type(specs).reify is DefaultLogsSpecs.reify:
         return ()
     return (
-        f"{shown}: its streams and its folder are used, but not its reify method: log files have their usual names",
+        f"{label}: its streams and its folder are used, but not its reify method: log files have their usual names",
     )
 
 

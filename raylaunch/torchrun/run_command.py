@@ -12,16 +12,16 @@ from collections.abc import Callable, Sequence
 from raylaunch.driver.console_logging import show_messages
 from raylaunch.errors import ConfigError, RunFailedError
 from raylaunch.torchrun import event_records
-from raylaunch.torchrun.error_file import hand_on_error_file
-from raylaunch.torchrun.execution import Followed, alone_or_following, launch, own_connection, run_command
-from raylaunch.torchrun.failure import exit_code, failure_table, table_says_more
+from raylaunch.torchrun.error_file import propagate_error_file
+from raylaunch.torchrun.execution import Followed, cli_connection, launch, launch_or_follow, run_command
+from raylaunch.torchrun.failure import exit_code, failure_table, needs_table
 from raylaunch.torchrun.logs_specs import with_logs_specs
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import Plan, plan
 from raylaunch.torchrun.signal_handlers import Stopped
 
-#: How long to wait for the last threads before the process is ended, in seconds.
-STUCK_SECONDS = 5.0
+#: Timeout for the remaining threads at exit, after which the process exits without them.
+THREAD_JOIN_TIMEOUT = 5.0
 
 
 def main(arguments: Sequence[str], *, prog: str = "raylaunch run", launch_style: bool = False) -> int:
@@ -38,7 +38,7 @@ def main(arguments: Sequence[str], *, prog: str = "raylaunch run", launch_style:
 
 
 def _main(arguments: Sequence[str], prog: str, launch_style: bool) -> int:
-    def say(text: str) -> None:
+    def log(text: str) -> None:
         print(f"{prog}: {text}", file=sys.stderr, flush=True)  # noqa: T201 - a message for the user
 
     if sys.stderr is None:  # closed, as by `2>&-`: ray.init needs one (2.60)
@@ -47,36 +47,36 @@ def _main(arguments: Sequence[str], prog: str, launch_style: bool) -> int:
     asked: Plan | None = None
     try:
         chosen = parse(_encodable(arguments), prog=prog, launch_style=launch_style)
-        asked = with_logs_specs(plan(chosen, os.environ, _here()))
-        _carry_out(asked, say)
+        asked = with_logs_specs(plan(chosen, os.environ, _working_directory()))
+        _launch(asked, log)
     except ConfigError as error:
-        say(f"error: {error}")
+        log(f"error: {error}")
         return exit_code(error)
     except RunFailedError as error:
-        hand_on_error_file(error)
-        if table_says_more(error):
+        propagate_error_file(error)
+        if needs_table(error):
             table = failure_table(asked.command.target if asked else prog, error)
             print(table, file=sys.stderr, flush=True)  # noqa: T201
         return exit_code(error)
     except ConnectionError as error:
-        say(f"error: {error}")
+        log(f"error: {error}")
         return exit_code(error)
     except KeyboardInterrupt as error:
-        say("interrupted; the run was stopped")
+        log("interrupted; the run was stopped")
         return exit_code(error)
     except Stopped as error:
-        say(f"{error.name}; the run was stopped")
+        log(f"{error.name}; the run was stopped")
         return exit_code(error)
     except Followed as error:
         return exit_code(error)
     return 0
 
 
-def _carry_out(asked: Plan, say: Callable[[str], None]) -> None:
+def _launch(asked: Plan, log: Callable[[str], None]) -> None:
     report = event_records.Reporter(asked)
-    work = functools.partial(alone_or_following, asked, functools.partial(run_command, asked), say)
+    work = functools.partial(launch_or_follow, asked, functools.partial(run_command, asked), log)
     try:
-        report.succeeded(launch(asked, work, connection=own_connection(asked, say), say=say))
+        report.succeeded(launch(asked, work, connection=cli_connection(asked, log), log=log))
     except Followed:
         raise
     except BaseException as error:
@@ -90,9 +90,9 @@ def _exit_if_ray_hangs(code: int) -> None:
     With Ray 2.60, a call to a lost cluster hangs after `ray.shutdown()`, and the interpreter would wait for its thread.
     Such threads belong to the driver loop's thread pool, which names them `asyncio_...`.
     """
-    until = time.monotonic() + STUCK_SECONDS
+    deadline = time.monotonic() + THREAD_JOIN_TIMEOUT
     for thread in [thread for thread in threading.enumerate() if thread.name.startswith("asyncio_")]:
-        thread.join(max(0.0, until - time.monotonic()))
+        thread.join(max(0.0, deadline - time.monotonic()))
         if thread.is_alive():
             sys.stdout.flush()
             sys.stderr.flush()
@@ -109,7 +109,7 @@ def _encodable(arguments: Sequence[str]) -> Sequence[str]:
     return arguments
 
 
-def _here() -> str:
+def _working_directory() -> str:
     try:
         return os.getcwd()
     except FileNotFoundError as error:

@@ -26,10 +26,10 @@ def interrupt(number: int) -> BaseException:
 
 
 @contextlib.contextmanager
-def raising(
-    numbers: Sequence[signal.Signals], made: Callable[[int], BaseException] = interrupt
+def raise_on_signals(
+    numbers: Sequence[signal.Signals], exception_for: Callable[[int], BaseException] = interrupt
 ) -> Iterator[Callable[[], None]]:
-    """Make these signals raise the exception that `made` returns, within the block. Only works on the main thread.
+    """Within the block, make these signals raise what `exception_for` returns. Only works on the main thread.
 
     A SIGHUP that is ignored, as under `nohup`, stays ignored, so that the run survives the end of its terminal.
 
@@ -42,7 +42,7 @@ def raising(
 
     @one_request
     def handle(number: int, _frame: FrameType | None) -> None:
-        raise made(number)
+        raise exception_for(number)
 
     def install() -> None:
         for number in before:

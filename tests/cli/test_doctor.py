@@ -10,10 +10,10 @@ import pytest
 
 from raylaunch import cli
 from raylaunch.cli.doctor import compare
-from raylaunch.cli.node_probe import Facts, _torch_gpus
+from raylaunch.cli.node_probe import NodeInfo, _torch_gpus
 
 HERE = {"python": "3.11", "raylaunch": "1.0", "torch": "2.13.0", "ray": "2.60.0"}
-GOOD = Facts("aaaaaaaa11", "10.0.0.1", HERE, 8, 8, 1 << 34, 1 << 40, "/tmp/ray/logs", 65536)
+GOOD = NodeInfo("aaaaaaaa11", "10.0.0.1", HERE, 8, 8, 1 << 34, 1 << 40, "/tmp/ray/logs", 65536)
 
 
 def test_healthy_nodes_pass():

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from raylaunch.cli import logs
-from raylaunch.cli.logs import LogReader, Wanted, json_writer, parse_ranks, tail_offset
+from raylaunch.cli.logs import LogReader, LogSelection, json_writer, parse_ranks, tail_offset
 from raylaunch.coordinator.costs import Costs
 from raylaunch.coordinator.run_status import Activity, FailedRank, RunStatus, StatusMessage
 from raylaunch.errors import ConfigError
@@ -30,9 +30,9 @@ def test_only_ranks_of_the_run_are_awaited():
     status = RunStatus(
         *("run", Activity.TRAINING, 4, 2, 8, 3, 0.0, "", None, 0, 0, 3, -1, 0.0, 0, 0.0, Costs(), (), (), (), 0.0)
     )
-    assert Wanted([7, 0]).of(status) == (3, [0, 7])  # the group may grow
+    assert LogSelection([7, 0]).of(status) == (3, [0, 7])  # the group may grow
     with pytest.raises(ConfigError, match="99"):
-        Wanted([0, 99]).of(status)
+        LogSelection([0, 99]).of(status)
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def test_a_progress_bar_is_one_line(tmp_path, folder):
 
 
 def test_the_search_of_large_files_is_bounded(tmp_path, monkeypatch):
-    monkeypatch.setattr(logs, "SEARCHED", 10)
+    monkeypatch.setattr(logs, "MAX_SEARCH_BYTES", 10)
     path = tmp_path / "log"
     path.write_bytes(b"found\n" + b"1234\n" * 10)
     assert tail_offset(str(path), 1, re.compile(b"found")) == path.stat().st_size
@@ -92,7 +92,7 @@ def test_the_end_of_a_run_is_shown(monkeypatch):
     monkeypatch.setattr(logs, "_LogReaders", lambda *_: silent)
     said: list[str] = []
     for reason in ("no such column", "driver has died"):
-        logs.show_logs("run", Wanted(), follow=False, show=lambda *_: None, say=said.append)
+        logs.show_logs("run", LogSelection(), follow=False, show=lambda *_: None, log=said.append)
         assert reason in said[-1]
         status = replace(status, state=Activity.DIED)
 

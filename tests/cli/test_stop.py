@@ -18,6 +18,6 @@ def test_a_driver_that_does_not_answer_is_named(monkeypatch):
     monkeypatch.setattr(stop, "connected", contextlib.nullcontext)
     monkeypatch.setattr(stop, "find", lambda run_id, ended=False: run)
     monkeypatch.setattr(stop, "ask_coordinator", lambda *_, **arguments: None)
-    monkeypatch.setattr(stop, "ANSWER_SECONDS", 0.0, raising=False)
+    monkeypatch.setattr(stop, "COORDINATOR_TIMEOUT", 0.0)
     with pytest.raises(ConfigError, match=r"4711.*10\.0\.0\.7"):
-        stop.stop("r", at_once=False, say=lambda text: None)
+        stop.stop("r", at_once=False, log=lambda text: None)

@@ -9,8 +9,8 @@ from dataclasses import replace
 import story_driver
 from story_driver import SIGKILL, Story
 
-from raylaunch.cli.logs import Wanted
-from raylaunch.cli.status import picture, table
+from raylaunch.cli.logs import LogSelection
+from raylaunch.cli.status import details, table
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.journal import decode, encode
 from raylaunch.coordinator.run_status import RunStatus, status_of
@@ -52,7 +52,7 @@ def test_512_ranks_fit_on_a_page(monkeypatch):
     now = EPOCH + story.now
     began = time.monotonic()
     status = status_of(story.coordinator, EPOCH)
-    lines = picture(status, now).splitlines()
+    lines = details(status, now).splitlines()
     list_of_runs = table([status] * 3, now).splitlines()
     assert time.monotonic() - began < 1
     assert len(lines) <= 24
@@ -67,13 +67,13 @@ def test_512_ranks_fit_on_a_page(monkeypatch):
 
 def test_logs_are_those_of_the_failed_rank():
     story = Story(4, spares=1).run("a", "a", "b", "b")
-    assert Wanted().of(status_of(story.coordinator, 0.0)) == (1, [0])
+    assert LogSelection().of(status_of(story.coordinator, 0.0)) == (1, [0])
     story.send(e.WorkerLost, story.rank(2), SIGKILL)
-    assert Wanted().of(status_of(story.coordinator, 0.0)) == (1, [2])
+    assert LogSelection().of(status_of(story.coordinator, 0.0)) == (1, [2])
     story.start()
     story.join()
     status = status_of(story.coordinator, 0.0)
-    assert Wanted().of(status) == (2, [0])
-    assert Wanted(generation=1).of(status) == (1, [2])
-    assert Wanted(ranks=[3, 1]).of(status) == (2, [1, 3])
-    assert Wanted().of(replace(status, failed=None)) == (2, [0])
+    assert LogSelection().of(status) == (2, [0])
+    assert LogSelection(generation=1).of(status) == (1, [2])
+    assert LogSelection(ranks=[3, 1]).of(status) == (2, [1, 3])
+    assert LogSelection().of(replace(status, failed=None)) == (2, [0])

@@ -18,5 +18,5 @@ class Launch(Run):
         self._args = args
         super().__init__(cluster, function, {"run_id": launcher.config.rdzv_id, "log_dir": launcher.config.log_dir})
 
-    def _carry_out(self, train_fn, arguments):
+    def _run(self, train_fn, arguments):
         return self.launcher(train_fn, self.launcher, *self._args)

@@ -14,16 +14,16 @@ from raylaunch.rendezvous.messages import (
     Answer,
     Closing,
     GroupPlace,
-    Heard,
     JoinRequest,
     Refusal,
     RendezvousSettings,
     Report,
+    ReportReceived,
     RoundsTick,
 )
-from raylaunch.rendezvous.rounds import RETURN_SECONDS, AgentRendezvous
+from raylaunch.rendezvous.rounds import REJOIN_TIMEOUT, AgentRendezvous
 
-SILENCE = 10.0
+KEEP_ALIVE_TIMEOUT = 10.0
 JOIN = 100.0
 
 
@@ -37,16 +37,16 @@ class Agent:
         self.answer = Answer(0)
         self.restarts = 0
 
-    def say(self, **changes: object) -> Answer:
+    def report_changes(self, **changes: object) -> Answer:
         """Send another report; return the immediate answer."""
         self.report = replace(self.report, number=self.report.number + 1, **changes)
         return self.repeat()
 
     def repeat(self) -> Answer:
-        self.job.send(Heard(self.job.now, self.report))
-        return self.look()
+        self.job.send(ReportReceived(self.job.now, self.report))
+        return self.poll()
 
-    def look(self) -> Answer:
+    def poll(self) -> Answer:
         self.answer = self.job.core.answer(self.report)
         return self.answer
 
@@ -54,22 +54,22 @@ class Agent:
         """Call `next_rendezvous`."""
         self.requests += 1
         after = self.round = self.report.place.round if self.report.place else self.round
-        return self.say(
+        return self.report_changes(
             join_request=JoinRequest(self.requests, after, f"host-{self.report.agent}", self.requests, timeout),
             place=None,
         )
 
     def take(self) -> Answer:
         """Take the given place."""
-        assert self.look().place is not None
-        return self.say(join_request=None, place=self.answer.place)
+        assert self.poll().place is not None
+        return self.report_changes(join_request=None, place=self.answer.place)
 
     def leave(self, why: str = "killed", closing: Closing | None = None) -> None:
-        self.say(leaving=why, closing=closing)
+        self.report_changes(leaving=why, closing=closing)
 
     @property
     def place(self) -> GroupPlace:
-        place = self.report.place or self.look().place
+        place = self.report.place or self.poll().place
         assert place is not None, f"{self.report.name} has no place: {self.answer}"
         return place
 
@@ -78,13 +78,13 @@ class Job:
     """The state machine, with virtual time and a clock that wakes it."""
 
     def __init__(self, low: int = 1, high: int = 4, last_call: float = 5.0) -> None:
-        self.settings = RendezvousSettings(low, high, last_call, 1.0, SILENCE)
+        self.settings = RendezvousSettings(low, high, last_call, 1.0, KEEP_ALIVE_TIMEOUT)
         self.core = AgentRendezvous("job")
         self.now = 0.0
         self.wake = float("inf")
         self.said: list[str] = []
 
-    def send(self, event: Heard | RoundsTick) -> None:
+    def send(self, event: ReportReceived | RoundsTick) -> None:
         decision = self.core.handle(event)
         self.wake = decision.wake_at
         self.said += [decision.reason] if decision.reason else []
@@ -107,7 +107,7 @@ class Job:
         agents = [self.agent(name) for name in names]
         for agent in agents:
             agent.join()
-        if self.core.over:
+        if self.core.end_reason:
             self.wait(self.settings.last_call, *agents)
         self.settle(*agents)
         return agents
@@ -116,7 +116,7 @@ class Job:
         """Let these agents take their places, which forms the round."""
         for agent in agents:
             agent.take()
-        assert all(agent.look().formed for agent in agents)
+        assert all(agent.poll().formed for agent in agents)
 
 
 def ranks(*agents: Agent) -> list[tuple[int, int]]:
@@ -144,7 +144,7 @@ def test_a_round_forms_when_all_are_there() -> None:
     b.join()
     assert not a.take().formed
     assert b.take().formed
-    assert a.look().formed
+    assert a.poll().formed
 
 
 def test_the_last_call_waits_above_the_minimum() -> None:
@@ -152,10 +152,10 @@ def test_the_last_call_waits_above_the_minimum() -> None:
     a, b = job.agent("a"), job.agent("b")
     a.join()
     job.wait(4.0, a)
-    assert a.look().place is None
+    assert a.poll().place is None
     b.join()  # doesn't prolong it
     job.wait(0.9, a, b)
-    assert a.look().place is None
+    assert a.poll().place is None
     job.wait(0.2, a, b)
     assert ranks(a, b) == [(0, 2), (1, 2)]
 
@@ -175,7 +175,7 @@ def test_the_last_call_restarts_with_the_minimum() -> None:
     b.leave()
     c.join()
     job.wait(4.0, a, c)
-    assert a.look().place is None
+    assert a.poll().place is None
     job.wait(1.1, a, c)
     assert ranks(a, c) == [(0, 2), (1, 2)]
 
@@ -187,9 +187,9 @@ def test_waiting_in_vain_ends_with_the_reason() -> None:
     job.wait(5, a)
     b.join(timeout=20)
     job.wait(14.9, a, b)
-    assert a.look().refusal is None
+    assert a.poll().refusal is None
     job.wait(0.2, a, b)
-    assert (a.look().refusal, b.look().refusal) == (Refusal.TIMEOUT, None)
+    assert (a.poll().refusal, b.poll().refusal) == (Refusal.TIMEOUT, None)
     assert a.answer.reason == "2 of at least 3 nodes have joined: a, b"
 
 
@@ -206,7 +206,7 @@ def test_an_agent_with_other_bounds_is_refused() -> None:
     a = job.agent("a")
     b = Agent(job, "b", replace(job.settings, min_agents=1, last_call=7.5))
     a.join()
-    assert b.join().refusal is Refusal.DISAGREES
+    assert b.join().refusal is Refusal.SETTINGS_DIFFER
     differ = "min_agents=1 instead of 2; last_call=7.5 instead of 5"
     assert differ in b.answer.reason
     b.leave()
@@ -222,7 +222,7 @@ def test_a_lost_member_ends_the_round() -> None:
     job = Job(1, 2)
     a, b = job.round_of("a", "b")
     a.leave("its torchrun agent ended")
-    assert b.look().reform
+    assert b.poll().reform
     assert b.answer.reason == "a has left: its torchrun agent ended"
     b.join()
     assert ranks(b) == [(0, 1)]  # at once: no other agent is expected
@@ -232,10 +232,10 @@ def test_a_lost_member_ends_the_round() -> None:
 def test_a_silent_member_is_lost() -> None:
     job = Job(1, 2)
     _a, b = job.round_of("a", "b")
-    job.wait(SILENCE - 1.5, b)
-    assert not b.look().reform
+    job.wait(KEEP_ALIVE_TIMEOUT - 1.5, b)
+    assert not b.poll().reform
     job.wait(4.5, b)
-    assert b.look().reform
+    assert b.poll().reform
     assert b.answer.reason == "a has left: no report for 10 s"
 
 
@@ -247,8 +247,8 @@ def test_a_stopped_actor_calls_no_agent_silent() -> None:
     job.send(RoundsTick(job.now))
     a.repeat()
     b.repeat()
-    assert not a.look().reform
-    assert not job.core.over
+    assert not a.poll().reform
+    assert not job.core.end_reason
 
 
 def test_below_the_minimum_agents_wait_for_another() -> None:
@@ -257,7 +257,7 @@ def test_below_the_minimum_agents_wait_for_another() -> None:
     b.leave()
     a.join()
     job.wait(50, a)
-    assert a.look().place is None
+    assert a.poll().place is None
     c = job.agent("c")
     c.join()
     assert ranks(a, c) == [(0, 2), (1, 2)]
@@ -268,10 +268,10 @@ def test_a_restarted_member_restarts_the_others() -> None:
     job = Job(1, 3)
     a, b, c = job.round_of("a", "b", "c")
     b.join()
-    assert (a.look().reform, a.answer.reason) == (True, "b restarts its workers")
-    assert c.look().reform
+    assert (a.poll().reform, a.answer.reason) == (True, "b restarts its workers")
+    assert c.poll().reform
     job.wait(3, a, b, c)  # they are stopping their workers
-    assert b.look().place is None
+    assert b.poll().place is None
     c.join()
     a.join()
     assert ranks(a, b, c) == [(0, 3), (1, 3), (2, 3)]  # as before
@@ -283,11 +283,11 @@ def test_a_missing_member_is_not_awaited_for_ever() -> None:
     a, b, _c = job.round_of("a", "b", "c")
     b.join()
     a.join()
-    job.wait(RETURN_SECONDS - 1, a, b, _c)
-    assert a.look().place is None
+    job.wait(REJOIN_TIMEOUT - 1, a, b, _c)
+    assert a.poll().place is None
     job.wait(1.1, a, b, _c)
     assert ranks(a, b) == [(0, 2), (1, 2)]
-    assert _c.look().reform  # it is still asked to form another round
+    assert _c.poll().reform  # it is still asked to form another round
 
 
 def test_a_newcomer_is_taken_in() -> None:
@@ -295,8 +295,8 @@ def test_a_newcomer_is_taken_in() -> None:
     (a,) = job.round_of("a")
     b = job.agent("b")
     b.join()
-    assert (a.look().reform, a.answer.reason) == (True, "b has joined")
-    assert b.look().place is None
+    assert (a.poll().reform, a.answer.reason) == (True, "b has joined")
+    assert b.poll().place is None
     a.join()
     assert ranks(a, b) == [(0, 2), (1, 2)]
 
@@ -307,8 +307,8 @@ def test_more_than_the_maximum_are_spares() -> None:
     c = job.agent("c")
     c.join(timeout=10)
     job.wait(100, a, b, c)
-    assert not a.look().reform
-    assert c.look() == Answer(1)  # no place, and no refusal however long it waits
+    assert not a.poll().reform
+    assert c.poll() == Answer(1)  # no place, and no refusal however long it waits
     b.leave()
     a.join()
     assert ranks(a, c) == [(0, 2), (1, 2)]
@@ -322,7 +322,7 @@ def test_a_spare_replaces_a_slow_member() -> None:
     b.join()
     assert ranks(b, c) == [(0, 2), (1, 2)]
     a.join()
-    assert a.look() == Answer(a.report.number)  # the spare now
+    assert a.poll() == Answer(a.report.number)  # the spare now
     assert not b.take().reform
 
 
@@ -334,8 +334,8 @@ def test_a_member_lost_while_forming_ends_the_round() -> None:
     c.join()
     b.take()
     a.leave()  # rank 0, whose store the others know
-    assert b.look().reform
-    assert c.look().place is None  # it has not taken its place, and waits with the same request
+    assert b.poll().reform
+    assert c.poll().place is None  # it has not taken its place, and waits with the same request
     b.join()
     assert ranks(b, c) == [(0, 2), (1, 2)]
     job.settle(b, c)
@@ -346,10 +346,10 @@ def test_an_old_place_is_refused() -> None:
     a, b, c = map(job.agent, "abc")
     for agent in (a, b, c):
         agent.join()
-    late = c.look().place
+    late = c.poll().place
     a.leave()
-    b.look()
-    assert c.say(join_request=None, place=late).reform
+    b.poll()
+    assert c.report_changes(join_request=None, place=late).reform
     c.join()
     assert ranks(b, c) == [(0, 2), (1, 2)]
 
@@ -361,21 +361,21 @@ def test_a_finished_member_lets_the_others_finish() -> None:
     job = Job(1, 3)
     a, b = job.round_of("a", "b")
     a.leave("finished", Closing("finished", at_once=False))
-    assert (b.look().reform, b.answer.closed) == (False, True)
+    assert (b.poll().reform, b.answer.closed) == (False, True)
     c = job.agent("c")
     assert (c.join().refusal, c.answer.reason) == (Refusal.CLOSED, "a finished")
     assert b.join().refusal is Refusal.CLOSED
-    assert not job.core.deserted
+    assert not job.core.abandoned
     b.leave()
     c.leave()
-    assert job.core.deserted
+    assert job.core.abandoned
 
 
 def test_a_failed_member_ends_the_others() -> None:
     job = Job(1, 3)
     a, b = job.round_of("a", "b")
     a.leave("failed", Closing("failed", at_once=True))
-    assert (b.look().reform, b.answer.reason) == (True, "a failed")
+    assert (b.poll().reform, b.answer.reason) == (True, "a failed")
     assert b.join().refusal is Refusal.CLOSED
 
 
@@ -384,8 +384,8 @@ def test_an_old_round_does_not_continue_after_closing() -> None:
     a, b, c = job.round_of("a", "b", "c")
     a.join()
     b.leave("finished", Closing("finished", at_once=False))
-    assert a.look().refusal is Refusal.CLOSED
-    assert c.look().reform
+    assert a.poll().refusal is Refusal.CLOSED
+    assert c.poll().reform
 
 
 def test_a_forming_round_ends_with_the_closing() -> None:
@@ -394,8 +394,8 @@ def test_a_forming_round_ends_with_the_closing() -> None:
     a.join()
     b.join()
     a.take()
-    b.say(closing=Closing("has closed it", at_once=False))
-    assert a.look().refusal is Refusal.CLOSED
+    b.report_changes(closing=Closing("has closed it", at_once=False))
+    assert a.poll().refusal is Refusal.CLOSED
     assert b.take().refusal is Refusal.CLOSED
 
 
@@ -416,9 +416,9 @@ def test_a_restarted_actor_learns_the_current_round() -> None:
     job.settle(a, b)
     forget(job)
     job.wait(30, a, b)
-    assert a.look() == Answer(a.report.number, formed=True)
+    assert a.poll() == Answer(a.report.number, formed=True)
     b.leave()
-    assert a.look().reform
+    assert a.poll().reform
     a.join()
     assert a.place == GroupPlace(3, 0, 1, "host-a", 3)
 
@@ -427,10 +427,10 @@ def test_a_member_lost_with_the_actor_is_missed() -> None:
     job = Job(1, 2)
     a, _b = job.round_of("a", "b")
     forget(job)
-    job.wait(SILENCE - 1, a)
-    assert not a.look().reform
+    job.wait(KEEP_ALIVE_TIMEOUT - 1, a)
+    assert not a.poll().reform
     job.wait(2, a)
-    assert a.look().reform
+    assert a.poll().reform
     assert re.search("1 .*2 nodes.*reported", a.answer.reason)
 
 
@@ -439,11 +439,11 @@ def test_a_restarted_actor_learns_of_a_restarted_member() -> None:
     a, b, _c = job.round_of("a", "b", "c")
     forget(job)
     b.join()  # and _c is gone
-    assert b.look().place is None  # the actor doesn't know of a
+    assert b.poll().place is None  # the actor doesn't know of a
     a.repeat()
     assert (a.answer.reform, a.answer.reason) == (True, "b restarts its workers")
     job.wait(5, a, b)
-    assert b.look().place is None
+    assert b.poll().place is None
     a.join()
     assert ranks(a, b) == [(0, 2), (1, 2)]
     assert a.place.round == 2
@@ -455,7 +455,7 @@ def test_a_restarted_actor_does_not_wait_for_ever() -> None:
     forget(job)
     a.join()
     job.wait(2.9, a)
-    assert a.look().place is None
+    assert a.poll().place is None
     job.wait(0.2, a)
     assert ranks(a) == [(0, 1)]
 
@@ -493,7 +493,7 @@ class AnyOrder(RuleBasedStateMachine):
 
     def act(self, agent: Agent) -> None:
         """Do what a handler does next with the newest answer."""
-        answer = agent.look()
+        answer = agent.poll()
         if answer.refusal is not None:
             agent.leave()
             self.agents.remove(agent)
@@ -521,7 +521,7 @@ class AnyOrder(RuleBasedStateMachine):
     @rule(data=st.data())
     def workers_fail(self, data: st.DataObject) -> None:
         agent = data.draw(st.sampled_from(self.agents))
-        if agent.report.place is not None and agent.look().formed:
+        if agent.report.place is not None and agent.poll().formed:
             agent.join()
 
     @precondition(lambda self: self.agents)
@@ -538,7 +538,7 @@ class AnyOrder(RuleBasedStateMachine):
     def a_report_comes_late(self, data: st.DataObject) -> None:
         late = data.draw(st.sampled_from(self.old[-6:]))
         if any(agent.report.agent == late.agent for agent in self.agents):  # a restarted actor may believe it
-            self.job.send(Heard(self.job.now, late))
+            self.job.send(ReportReceived(self.job.now, late))
 
     @rule(seconds=st.sampled_from([0.1, 1.0, 6.0, 12.0, 70.0]))
     def time_passes(self, seconds: float) -> None:
@@ -556,7 +556,7 @@ class AnyOrder(RuleBasedStateMachine):
         job, core = self.job, self.job.core
         low, high = job.settings.min_agents, job.settings.max_agents
         taken = [agent for agent in self.agents if agent.report.place]
-        formed = [agent for agent in taken if agent.look().formed and not agent.answer.reform]
+        formed = [agent for agent in taken if agent.poll().formed and not agent.answer.reform]
         rounds = {(agent.place.round, agent.place.host, agent.place.port, agent.place.size) for agent in formed}
         assert len(rounds) <= 1, "two rounds at once"
         assert len({agent.place.rank for agent in formed}) == len(formed), "two agents with one rank"
@@ -565,7 +565,7 @@ class AnyOrder(RuleBasedStateMachine):
             assert 0 <= agent.place.rank < agent.place.size
         assert set(core.places) <= set(core._agents)
         for agent in self.agents:
-            answer = agent.look()
+            answer = agent.poll()
             assert answer.place is None or answer.place.rank < answer.place.size
             assert not (answer.place and answer.refusal)
             assert not answer.reform or answer.reason, "a request without a reason"
@@ -577,14 +577,14 @@ class AnyOrder(RuleBasedStateMachine):
             for agent in list(self.agents):
                 self.act(agent)
             job.wait(3.0, *self.agents)
-        training = [agent for agent in self.agents if agent.report.place and agent.look().formed]
+        training = [agent for agent in self.agents if agent.report.place and agent.poll().formed]
         if len(self.agents) >= job.settings.min_agents:
-            assert len(training) == min(len(self.agents), job.settings.max_agents), [a.look() for a in self.agents]
-            assert not any(agent.look().reform for agent in training)
+            assert len(training) == min(len(self.agents), job.settings.max_agents), [a.poll() for a in self.agents]
+            assert not any(agent.poll().reform for agent in training)
         for agent in self.agents:
             agent.leave()
-        job.wait(2 * SILENCE)
-        assert job.core.deserted or job.core.settings is None
+        job.wait(2 * KEEP_ALIVE_TIMEOUT)
+        assert job.core.abandoned or job.core.settings is None
 
 
 AnyOrder.TestCase.settings = settings(

@@ -13,7 +13,7 @@ from raylaunch.errors import ConfigError
 
 
 def connect(address: str | None) -> None:
-    with connected(address, standalone=False, cpus=1, min_nodes=1, before_start=lambda: None, say=lambda _: None):
+    with connected(address, standalone=False, cpus=1, min_nodes=1, before_start=lambda: None, log=lambda _: None):
         pass
 
 

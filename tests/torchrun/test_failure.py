@@ -18,7 +18,7 @@ from raylaunch.errors import (
     RunFailedError,
     RunStoppedError,
 )
-from raylaunch.torchrun.error_file import hand_on_error_file
+from raylaunch.torchrun.error_file import propagate_error_file
 from raylaunch.torchrun.failure import exit_code, failure_table
 from raylaunch.torchrun.signal_handlers import Stopped
 
@@ -106,7 +106,7 @@ def test_a_run_without_room_has_its_message():
 @pytest.mark.parametrize("message", ["x", "ValueError: x"])  # a function's, and a command's
 def test_an_outer_launcher_gets_the_root_cause(tmp_path, monkeypatch, message):
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / "mine.json"))
-    hand_on_error_file(failed(failure(EndKind.RAISED, error_type="ValueError", message=message, traceback="Trace")))
+    propagate_error_file(failed(failure(EndKind.RAISED, error_type="ValueError", message=message, traceback="Trace")))
     found = json.loads((tmp_path / "mine.json").read_text())["message"]
     assert found["message"] == "ValueError: x"
     assert found["extraInfo"]["py_callstack"] == "Trace"
@@ -119,5 +119,5 @@ def test_the_ranks_error_file_is_passed_on(tmp_path, monkeypatch):
     theirs.write_text(json.dumps({"message": {"message": "from record", "extraInfo": {"timestamp": "7"}}}))
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / "mine.json"))
     error = failed(failure(EndKind.EXITED, exit_code=3), journal=str(tmp_path / "job" / "journal.jsonl"))
-    hand_on_error_file(error)
+    propagate_error_file(error)
     assert json.loads((tmp_path / "mine.json").read_text())["message"]["message"] == "from record"

@@ -8,13 +8,13 @@ import signal
 import pytest
 
 from raylaunch.driver import signals
-from raylaunch.torchrun.signal_handlers import Stopped, raising
+from raylaunch.torchrun.signal_handlers import Stopped, raise_on_signals
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGHUP, 129)])
 def test_a_signal_is_raised_and_restored(number, code):
     before = signal.getsignal(number)
-    with pytest.raises(Stopped) as stopped, raising([number]):
+    with pytest.raises(Stopped) as stopped, raise_on_signals([number]):
         os.kill(os.getpid(), number)
     assert stopped.value.code == code
     assert signal.getsignal(number) is before
@@ -22,7 +22,7 @@ def test_a_signal_is_raised_and_restored(number, code):
 
 def test_two_signals_at_once_are_one_request(monkeypatch):
     """`timeout` sends two: to its child, and to the child's process group."""
-    with raising([signal.SIGTERM]):
+    with raise_on_signals([signal.SIGTERM]):
         with pytest.raises(Stopped):
             os.kill(os.getpid(), signal.SIGTERM)
         os.kill(os.getpid(), signal.SIGTERM)
@@ -34,7 +34,7 @@ def test_two_signals_at_once_are_one_request(monkeypatch):
 def test_a_launcher_under_nohup_survives_its_terminal():
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with raising([signal.SIGTERM, signal.SIGHUP]) as install_again:
+        with raise_on_signals([signal.SIGTERM, signal.SIGHUP]) as install_again:
             install_again()
             os.kill(os.getpid(), signal.SIGHUP)
         assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
