@@ -151,10 +151,10 @@ class Context:
 @functools.cache
 def step_loop(path: Path) -> StepLoop:
     """Return the loop of the rank with this file. It isn't part of the context, which programs may copy and pickle."""
-    from raylaunch.protocol.board import Board  # these imports take longer than `import raylaunch`
+    from raylaunch.protocol.request_client import RequestClient  # these imports take longer than `import raylaunch`
     from raylaunch.rank.step_loop import StepLoop
 
-    return StepLoop(Board(path))
+    return StepLoop(RequestClient(path))
 
 
 def _steps(name: str, value: Any) -> int:

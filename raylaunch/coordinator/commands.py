@@ -144,13 +144,15 @@ class Notify(Command):
 
     workers: tuple[int, ...]
     generation: int
-    #: Notices are numbered, so that all ranks can agree on the newest.
-    number: int
-    reason: str
+    #: Notices are numbered, so that all ranks can agree on the newest. 0: only `requests` are new.
+    number: int = 0
+    reason: str = ""
     #: Whether the ranks leave after saving a checkpoint. Otherwise they save one and continue.
-    leaves: bool
+    leaves: bool = False
     #: Seconds until a node or the run ends; None: not known.
     seconds: float | None = None
+    #: The request counters. See `requests.py`.
+    requests: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -179,6 +179,15 @@ class PreemptionAnnounced(Event):
 
 
 @dataclass
+class CountersRaised(Event):
+    """The driver or a rank has made or acknowledged a request to pause, save or stop. See `requests.py`."""
+
+    counters: dict[str, int]
+    #: The rank's generation; 0: the driver.
+    generation: int = 0
+
+
+@dataclass
 class NoticeIgnored(Event):
     """A rank got a notice, but its program hasn't asked for notices so far."""
 
@@ -302,6 +311,7 @@ EVENTS: dict[str, type[Event]] = {
         NodeUnreachable,
         NodeDraining,
         PreemptionAnnounced,
+        CountersRaised,
         NoticeIgnored,
         OthersWaiting,
         ClusterMeasured,

@@ -133,6 +133,8 @@ class Run:
     incidents: Incidents = field(default_factory=Incidents)
     hangs: HangHistory = field(default_factory=HangHistory)
     save_request: SaveRequest | None = None
+    #: The request counters that aren't 0. `requests.py` owns them.
+    requests: dict[str, int] = field(default_factory=dict)
     #: The newest log messages with their times, for the run's status.
     messages: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=10))
     #: Why and how the run ends, once that is decided.

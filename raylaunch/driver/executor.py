@@ -27,10 +27,9 @@ from raylaunch.driver.nodes import RETRY_SECONDS, Nodes
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.background import Background
 from raylaunch.node.ray_errors import RefusedError, ending_from, is_loss
-from raylaunch.protocol.board import Board
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.env import without_values
-from raylaunch.protocol.messages import AgentEvent, BoardNews, UserMessage
+from raylaunch.protocol.messages import AgentEvent, Progress, UserMessage
 from raylaunch.protocol.paths import log_root, rank_folder
 
 logger = logging.getLogger("raylaunch")
@@ -48,7 +47,13 @@ PRESTART_AT_ONCE = 32
 class Executor:
     """The placement groups, workers and values of a run. Runs on the driver's loop."""
 
-    def __init__(self, config: WorkerConfig, post: Callable[[e.Event], None], console: Console, board: Board) -> None:
+    def __init__(
+        self,
+        config: WorkerConfig,
+        post: Callable[[e.Event], None],
+        console: Console,
+        on_progress: Callable[[Progress], None],
+    ) -> None:
         self._spec = config.spec
         self._config = config
         self._console = console
@@ -56,8 +61,8 @@ class Executor:
         job_env = ray.get_runtime_context().runtime_env
         own_env = config.ray_options.get("runtime_env", {})
         self._variables = {**job_env.get("env_vars", {}), **(own_env.get("env_vars") or {})}
-        self._board = board
-        self._nodes = Nodes(config, self._on_event, self._agent_lost, console, board)
+        self._on_progress = on_progress
+        self._nodes = Nodes(config, self._on_event, self._agent_lost, console)
         self.exception = self._nodes.exception
         self._groups: dict[int, asyncio.Future[PlacementGroup]] = {}
         #: The nodes of each group's bundles, for placed groups.
@@ -109,11 +114,7 @@ class Executor:
     def begin(self, run: RunConfig) -> None:
         """Take a new run. The agents get it while the coordinator decides."""
         self.run, self.at_once = run, False
-        self.share()
-
-    def share(self) -> None:
-        """See `Nodes.share`."""
-        self._nodes.share(self.run)
+        self._nodes.send_run(run)
 
     def carry_out(self, commands: Sequence[do.Command]) -> None:
         """Carry out commands, with one message to each node."""
@@ -265,8 +266,8 @@ class Executor:
     def _on_event(self, event: AgentEvent) -> None:
         if isinstance(event, UserMessage):
             return logger.warning("%s", event.text)
-        if isinstance(event, BoardNews):
-            return self._board.take(event.values)
+        if isinstance(event, Progress):
+            return self._on_progress(event)
         if isinstance(event, e.WorkerStarted) and self._config.namespace is not None:
             ray_private.hidden_workers().append((event.host, event.pid))
         if (

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import os
 import threading
@@ -35,8 +36,8 @@ from raylaunch.driver.run import Run
 from raylaunch.driver.status_publisher import StatusPublisher
 from raylaunch.errors import ConfigError, EndKind, InternalError, LauncherClosedError
 from raylaunch.node.background import Background
-from raylaunch.protocol.board import Board, GroupStatus
 from raylaunch.protocol.config import WorkerConfig
+from raylaunch.protocol.messages import Progress
 
 logger = logging.getLogger("raylaunch")
 
@@ -64,14 +65,13 @@ PRESTART_SECONDS = 0.5
 class DriverLoop:
     """Carries out one run or, if `held`, the runs of a launcher, one after the other."""
 
-    def __init__(self, config: WorkerConfig, journal: Journal, *, held: bool, board: Board) -> None:
+    def __init__(self, config: WorkerConfig, journal: Journal, *, held: bool) -> None:
         self._spec = spec = config.spec
         self._held = held
         self._journal = journal
         self._coordinator = coordinator = config.coordinator
-        self._board = board
         self._console = Console(config.logs, os.path.dirname(journal.path))
-        self._executor = Executor(config, self.post, self._console, board)
+        self._executor = Executor(config, self.post, self._console, self._on_progress)
         self._link = CoordinatorLink(
             coordinator, config.coordinator_node, spec.timeouts.start, self._executor.without_secrets
         )
@@ -162,14 +162,21 @@ class DriverLoop:
                 self._executor.begin(run.config)
                 self._status.begin(run.spec.run_id)
                 self.post(e.RunRequested(time.monotonic(), run.spec))
+                run.client.post = functools.partial(self._soon, self._post_counters, run)
+                self._post_counters(run, run.client.page.counters())  # requests that were made before the launch
 
     def _post_stop(self, run: Run, reason: str) -> None:
         if run is self._run:  # otherwise it has ended, and the next run must not be stopped
             self._executor.at_once, self._stopping = self._stopping is run, run
             self.post(e.StopRequested(time.monotonic(), reason))
 
-    def _share_board(self) -> None:
-        self._soon(self._executor.share)
+    def _post_counters(self, run: Run, counters: dict[str, int]) -> None:
+        if run is self._run and counters:
+            self.post(e.CountersRaised(time.monotonic(), counters))
+
+    def _on_progress(self, progress: Progress) -> None:
+        if self._run is not None:
+            self._run.client.progress = progress.iteration, progress.total, progress.generation
 
     def _post_preemption(self, reason: str) -> None:
         if self._run is not None:
@@ -192,8 +199,6 @@ class DriverLoop:
         self._delivering.add(run)
         values = [self._executor.values.get(worker) for worker in command.workers]
         self._executor.values.clear()  # a launcher may stay open for long, and the values may be large
-        if self._held:
-            self._board.clear()  # a rank's stop applies only to its run
         self._executor.run = None
         shortage, self._shortage = self._shortage, ""
         self._deliveries.start(self._status.end(command))
@@ -251,7 +256,6 @@ class DriverLoop:
 
     async def _main(self) -> None:
         try:
-            self._board.on_change = self._share_board
             if self._held:  # before anything is awaited: a run or the release may be requested meanwhile
                 self.post(e.HoldRequested(time.monotonic(), self._spec))
                 self._deliveries.start(self._status.show_launcher(self._spec))
@@ -312,8 +316,9 @@ class DriverLoop:
             ):
                 self._shortage = await self._describe_shortage()  # before the groups are released
             self._phase = decision.after
-            if decision.commands:  # without commands, the group hasn't changed
-                self._board.group = GroupStatus(decision.generation, decision.world_size, decision.restarts)
+            if self._run is not None and not decision.refused:
+                self._run.client.observe(decision)
+            if decision.commands:
                 self._executor.carry_out(decision.commands)
             for command in decision.commands:
                 if type(command) in self._own_commands:

@@ -28,7 +28,6 @@ from raylaunch.errors import Ending, EndKind, short_id
 from raylaunch.node.agent import NodeAgent
 from raylaunch.node.background import Background
 from raylaunch.node.ray_errors import AGENT_LOST, RefusedError, ending_of_agent
-from raylaunch.protocol.board import Board
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.messages import AgentEvent, AgentReport, CommandBatch
 
@@ -56,9 +55,8 @@ class NodeLink:
     node: str
     incarnation: int
     actor: Any
-    #: The run that the agent knows, and what it has told the ranks.
+    #: The run that the agent knows.
     run: RunConfig | None = None
-    requests: tuple[int, ...] = ()
     #: The number of the last batch.
     sent: int = 0
     #: Unacknowledged batches by number, with the run if it was new, and since when they wait.
@@ -85,14 +83,12 @@ class Nodes:
         on_event: Callable[[AgentEvent], None],
         lost: Callable[[str, Ending], None],
         console: Console,
-        board: Board,
     ) -> None:
         self._config = config
         self._class = ray.remote(enable_task_events=False)(NodeAgent)  # its calls would flood `ray list tasks`
         self._on_event = on_event
         self._lost = lost
         self._console = console
-        self._board = board
         self._links: dict[str, NodeLink] = {}
         self._addresses: dict[str, Address] = {}
         #: How many agents each node has had.
@@ -135,16 +131,15 @@ class Nodes:
         link.sent += 1
         if not link.unacknowledged:
             link.open_since = time.monotonic()
-        link.requests = self._board.requests()
-        batch, new = CommandBatch(link.sent, tuple(commands), groups, link.requests), None if run is link.run else run
+        batch, new = CommandBatch(link.sent, tuple(commands), groups), None if run is link.run else run
         link.unacknowledged[link.sent], link.run = (batch, new), run or link.run
         if link.called:
             link.actor.apply.remote(batch, new)
 
-    def share(self, run: RunConfig | None) -> None:
-        """Send a new run, and what has changed on the board, to all agents."""
+    def send_run(self, run: RunConfig) -> None:
+        """Send a new run to all agents."""
         for node, link in self._links.items():
-            if run is not link.run or link.requests != self._board.requests():
+            if run is not link.run:
                 self.send(node, (), {}, run)
 
     async def result(self, node: str, worker: int) -> Any:

@@ -14,6 +14,7 @@ from raylaunch.coordinator.commands import Finish, Outcome
 from raylaunch.errors import NoProgressError, PlacementTimeout, RunFailedError, RunStoppedError, run_failed
 from raylaunch.options import RunSpec
 from raylaunch.protocol.config import RunConfig
+from raylaunch.protocol.request_client import RequestClient
 from raylaunch.result import RunResult
 
 
@@ -25,6 +26,8 @@ class Run:
     config: RunConfig
     #: The journal's path.
     journal: str
+    #: Makes the driver's requests to the ranks, and gets their acknowledgements and progress.
+    client: RequestClient = field(default_factory=RequestClient)
     future: Future[RunResult] = field(default_factory=Future)
 
     def finish(self, finish: Finish, values: Sequence[Any], exception: bytes | None, shortage: str) -> None:

@@ -37,11 +37,11 @@ from raylaunch.driver.signals import preemption_noticed, requests_counted
 from raylaunch.errors import ConfigError
 from raylaunch.node.health_check import pack_check
 from raylaunch.options import Options, RunOptions, RunSpec, plain
-from raylaunch.protocol.board import Board
 from raylaunch.protocol.command import Entry, Logs, RankCommand
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.env import without_values
 from raylaunch.protocol.paths import log_root, make_as_rays_user, session_folder
+from raylaunch.protocol.request_client import RequestClient
 from raylaunch.protocol.user_env import copied_env, machine_env
 from raylaunch.protocol.versions import versions
 from raylaunch.result import RunResult
@@ -103,7 +103,6 @@ class Session:
         held: bool,
         command: RankCommand | None = None,
         logs: Logs | None = None,
-        board: Board | None = None,
         may_train: bool = True,
     ) -> None:
         check_with_ray(options)
@@ -126,12 +125,14 @@ class Session:
                     journal.note(f"each worker starts a new interpreter: {reason}")
                 if self._uses_ray and not config.worker_actors:
                     journal.note(f"workers use Ray as jobs of their own: Ray {ray.__version__} is untested")
-                self._loop = DriverLoop(config, journal, held=held, board=board or Board())
+                self._loop = DriverLoop(config, journal, held=held)
                 self._loop.start()
                 on_error.push(self)
             on_error.pop_all()
 
-    def request(self, packed: Packed | None, run_id: str, max_restarts: int) -> Run:
+    def request(
+        self, packed: Packed | None, run_id: str, max_restarts: int, client: RequestClient | None = None
+    ) -> Run:
         """Queue a run of a function, or with None of the session's command. Runs are carried out in this order."""
         if not ray.is_initialized():  # otherwise ray.put would start a new Ray session (2.60)
             raise ConfigError("ray.shutdown() was called while the launcher was open, which ended its workers")
@@ -142,7 +143,7 @@ class Session:
         spec = replace(self._spec, run_id=plain(run_id), max_restarts=plain(max_restarts))
         function = None if packed is None else ray.put((packed.call, packed.references))
         config = RunConfig(spec.run_id, function, spec.max_restarts, packed is not None and packed.imports_ray)
-        run = Run(spec, config, self._journal)
+        run = Run(spec, config, self._journal, client or RequestClient())
         self._loop.request(run)
         return run
 

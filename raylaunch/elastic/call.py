@@ -33,23 +33,23 @@ class Call:
         context, launcher = get_context(), self._launcher
         _check_devices(launcher, context)
         os.environ["ROLE_NAME"] = launcher.role_name
-        assert context.rank_file is not None, "a rank has a file that it shares with its node's agent"
+        assert context.rank_file is not None, "a rank has a control page"
         loop = step_loop(context.rank_file)
         with entered(launcher, loop):
             try:
                 return self._function(*args, **kwargs)
             finally:
-                loop.board.send()
+                loop.client.flush_progress()
 
 
 def _check_devices(launcher: RankInfo, context: Context) -> None:
-    settled = launcher._settled  # noqa: SLF001 - the launcher's own helper
-    if settled is None or settled.indices is None:
+    resolved = launcher._resolved  # noqa: SLF001 - the launcher's own helper
+    if resolved is None or resolved.indices is None:
         return
-    seen = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
-    wanted = {str(index) for index in settled.indices}
-    if not set(seen) <= wanted:
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
+    wanted = {str(index) for index in resolved.indices}
+    if not set(visible) <= wanted:
         raise DevicesTakenError(
-            f"devices={launcher.config.devices!r}: rank {context.rank} was given GPU {', '.join(seen)},"
+            f"devices={launcher.config.devices!r}: rank {context.rank} was given GPU {', '.join(visible)},"
             " because the chosen GPUs are in use"
         )

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from raylaunch.context import get_context, step_loop
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.elastic.run_events import Events
-from raylaunch.protocol.board import Board
+from raylaunch.protocol.request_client import RequestClient
 from raylaunch.rank.step_loop import StepLoop
 
 
@@ -24,7 +24,7 @@ class LauncherState:
     @classmethod
     def of(cls, launcher: RankInfo, loop: StepLoop) -> LauncherState:
         """Return the state for the steps of this process."""
-        return cls(launcher, loop, Events(loop.board))
+        return cls(launcher, loop, Events(loop.client))
 
 
 _current: LauncherState | None = None
@@ -35,15 +35,15 @@ def current() -> LauncherState | None:
     return _current
 
 
-def state_of(launcher: RankInfo, board: Board, *, launching: bool) -> LauncherState:
+def state_of(launcher: RankInfo, client: RequestClient, *, launching: bool) -> LauncherState:
     """Return the state that a launcher's properties use.
 
     All launchers in a rank share the rank's state, except a launcher that starts its own launch there.
     """
-    if _current is not None and not (launching and board is not _current.loop.board):
+    if _current is not None and not (launching and client is not _current.loop.client):
         return _current
     path = get_context().rank_file  # of a rank that `raylaunch.run` has started
-    return LauncherState.of(launcher, StepLoop(board) if launching or path is None else step_loop(path))
+    return LauncherState.of(launcher, StepLoop(client) if launching or path is None else step_loop(path))
 
 
 @contextmanager

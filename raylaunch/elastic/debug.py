@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import sys
-import threading
 
 from raylaunch.context import get_context
 from raylaunch.errors import ConfigError
-from raylaunch.protocol.board import DEBUGGED, DEBUGGER
+from raylaunch.protocol.agent_socket import NOTICE
+from raylaunch.protocol.request_client import wait_until
 
 #: How long a rank waits for a debugger to attach, and how long the other ranks wait for its end, in seconds.
-ATTACH_SECONDS = 600.0
-DEBUG_SECONDS = 3600.0
+ATTACH_TIMEOUT = 600.0
+DEBUG_TIMEOUT = 3600.0
 
 _count = 0
 
 
-def set_trace(rank: int = 0, *, timeout: float = ATTACH_SECONDS) -> None:
+def set_trace(rank: int = 0, *, timeout: float = ATTACH_TIMEOUT) -> None:
     """Stop one rank in a debugger. All ranks must call this at the same place: the others wait until it continues.
 
     In a launch, the driver's log shows how to attach. In eager mode, and outside a launch, pdb runs on the terminal.
@@ -42,24 +42,17 @@ def set_trace(rank: int = 0, *, timeout: float = ATTACH_SECONDS) -> None:
         remote_pdb.on_the_terminal(frame)
         return
     own = current()
-    if own is None:  # without a board, the other ranks can't wait for the end
+    if own is None:
         raise ConfigError("set_trace: only works in a run of several ranks if an ElasticLauncher has launched it")
-    board = own.loop.board
-    number = (context.generation << 32) + _count  # it rises, also from one generation to the next
+    client = own.loop.client
+    number = (context.generation << 32) + _count  # monotonic across generations
     if context.rank != rank:
-        board.wait(lambda: bool(board.get(DEBUGGED) >= number), DEBUG_SECONDS)
+        wait_until(lambda: bool(client.page.debugged >= number), DEBUG_TIMEOUT)
         return
-    ended = threading.Event()
-
-    def end() -> None:
-        if not ended.is_set():
-            ended.set()
-            board.put(DEBUGGED, number)
-
     remote_pdb.on_a_remote_terminal(
         frame,
         name=f"rank {context.rank}",
         timeout=timeout,
-        tell=lambda text: board.put(DEBUGGER, text),
-        end=end,
+        log=lambda text: client.send(NOTICE, text),
+        on_continue=lambda: client.request(context.generation, debugged=number),
     )

@@ -46,22 +46,22 @@ def run_eagerly(
     store, port = process_group.open_store(HOST)
     device = str(launcher.assigned_device)
     context = Context(run_id=RUN_ID, device=device, master_addr=HOST, master_port=port)
-    board = launcher._board  # noqa: SLF001 - the launcher's own helper
+    client = launcher._client  # noqa: SLF001 - the launcher's own helper
     try:
-        with _context(context), _environment(context, launcher), entered(launcher, StepLoop(board)):
-            alone = not process_group.is_joined()
-            _take(device)
-            if alone and launcher.dist_backend is not None:
+        with _context(context), _environment(context, launcher), entered(launcher, StepLoop(client)):
+            owns_group = not process_group.is_joined()
+            _set_device(device)
+            if owns_group and launcher.dist_backend is not None:
                 import torch.distributed as dist
 
                 dist.init_process_group(launcher.dist_backend, init_method="env://")
             try:
                 return function(*args, **kwargs)
             finally:
-                if alone:
+                if owns_group:
                     process_group.leave()
     finally:
-        board.clear()
+        client.clear()
         del store
 
 
@@ -93,12 +93,12 @@ def _environment(context: Context, launcher: RankInfo) -> Iterator[None]:
         role=launcher.role_name,
     )
     del variables["CUDA_VISIBLE_DEVICES"], variables["TORCHELASTIC_ERROR_FILE"]
-    before = {name: os.environ.get(name) for name in variables}
+    previous = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)
     try:
         yield
     finally:
-        for name, value in before.items():
+        for name, value in previous.items():
             if value is None:
                 os.environ.pop(name, None)
             else:
@@ -107,15 +107,15 @@ def _environment(context: Context, launcher: RankInfo) -> Iterator[None]:
 
 @contextmanager
 def _context(context: Context) -> Iterator[None]:
-    before = get_context()
+    previous = get_context()
     enter_context(context)
     try:
         yield
     finally:
-        enter_context(before)
+        enter_context(previous)
 
 
-def _take(device: str) -> None:
+def _set_device(device: str) -> None:
     if device != "cpu":
         import torch
 

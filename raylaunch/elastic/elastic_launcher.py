@@ -16,7 +16,7 @@ from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.elastic.run_events import Events
 from raylaunch.errors import ConfigError
 from raylaunch.options import RunOptions
-from raylaunch.protocol.board import Board
+from raylaunch.protocol.request_client import RequestClient
 
 if TYPE_CHECKING:
     import torch
@@ -67,8 +67,8 @@ class ElasticLauncher(RankInfo):
 
     _params: Params
     _frozen: bool
-    _settled: NodeDevices | None
-    _board: Board
+    _resolved: NodeDevices | None
+    _client: RequestClient
     _launching: threading.Lock
 
     def __init__(
@@ -99,10 +99,10 @@ class ElasticLauncher(RankInfo):
         run_options: Mapping[str, Any] | None = None,
     ) -> None:
         given = {name: value for name, value in locals().items() if name in NAMES}
-        self._become(Params(**given), frozen=False)
+        self._initialize(Params(**given), frozen=False)
 
-    def _become(self, params: Params, *, frozen: bool, settled: NodeDevices | None = None) -> None:
-        state = {"_params": params, "_frozen": frozen, "_settled": settled, "_board": Board()}
+    def _initialize(self, params: Params, *, frozen: bool, resolved: NodeDevices | None = None) -> None:
+        state = {"_params": params, "_frozen": frozen, "_resolved": resolved, "_client": RequestClient()}
         for name, value in {**state, "_launching": threading.Lock()}.items():
             object.__setattr__(self, name, value)
 
@@ -121,7 +121,7 @@ class ElasticLauncher(RankInfo):
     def clone(self) -> ElasticLauncher:
         """Return a launcher with the same parameters that isn't frozen."""
         other = ElasticLauncher()
-        other._become(replace(self._params), frozen=False)
+        other._initialize(replace(self._params), frozen=False)
         return other
 
     def update_params(self, params: Mapping[str, Any] | None = None, /, **more: Any) -> ElasticLauncher:
@@ -156,10 +156,10 @@ class ElasticLauncher(RankInfo):
         raise AttributeError(f"ElasticLauncher has no attribute {name!r}")
 
     def __getstate__(self) -> dict[str, Any]:
-        return {"params": self._params, "frozen": self._frozen, "settled": self._settled}
+        return {"params": self._params, "frozen": self._frozen, "resolved": self._resolved}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self._become(state["params"], frozen=state["frozen"], settled=state["settled"])
+        self._initialize(state["params"], frozen=state["frozen"], resolved=state["resolved"])
 
     def __repr__(self) -> str:
         values = [(name, getattr(self._params, name), getattr(Params(), name)) for name in NAMES]
@@ -189,7 +189,7 @@ class ElasticLauncher(RankInfo):
             from raylaunch.elastic.rank_launch import announced_id, launch
 
             run_id = "" if self._params.eager_mode else announced_id(self._params)
-            object.__setattr__(self, "_settled", self._settle())  # may connect to Ray
+            object.__setattr__(self, "_resolved", self._resolve_devices())  # may connect to Ray
             self._backend()
             if self._params.eager_mode:
                 from raylaunch.elastic.eager import run_eagerly
@@ -205,7 +205,7 @@ class ElasticLauncher(RankInfo):
         """Carry out the driver's requests, on all ranks at the same step. Returns whether training continues.
 
         Every rank must call this before each step, and either all ranks or none must give `save`. It waits while the
-        launch is paused, and calls `save` when a checkpoint is requested. It costs an asynchronous all-reduce of eight
+        launch is paused, and calls `save` when a checkpoint is requested. It costs an asynchronous all-reduce of seven
         numbers, so a request takes effect one step later.
 
         Args:
@@ -247,11 +247,11 @@ class ElasticLauncher(RankInfo):
         """The devices of one node's ranks, by local rank. On the driver, `auto` and `*` connect to the cluster."""
         import torch
 
-        settled = self._settled or self._settle()
-        if get_context().run_id and settled.kind == "cuda":  # LOCAL_RANK is an index into the rank's visible GPUs
-            names: tuple[str, ...] = tuple(f"cuda:{number // settled.sharing}" for number in range(settled.per_node))
+        resolved = self._resolved or self._resolve_devices()
+        if get_context().run_id and resolved.kind == "cuda":  # LOCAL_RANK is an index into the rank's visible GPUs
+            names: tuple[str, ...] = tuple(f"cuda:{number // resolved.sharing}" for number in range(resolved.per_node))
         else:
-            names = settled.names
+            names = resolved.names
         return [torch.device(name) for name in names]
 
     @property
@@ -260,31 +260,31 @@ class ElasticLauncher(RankInfo):
         return self._backend()
 
     def _backend(self) -> str | None:
-        asked, settled = self._params.dist_backend, self._settled or self._settle()
-        if asked == "auto":
-            return "nccl" if settled.kind == "cuda" and settled.sharing == 1 else "gloo"
-        if asked == "nccl" and settled.kind == "cpu":
+        requested, resolved = self._params.dist_backend, self._resolved or self._resolve_devices()
+        if requested == "auto":
+            return "nccl" if resolved.kind == "cuda" and resolved.sharing == 1 else "gloo"
+        if requested == "nccl" and resolved.kind == "cpu":
             raise ConfigError("dist_backend='nccl': needs GPUs; on CPUs use 'gloo'")
-        if asked == "nccl" and settled.sharing > 1:
+        if requested == "nccl" and resolved.sharing > 1:
             raise ConfigError(
-                f"dist_backend='nccl': devices={self._params.devices!r} gives a GPU to {settled.sharing} processes,"
+                f"dist_backend='nccl': devices={self._params.devices!r} gives a GPU to {resolved.sharing} processes,"
                 " which nccl refuses; use 'gloo' or 'auto'"
             )
-        return asked
+        return requested
 
     def _state(self) -> LauncherState:
-        return state_of(self, self._board, launching=self._launching.locked())
+        return state_of(self, self._client, launching=self._launching.locked())
 
-    def _settle(self) -> NodeDevices:
+    def _resolve_devices(self) -> NodeDevices:
         """Return the devices of each node's ranks, on the cluster or in this process."""
         from raylaunch.elastic import eager, rank_launch
 
         devices = parse_devices(self._params.devices)
         if self._params.eager_mode:
             return eager.own_device(devices)
-        least, _ = self._params.nodes
-        asks = devices.needs_nodes or devices.kind == "cuda"
-        return resolve(devices, rank_launch.nodes() if asks else (), least)
+        min_nodes, _ = self._params.nodes
+        needs_nodes = devices.needs_nodes or devices.kind == "cuda"
+        return resolve(devices, rank_launch.nodes() if needs_nodes else (), min_nodes)
 
     @property
     def assigned_device(self) -> torch.device:

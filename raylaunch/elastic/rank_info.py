@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raylaunch.context import get_context
 from raylaunch.elastic.device_strings import NodeDevices
 from raylaunch.elastic.params import Params
-from raylaunch.protocol.board import Board
+from raylaunch.protocol.request_client import RequestClient
 
 if TYPE_CHECKING:
     import torch
@@ -20,8 +20,8 @@ class RankInfo:
     it imports use only this class, which avoids import cycles.
     """
 
-    _settled: NodeDevices | None
-    _board: Board
+    _resolved: NodeDevices | None
+    _client: RequestClient
 
     @property
     def config(self) -> Params:

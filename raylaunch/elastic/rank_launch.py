@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -12,13 +13,12 @@ from raylaunch.driver.console_logging import announce
 from raylaunch.elastic.call import Call, DevicesTakenError
 from raylaunch.elastic.device_strings import NodeDevices
 from raylaunch.elastic.params import OMP, Params
-from raylaunch.elastic.progress_bar import ProgressDisplay
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.elastic.run_events import Events
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, RunOptions, Timeouts, random_id
-from raylaunch.protocol.board import SAVE, STOP, Board
 from raylaunch.protocol.command import Logs
+from raylaunch.protocol.request_client import RequestClient, wait_until
 from raylaunch.torchrun.rendezvous_options import run_id_for
 
 if TYPE_CHECKING:
@@ -47,39 +47,41 @@ def launch(
     launcher: RankInfo, run_id: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> list[Any]:
     """Launch the function. Returns the return values by rank."""
-    params, settled = launcher.config, launcher._settled  # noqa: SLF001 - the launcher's own helper
-    assert settled is not None, "the launcher has resolved its devices"
-    options = options_of(params, settled, launcher.dist_backend)
+    params, resolved = launcher.config, launcher._resolved  # noqa: SLF001 - the launcher's own helper
+    assert resolved is not None, "the launcher has resolved its devices"
+    options = options_of(params, resolved, launcher.dist_backend)
     if note := params.threads_note(os.environ):
         logger.warning("%s", note)
     given = params.without_effect()
     if given:
         logger.warning("without effect on Ray: %s", "; ".join(given))
-    from raylaunch.elastic.board_run import launch_with_board
+    from raylaunch.driver.gpu_indices import chosen_gpus
+    from raylaunch.driver.serialization import pack
+    from raylaunch.driver.session import Session, check_with_ray, connect
+    from raylaunch.elastic.progress_bar import progress_shown
 
-    board: Board = launcher._board  # noqa: SLF001
+    client = launcher._client  # noqa: SLF001
     no_retry = params.run_options.get("no_retry", ())
     if isinstance(no_retry, (tuple, list)):
         no_retry = (*no_retry, DevicesTakenError)
-    try:
-        result = launch_with_board(
-            options,
-            run_id,
-            RunOptions(
-                Call(launcher, function), args=args, kwargs=kwargs, max_restarts=params.max_restarts, no_retry=no_retry
-            ),
-            board,
-            logs=Logs(redirects=params.streams("redirects"), tee=params.streams("tee")),
-            indices=settled.indices,
-            meanwhile=ProgressDisplay(board),
-            before_stop=lambda run: _save_first(params, board, run),
+    logs = Logs(redirects=params.streams("redirects"), tee=params.streams("tee"))
+    with ExitStack() as stack:
+        stack.callback(client.clear)
+        call = RunOptions(
+            Call(launcher, function), args=args, kwargs=kwargs, max_restarts=params.max_restarts, no_retry=no_retry
         )
-    finally:
-        board.clear()
-    return list(result)
+        packed = pack(call.train_fn, call.args, call.kwargs, tuple(call.no_retry))
+        check_with_ray(options)
+        connect()
+        if resolved.indices is not None:
+            options = stack.enter_context(chosen_gpus(options, run_id, resolved.indices))
+        session = stack.enter_context(Session(options, run_id, held=False, logs=logs))
+        stack.enter_context(progress_shown(client))
+        run = session.request(packed, run_id, call.max_restarts, client)
+        return list(session.result(run, lambda: _save_first(params, client, run)))
 
 
-def options_of(params: Params, settled: NodeDevices, backend: str | None) -> Options:
+def options_of(params: Params, resolved: NodeDevices, backend: str | None) -> Options:
     """Return the run's options for the parameters. Raises `ConfigError`."""
     low, high = params.nodes
     options = {name: value for name, value in params.run_options.items() if name != "no_retry"}
@@ -92,8 +94,8 @@ def options_of(params: Params, settled: NodeDevices, backend: str | None) -> Opt
             "run_options['resources_per_worker']: must not contain GPU, because `devices` sets the"
             " GPU share of each process"
         )
-    if settled.kind == "cuda":
-        resources["GPU"] = settled.share
+    if resolved.kind == "cuda":
+        resources["GPU"] = resolved.share
     timeouts = options.pop("timeouts", None) or Timeouts()
     if not isinstance(timeouts, Timeouts):
         raise ConfigError(f"run_options['timeouts']={timeouts!r}: must be a raylaunch.Timeouts")
@@ -101,9 +103,9 @@ def options_of(params: Params, settled: NodeDevices, backend: str | None) -> Opt
     if params.omp_num_threads is not None and isinstance(env, Mapping):
         env = {OMP: str(params.omp_num_threads), **env}
     return Options(
-        num_workers=(low * settled.per_node, high * settled.per_node),
-        workers_per_node=settled.per_node,
-        use_gpu=settled.kind == "cuda",
+        num_workers=(low * resolved.per_node, high * resolved.per_node),
+        workers_per_node=resolved.per_node,
+        use_gpu=resolved.kind == "cuda",
         resources_per_worker=resources,
         backend=backend,
         env=env,
@@ -113,23 +115,23 @@ def options_of(params: Params, settled: NodeDevices, backend: str | None) -> Opt
     )
 
 
-def _save_first(params: Params, board: Board, run: Run) -> None:
+def _save_first(params: Params, client: RequestClient, run: Run) -> None:
     """Request a checkpoint before an interrupted launch is stopped, if `on_interrupt` says so.
 
     The wait ends after `save_timeout` seconds, or at the next interrupt.
     """
     if params.on_interrupt != "save_then_stop":
         return
-    events = Events(board)
+    events = Events(client)
     try:
         logger.warning(
             "interrupted: saving a checkpoint before the launch is stopped, for at most %g s; interrupt"
             " again to stop at once",
             params.save_timeout,
         )
-        # They return after this checkpoint. Otherwise the stop would make them save again, and could cut that off.
-        board.take({SAVE: board.get(SAVE) + 1, STOP: 1})
-        board.wait(lambda: events.finished_save_checkpoint.is_set() or run.future.done(), params.save_timeout)
+        # With `stop`, the ranks return after this checkpoint. Otherwise they would save again when the run is stopped.
+        client.request(0, save=client.page.save + 1, stop=1)
+        wait_until(lambda: events.finished_save_checkpoint.is_set() or run.future.done(), params.save_timeout)
     except (KeyboardInterrupt, SystemExit):
         logger.warning("interrupted again: stopping without a checkpoint")
         return

@@ -27,7 +27,7 @@ def on_the_terminal(frame: FrameType) -> None:
 
 
 def on_a_remote_terminal(
-    frame: FrameType, *, name: str, timeout: float, tell: Callable[[str], None], end: Callable[[], None]
+    frame: FrameType, *, name: str, timeout: float, log: Callable[[str], None], on_continue: Callable[[], None]
 ) -> None:
     """Stop in this frame as soon as a terminal attaches. Continue if none does.
 
@@ -35,8 +35,8 @@ def on_a_remote_terminal(
         frame: where to stop.
         name: the name of this process in messages.
         timeout: how long to wait for a terminal, in seconds.
-        tell: called with a text that explains how to attach.
-        end: called when the program continues.
+        log: called with a text that explains how to attach.
+        on_continue: called when the program continues.
     """
     folder = tempfile.mkdtemp(prefix="raylaunch-debug-")
     path = os.path.join(folder, "pdb")
@@ -50,33 +50,33 @@ def on_a_remote_terminal(
                 f" within {timeout:g} s: {sys.executable} -m raylaunch.elastic.remote_pdb {path}"
             )
             print(f"raylaunch: {text}", file=sys.stderr, flush=True)  # noqa: T201 - the process's own log
-            tell(text)
+            log(text)
             while not is_own_user(connection := listener.accept()[0]):
                 connection.close()
     except TimeoutError:
         print(f"raylaunch: no debugger has attached; {name} continues", file=sys.stderr, flush=True)  # noqa: T201
-        end()
+        on_continue()
         return
     finally:
         with contextlib.suppress(OSError):
             os.unlink(path)
             os.rmdir(folder)
     connection.settimeout(None)
-    _RemotePdb(connection, end).set_trace(frame)
+    _RemotePdb(connection, on_continue).set_trace(frame)
 
 
 class _RemotePdb(pdb.Pdb):
-    """pdb on a connection. Calls `end` when the program continues."""
+    """pdb on a connection. Calls `on_continue` when the program continues."""
 
-    def __init__(self, connection: socket.socket, end: Callable[[], None]) -> None:
+    def __init__(self, connection: socket.socket, on_continue: Callable[[], None]) -> None:
         # Two files: a single one for reading and writing would lose what it has read ahead.
-        typed, shown = connection.makefile("r"), connection.makefile("w", buffering=1)
-        super().__init__(stdin=typed, stdout=shown, nosigint=True)
+        stdin, stdout = connection.makefile("r"), connection.makefile("w", buffering=1)
+        super().__init__(stdin=stdin, stdout=stdout, nosigint=True)
         self.use_rawinput = False
         self.prompt = "(Pdb) "
         self._connection = connection
-        self._streams: tuple[IO[str], ...] = (typed, shown)
-        self._end = end
+        self._streams: tuple[IO[str], ...] = (stdin, stdout)
+        self._on_continue = on_continue
 
     def interaction(self, *where: Any) -> None:
         try:
@@ -86,16 +86,16 @@ class _RemotePdb(pdb.Pdb):
 
     def set_continue(self) -> None:
         super().set_continue()
-        self._end()  # the program may need its peers before it reaches the next breakpoint
+        self._on_continue()  # the program may need its peers before it reaches the next breakpoint
         if not self.breaks:
-            self._hang_up()
+            self._disconnect()
 
     def set_quit(self) -> None:
         """Handle `q`: let the program continue, instead of ending all ranks."""
         self.clear_all_breaks()
         self.set_continue()
 
-    def _hang_up(self) -> None:
+    def _disconnect(self) -> None:
         for stream in self._streams:
             with contextlib.suppress(OSError, ValueError):  # the terminal may have disconnected
                 stream.close()
@@ -111,13 +111,13 @@ def attach(path: str) -> int:
             print(f"no debugger is waiting at {path}: {error}", file=sys.stderr)  # noqa: T201 - a command
             return 1
 
-        def typed() -> None:
+        def forward_stdin() -> None:
             with contextlib.suppress(OSError):
                 for line in sys.stdin:
                     connection.sendall(line.encode())
                 connection.shutdown(socket.SHUT_WR)
 
-        threading.Thread(target=typed, daemon=True).start()
+        threading.Thread(target=forward_stdin, daemon=True).start()
         while data := connection.recv(4096):
             sys.stdout.write(data.decode(errors="replace"))
             sys.stdout.flush()

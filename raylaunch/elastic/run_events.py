@@ -3,8 +3,8 @@
     launcher.events.pause.set()                  # on the driver, in another thread than the one that launches
     launcher.events.paused.wait(60)
 
-The driver and the node agents pass events on, so they reach all nodes. They stay set until they are cleared: a
-generation that forms during a pause is paused from its first step. Reading an event needs no communication.
+Each event is a condition on the request counters of `coordinator/requests.py`. Setting one raises a counter; reading
+one needs no communication.
 """
 
 from __future__ import annotations
@@ -13,18 +13,17 @@ import operator
 from collections.abc import Callable
 
 from raylaunch.context import get_context
-from raylaunch.protocol.board import PAUSE, PAUSED, PROGRESS, SAVE, SAVED, STOP, Board
+from raylaunch.protocol.request_client import RequestClient, wait_until
 
 #: The default timeout of `RunEvent.wait`, in seconds.
-WAIT_SECONDS = 60.0
+WAIT_TIMEOUT = 60.0
 
 
 class RunEvent:
     """One event. Works like a `threading.Event`, but every wait has a timeout."""
 
-    def __init__(self, name: str, board: Board, is_set: Callable[[], bool], set_it: Callable[[], None]) -> None:
+    def __init__(self, name: str, is_set: Callable[[], bool], set_it: Callable[[], None]) -> None:
         self._name = name
-        self._board = board
         self._is_set = is_set
         self._set = set_it
 
@@ -36,9 +35,9 @@ class RunEvent:
         """Return whether the event is set, as far as this process knows. Needs no communication."""
         return self._is_set()
 
-    def wait(self, timeout: float = WAIT_SECONDS) -> bool:
+    def wait(self, timeout: float = WAIT_TIMEOUT) -> bool:
         """Wait until the event is set, for at most `timeout` seconds. Returns whether it is set."""
-        return self._board.wait(self._is_set, timeout)
+        return wait_until(self._is_set, timeout)
 
     def __repr__(self) -> str:
         return f"<event {self._name}: {'set' if self._is_set() else 'not set'}>"
@@ -56,22 +55,29 @@ class Events:
         finished_save_checkpoint: all requested checkpoints have been saved.
     """
 
-    def __init__(self, board: Board) -> None:
-        self._board = board
-        get, put = board.get, board.put
+    def __init__(self, client: RequestClient) -> None:
+        self._client = client
 
-        def event(name: str, is_set: Callable[[], bool], set_it: Callable[[], None]) -> RunEvent:
-            return RunEvent(name, board, is_set, set_it)
+        def get(name: str) -> int:
+            return int(getattr(client.page, name))
 
-        self.pause = event("pause", lambda: get(PAUSE) % 2 == 1, lambda: put(PAUSE, get(PAUSE) | 1))
-        self.paused = event("paused", self._is_paused, lambda: put(PAUSED, (get(PAUSE), get_context().generation)))
-        self.resume = event("resume", lambda: get(PAUSE) % 2 == 0, lambda: put(PAUSE, get(PAUSE) + get(PAUSE) % 2))
-        self.stop_all_tasks = event("stop_all_tasks", lambda: get(STOP) > 0, lambda: put(STOP, 1))
-        self.trigger_save_checkpoint = event(
-            "trigger_save_checkpoint", lambda: get(SAVE) > get(SAVED), lambda: put(SAVE, get(SAVE) + 1)
+        def put(**counters: int) -> None:
+            client.request(get_context().generation, **counters)
+
+        def is_pause() -> bool:
+            return get("pause") % 2 == 1
+
+        self.pause = RunEvent("pause", is_pause, lambda: put(pause=get("pause") | 1))
+        self.paused = RunEvent(
+            "paused", lambda: is_pause() and get("paused") == get("pause"), lambda: put(paused=get("pause"))
         )
-        self.finished_save_checkpoint = event(
-            "finished_save_checkpoint", lambda: get(SAVED) >= get(SAVE) > 0, lambda: put(SAVED, get(SAVE))
+        self.resume = RunEvent("resume", lambda: not is_pause(), lambda: put(pause=get("pause") + is_pause()))
+        self.stop_all_tasks = RunEvent("stop_all_tasks", lambda: get("stop") > 0, lambda: put(stop=1))
+        self.trigger_save_checkpoint = RunEvent(
+            "trigger_save_checkpoint", lambda: get("save") > get("saved"), lambda: put(save=get("save") + 1)
+        )
+        self.finished_save_checkpoint = RunEvent(
+            "finished_save_checkpoint", lambda: get("saved") >= get("save") > 0, lambda: put(saved=get("save"))
         )
 
     def progress(self, iteration: int, total: int | None = None) -> None:
@@ -87,19 +93,14 @@ class Events:
         numbers = operator.index(iteration), None if total is None else operator.index(total)
         context = get_context()
         if context.rank == 0:
-            self._board.put(PROGRESS, (*numbers, context.generation))
+            self._client.report_progress(*numbers, context.generation)
 
     @property
     def iteration(self) -> int:
         """The number of finished steps; 0 before the first report."""
-        return int(self._board.get(PROGRESS, (0, None, 0))[0])
+        return (self._client.progress or (0, None))[0]
 
     @property
     def total(self) -> int | None:
         """The total number of steps; None if unknown."""
-        total: int | None = self._board.get(PROGRESS, (0, None, 0))[1]
-        return total
-
-    def _is_paused(self) -> bool:
-        pause, generation = self._board.get(PAUSED, (0, 0))
-        return bool(pause % 2 and pause == self._board.get(PAUSE) and generation >= self._board.group.generation)
+        return (self._client.progress or (0, None))[1]

@@ -49,7 +49,7 @@ from raylaunch.node.reaper import start_reaper
 from raylaunch.node.worker import NodeWorker
 from raylaunch.options import excluded_as
 from raylaunch.protocol.config import RunConfig, WorkerConfig
-from raylaunch.protocol.control_page import control_page_path, write_notice, write_requests
+from raylaunch.protocol.control_page import control_page_path, write_notice
 from raylaunch.protocol.env import import_env
 from raylaunch.protocol.exit_record import REPLACED, token_of
 from raylaunch.protocol.linux import start_time
@@ -102,8 +102,6 @@ class NodeAgent:
         self._run: RunConfig | None = None
         self._output = OutputReader()
         self._hangs = HangWatch(timeouts.hang, self._emit)
-        #: What the driver of an ElasticLauncher asks the ranks for.
-        self._asked: tuple[int, ...] = ()
         self._background = Background()
         self._carry_out: dict[type[do.Command], Callable[[Any, CommandBatch], None]] = {
             do.StartWorker: self._start,
@@ -174,10 +172,6 @@ class NodeAgent:
         self._run = run or self._run
         if run is not None and run.imports_ray and self._config.namespace is not None:
             self._preload_ray()
-        if batch.requests != self._asked:
-            self._asked = batch.requests
-            for number in self._workers:
-                self._pass_requests(number)
         for command in batch.commands:
             self._carry_out[type(command)](command, batch)
 
@@ -267,7 +261,6 @@ class NodeAgent:
     async def _run_rank(self, number: int, worker: NodeWorker, assignment: do.Assignment, run: RunConfig) -> None:
         generation = assignment.generation
         try:
-            self._pass_requests(number)  # a pause holds from the first step
             rank = f"rank {assignment.rank} on {socket.gethostname()}"
             failed = await self._free_slot(assignment.predecessors, rank) or await worker.join(assignment, run)
             if failed is None:
@@ -306,20 +299,10 @@ class NodeAgent:
         return None
 
     def _notify(self, command: do.Notify, _: CommandBatch) -> None:
-        deadline = 0.0 if command.seconds is None else time.time() + command.seconds
         files = [self._deaths.exit_record(number) for number in command.workers]
-        asks = [
-            write_notice(control_page_path(file), command.number, command.reason, deadline, leaves=command.leaves)
-            for file in files
-            if file is not None
-        ]
-        if not all(asks):
+        asks = [write_notice(control_page_path(file), command) for file in files if file is not None]
+        if command.number and not all(asks):
             self._emit(e.NoticeIgnored(0.0, command.generation))
-
-    def _pass_requests(self, number: int) -> None:
-        exit_record = self._deaths.exit_record(number)
-        if exit_record is not None:
-            write_requests(control_page_path(exit_record), self._asked)
 
     def _stop(self, command: do.StopWorkers, _: CommandBatch) -> None:
         for number in command.workers:

@@ -52,7 +52,7 @@ STACK_LIMIT = 2000
 _PACKAGE = re.escape(str(Path(__file__).parents[1]))
 _ON_PURPOSE = re.compile(
     rf'[/_r][pb]db\.py"|/pydevd|/ray/_private/worker\.py", line \d+ in (get|wait)'
-    rf'|{_PACKAGE}/protocol/board\.py", .* in wait'
+    rf'|{_PACKAGE}/protocol/request_client\.py", .* in wait_until'
 )
 
 

@@ -18,12 +18,13 @@ import ray.cloudpickle
 import ray.exceptions
 
 from raylaunch import ray_private
+from raylaunch.coordinator.events import CountersRaised
 from raylaunch.node.background import Background
-from raylaunch.protocol.agent_socket import ACTOR, AGENT_SOCKET, HEARTBEAT, IS_CURRENT, NOTICE, TOLD
+from raylaunch.protocol.agent_socket import ACTOR, AGENT_SOCKET, HEARTBEAT, IS_CURRENT, NOTICE, PROGRESS, REQUEST
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.function_file import write_function
 from raylaunch.protocol.linux import is_own_user
-from raylaunch.protocol.messages import AgentEvent, BoardNews, UserMessage
+from raylaunch.protocol.messages import AgentEvent, Progress, UserMessage
 
 #: How long to wait before the next call to a coordinator that is restarting, in seconds.
 RETRY_SECONDS = 0.2
@@ -49,8 +50,9 @@ class RankRequests:
             IS_CURRENT: self._is_current,
             HEARTBEAT: heartbeat,
             ACTOR: lambda about: create_actor(*about),
-            TOLD: self._pass_on,
-            NOTICE: self._show,
+            REQUEST: lambda about: self._forward(CountersRaised(0.0, *about)),
+            PROGRESS: lambda about: self._forward(Progress(*about)),
+            NOTICE: lambda text: self._forward(UserMessage(text)),
         }
         self._listener = _listen(config.directory)
         self._server: asyncio.Task[asyncio.AbstractServer] | None = None
@@ -93,12 +95,8 @@ class RankRequests:
                     await writer.drain()
         writer.close()
 
-    async def _pass_on(self, values: dict[str, Any]) -> bool:
-        self._emit(BoardNews(values))
-        return True
-
-    async def _show(self, text: str) -> bool:
-        self._emit(UserMessage(text))
+    async def _forward(self, event: AgentEvent) -> bool:
+        self._emit(event)
         return True
 
     async def _is_current(self, generation: int) -> bool:

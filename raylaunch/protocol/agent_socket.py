@@ -14,8 +14,10 @@ IS_CURRENT = "is_current"
 HEARTBEAT = "heartbeat"
 #: Asks for a Ray actor, with the worker's number and mark. The agent answers yes when the worker has become that actor.
 ACTOR = "actor"
-#: Carries values for the driver (`protocol/board.py`).
-TOLD = "told"
+#: Carries request counters and the rank's generation (`coordinator/requests.py`).
+REQUEST = "request"
+#: Carries iteration, total and generation for the driver's progress bar.
+PROGRESS = "progress"
 #: Carries a message for the user.
 NOTICE = "notice"
 

@@ -1,12 +1,11 @@
-"""The file through which a rank and its node's agent share steps and notices.
+"""The control page: a small file through which a rank reports its steps, and its node's agent delivers notices.
 
-The rank maps it into memory, so that reading and writing take about a microsecond and need no call, no thread and no
-lock. This module imports only the standard library.
+The rank maps it into memory, so an access takes about a microsecond and needs no system call, thread or lock. This
+module imports only the standard library.
 """
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import functools
 import mmap
@@ -14,21 +13,25 @@ import os
 import signal
 import struct
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-#: The first steps take long for many reasons, such as compilation. Pauses between them aren't recorded.
+if TYPE_CHECKING:
+    from raylaunch.coordinator.commands import Notify
+
+#: Intervals between the first steps aren't recorded: they include warm-up, such as compilation.
 FIRST_STEPS = 5
-#: What the driver of an ElasticLauncher asks its ranks for (`protocol/board.py`).
-REQUESTS = ("pause", "save", "saved", "stop", "debugged")
-#: The requests in the file. A rank reads them in each step, which takes longer with ctypes.
-REQUEST_NUMBERS = struct.Struct(f"{len(REQUESTS)}Q")
+#: The request counters. See `coordinator/requests.py`.
+COUNTERS = ("pause", "save", "saved", "stop", "paused", "debugged")
+#: The first four, on which the ranks agree before each step. `struct` reads them faster than ctypes.
+AGREED_COUNTERS = struct.Struct("4Q")
 #: Maximum length of a notice's reason, in bytes.
 REASON_BYTES = 200
-#: The signal for which a rank appends its stacks to the file `stacks_path`.
+#: On this signal, a rank appends its stacks to `stacks_path`.
 STACKS_SIGNAL = signal.SIGRTMIN + 9
-#: The signal that the main thread answers when it next runs Python code. It can't while it waits in C code for its GPU.
+#: Probes the main thread: its handler runs only when the thread executes Python code, not while it is blocked in C.
 AWAKE_SIGNAL = STACKS_SIGNAL + 1
 #: The suffix of a trace that is being written.
 UNFINISHED = ".part"
@@ -38,16 +41,16 @@ UNFINISHED = ".part"
 class RankSteps:
     """The steps of one rank. Times are of the monotonic clock, in seconds."""
 
-    #: The number of movements: steps of an optimizer, and calls that report progress.
+    #: The number of signs of progress: optimizer steps and progress reports.
     count: int = 0
     last_at: float = 0.0
-    #: The longest pause between two movements, apart from the first ones.
+    #: The longest interval between two of them, after the first `FIRST_STEPS`.
     longest_pause: float = 0.0
     #: The step that the program has reported; -1: none.
     reached: int = -1
     #: The total number of steps that it has reported; 0: none.
     total: int = 0
-    #: The first step that it has reported, and the time from that report until the last movement, in seconds.
+    #: The first step that it has reported, and the time from that report to `last_at`.
     first: int = 0
     seconds: float = 0.0
     #: The number of optimizer steps since the program last reported a step.
@@ -57,7 +60,7 @@ class RankSteps:
 
 
 class ControlPage(ctypes.Structure):
-    """The content of the file. `reached` is one more than the step, so that an empty file means none."""
+    """The page's layout. `reached` is the step plus one, so that a zeroed page means that none was reported."""
 
     _fields_ = (
         # written by the rank
@@ -69,38 +72,46 @@ class ControlPage(ctypes.Structure):
         ("first", ctypes.c_uint64),
         ("first_at", ctypes.c_double),
         ("reported", ctypes.c_uint64),  # `count` at the last report
-        ("asks", ctypes.c_uint64),  # whether the program asks for notices
+        ("asks", ctypes.c_uint64),  # whether the program polls for notices
         ("left", ctypes.c_uint64),
         ("awake", ctypes.c_uint64),  # not 0: the main thread has run Python code since the agent set this to 0
         ("profile", ctypes.c_double),  # for how many seconds to record a trace; `raylaunch profile` sets it
-        # written by the agent
-        ("requests", ctypes.c_uint64 * len(REQUESTS)),
-        # a notice; its number comes last, and says that the rest is complete
+        # the notice, written by the agent
+        *[(name, ctypes.c_uint64) for name in COUNTERS],
         ("leaves", ctypes.c_uint64),
         ("deadline", ctypes.c_double),
         ("reason", ctypes.c_char * REASON_BYTES),
-        ("notice", ctypes.c_uint64),
+        ("notice", ctypes.c_uint64),  # its number; last, so that a rank that sees it also sees the rest
     )
 
     count: int
     last_at: float
     longest_pause: float
+    paused: int
 
     def moved(self) -> None:
-        """Record that the program moves."""
+        """Record a sign of progress."""
         now, count = time.monotonic(), self.count
         if count >= FIRST_STEPS and now - self.last_at > self.longest_pause:
             self.longest_pause = now - self.last_at
         self.count = count + 1
         self.last_at = now
 
+    def counters(self) -> dict[str, int]:
+        """Return the request counters that aren't 0."""
+        return {name: value for name in COUNTERS if (value := getattr(self, name))}
+
+    def raise_counters(self, counters: Mapping[str, int]) -> list[str]:
+        """Raise request counters to these values, and return the names of those that have risen."""
+        raised = [name for name, value in counters.items() if value > getattr(self, name)]
+        for name in raised:
+            setattr(self, name, counters[name])
+        return raised
+
 
 def read_steps(path: Path) -> RankSteps:
     """Return what a rank has written so far."""
-    try:
-        page = ControlPage.from_buffer_copy(path.read_bytes())
-    except (OSError, ValueError):  # there is no file, or it is still empty
-        return RankSteps()
+    page = _read(path)
     return RankSteps(
         page.count,
         page.last_at,
@@ -114,25 +125,30 @@ def read_steps(path: Path) -> RankSteps:
     )
 
 
-def write_notice(path: Path, number: int, reason: str, deadline: float, *, leaves: bool) -> bool:
-    """Write a notice for a rank. Return whether its program asks for notices.
-
-    `deadline`: in seconds since the epoch; 0: none. `leaves`: whether the ranks are to leave, and not only to save.
-    """
-    text = reason.encode()[: REASON_BYTES - 1]
-    page = ControlPage(leaves=leaves, deadline=deadline, reason=text, notice=number)
-    first = ControlPage.leaves.offset
+def write_notice(path: Path, notice: Notify) -> bool:
+    """Deliver a notice to a rank. Return whether its program polls for notices."""
     try:
-        _write(path, first, bytes(page)[first:])
-        return bool(ControlPage.from_buffer_copy(path.read_bytes()).asks)
-    except (OSError, ValueError):
+        page = _read(path)
+        # Only counters that rise are written: the rank may have raised others in the meantime.
+        for name in page.raise_counters(notice.requests):
+            _write(path, getattr(ControlPage, name).offset, struct.pack("Q", notice.requests[name]))
+        if notice.number:
+            deadline = 0.0 if notice.seconds is None else time.time() + notice.seconds
+            reason = notice.reason.encode()[: REASON_BYTES - 1]
+            new = ControlPage(leaves=notice.leaves, deadline=deadline, reason=reason, notice=notice.number)
+            _write(path, ControlPage.leaves.offset, bytes(new)[ControlPage.leaves.offset :])
+        return bool(_read(path).asks)
+    except OSError:  # on a full disk, the rank follows its peers
         return False
 
 
-def write_requests(path: Path, requests: Sequence[int]) -> None:
-    """Write the driver's requests for a rank, in the order of `REQUESTS`."""
-    with contextlib.suppress(OSError):  # on a full disk the rank follows its peers
-        _write(path, ControlPage.requests.offset, REQUEST_NUMBERS.pack(*requests))
+def _read(path: Path) -> ControlPage:
+    """Return a copy of a page. What hasn't been written yet reads as zero."""
+    try:
+        data = path.read_bytes()
+    except OSError:
+        data = b""
+    return ControlPage.from_buffer_copy(data.ljust(ctypes.sizeof(ControlPage), b"\0"))
 
 
 def _write(path: Path, offset: int, data: bytes) -> None:
@@ -166,7 +182,7 @@ def request_trace(path: Path, seconds: float) -> None:
 def open_page(path: Path) -> ControlPage:
     """Map the file into memory, for as long as this process lives. Raises OSError.
 
-    Python's mmap object would keep a file descriptor. Programs may expect low descriptors to be free, or close all.
+    Not `mmap.mmap`, which holds a file descriptor: programs may expect low descriptors to be free, or close them all.
     """
     size = ctypes.sizeof(ControlPage)
     libc = ctypes.CDLL(None, use_errno=True)
@@ -184,7 +200,7 @@ def open_page(path: Path) -> ControlPage:
 
 
 def control_page_path(exit_record: Path) -> Path:
-    """Return the file with a rank's steps (`protocol/control_page.py`). `exit_record`: its worker's exit record."""
+    """Return the path of a rank's control page, given that of its exit record."""
     return exit_record.with_suffix(".steps")
 
 

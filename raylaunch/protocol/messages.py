@@ -23,8 +23,6 @@ class CommandBatch:
     commands: tuple[Command, ...]
     #: The placement groups that reserve the new workers' resources.
     groups: Mapping[int, Any]
-    #: What the driver of an ElasticLauncher asks the ranks for (`protocol/board.py`).
-    requests: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -35,14 +33,16 @@ class UserMessage:
 
 
 @dataclass(frozen=True)
-class BoardNews:
-    """The values that a rank of an ElasticLauncher sends to the driver (`protocol/board.py`)."""
+class Progress:
+    """Rank 0's progress, for ElasticLauncher's progress bar. Too frequent for the journal, so not an event."""
 
-    values: Mapping[str, Any]
+    iteration: int
+    total: int | None
+    generation: int
 
 
 #: What an agent reports. The driver sets the events' times, since the nodes' clocks differ.
-AgentEvent = Event | UserMessage | BoardNews
+AgentEvent = Event | UserMessage | Progress
 
 
 @dataclass(frozen=True)

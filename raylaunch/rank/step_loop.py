@@ -1,7 +1,7 @@
 """Implements `Context.between_steps`: all ranks save, pause, or leave, after the same step.
 
-A notice, or a request of an ElasticLauncher's driver, reaches each rank at a different time. If a rank left at once,
-its peers might already be in the next step and wait for it there. So the ranks agree between two steps.
+A notice reaches each rank at a different time. If a rank acted on it at once, its peers might already be blocked in a
+collective of the next step. So the ranks agree on their notices between two steps.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raylaunch.protocol.board import PAUSED, SAVED, Board
+from raylaunch.protocol.control_page import AGREED_COUNTERS, ControlPage
+from raylaunch.protocol.request_client import RequestClient, wait_until
 
-#: The timeout of an agreement, in seconds. It is long because some ranks may be saving. If a rank ends, its peers
-#: notice at once.
-AGREE_SECONDS = 86_400.0
+#: Timeout of the all-reduce, in seconds. It is long because peers may be saving; a dead peer fails it at once.
+AGREEMENT_TIMEOUT = 86_400.0
 
 
 class Agreement:
-    """Gives all ranks the same numbers: the highest that any of them has.
+    """The element-wise maximum of a few integers over all ranks.
 
-    It is a small all-reduce in a gloo group of its own, whatever the backend is. It starts between two steps, and its
-    result is read between the next two. By then it is usually complete, so no rank waits for it.
+    The all-reduce uses a separate gloo group, whatever the training's backend. It is asynchronous and overlaps with a
+    step, so it has usually completed when its result is read.
     """
 
     def __init__(self) -> None:
@@ -68,18 +68,18 @@ class Agreement:
             self._has_group = True
             # Not torch's world size: a launch in eager mode may run in a rank whose peers don't take part.
             if int(os.environ.get("WORLD_SIZE", "1")) > 1:
-                self._group = dist.new_group(backend="gloo", timeout=dt.timedelta(seconds=AGREE_SECONDS))
+                self._group = dist.new_group(backend="gloo", timeout=dt.timedelta(seconds=AGREEMENT_TIMEOUT))
         return self._group
 
 
 class StepLoop:
-    """The steps of this process's program, and the notices and requests that it has followed."""
+    """Reports a rank's steps, and acts on its notices."""
 
-    def __init__(self, board: Board) -> None:
-        self.board = board
-        self.page = board.page
+    def __init__(self, client: RequestClient) -> None:
+        self.client = client
+        self.page = client.page
         self._agreement = Agreement()
-        self._followed = self._saved = 0
+        self._last_notice = self._saved = 0
         self._has_left = False  # not `page.left`, which `Context.notice` sets, too
         self._pid = os.getpid()
         self._is_child = multiprocessing.parent_process() is not None
@@ -95,7 +95,7 @@ class StepLoop:
         return not (self._is_child or self.is_inherited)
 
     def moved(self) -> None:
-        """Record that the program moves, although it makes no steps."""
+        """Record a sign of progress that isn't a training step."""
         self.page.moved()
         self.page.reported += 1
 
@@ -112,53 +112,54 @@ class StepLoop:
     def between(
         self, step: int | None, save: Callable[[], Any] | None, rank: int, world_size: int, generation: int
     ) -> bool:
-        """Follow notices and requests. Return whether training continues. See `Context.between_steps`.
+        """Act on notices. Return whether training continues. See `Context.between_steps`.
 
-        Without a step, only requests are followed. Must not be called in a fork.
+        Without a step, only the request counters apply, not planned changes. Must not be called in a fork.
         """
         if self._has_left:
             return False
         if step is not None:
             self.page.asks = 1
-        # One number, so that the highest and the lowest step come with their ranks.
-        place = (step or 0) * world_size + rank
+        # Step and rank in one integer, so that the all-reduce also finds the ranks at the highest and the lowest step.
+        position = (step or 0) * world_size + rank
 
-        def heard() -> list[int]:
-            return [place, -place, 0 if step is None else self.newest(), *self.board.requests()]
+        def own_view() -> list[int]:
+            counters = AGREED_COUNTERS.unpack_from(self.page, ControlPage.pause.offset)
+            return [position, -position, 0 if step is None else self._newest_notice(), *counters]
 
-        def has_news() -> bool:
-            return heard()[2:] != agreed[2:]
+        def has_changed() -> bool:
+            return own_view()[2:] != agreed[2:]
 
-        agreed = self._agreement.result() or self._agreement.now(heard)
+        agreed = self._agreement.result() or self._agreement.now(own_view)
         while True:
-            highest, lowest, notice, pause, wanted, saved, stop, _ = agreed
+            highest, lowest, notice, pause, requested, saved, stop = agreed
             if highest != -lowest:
                 _check_equal(divmod(highest, world_size), divmod(-lowest, world_size))
-            saves = save is not None and wanted > max(saved, self._saved)
-            if saves or notice > self._followed:
+            saves = save is not None and requested > max(saved, self._saved)
+            if saves or notice > self._last_notice:
                 if save is not None:
                     save()
-                    self._saved = wanted
-                self._followed = max(notice, self._followed)
-                agreed = self._agreement.now(heard)  # also ensures that all ranks have saved
+                    self._saved = requested
+                self._last_notice = max(notice, self._last_notice)
+                agreed = self._agreement.now(own_view)  # also a barrier: all ranks have saved
                 if saves and rank == 0:
-                    self.board.put(SAVED, wanted)
-                if leaves(notice):
+                    self.client.request(generation, saved=requested)
+                if notice % 2:
                     self.page.left, self._has_left = 1, True
                     return False
             elif stop:
                 return False
             elif pause % 2:
                 if rank == 0:
-                    self.board.put(PAUSED, (pause, generation))
-                self.board.wait(has_news)
-                agreed = self._agreement.now(heard)
+                    self.client.request(generation, paused=pause)
+                wait_until(has_changed)
+                agreed = self._agreement.now(own_view)
             else:
-                self._agreement.begin(heard)
+                self._agreement.begin(own_view)
                 return True
 
-    def newest(self) -> int:
-        """Return the number of the newest notice, as far as this rank knows. See `leaves`."""
+    def _newest_notice(self) -> int:
+        """Return twice the number of this rank's newest notice, plus one if the ranks must leave."""
         return int(2 * self.page.notice + self.page.leaves)
 
 
@@ -170,11 +171,6 @@ def _check_equal(highest: tuple[int, int], lowest: tuple[int, int]) -> None:
             f"rank {ahead} has called between_steps({most}), and rank {behind} between_steps({least}). All ranks must"
             " call it once before each step, with the same number of finished steps"
         )
-
-
-def leaves(notice: int) -> bool:
-    """Return whether the ranks must leave, and not only save. This is the lowest bit of the notice's number."""
-    return bool(notice % 2)
 
 
 def _tensor(numbers: Sequence[int]) -> Any:

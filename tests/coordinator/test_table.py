@@ -38,6 +38,7 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     e.RankIdle: (1, 1, 60.0, "load (data.py:12)", False),
     e.RankActive: (1, 1),
     e.PreemptionAnnounced: ("SIGUSR1",),
+    e.CountersRaised: ({"pause": 1},),
     e.NoticeIgnored: (1,),
     e.StepReached: (100, 1),
     e.StopRequested: ("enough",),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
+import re
 
 import pytest
 from facts import facts
@@ -11,10 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylaunch import ConfigError
-from raylaunch.elastic import progress_bar as display
+from raylaunch.coordinator.machine import Decision
+from raylaunch.coordinator.phase import Phase
 from raylaunch.elastic.batch import split_batch
-from raylaunch.elastic.progress_bar import Pace, PlainBar, ProgressDisplay, RichBar, TqdmBar, bar_for, describe
-from raylaunch.protocol.board import PAUSE, PROGRESS, Board, GroupStatus
+from raylaunch.elastic.progress_bar import progress_shown
+from raylaunch.protocol.request_client import RequestClient
 
 
 @given(st.lists(st.integers()), st.integers(1, 9))
@@ -42,85 +45,32 @@ def test_what_cannot_be_split_is_refused(batch, rank, words):
         split_batch(batch, rank=rank, world_size=2)
 
 
-def test_the_line_shows_progress_and_ranks():
-    group = GroupStatus(generation=2, world_size=4, restarts=1)
-    line = describe(120, 1000, group, 35.21, paused=False)
-    assert line == "step 120/1000 (12 %), 35.2 steps/s; 4 ranks, generation 2, 1 restart"
-    assert (
-        describe(3, None, GroupStatus(1, 1, 0), None, paused=True) == "step 3; 1 rank, generation 1, 0 restarts, paused"
-    )
-    assert "re-forming" in describe(3, None, GroupStatus(1, 0, 2), None, paused=False)
-
-
-def test_the_pace_is_that_of_one_generation():
-    pace = Pace()
-    pace.note(0, 1, 100.0)
-    pace.note(10, 1, 101.0)
-    assert pace.rate is None  # too short to tell
-    pace.note(40, 1, 104.0)
-    assert pace.rate == 10.0
-    pace.note(20, 2, 110.0)  # from its checkpoint on
-    assert pace.rate is None
-    pace.note(40, 2, 112.0)
-    assert pace.rate == 10.0
-
-
-def test_plain_lines_are_few(monkeypatch):
-    now = iter([0.0, 1.0, 11.0, 12.0])
-    monkeypatch.setattr(display.time, "monotonic", lambda: next(now))
-    stream = io.StringIO()
-    bar = PlainBar(stream)
-    for iteration in range(4):
-        bar.show(iteration, 100, f"step {iteration}")
-    bar.close()
-    bar.close()
-    assert stream.getvalue().splitlines() == ["raylaunch: step 0", "raylaunch: step 2", "raylaunch: step 3"]
-
-
 class Terminal(io.StringIO):
     def isatty(self):
         return True
 
 
-def test_a_terminal_gets_a_bar(monkeypatch):
-    assert isinstance(bar_for(io.StringIO()), PlainBar)
-    pytest.importorskip("rich")
-    terminal = Terminal()
-    bar = bar_for(terminal)
-    assert isinstance(bar, RichBar)
-    bar.show(5, 10, "step 5/10")
-    bar.close()
-    assert "step 5/10" in terminal.getvalue()
+def with_ranks(world_size: int) -> Decision:
+    return Decision((), "", Phase.RUNNING, Phase.RUNNING, generation=2, world_size=world_size, restarts=1)
 
 
-def test_tqdm_replaces_rich_and_lines_replace_both(monkeypatch):
-    def none(_):
-        raise ImportError
-
-    monkeypatch.setattr(display, "RichBar", none)
-    try:
-        import tqdm  # noqa: F401
-    except ImportError:
-        assert isinstance(bar_for(Terminal()), PlainBar)
-    else:
-        assert isinstance(bar_for(Terminal()), TqdmBar)
-
-
-def test_progress_is_shown_until_the_end():
-    board, stream = Board(), io.StringIO()
-    with ProgressDisplay(board, stream):
-        board.group = GroupStatus(1, 2, 0)
-        board.put(PROGRESS, (1, 8, 1))
-        board.put(PAUSE, 1)
-        board.put(PROGRESS, (8, 8, 1))
-        eventually(stream.getvalue, "a line")
-        board.group = GroupStatus(1, 0, 0)
-    last = stream.getvalue().splitlines()[-1]
-    assert last == "raylaunch: step 8/8 (100 %); 2 ranks, generation 1, 0 restarts, paused"
+@pytest.mark.parametrize("console", [io.StringIO, Terminal])
+def test_progress_is_shown_until_the_end(console):
+    client = RequestClient()
+    with contextlib.redirect_stderr(console()) as stream, progress_shown(client):
+        client.observe(with_ranks(4))
+        client.report_progress(1, 8, 2)
+        eventually(lambda: "1/8" in stream.getvalue(), "the first step is shown")
+        client.request(0, pause=1)
+        client.report_progress(8, 8, 2)
+    shown = stream.getvalue()
+    assert re.search(facts("8/8 ... 4 ranks, generation 2, 1 restart, paused"), shown.splitlines()[-1])
+    assert ("\r" in shown) == stream.isatty()  # a log gets whole lines
 
 
-def test_a_silent_launch_shows_nothing():
-    board, stream = Board(), io.StringIO()
-    with ProgressDisplay(board, stream):
-        board.group = GroupStatus(1, 2, 0)
+@pytest.mark.parametrize("console", [io.StringIO, Terminal])
+def test_a_silent_launch_shows_nothing(console):
+    client = RequestClient()
+    with contextlib.redirect_stderr(console()) as stream, progress_shown(client):
+        client.observe(with_ranks(2))
     assert not stream.getvalue()

@@ -12,6 +12,7 @@ import pytest
 import raylaunch
 from raylaunch import ConfigError, ElasticLauncher, get_context, get_current_launcher
 from raylaunch.elastic import split_batch
+from raylaunch.protocol.request_client import wait_until
 
 
 def what_it_sees(launcher, *, number):
@@ -105,7 +106,7 @@ def test_events_work_between_the_threads_of_the_process():
         assert len(steps) == paused_at[0]
         events.resume.set()
         before = len(steps)
-        assert launcher._board.wait(lambda: events.iteration > before + 3, 30)
+        assert wait_until(lambda: events.iteration > before + 3, 30)
         events.stop_all_tasks.set()
 
     def trains():

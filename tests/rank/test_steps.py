@@ -17,8 +17,9 @@ import pytest
 import torch
 
 from raylaunch.context import Context, Notice, get_context
+from raylaunch.coordinator.commands import Notify
 from raylaunch.errors import ConfigError
-from raylaunch.protocol.control_page import read_steps, write_notice, write_requests
+from raylaunch.protocol.control_page import read_steps, write_notice
 from raylaunch.rank.progress import _count_steps
 
 
@@ -33,7 +34,7 @@ def test_ranks_save_and_leave_when_told(rank: Context):
     while rank.between_steps(len(steps), 100, save=lambda: saved.append(len(steps))):
         steps.append(1)
         if len(steps) in (2, 5):
-            asks = write_notice(rank.rank_file, len(steps), "SIGUSR1", 0.0, leaves=len(steps) == 5)
+            asks = write_notice(rank.rank_file, Notify((), 1, len(steps), "SIGUSR1", leaves=len(steps) == 5))
             assert asks
     assert len(saved) == 2
     assert saved[-1] == len(steps)
@@ -42,13 +43,13 @@ def test_ranks_save_and_leave_when_told(rank: Context):
 
 
 def test_a_notice_may_come_before_the_first_call(rank: Context):
-    write_notice(rank.rank_file, 1, "growth", 0.0, leaves=True)
+    write_notice(rank.rank_file, Notify((), 1, 1, "growth", leaves=True))
     assert not rank.between_steps(0)
 
 
 def test_a_planned_change_ends_a_pause(rank: Context):
-    write_requests(rank.rank_file, (1, 0, 0, 0, 0))
-    threading.Timer(0.2, write_notice, (rank.rank_file, 1, "growth", 0.0), {"leaves": True}).start()
+    write_notice(rank.rank_file, Notify((), 1, requests={"pause": 1}))
+    threading.Timer(0.2, write_notice, (rank.rank_file, Notify((), 1, 1, "growth", leaves=True))).start()
     saved: list[int] = []
     assert not rank.between_steps(7, save=lambda: saved.append(7))
     assert saved == [7]
@@ -56,11 +57,11 @@ def test_a_planned_change_ends_a_pause(rank: Context):
 
 def test_a_notice_says_why_and_until_when(rank: Context):
     assert rank.notice is None
-    write_notice(rank.rank_file, 1, "SIGUSR1", 0.0, leaves=False)
+    write_notice(rank.rank_file, Notify((), 1, 1, "SIGUSR1", leaves=False))
     assert rank.notice == Notice(1, "SIGUSR1", None, leaves=False)
     assert not read_steps(rank.rank_file).left
-    deadline = time.time() + 60
-    write_notice(rank.rank_file, 2, "node a is being drained", deadline, leaves=True)
+    deadline = pytest.approx(time.time() + 60, abs=5)
+    write_notice(rank.rank_file, Notify((), 1, 2, "node a is being drained", leaves=True, seconds=60))
     assert rank.notice == Notice(2, "node a is being drained", deadline, leaves=True)
     assert read_steps(rank.rank_file).left
 
@@ -124,7 +125,7 @@ def test_integers_of_other_libraries_are_accepted(rank: Context, step: Any):
 
 def test_child_processes_do_not_leave(rank: Context):
     """A data loader's worker may call what the program calls."""
-    write_notice(rank.rank_file, 1, "growth", 0.0, leaves=True)
+    write_notice(rank.rank_file, Notify((), 1, 1, "growth", leaves=True))
     context = multiprocessing.get_context("fork")
     answers = context.SimpleQueue()
     child = context.Process(target=lambda: answers.put(rank.between_steps(9)))

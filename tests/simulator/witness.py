@@ -292,8 +292,11 @@ class Witness:
 
     def _see_Notify(self, command: c.Notify, _: e.Event) -> None:
         assert command.workers, "a notice without workers"
-        assert set(command.workers) <= set(self.members.values()), "a worker without a rank gets notice"
-        assert command.generation == self.generation, "an old generation gets notice"
+        assert command.generation >= self.generation, "an old generation gets notice"
+        for worker in command.workers:  # `members` doesn't have those that the same decision has promoted
+            promoted = self.workers[worker].promoted
+            assert promoted is not None, "a worker without a rank gets notice"
+            assert promoted.generation == command.generation, "a worker gets another generation's notice"
 
     def _see_StopWorkers(self, command: c.StopWorkers, _: e.Event) -> None:
         assert self.stop_requested or self.draining, "workers are asked to stop without a request"

@@ -10,7 +10,7 @@ from facts import facts
 from launches import QUICK
 
 from raylaunch import ConfigError, ElasticLauncher, RunFailedError, Timeouts
-from raylaunch.elastic import board_run
+from raylaunch.driver import gpu_indices
 
 
 @pytest.fixture(scope="module")
@@ -144,7 +144,7 @@ def test_a_rank_with_wrong_gpus_fails(on_gpus, monkeypatch):
     """Another job took a GPU in between: the driver's check against that is disabled here."""
     import contextlib
 
-    monkeypatch.setattr(board_run, "chosen_gpus", lambda spec, _indices: contextlib.nullcontext(spec))
+    monkeypatch.setattr(gpu_indices, "chosen_gpus", lambda options, *_: contextlib.nullcontext(options))
     with pytest.raises(RunFailedError, match=r"GPU 0,.*in use") as caught:
         on_gpus("cuda:3", max_restarts=5)
     assert isinstance(caught.value, ConfigError)

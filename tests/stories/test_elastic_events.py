@@ -5,6 +5,7 @@ examples/elastic_launcher.py does so, too; tests/elastic/test_eager.py has the s
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import re
@@ -61,19 +62,24 @@ def training(two_nodes, launch, gate):
     return run, gate("steps")
 
 
-def stands_in(launcher, generation: int) -> bool:
+def has_promoted(launcher, generation: int) -> bool:
     """Return whether the driver knows of this generation."""
-    return launcher._board.group.generation >= generation and launcher._board.group.world_size > 0
+    decision = launcher._client.decision
+    return decision.generation >= generation and decision.world_size > 0
 
 
-def test_a_pause_outlives_a_killed_rank(two_nodes, training):
+def test_a_pause_outlives_the_coordinator_and_a_rank(two_nodes, training):
     run, folder = training
     events = run.launcher.events
     events.pause.set()
     assert events.paused.wait(WAIT)
     assert steps_of(folder, 1, 0) == steps_of(folder, 1, 1)  # at the same step
+    (pid,) = actor_pids(two_nodes.nodes[0], "CoordinatorActor")
+    os.kill(pid, signal.SIGKILL)
+    eventually(lambda: not psutil.pid_exists(pid), "the coordinator is gone")
+    run.running()  # the coordinator is back
     two_nodes.kill_worker(run.id, 1)
-    run.wait_until(lambda: stands_in(run.launcher, 2), "the second generation")
+    run.wait_until(lambda: has_promoted(run.launcher, 2), "the second generation")
     assert events.paused.wait(WAIT)
     assert (steps_of(folder, 2, 0), steps_of(folder, 2, 1)) == (0, 0)
     assert not events.resume.is_set()
@@ -83,6 +89,14 @@ def test_a_pause_outlives_a_killed_rank(two_nodes, training):
     (first, second) = run.result()
     assert (first[:2], second[:2]) == ((0, 2), (1, 2))
     assert first[2] == second[2] > 3
+    lines = map(json.loads, run.journal.read_text().splitlines())
+    assert [(line["counters"], line["generation"]) for line in lines if "counters" in line] == [
+        ({"pause": 1}, 0),
+        ({"paused": 1}, 1),
+        ({"paused": 1}, 2),
+        ({"pause": 2}, 0),
+        ({"stop": 1}, 0),
+    ]
 
 
 def test_a_drained_node_costs_no_step(two_nodes, launch, gate):
@@ -99,25 +113,6 @@ def test_a_drained_node_costs_no_step(two_nodes, launch, gate):
     assert (folder / f"saved-1-{last}").exists()
     two_nodes.kill_node(node)
     two_nodes.add_node()
-
-
-def test_a_pause_outlives_the_coordinator(two_nodes, training):
-    run, folder = training
-    events = run.launcher.events
-    events.pause.set()
-    assert events.paused.wait(WAIT)
-    (pid,) = actor_pids(two_nodes.nodes[0], "CoordinatorActor")
-    os.kill(pid, signal.SIGKILL)
-    eventually(lambda: not psutil.pid_exists(pid), "the coordinator is gone")
-    run.running()  # the coordinator is back
-    two_nodes.kill_worker(run.id, 0)
-    run.wait_until(lambda: stands_in(run.launcher, 2), "the second generation")
-    assert events.paused.wait(WAIT)
-    assert (steps_of(folder, 2, 0), steps_of(folder, 2, 1)) == (0, 0)
-    events.resume.set()
-    run.wait_until(lambda: steps_of(folder, 2, 1) > 3, "steps of the second generation")
-    events.stop_all_tasks.set()
-    assert [rank for rank, _, _ in run.result()] == [0, 1]
 
 
 def test_checkpoints_are_saved_on_request(training):
