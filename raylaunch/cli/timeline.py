@@ -1,13 +1,14 @@
-"""The timeline of a report: how many ranks trained when, and what interrupted them, as SVG.
+"""The timeline of a report: how many ranks trained when, and what interrupted them.
 
+This module computes the layout, and `templates/timeline.svg.jinja` draws it.
 Positions are percentages, and sizes are pixels. So the drawing fits every width, and its text keeps its size.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from html import escape
+from typing import NamedTuple
 
 from raylaunch.cli.history import Generation, History, Stage
 from raylaunch.coordinator.costs import duration
@@ -56,37 +57,42 @@ class Block:
         return f"generation {one.number}: {_ranks(one.world_size)} for {duration(one.ended - one.formed)}{steps}"
 
 
-def timeline(history: History) -> str:
-    """Return the timeline as SVG."""
-    seconds = max(history.ended - history.began, 1e-3)
+class Mark(NamedTuple):
+    """One event on the timeline, or several that are close to each other."""
 
-    def x(at: float) -> float:
-        return min(100.0, max(0.0, 100 * (at - history.began) / seconds))
+    x: float
+    #: Describes the first event.
+    text: str
+    number: int
 
-    most = max([generation.world_size for generation in history.generations if generation.formed], default=1)
-    parts = []
-    for bar in _folded(bar for generation in history.generations for bar in _bars(generation, x)):
-        height = round(BARS * bar.world_size / most) if bar.stage is Stage.TRAINING else BARS
-        parts.append(
-            f'<rect class="{bar.stage.name.lower()}" x="{bar.left:.2f}%" width="{bar.right - bar.left:.2f}%"'
-            f' y="{FAILURES + BARS - height}" height="{height}"><title>{escape(bar.describe())}</title></rect>'
-        )
-    planned = [(x(one.ended), f"planned change: {one.planned}") for one in history.generations if one.planned]
-    failures = [(x(failure.at), failure.text[:TITLE_LENGTH]) for failure in history.failures]
-    parts += _marks("failure", "M0 20l6-11h-12z", 0, failures)
-    bottom = FAILURES + BARS
-    if planned:
-        parts += _marks("planned", "M0 15l5-5-5-5-5 5z", bottom, planned)
-        bottom += PLANNED
-    if len(history.curve) > 1:
-        parts.append(_curve(history, x, bottom + 6))
-        bottom += CURVE + 6
-    parts.append(f'<line class="axis" x1="0" x2="100%" y1="{bottom}.5" y2="{bottom}.5"/>')
-    parts += _ticks(seconds, bottom + 17)
-    return (
-        f'<svg class="timeline" role="img" aria-label="How many ranks trained when: at most {most}"'
-        f' height="{bottom + 22}">{"".join(parts)}</svg>'
-    )
+
+class Timeline:
+    """The layout of a run's timeline. From the top: failures, bars, planned changes, the curve of steps, the axis."""
+
+    #: The lower edge of the bars.
+    baseline = FAILURES + BARS
+    curve_height = CURVE
+
+    def __init__(self, history: History) -> None:
+        seconds = max(history.ended - history.began, 1e-3)
+
+        def x(at: float) -> float:
+            return min(100.0, max(0.0, 100 * (at - history.began) / seconds))
+
+        generations = history.generations
+        self.max_ranks = max([one.world_size for one in generations if one.formed], default=1)
+        self.bars = _folded(bar for one in generations for bar in _bars(one, x))
+        self.failures = _marks((x(one.at), one.text[:TITLE_LENGTH]) for one in history.failures)
+        self.planned = _marks((x(one.ended), f"planned change: {one.planned}") for one in generations if one.planned)
+        self.highest_step = max([step for _, step in history.curve], default=0)
+        #: The points of a polyline in a box of 1000 by 100; "" if there is no curve.
+        self.curve = _curve(history.curve, x, self.highest_step or 1) if len(history.curve) > 1 else ""
+        self.axis = self.baseline + (PLANNED if self.planned else 0) + (CURVE + 6 if self.curve else 0)
+        self.ticks = _ticks(seconds)
+
+    def height_of(self, bar: Block) -> int:
+        """Return a bar's height, which shows the world size while the ranks train."""
+        return round(BARS * bar.world_size / self.max_ranks) if bar.stage is Stage.TRAINING else BARS
 
 
 def _ranks(count: int) -> str:
@@ -119,38 +125,23 @@ def _folded(bars: Iterable[Block]) -> list[Block]:
     return folded
 
 
-def _marks(kind: str, shape: str, top: int, marks: list[tuple[float, str]]) -> Iterator[str]:
-    """Return marks in one row. Marks that are close to each other become one, with their number."""
-    together: list[list[tuple[float, str]]] = []
-    for mark in marks:
-        if together and mark[0] - together[-1][0][0] < NEAR:
-            together[-1].append(mark)
+def _marks(events: Iterable[tuple[float, str]]) -> list[Mark]:
+    """Return the marks for events, which are given by position and text."""
+    groups: list[list[tuple[float, str]]] = []
+    for event in events:
+        if groups and event[0] - groups[-1][0][0] < NEAR:
+            groups[-1].append(event)
         else:
-            together.append([mark])
-    for group in together:
-        place = sum(at for at, _ in group) / len(group)
-        text = group[0][1] + (f"; and {len(group) - 1} more" if len(group) > 1 else "")
-        number = f'<text y="7">{len(group)}</text>' if len(group) > 1 else ""
-        title = f"<title>{escape(text)}</title>"
-        yield f'<svg class="{kind}" x="{place:.2f}%" y="{top}">{title}<path d="{shape}"/>{number}</svg>'
+            groups.append([event])
+    return [Mark(sum(x for x, _ in group) / len(group), group[0][1], len(group)) for group in groups]
 
 
-def _curve(history: History, x: Callable[[float], float], top: int) -> str:
-    """Return the curve of steps."""
-    highest = max(step for _, step in history.curve) or 1
-    every = len(history.curve) // CURVE_POINTS + 1
-    points = [*history.curve[::every], history.curve[-1]]
-    path = " ".join(f"{10 * x(at):.0f},{100 - 100 * step / highest:.0f}" for at, step in points)
-    return (
-        f'<svg y="{top}" height="{CURVE}" viewBox="0 0 1000 100" preserveAspectRatio="none">'
-        f'<title>steps, up to {highest:,}</title><polyline class="curve" points="{path}"/></svg>'
-    )
+def _curve(steps: Sequence[tuple[float, int]], x: Callable[[float], float], highest: int) -> str:
+    points = [*steps[:: len(steps) // CURVE_POINTS + 1], steps[-1]]
+    return " ".join(f"{10 * x(at):.0f},{100 - 100 * step / highest:.0f}" for at, step in points)
 
 
-def _ticks(seconds: float, y: int) -> Iterator[str]:
-    """Return the times on the axis."""
+def _ticks(seconds: float) -> list[tuple[float, int]]:
+    """Return the positions and times of the labels on the axis."""
     step = next((tick for tick in _TICKS if seconds / tick < MOST_TICKS), _TICKS[-1])
-    for number in range(1, int(seconds / step) + 1):
-        if (place := 100 * number * step / seconds) < 97:
-            odd = ' class="odd"' if number % 2 else ""
-            yield f'<text{odd} x="{place:.2f}%" y="{y}">{duration(number * step)}</text>'
+    return [(x, at) for at in range(step, int(seconds) + 1, step) if (x := 100 * at / seconds) < 97]
