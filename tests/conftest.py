@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -16,6 +17,9 @@ from hypothesis import settings
 # An example's time depends on what else runs on the machine.
 settings.register_profile("raylaunch", deadline=None)
 settings.load_profile("raylaunch")
+
+# A shell starts background jobs with SIGINT ignored, and their children inherit that. Many tests send Ctrl-C.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 #: The clusters, in the order in which the tests on them run.
 CLUSTERS = ("one_node", "two_nodes", "changing_nodes", "gpu_node")
@@ -89,6 +93,16 @@ def _starter(request: pytest.FixtureRequest, tmp_path: Path, kind: Any) -> Itera
     for run in runs:
         eventually(run.done, f"run {run.id} is over")
     nothing_is_left(tmp_path / "runs")
+
+
+@pytest.fixture
+def without_nohup() -> Iterator[None]:
+    """Let SIGHUP end the programs that the test starts, even if the tests run under `nohup`."""
+    before = signal.getsignal(signal.SIGHUP)
+    if before is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)  # unlike SIG_IGN, a handler doesn't survive exec
+    yield
+    signal.signal(signal.SIGHUP, before)
 
 
 @pytest.fixture

@@ -225,6 +225,7 @@ wait_for("never")
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_nohup")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)])
 def test_a_signal_lets_ranks_clean_up(one_node, command, number, code):
     run = command("LOGS --nproc-per-node=2 train.py", CLEANS_UP)
@@ -260,6 +261,7 @@ wait_for("never")
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_nohup")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130), (signal.SIGHUP, 129)])
 def test_a_group_signal_spares_a_standalone_ray(tmp_path, number, code):
     """`timeout`, a batch system or a terminal sends one. If it ended Ray, the launcher would hang."""

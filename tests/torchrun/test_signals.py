@@ -11,6 +11,7 @@ from raylaunch.driver import signals
 from raylaunch.torchrun.signal_handlers import Stopped, raise_on_signals
 
 
+@pytest.mark.usefixtures("without_nohup")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGHUP, 129)])
 def test_a_signal_is_raised_and_restored(number, code):
     before = signal.getsignal(number)
