@@ -1,28 +1,23 @@
 """Collectives for Python objects.
 
 Each rank pickles its object before the collective. If that fails, it sends the error instead, so that all ranks learn
-of it. torch's own functions (2.13) raise on that rank only, and the others wait until the group's timeout.
+of it. torch's own functions (2.13) raise on that rank only, and the others wait until the group's timeout. They
+also need numpy (torch 2.9 to 2.16), so the pickles are sent with tensor collectives.
 """
 
 from __future__ import annotations
 
 import pickle
-from dataclasses import dataclass
 from typing import Any, TypeVar
 
+import torch
 import torch.distributed as dist
 
 from raylaunch.distutils.group import Group, get_rank, size_of
 
 T = TypeVar("T")
-
-
-@dataclass(frozen=True, slots=True)
-class _Unpicklable:
-    """Sent in place of an object that can't be pickled."""
-
-    rank: int
-    error: str
+#: Marks an error message that is sent in place of a pickle. A pickle begins with 0x80.
+_ERROR = b"!"
 
 
 def broadcast_object_list(
@@ -45,9 +40,13 @@ def broadcast_object_list(
     """
     if size_of(group) == 1:
         return
-    parcel = [_packed(object_list) if get_rank() == src else None]
-    dist.broadcast_object_list(parcel, src, group=group, device=device)
-    (received,) = _unpacked(parcel)
+    device = device or _device_of(group)
+    own = _packed(object_list) if get_rank() == src else b""
+    length = torch.tensor([len(own)], device=device)
+    dist.broadcast(length, src, group=group)
+    sent = _padded(own, int(length), device)
+    dist.broadcast(sent, src, group=group)
+    received = _unpacked(sent)
     if get_rank() != src:
         object_list[:] = received
 
@@ -64,11 +63,12 @@ def gather_objects(data: T, group: Group = None) -> list[T] | None:
     size = size_of(group)
     if size == 1:
         return [data]
-    parcel = _packed(data)
-    parcels: list[Any] | None = [None] * size if dist.get_rank(group) == 0 else None
-    dist.gather_object(parcel, parcels, group=group, group_dst=0)
-    _unpacked([parcel] if isinstance(parcel, _Unpicklable) else [])
-    return None if parcels is None else _unpacked(parcels)
+    own = _packed(data)
+    sent = _padded_to_longest(own, group)
+    parts = [torch.empty_like(sent) for _ in range(size)] if dist.get_rank(group) == 0 else None
+    dist.gather(sent, parts, group=group, group_dst=0)
+    _check(own)
+    return None if parts is None else [_unpacked(part) for part in parts]
 
 
 def all_gather_objects(data: T, group: Group = None) -> list[T]:
@@ -83,20 +83,48 @@ def all_gather_objects(data: T, group: Group = None) -> list[T]:
     size = size_of(group)
     if size == 1:
         return [data]
-    parcels: list[Any] = [None] * size
-    dist.all_gather_object(parcels, _packed(data), group=group)
-    return _unpacked(parcels)
+    sent = _padded_to_longest(_packed(data), group)
+    parts = [torch.empty_like(sent) for _ in range(size)]
+    dist.all_gather(parts, sent, group=group)
+    return [_unpacked(part) for part in parts]
 
 
-def _packed(value: Any) -> bytes | _Unpicklable:
+def _device_of(group: Group) -> str:
+    """Return the type of device whose tensors the group can send, preferably the CPU."""
+    types = [pair.partition(":")[0] for pair in dist.get_backend_config(group).split(",")]  # "cpu:gloo,cuda:nccl"
+    return "cpu" if "cpu" in types else str(types[0])
+
+
+def _packed(value: Any) -> bytes:
     try:
         return pickle.dumps(value)
     except Exception as error:  # __reduce__ may raise anything
-        return _Unpicklable(get_rank(), f"{type(error).__name__}: {error}")
+        message = f"an object of rank {get_rank()} can't be pickled: {type(error).__name__}: {error}"
+        return _ERROR + message.encode(errors="backslashreplace")
 
 
-def _unpacked(parcels: list[Any]) -> list[Any]:
-    for parcel in parcels:
-        if isinstance(parcel, _Unpicklable):
-            raise pickle.PicklingError(f"an object of rank {parcel.rank} can't be pickled: {parcel.error}")
-    return [pickle.loads(parcel) for parcel in parcels]  # noqa: S301 - sent by our own ranks
+def _padded(packed: bytes, length: int, device: str) -> torch.Tensor:
+    """Return the bytes as a tensor of this length. `pickle.loads` ignores the padding."""
+    buffer = bytearray(length)
+    buffer[: len(packed)] = packed
+    return torch.frombuffer(buffer, dtype=torch.uint8).to(device)
+
+
+def _padded_to_longest(packed: bytes, group: Group) -> torch.Tensor:
+    """Return the bytes as a tensor that has the same length on all ranks. This is a collective."""
+    device = _device_of(group)
+    length = torch.tensor([len(packed)], device=device)
+    dist.all_reduce(length, dist.ReduceOp.MAX, group=group)
+    return _padded(packed, int(length), device)
+
+
+def _check(packed: bytes | bytearray) -> None:
+    if packed.startswith(_ERROR):
+        raise pickle.PicklingError(packed.removeprefix(_ERROR).rstrip(b"\0").decode())
+
+
+def _unpacked(tensor: torch.Tensor) -> Any:
+    packed = bytearray(len(tensor))
+    torch.frombuffer(packed, dtype=torch.uint8).copy_(tensor)
+    _check(packed)
+    return pickle.loads(packed)  # noqa: S301 - sent by our own ranks

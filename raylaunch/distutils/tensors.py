@@ -15,6 +15,11 @@ import torch.distributed as dist
 
 from raylaunch.distutils.group import Group, size_of
 
+try:
+    import numpy as np
+except ImportError:  # neither torch nor Ray requires it
+    np = None  # type: ignore[assignment]
+
 #: No backend can sum these dtypes directly.
 _SUMMED_AS_INT64 = frozenset({torch.bool, torch.int16, torch.uint16, torch.uint32, torch.uint64})
 
@@ -81,7 +86,8 @@ def all_reduce(
     Returns:
         For a tensor: `data` itself, which now contains the result, or a copy on `device` if that is another device. The
         average of integers is always a new tensor, because `data` can't hold it.
-        For a number: a number. For anything else: a numpy array of the same shape. `data` doesn't change.
+        For a number: a number. For anything else: a numpy array of the same shape, or lists if numpy isn't installed.
+        `data` doesn't change.
 
     Raises:
         ValueError: this rank doesn't belong to `group`, or `data` is ragged.
@@ -118,7 +124,7 @@ def all_gather(data: Any, group: Group = None, device: torch.device | str | int 
 
     Returns:
         A list of copies, also with a single rank: tensors on `device` if `data` is a tensor, otherwise numpy arrays,
-        which are 0-d for numbers.
+        which are 0-d for numbers. If numpy isn't installed: numbers or lists.
 
     Raises:
         ValueError: this rank doesn't belong to `group`, or `data` is ragged.
@@ -134,22 +140,29 @@ def all_gather(data: Any, group: Group = None, device: torch.device | str | int 
         parts = [torch.empty_like(own) for _ in range(size)]
         dist.all_gather(parts, own, group=group)
         gathered = [part.view(sent.dtype).reshape(sent.shape) for part in parts]
-    return gathered if given is data else [one.cpu().numpy() for one in gathered]
+    return gathered if given is data else [_array_of(one) for one in gathered]
 
 
 def _tensor_of(data: Any) -> torch.Tensor:
     """Return `data` if it is a tensor, otherwise a new tensor with numpy's dtype: int64, float64, ..."""
     if isinstance(data, torch.Tensor):
         return data
-    import numpy as np  # not installed with torch
-
+    if np is None:
+        tensor = torch.tensor(data)
+        wide = {torch.float32: torch.float64, torch.complex64: torch.complex128}.get(tensor.dtype)
+        return tensor if wide is None else torch.tensor(data, dtype=wide)
     array = np.asarray(data)  # torch supports neither negative strides nor the other byte order
     return torch.from_numpy(array.astype(array.dtype.newbyteorder("="), order="C"))
 
 
+def _array_of(tensor: torch.Tensor) -> Any:
+    """Convert a tensor to a numpy array; without numpy, to a number or to nested lists."""
+    return tensor.tolist() if np is None else tensor.cpu().numpy()
+
+
 def _plain(tensor: torch.Tensor) -> Any:
-    """Convert a tensor to a number or a numpy array."""
-    return tensor.cpu().numpy() if tensor.dim() else tensor.item()
+    """Convert a tensor to a number or an array."""
+    return _array_of(tensor) if tensor.dim() else tensor.item()
 
 
 def _settled(tensor: torch.Tensor) -> torch.Tensor:

@@ -1,0 +1,93 @@
+"""Uses each public module of raylaunch, in an environment with only its hard dependencies.
+
+test_hard_dependencies.py runs it. The modules of `raylaunch.integrations` need their frameworks, and are left out.
+"""
+
+import importlib.util
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import torch
+
+import raylaunch
+from raylaunch import distutils
+from raylaunch.elastic import split_batch
+from raylaunch.testing import LocalCluster
+from raylaunch.torchrun import LaunchConfig, elastic_launch
+
+SCRIPT = """
+import torch.distributed as dist
+from raylaunch import distutils
+dist.init_process_group("gloo")
+print("sum", distutils.all_reduce(3))
+dist.destroy_process_group()
+"""
+
+
+def collectives():
+    rank = distutils.get_rank()
+    assert distutils.all_reduce(3) == 6
+    assert distutils.all_reduce(0.1) == 0.2  # in float64
+    assert distutils.all_reduce([[rank, 2]], average=True) == [[0.5, 2.0]]
+    assert distutils.all_gather(rank) == [0, 1]
+    assert distutils.all_gather_objects("x" * rank) == ["", "x"]
+    assert distutils.gather_objects({rank}) == (None if rank else [{0}, {1}])
+    objects = [torch.tensor([rank])]
+    distutils.broadcast_object_list(objects, src=1)
+    return objects[0]
+
+
+def train(folder):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    optimizer = torch.optim.SGD(model.parameters())
+    step = 0
+    while raylaunch.get_context().between_steps(step, save=(folder / "saved").touch):
+        model(torch.ones(1)).sum().backward()
+        optimizer.step()
+        time.sleep(0.01)
+        step += 1
+
+
+def python(*arguments):
+    return subprocess.run([sys.executable, *arguments], stdout=subprocess.PIPE, text=True, check=True).stdout
+
+
+def command(*arguments):
+    return python("-m", "raylaunch", *arguments)
+
+
+assert not [name for name in ("numpy", "pytest", "aiohttp") if importlib.util.find_spec(name)]
+assert distutils.all_reduce(3) == 3
+Path("script.py").write_text(SCRIPT)
+
+with LocalCluster(nodes=1, cpus=2) as cluster:
+    assert list(raylaunch.run(collectives, num_workers=2)) == [torch.tensor([1])] * 2
+    with raylaunch.Launcher(num_workers=1, spares=0, isolation="process") as launcher:
+        assert "<iframe" in launcher.run(distutils.get_rank)._repr_html_()
+    halves = raylaunch.ElasticLauncher("cpu:0-1")(lambda: split_batch(torch.arange(4)).tolist())
+    assert list(halves) == [[0, 1], [2, 3]]
+    assert elastic_launch(LaunchConfig(1, 1, 1, spares=0), abs)(-1) == {0: 1}
+
+    assert "sum 6" in command("run", "--nproc-per-node=2", "--spares=0", "--rdzv-id=script", "script.py")
+    assert "sum 6" in command("logs", "script")
+    assert "sum 3" in python("-m", "raylaunch.launch", "--use-env", "--spares=0", "script.py")
+    backend = ("--rdzv-backend=ray", f"--rdzv-endpoint={cluster.address}", "--rdzv-id=backend")
+    assert "sum 3" in python("-m", "torch.distributed.run", *backend, "script.py")
+
+    run = cluster.start_run(train, args=(Path.cwd(),), num_workers=1, spares=0)
+    run.running()
+    assert run.id in command("status")
+    assert "rank 0" in command("stacks", run.id)
+    command("profile", run.id, "--seconds=0.1")
+    command("stop", run.id)
+    assert isinstance(run.error(), raylaunch.RunStoppedError)
+    assert Path("saved").exists()
+
+    command("report", str(run.journal), "-o", "run.html", "--trace", "trace.json")
+    assert run.id in Path("run.html").read_text()
+    command("replay", str(run.journal))
+    assert "raylaunch" in command("grafana")
+    doctor = subprocess.run([sys.executable, "-m", "raylaunch", "doctor"], capture_output=True, text=True, check=False)
+    assert "versions" in doctor.stdout, doctor.stderr  # its exit code depends on the machine
