@@ -18,8 +18,6 @@ from pathlib import Path
 ROOT = Path(__file__).parent.parent
 PROJECT = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
 PYTHONS = re.findall(r'"Programming Language :: Python :: (3\.\d+)"', PROJECT)
-#: This Python also has a row with the oldest torch and Ray; the others have only one with the newest.
-MAIN = f"{sys.version_info.major}.{sys.version_info.minor}"
 #: The first cells of a row.
 VERSIONS = (
     "import platform; from importlib.metadata import version;"
@@ -29,8 +27,9 @@ VERSIONS = (
 
 def main() -> int:
     """Test the requested rows. Return 1 if anything has failed, else 0."""
-    oldest = {name: f"{name}=={version}" for name, version in re.findall(r'"(torch|ray)>=([\d.]+)"', PROJECT)}
-    environments = [(MAIN, oldest["torch"], oldest["ray"]), *((python, "torch", "ray") for python in PYTHONS)]
+    # The newest patches of the oldest minor releases on the oldest Python; then the newest releases on each Python.
+    oldest = {name: f"{name}=={version}.*" for name, version in re.findall(r'"(torch|ray)>=([\d.]+)"', PROJECT)}
+    environments = [(PYTHONS[0], oldest["torch"], oldest["ray"]), *((python, "torch", "ray") for python in PYTHONS)]
     print("| Python | torch | Ray | demo | tests | date |\n|---|---|---|---|---|---|", flush=True)
     results = []
     for python, torch, ray in environments:

@@ -27,7 +27,7 @@ from raylaunch.torchrun.event_records import Reporter
 from raylaunch.torchrun.execution import Followed, launch, launch_or_follow, run_command, run_function
 from raylaunch.torchrun.failure import process_exit_code, wall_clock
 from raylaunch.torchrun.logs_specs import log_dir_of, logs_of, notes_on
-from raylaunch.torchrun.plan import Plan, signals_for
+from raylaunch.torchrun.plan import Plan, shutdown_seconds, signals_for
 from raylaunch.torchrun.rendezvous_options import run_id_for, timeouts_of
 from raylaunch.torchrun.sizing import SizeRequest
 
@@ -53,6 +53,7 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
     """torch's LaunchConfig, with additional fields for Ray.
 
     `rdzv_backend` has no effect: the coordinator forms the group. All functions accept torch's own LaunchConfig too.
+    The fields that torch has added from 2.10 to 2.16 exist with every release.
 
     Attributes:
         use_gpu: reserve one GPU for each worker; None: if the cluster has GPUs.
@@ -62,6 +63,13 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
         spares: warm processes in reserve on each node. "auto": one for each worker.
         preload: modules that each node imports in advance.
     """
+
+    signals_to_handle: str = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
+    duplicate_stdout_filters: list[str] | None = None
+    duplicate_stderr_filters: list[str] | None = None
+    virtual_local_rank: bool = False
+    shutdown_timeout: int | None = None
+    exit_barrier_timeout: float | None = None  # without effect: a run always waits for all of its ranks
 
     use_gpu: bool | None = None
     resources_per_worker: Mapping[str, float] | None = None
@@ -147,20 +155,24 @@ def launch_agent(
 
 def plan_of(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
     """Return the plan for a LaunchConfig. Raises `ConfigError`."""
+
+    def option(name: str) -> Any:  # torch's own class lacks Ray's fields, and those of newer releases
+        return getattr(config, name, getattr(LaunchConfig, name))
+
     low, high, per_node = config.min_nodes, config.max_nodes, config.nproc_per_node
     if not all(isinstance(number, int) for number in (low, high, per_node)) or not 0 < low <= high or per_node < 1:
         raise ConfigError(
             f"min_nodes={low!r}, max_nodes={high!r}, nproc_per_node={per_node!r}: must be whole numbers, with"
             " 0 < min_nodes <= max_nodes and 0 < nproc_per_node"
         )
-    resources = dict(getattr(config, "resources_per_worker", None) or {})
-    use_gpu = getattr(config, "use_gpu", None)
+    resources = dict(option("resources_per_worker") or {})
+    use_gpu = option("use_gpu")
     if use_gpu is None and "GPU" in resources:
         use_gpu = resources["GPU"] > 0
     prefix = config.log_line_prefix_template
     logs = Logs(
-        duplicate_stdout_filters=tuple(config.duplicate_stdout_filters or ()),
-        duplicate_stderr_filters=tuple(config.duplicate_stderr_filters or ()),
+        duplicate_stdout_filters=tuple(option("duplicate_stdout_filters") or ()),
+        duplicate_stderr_filters=tuple(option("duplicate_stderr_filters") or ()),
         **({} if prefix is None else {"prefix": prefix}),
     )
     rendezvous = {name: value for name, value in config.rdzv_configs.items() if (name, value) != _TORCHS_TIMEOUT}
@@ -172,14 +184,16 @@ def plan_of(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
         logs=logs_of(config.logs_specs, logs),
         run_id=run_id_for(config.run_id),
         max_restarts=config.max_restarts,
-        timeouts=Timeouts(stop=config.shutdown_timeout, **timeouts_of(rendezvous, "rdzv_configs ")),
-        virtual_local_rank=config.virtual_local_rank,
-        label_selector=getattr(config, "label_selector", None),
-        spares=getattr(config, "spares", "auto"),
-        preload=tuple(getattr(config, "preload", ("torch",))),
-        runtime_env=getattr(config, "runtime_env", None),
+        timeouts=Timeouts(
+            stop=shutdown_seconds(option("shutdown_timeout"), os.environ), **timeouts_of(rendezvous, "rdzv_configs ")
+        ),
+        virtual_local_rank=option("virtual_local_rank"),
+        label_selector=option("label_selector"),
+        spares=option("spares"),
+        preload=tuple(option("preload")),
+        runtime_env=option("runtime_env"),
         log_dir=log_dir_of(config.logs_specs),
-        signals=signals_for(config.signals_to_handle),
+        signals=signals_for(option("signals_to_handle")),
         event_log_handler=config.event_log_handler,
         notes=tuple(notes_on(config.logs_specs, "logs_specs")),
     )

@@ -1,4 +1,4 @@
-"""The options of `raylaunch run`: torchrun's, up to torch 2.15, and Ray's. Imports only the standard library.
+"""The options of `raylaunch run`: torchrun's, from torch 2.9 to 2.16, and Ray's. Imports only the standard library.
 
 torch's own parser isn't used, because importing torch takes 1.5 s, and its help describes a rendezvous that raylaunch
 doesn't have. A test compares these options with torch's. `names_in_torchrun` returns the options of the installed
@@ -197,6 +197,7 @@ WITHOUT_EFFECT = (
     Option(("--master-addr",), "always the address of rank 0's node", "127.0.0.1", metavar="HOST"),
     Option(("--local-addr",), "the address by which Ray knows the node is used", None, metavar="HOST"),
     Option(("--monitor-interval",), "failures are reported at once, without polling", 0.1, float, metavar="SECONDS"),
+    Option(("--exit-barrier-timeout",), "a run always waits for all of its ranks", None, float, metavar="SECONDS"),
     Option(
         ("--start-method",),
         "workers are always forked from a clean process",

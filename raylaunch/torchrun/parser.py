@@ -20,6 +20,23 @@ class _RefusedOption(argparse.Action):
         parser.error(_unknown(str(name)))
 
 
+class _PrintCompletion(argparse.Action):
+    """Prints a shell completion script and exits. As in torchrun, this needs the optional package shtab."""
+
+    def __call__(self, parser: argparse.ArgumentParser, _chosen: Any, shell: Any, name: str | None = None) -> None:
+        """Print the script for `shell`."""
+        try:
+            import shtab
+        except ImportError:
+            parser.error(f"{name} needs the package shtab: pip install shtab")
+        if shell not in shtab.SUPPORTED_SHELLS:
+            parser.error(f"{name}={shell}: must be one of {', '.join(shtab.SUPPORTED_SHELLS)}")
+        command = argparse.ArgumentParser(prog="raylaunch")
+        command.add_subparsers().add_parser("run", parents=[parser], add_help=False, help="run a program")
+        print(shtab.complete(command, shell))  # noqa: T201 - the command's output
+        parser.exit()
+
+
 class _Parser(argparse.ArgumentParser):
     """An argparse parser that resolves abbreviated options as torchrun does."""
 
@@ -33,17 +50,23 @@ class _Parser(argparse.ArgumentParser):
             " the root cause. 94: the run makes no progress, so don't start it again. 1: another failure, such as a"
             " lost node. 2: the options can't work. 130, 143 or 129: the launcher got Ctrl-C, SIGTERM or SIGHUP.",
         )
-        self._rays: set[argparse.Action] = set()
+        #: The options that the installed torchrun lacks: Ray's, and those of newer releases.
+        self._additions: set[argparse.Action] = set()
         names = names_in_torchrun()
         for title, options in GROUPS.items():
             group = self.add_argument_group(title)
             for option in (*options, USE_ENV) if use_env and options is PROGRAM else options:
-                if names and option in TORCH_OPTIONS and option.name not in names:  # not in this torch
-                    self.set_defaults(**{option.dest: option.default})
-                    continue
                 action = self._add(group, option)
-                if options is RAY:
-                    self._rays.add(action)
+                if options is RAY or (names and option in TORCH_OPTIONS and option.name not in names):
+                    self._additions.add(action)
+        completion = self.add_argument(
+            "--print-completion",
+            "--print_completion",
+            action=_PrintCompletion,
+            metavar="SHELL",
+            help="print a script that completes the options of `raylaunch run` in bash, zsh or tcsh; needs shtab",
+        )
+        self._additions.add(completion)
         self._refuse(names - self._option_string_actions.keys())
         self.add_argument(
             "training_script", metavar="PROGRAM", help="a Python script, unless --module or --no-python is given"
@@ -91,9 +114,9 @@ class _Parser(argparse.ArgumentParser):
                 self.error(_unknown(variable))
 
     def _get_option_tuples(self, option_string: str) -> list[Any]:
-        """Return what an abbreviation may mean. torch's options take precedence over Ray's; aliases count once."""
+        """Return what an abbreviation may mean. The installed torchrun's options come first; aliases count once."""
         found: list[Any] = super()._get_option_tuples(option_string)
-        found = [one for one in found if one[0] not in self._rays] or found
+        found = [one for one in found if one[0] not in self._additions] or found
         return found[:1] if len({one[0] for one in found}) == 1 else found
 
     def own_part(self, arguments: Sequence[str]) -> int:

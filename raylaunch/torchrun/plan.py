@@ -243,13 +243,13 @@ def _timeouts(chosen: argparse.Namespace, environ: Mapping[str, str]) -> Timeout
     conf = rendezvous_options.timeouts_of(rendezvous_options.parse_conf(chosen.rdzv_conf), "--rdzv-conf ")
     hang = chosen.hang_timeout
     return Timeouts(
-        stop=_shutdown_seconds(chosen.shutdown_timeout, environ),
+        stop=shutdown_seconds(chosen.shutdown_timeout, environ),
         hang="auto" if hang == "auto" else values.seconds("--hang-timeout", hang) or None,
         **conf,
     )
 
 
-def _shutdown_seconds(given: int | None, environ: Mapping[str, str]) -> float:
+def shutdown_seconds(given: int | None, environ: Mapping[str, str]) -> float:
     """Return the time from SIGTERM to SIGKILL in seconds, by torch's rules."""
     if given is None:
         name = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"

@@ -380,8 +380,10 @@ def main() -> None:
     torch.set_num_threads(1)
     # Ranks that are killed on purpose, and torch's warnings about them, would fill the test's output.
     os.environ.update(GLOO_SOCKET_IFNAME="lo", TORCH_CPP_LOG_LEVEL="FATAL")
-    for line in sys.stdin:
-        print(json.dumps(play(line.strip())), flush=True)
+    with open(os.dup(1), "w") as results:
+        os.dup2(2, 1)  # gloo of torch 2.9 logs each connection to stdout
+        for line in sys.stdin:
+            print(json.dumps(play(line.strip())), file=results, flush=True)
 
 
 if __name__ == "__main__":

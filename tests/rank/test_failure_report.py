@@ -84,7 +84,7 @@ finally:
     import atexit; atexit.register(child)
 """
     done = subprocess.run([sys.executable, "-c", text], capture_output=True, text=True, check=False)
-    assert done.stderr.count("KeyError") == 4
+    assert done.stderr.count("\nKeyError") == 4
     ending = told(printed=done.stderr)
     assert (ending.error_type, ending.message) == ("ValueError", "ValueError: its own")
     assert "KeyError" not in ending.traceback

@@ -69,6 +69,7 @@ def test_the_fields_mean_what_they_mean_to_torch(tmp_path):
             duplicate_stdout_filters=["a"],
             signals_to_handle="SIGTERM",
             shutdown_timeout=3,
+            exit_barrier_timeout=60,
             virtual_local_rank=True,
             use_gpu=False,
             resources_per_worker={"CPU": 2},

@@ -27,20 +27,33 @@ def no_variables(monkeypatch):
             monkeypatch.delenv(name)
 
 
-def torchs_actions():
+def torchs_parser():
     from torch.distributed.run import get_args_parser
 
-    return [action for action in get_args_parser()._actions if action.option_strings and action.dest != "help"]
+    theirs = get_args_parser()
+    if "PET_MASTER_PORT" not in os.environ:
+        theirs.set_defaults(master_port=None)  # a free port, as in torch 2.13; torch 2.9 has 29500
+    return theirs
 
 
-def test_every_option_of_torchrun_is_understood_or_refused(capsys):
+def torchs_actions():
+    return [action for action in torchs_parser()._actions if action.option_strings and action.dest != "help"]
+
+
+def test_every_option_of_torchrun_is_accepted():
     assert names_in_torchrun() == {name for action in torchs_actions() for name in action.option_strings}
-    for action in torchs_actions():
-        if action.dest not in {option.dest for option in INSTALLED}:
-            with pytest.raises(SystemExit):
-                parse([action.option_strings[0], "bash", "train.py"])
-            assert f"{action.option_strings[0]}: torchrun of torch" in capsys.readouterr().err
+    assert {action.dest for action in torchs_actions()} - {"print_completion"} == {option.dest for option in INSTALLED}
     assert not {option.name for option in RAY} & names_in_torchrun()
+
+
+def test_completions_are_printed(capsys):
+    pytest.importorskip("shtab")
+    with pytest.raises(SystemExit) as left:
+        parse(["--print-completion", "bash"])
+    assert left.value.code == 0
+    complete = 'COMP_WORDS=(raylaunch run --nproc-); COMP_CWORD=2; _shtab_raylaunch; echo "${COMPREPLY[@]}"'
+    script = f"{capsys.readouterr().out}\n{complete}"
+    assert subprocess.check_output(["bash"], input=script, text=True).split() == ["--nproc-per-node"]
 
 
 @pytest.mark.parametrize("line", ["--new-thing train.py", "--new-thing=1 train.py", "--new_thing 1 train.py", "t.py"])
@@ -55,15 +68,11 @@ def test_an_option_of_a_newer_torchrun_is_refused(line, monkeypatch, capsys):
     assert f"{'PET_NEW_THING' if line == 't.py' else line[:11]}: torchrun of torch" in capsys.readouterr().err
 
 
-def test_options_follow_the_installed_torchrun(monkeypatch, capsys):
-    line = ["--log-line-prefix-template=${rank}|", "train.py"]  # new in torch 2.14
-    monkeypatch.setattr(parser, "names_in_torchrun", frozenset)  # as if torchrun's source couldn't be read
-    assert parse(line).log_line_prefix_template == "${rank}|"
-    monkeypatch.setattr(parser, "names_in_torchrun", lambda: frozenset({"--nnodes"}))
-    assert parse(["train.py"]).log_line_prefix_template == ""
-    with pytest.raises(SystemExit):
-        parse(line)
-    assert "unrecognized arguments: --log-line" in capsys.readouterr().err
+def test_newer_options_work_with_an_older_torchrun(monkeypatch):
+    """But they don't make its abbreviations ambiguous."""
+    monkeypatch.setattr(parser, "names_in_torchrun", lambda: frozenset({"--log-dir"}))
+    chosen = parse(["--log-line-prefix-template=${rank}|", "--exit-barrier-timeout=1.5", "--log=/logs", "train.py"])
+    assert (chosen.log_line_prefix_template, chosen.exit_barrier_timeout, chosen.log_dir) == ("${rank}|", 1.5, "/logs")
 
 
 @pytest.mark.parametrize("option", INSTALLED, ids=lambda option: option.dest)
@@ -102,6 +111,7 @@ LINES = [
     "--run-path --no-python /abs/train.py",
     "--shutdown-timeout=5 --signals-to-handle SIGTERM,SIGUSR1 --virtual-local-rank --numa-binding node train.py",
     "--event-log-handler console --logs-specs mine --rdzv-conf join_timeout=3,timeout=4 train.py",
+    "--exit-barrier-timeout 0.5 --log-line-prefix-template=${rank}: train.py",
     "-- --odd-name.py --flag",
     "train.py --nnodes 2 -- --standalone",
     "train.py -- --standalone",
@@ -112,9 +122,9 @@ LINES = [
 
 @pytest.mark.parametrize("line", LINES)
 def test_a_line_means_what_it_means_to_torchrun(line):
-    from torch.distributed.run import parse_args
-
-    ours, theirs = vars(parse(line.split())), vars(parse_args(line.split()))
+    if any(option.name in line for option in TORCH_OPTIONS if option not in INSTALLED):
+        pytest.skip("the installed torchrun lacks an option of this line")
+    ours, theirs = vars(parse(line.split())), vars(torchs_parser().parse_args(line.split()))
     assert {name: ours.get(name) for name in theirs} == theirs
 
 
@@ -124,6 +134,7 @@ def test_a_line_means_what_it_means_to_torchrun(line):
 def test_a_line_means_the_same_as_to_torch(line):
     from torch.distributed.launch import parse_args
 
+    line = f"--master-port=1 {line}"  # its default depends on the release
     ours, theirs = vars(parse(line.split(), launch_style=True)), vars(parse_args(line.split()))
     assert {name: ours.get(name) for name in theirs} == theirs
     assert USE_ENV.dest in ours
@@ -202,7 +213,7 @@ def test_every_option_has_a_help(capsys):
         parse(["--help"])
     assert left.value.code == 0
     shown = capsys.readouterr().out
-    assert [option.name for option in (*INSTALLED, *RAY) if option.name not in shown or not option.help] == []
+    assert [option.name for option in (*TORCH_OPTIONS, *RAY) if option.name not in shown or not option.help] == []
 
 
 def test_the_command_starts_without_torch_and_ray():

@@ -11,7 +11,6 @@ from facts import facts
 
 from raylaunch.errors import ConfigError
 from raylaunch.protocol.command import Entry, RankCommand, Streams
-from raylaunch.torchrun import parser
 from raylaunch.torchrun.options import WITHOUT_EFFECT
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import Plan, plan
@@ -189,8 +188,7 @@ def test_log_options_are_read():
     assert asked.log_dir == "/home/me/logs"
 
 
-def test_the_prefix_option_precedes_its_variable(monkeypatch):
-    monkeypatch.setattr(parser, "names_in_torchrun", frozenset)  # all options: torch 2.13 lacks this one
+def test_the_prefix_option_precedes_its_variable():
     variable = {"TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE": "${rank}|"}
     assert planned("--log-line-prefix-template=${hostname}: t.py", **variable).logs.prefix == "${hostname}:"
     assert planned("t.py", **variable).logs.prefix == "${rank}|"
