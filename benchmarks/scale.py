@@ -32,7 +32,7 @@ from raylaunch.driver.session import Session
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.driver_link import DriverLink
 from raylaunch.node.heartbeat_relay import HeartbeatRelay
-from raylaunch.options import Options, Timeouts
+from raylaunch.options import Options, RunOptions, Timeouts
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.messages import AgentEvent, AgentReport, CommandBatch
 from raylaunch.protocol.versions import versions
@@ -273,7 +273,7 @@ def measure(count: int) -> dict[str, float]:
 
     figures: dict[str, float] = {"nodes": count}
     before = cpu_seconds()
-    run: Run = session.request(pack(nothing, (), None, ()), "scale", max_restarts=-1)
+    run: Run = session.request(pack(RunOptions(nothing), "actor"), "scale", max_restarts=-1)
     simulation.wait(1, ranks, 0)
     figures["launch_cpu_s"] = cpu_seconds() - before
     settle(1)

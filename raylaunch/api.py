@@ -147,7 +147,7 @@ class Launcher:
             raise LauncherClosedError(
                 f"launcher {self.name} {why}: call it inside `with raylaunch.Launcher(...) as ...:`"
             )
-        packed = pack(call.train_fn, call.args, call.kwargs, tuple(call.no_retry))
+        packed = pack(call, self._options.isolation)
         run = session.request(packed, f"{self.name}-{next(self._numbers)}", call.max_restarts)
         self._requested.add(run)
         run.future.add_done_callback(lambda _: self._requested.discard(run))

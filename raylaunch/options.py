@@ -498,7 +498,7 @@ class RunOptions:
 
     def _check_call(self) -> None:
         """Refuse a call that would fail on every rank, or do nothing."""
-        from raylaunch.protocol.function_file import function_name  # keeps `import raylaunch` fast
+        from raylaunch.protocol.pickled_call import function_name  # keeps `import raylaunch` fast
 
         fn, name = self.train_fn, function_name(self.train_fn)
         if type(fn).__module__ == "ray.remote_function":  # without importing Ray

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from raylaunch.errors import ConfigError
-from raylaunch.protocol.function_file import Dumps, NoRetry, function_name
+from raylaunch.protocol.pickled_call import Dumps, NoRetry, function_name
 
 
 def dump(

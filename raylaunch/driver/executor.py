@@ -268,7 +268,7 @@ class Executor:
             return logger.warning("%s", event.text)
         if isinstance(event, Progress):
             return self._on_progress(event)
-        if isinstance(event, e.WorkerStarted) and self._config.namespace is not None:
+        if isinstance(event, e.WorkerStarted) and self._config.actors:
             ray_private.hidden_workers().append((event.host, event.pid))
         if (
             isinstance(event, e.WorkerLost)

@@ -32,7 +32,7 @@ from raylaunch.driver.admission import admitted
 from raylaunch.driver.console_logging import announce, flush_messages
 from raylaunch.driver.loop import DriverLoop
 from raylaunch.driver.run import Run
-from raylaunch.driver.serialization import Packed, pack
+from raylaunch.driver.serialization import pack
 from raylaunch.driver.signals import preemption_noticed, requests_counted
 from raylaunch.errors import ConfigError
 from raylaunch.node.health_check import pack_check
@@ -41,6 +41,7 @@ from raylaunch.protocol.command import Entry, Logs, RankCommand
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.env import without_values
 from raylaunch.protocol.paths import log_root, make_as_rays_user, session_folder
+from raylaunch.protocol.pickled_call import PickledCall
 from raylaunch.protocol.request_client import RequestClient
 from raylaunch.protocol.user_env import copied_env, machine_env
 from raylaunch.protocol.versions import versions
@@ -65,10 +66,10 @@ def launch(
 
     `command`: settings for the function's processes, with the entry `Entry.FUNCTION`.
     """
-    packed = pack(call.train_fn, call.args, call.kwargs, tuple(call.no_retry))
+    packed = pack(call, options.isolation)
     if command is None:  # otherwise `torchrun/execution.py` has announced the run before it connected
         announce("run", plain(run_id))
-    with Session(options, run_id, held=False, command=command, logs=logs, may_train=packed.may_train) as session:
+    with Session(options, run_id, held=False, command=command, logs=logs) as session:
         return session.result(session.request(packed, run_id, call.max_restarts))
 
 
@@ -103,7 +104,6 @@ class Session:
         held: bool,
         command: RankCommand | None = None,
         logs: Logs | None = None,
-        may_train: bool = True,
     ) -> None:
         check_with_ray(options)
         connect()
@@ -111,38 +111,31 @@ class Session:
         for node in placement.unknown_names(spec.exclude_nodes):
             logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
         with contextlib.ExitStack() as on_error:
-            with ray_private.fast_actor_requests():
-                coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
-                on_error.callback(ray.kill, coordinator)
-                config = _worker_config(spec, options, coordinator, command, logs or Logs(), may_train=may_train)
-                folder = os.path.join(config.log_dir or log_root(), spec.run_id)
-                make_as_rays_user(session_folder(), folder)
-                journal = Journal(folder, spec.run_id, config.command.target)
-                kind, cluster = "launcher" if held else "run", ray.get_runtime_context().gcs_address
-                logger.info("%s %s: uses the Ray cluster at %s; journal %s", kind, spec.run_id, cluster, journal.path)
-                self._uses_ray, self._journal = config.namespace is not None, journal.path
-                if reason := _why_fresh_interpreter(options, config.command):
-                    journal.note(f"each worker starts a new interpreter: {reason}")
-                if self._uses_ray and not config.worker_actors:
-                    journal.note(f"workers use Ray as jobs of their own: Ray {ray.__version__} is untested")
-                self._loop = DriverLoop(config, journal, held=held)
-                self._loop.start()
-                on_error.push(self)
+            coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
+            on_error.callback(ray.kill, coordinator)
+            config = _worker_config(spec, options, coordinator, command, logs or Logs())
+            folder = os.path.join(config.log_dir or log_root(), spec.run_id)
+            make_as_rays_user(session_folder(), folder)
+            journal = Journal(folder, spec.run_id, config.command.target)
+            kind, cluster = "launcher" if held else "run", ray.get_runtime_context().gcs_address
+            logger.info("%s %s: uses the Ray cluster at %s; journal %s", kind, spec.run_id, cluster, journal.path)
+            self._journal = journal.path
+            if not config.actors and (reason := _why_fresh_interpreter(options, config.command)):
+                journal.note(f"each worker starts a new interpreter: {reason}")
+            self._loop = DriverLoop(config, journal, held=held)
+            self._loop.start()
+            on_error.push(self)
             on_error.pop_all()
 
     def request(
-        self, packed: Packed | None, run_id: str, max_restarts: int, client: RequestClient | None = None
+        self, packed: PickledCall | None, run_id: str, max_restarts: int, client: RequestClient | None = None
     ) -> Run:
         """Queue a run of a function, or with None of the session's command. Runs are carried out in this order."""
         if not ray.is_initialized():  # otherwise ray.put would start a new Ray session (2.60)
             raise ConfigError("ray.shutdown() was called while the launcher was open, which ended its workers")
-        if packed is not None and packed.references and not self._uses_ray:
-            raise ConfigError(
-                "args, kwargs: contain an ObjectRef, but Ray isn't available with isolation='process': pass its value"
-            )
         spec = replace(self._spec, run_id=plain(run_id), max_restarts=plain(max_restarts))
-        function = None if packed is None else ray.put((packed.call, packed.references))
-        config = RunConfig(spec.run_id, function, spec.max_restarts, packed is not None and packed.imports_ray)
+        function = None if packed is None else ray.put(packed)
+        config = RunConfig(spec.run_id, function, spec.max_restarts)
         run = Run(spec, config, self._journal, client or RequestClient())
         self._loop.request(run)
         return run
@@ -206,13 +199,11 @@ class Session:
 
 
 def _worker_config(
-    spec: RunSpec, options: Options, coordinator: Any, command: RankCommand | None, logs: Logs, *, may_train: bool
+    spec: RunSpec, options: Options, coordinator: Any, command: RankCommand | None, logs: Logs
 ) -> WorkerConfig:
     context, environ, runtime_env = ray.get_runtime_context(), dict(os.environ), dict(options.runtime_env or {})
     if ray_private.in_worker():
         environ.pop("OMP_NUM_THREADS", None)  # set by Ray for this task or actor only
-    uses_ray = options.isolation == "actor" and command is None
-    preload = tuple(spec.preload)
     command = command or RankCommand(Entry.FUNCTION, "")
     return WorkerConfig(
         spec=spec,
@@ -225,14 +216,12 @@ def _worker_config(
         home_env={} if _OWN_PYTHON & set(runtime_env) else machine_env(environ, tuple(options.copy_env)),
         home=(context.get_node_id(), os.getuid()),
         env=plain(dict(options.env or {})),
-        preload=(*preload, "ray") if uses_ray and _ray_sets_up(options) else preload,
-        may_train=may_train and command.entry is Entry.FUNCTION,
+        preload=tuple(spec.preload),
         log_dir="" if options.log_dir is None else os.path.abspath(os.path.expanduser(options.log_dir)),
         log_generations=_log_generations(),
         logs=logs,
         command=replace(command, fresh_interpreter=bool(_why_fresh_interpreter(options, command))),
-        namespace=context.namespace if uses_ray else None,
-        worker_actors=ray.__version__.startswith(ray_private.HANDOVER_RELEASES),
+        actors=options.isolation == "actor" and command.entry is Entry.FUNCTION,
         health_check=pack_check(options.health_check, ray.cloudpickle.dumps),
     )
 
@@ -247,12 +236,6 @@ def _why_fresh_interpreter(options: Options, command: RankCommand) -> str:
         if "nsight" in runtime_env or "_nsight" in runtime_env:  # it follows only new programs
             return "runtime_env has nsight"
     return ""
-
-
-def _ray_sets_up(options: Options) -> bool:
-    """Return whether Ray has to call a hook or to configure logging in each worker, before the user's code."""
-    runtime_env = {**ray.get_runtime_context().runtime_env, **(options.runtime_env or {})}
-    return "worker_process_setup_hook" in runtime_env or ray_private.has_logging_config()
 
 
 def _ends(run: Run, seconds: float) -> bool:

@@ -1,7 +1,7 @@
 """The node agent: one small actor on every node of a run, which starts, watches, stops and reports the node's workers.
 
-The driver sends it `CommandBatch`, and the agent reports the results (`driver_link.py`). It makes no decisions. If it
-ends, so do its workers: the forkserver ends its forks, and the reaper ends the rest.
+The driver sends it `CommandBatch`, and the agent reports the results (`driver_link.py`). It decides nothing about
+ranks and generations. If it ends, so do its workers: the forkserver ends its forks, and the reaper ends the rest.
 It imports neither torch nor the user's code.
 """
 
@@ -23,10 +23,10 @@ from typing import Any
 
 import ray
 
-from raylaunch import ray_private
 from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
+from raylaunch.node.actor_worker import ActorWorker
 from raylaunch.node.background import Background
 from raylaunch.node.command_worker import CommandWorker
 from raylaunch.node.deaths import Deaths
@@ -34,7 +34,7 @@ from raylaunch.node.driver_link import DriverLink
 from raylaunch.node.earlier_agents import claim_folder, end_earlier_agents
 from raylaunch.node.forkserver_client import WorkerGoneError
 from raylaunch.node.forkserver_supervisor import ForkserverSupervisor
-from raylaunch.node.function_worker import FunctionWorker
+from raylaunch.node.function_worker import FunctionFile, FunctionWorker
 from raylaunch.node.gpu_probe import DeviceProbes
 from raylaunch.node.hang_watch import HangWatch, Watched
 from raylaunch.node.health_check import run_check
@@ -57,7 +57,6 @@ from raylaunch.protocol.messages import AgentReport, CommandBatch, UserMessage
 from raylaunch.protocol.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
 from raylaunch.protocol.versions import versions
 from raylaunch.protocol.worker_calls import own_process
-from raylaunch.rank.worker_actor import no_actor
 
 #: After this many seconds the user is told that a rank waits for an earlier process of its slot.
 NOTICE_SECONDS = 5.0
@@ -79,14 +78,10 @@ class NodeAgent:
         self._emit = self._driver.emit
         self._node, self._host = node, config.host
         with ThreadPoolExecutor(1) as beside:  # each start takes 0.1 s of CPU time, and ranks wait for the forkserver
-            reaper = beside.submit(
-                start_reaper, config.token, self._directory, raylet=raylet, agent=own, lease=timeouts.lease
-            )
+            reaper = beside.submit(start_reaper, config, own)
             try:
-                self._forkserver = _start_forkserver(config)
-                self._requests = RankRequests(
-                    actor, config, self._emit, heartbeat=self._heartbeat, create_actor=self._create_actor
-                )
+                self._forkserver = None if config.actors else _start_forkserver(config)
+                self._requests = RankRequests(actor, config, self._emit, heartbeat=self._heartbeat)
                 reaper.result()
             finally:
                 if reaper.exception() is not None:
@@ -100,6 +95,7 @@ class NodeAgent:
         #: The generation and the pickled exception of each worker whose rank has failed.
         self._failed: dict[int, tuple[int, bytes | None]] = {}
         self._run: RunConfig | None = None
+        self._function_file = FunctionFile(self._directory)
         self._output = OutputReader()
         self._hangs = HangWatch(timeouts.hang, self._emit)
         self._background = Background()
@@ -160,7 +156,8 @@ class NodeAgent:
         left = await self._deaths.end_workers(seconds)
         with contextlib.suppress(asyncio.TimeoutError):  # `end_others` kills them
             await asyncio.wait_for(self._sessions.end_older(), 0.0 if at_once else self._config.spec.timeouts.stop)
-        await loop.run_in_executor(None, self._forkserver.end, at_once)
+        if self._forkserver is not None:
+            await loop.run_in_executor(None, self._forkserver.end, at_once)
         left += await self._deaths.end_others(seconds)
         shutil.rmtree(self._directory, ignore_errors=True)
         self._output.end()
@@ -170,19 +167,20 @@ class NodeAgent:
 
     def _execute(self, batch: CommandBatch, run: RunConfig | None) -> None:
         self._run = run or self._run
-        if run is not None and run.imports_ray and self._config.namespace is not None:
-            self._preload_ray()
         for command in batch.commands:
             self._carry_out[type(command)](command, batch)
 
     def _start(self, command: do.StartWorker, batch: CommandBatch) -> None:
-        self._forkserver.needed.set()
         worker: NodeWorker
         group = batch.groups[command.group]
-        if self._config.calls_function:
-            worker = FunctionWorker(command, group, self._config, self._forkserver, self._requests)
+        if self._forkserver is None:
+            worker = ActorWorker(command, group, self._config)
         else:
-            worker = CommandWorker(command.worker, self._config, self._sessions)
+            self._forkserver.needed.set()
+            if self._config.calls_function:
+                worker = FunctionWorker(command.worker, self._config, self._forkserver, self._function_file)
+            else:
+                worker = CommandWorker(command.worker, self._config, self._sessions)
         self._workers[command.worker] = worker
         self._background.start(self._prepare(command, worker, group))
 
@@ -194,15 +192,16 @@ class NodeAgent:
                 self._earlier = asyncio.get_running_loop().create_task(end)
             await asyncio.shield(self._earlier)
             await self._requests.serve()
+            # Before an actor takes its share: the probe needs all GPUs of the bundle.
+            devices = await self._devices.of(group, command.group, command.bundle)
             process = await worker.start()
             if isinstance(process, Ending):
                 return self._lost(number, process)
             self._deaths.watch(number, process)
-            while self._forkserver.warnings:
+            while self._forkserver is not None and self._forkserver.warnings:
                 self._emit(UserMessage(f"on {socket.gethostname()}: {self._forkserver.warnings.pop(0)}"))
-            devices = await self._devices.of(group, command.group, command.bundle)
-            pid, started = process.pid, process.started
-            self._emit(e.WorkerStarted(0.0, number, self._node, self._host, pid, started, self._versions, devices))
+            where = self._node, self._host, process.pid, process.started
+            self._emit(e.WorkerStarted(0.0, number, *where, self._versions, devices, worker.own_devices))
             port, unhealthy = await asyncio.gather(worker.prepare(), self._why_unhealthy(command, process, devices))
         except Exception as error:
             return self._call_failed(number, error)
@@ -330,46 +329,12 @@ class NodeAgent:
     def _call_failed(self, number: int, error: Exception) -> None:
         """Handle a failed call to a worker. It may fail before the end of its process is noticed."""
         ending = ending_from(error)
-        if number in self._deaths:
-            if not isinstance(error, WorkerGoneError):  # the process still runs, or is about to end
-                self._emit(e.WorkerLost(0.0, number, ending, certain=False))
-        elif number in self._workers:
+        watched = number in self._deaths
+        if number in self._workers and not watched:
             self._lost(number, ending)
-
-    # -- actors ------------------------------------------------------------------------------------------------------
-
-    def _function_workers(self) -> dict[int, FunctionWorker]:
-        return {number: worker for number, worker in self._workers.items() if isinstance(worker, FunctionWorker)}
-
-    def _preload_ray(self) -> None:
-        """Let the present and all later spares import Ray."""
-        if "ray" not in self._config.preload:
-            self._config = replace(self._config, preload=(*self._config.preload, "ray"))
-            for worker in self._function_workers().values():
-                worker.preload_ray()
-
-    async def _create_actor(self, number: int, mark: str) -> bool:
-        """Create the actor of a worker that has imported Ray. Returns whether the worker has become that actor."""
-        self._preload_ray()  # the next generation will need it too
-        draining = await asyncio.get_running_loop().run_in_executor(None, ray_private.draining_nodes)
-        if not self._config.worker_actors or self._node in draining:  # Ray 2.60 starts no actor on a draining node
-            return False
-        worker = self._function_workers()[number]
-        try:
-            actor = await worker.create_actor(mark)
-        except Exception as error:
-            if worker.lives():
-                self._emit(UserMessage(no_actor(str(error))))
-            return False
-        self._background.start(self._hold_actor(number, actor))
-        return True
-
-    async def _hold_actor(self, number: int, actor: Any) -> None:
-        try:
-            await actor.hold.remote()
-        except Exception as error:
-            if (ending := ending_from(error)).kind is EndKind.OUT_OF_MEMORY:  # the kernel only reports SIGKILL
-                self._emit(e.WorkerLost(0.0, number, ending, certain=False))
+        # The process may still run. Or Ray's memory monitor has killed it, of which the kernel reports only SIGKILL.
+        elif (watched and not isinstance(error, WorkerGoneError)) or ending.kind is EndKind.OUT_OF_MEMORY:
+            self._emit(e.WorkerLost(0.0, number, ending, certain=False))
 
     # -- heartbeats --------------------------------------------------------------------------------------------------
 
@@ -399,7 +364,6 @@ class NodeAgent:
 
 def _for_this_node(config: WorkerConfig, node: str, token: str) -> WorkerConfig:
     """Create the agent's folder, and return this node's settings. A process can load them without importing Ray."""
-    ray_env = {} if config.namespace is None else ray_private.child_env()
     home_env = config.home_env if config.home == (node, os.getuid()) else {}
     return replace(
         config,
@@ -407,7 +371,7 @@ def _for_this_node(config: WorkerConfig, node: str, token: str) -> WorkerConfig:
         coordinator=None,
         ray_options={},
         health_check=None,
-        copied_env={**ray_env, **config.copied_env, **home_env},
+        copied_env={**config.copied_env, **home_env},
         log_dir=config.log_dir or log_root(),
         directory=run_folder(config.spec.run_id, token),
         host=ray.util.get_node_ip_address(),

@@ -20,13 +20,13 @@ from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.node.forkserver_supervisor import ForkserverError, Imports
 from raylaunch.node.process_sessions import RankSession, RankSessions
 from raylaunch.node.processes import Watch, end_process, ending_from_status
-from raylaunch.node.worker import NodeWorker
+from raylaunch.node.worker import ForkWorker
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.failure_report import explain_ending
 from raylaunch.protocol.worker_calls import ForkRequest
 
 
-class CommandWorker(NodeWorker):
+class CommandWorker(ForkWorker):
     """One worker."""
 
     def __init__(self, worker: int, config: WorkerConfig, sessions: RankSessions) -> None:

@@ -1,6 +1,6 @@
 """Notices when a worker's process ends, finds out how it ended, and ends the processes that it has started.
 
-A pidfd signals the end at once. How the process ended is in /proc until the forkserver reaps it.
+A pidfd signals the end at once. How the process ended is in its exit record, or else in its exit status.
 """
 
 from __future__ import annotations
@@ -42,6 +42,11 @@ CHILD_SECONDS = 3.0
 TOGETHER_SECONDS = 0.05
 
 
+#: The raylet reaps an actor at once, and Linux before 6.15 then forgets its exit status. Exits and crashes leave an
+#: exit record, so a signal remains.
+NO_STATUS = "probably by SIGKILL, as from the kernel's OOM killer; Linux before 6.15 doesn't tell an actor's signal"
+
+
 class Deaths:
     """Watches the processes of the node's workers. Runs on the agent's event loop.
 
@@ -53,7 +58,7 @@ class Deaths:
         self,
         token: str,
         directory: str,
-        forkserver: ForkserverSupervisor,
+        forkserver: ForkserverSupervisor | None,
         sessions: RankSessions,
         lost: Callable[[int, Ending, bool], None],
     ) -> None:
@@ -163,7 +168,7 @@ class Deaths:
                 reading = loop.run_in_executor(self._logs, watchdog_ending, ending, stderr)
                 ending = await asyncio.wait_for(reading, EXPLAIN_SECONDS) or ending
         status = watch.exit_status()
-        if ending is None and not self._forkserver.lives():
+        if ending is None and self._forkserver is not None and not self._forkserver.lives():
             message = "its node's forkserver has ended"
             ending = Ending(EndKind.KILLED, message=message, traceback=self._forkserver.printed())
         watch.close()
@@ -175,7 +180,7 @@ class Deaths:
                 output = printed(self._directory, worker_log(worker))
                 message = f"its process exited unexpectedly with code {code}"
                 ending = Ending(EndKind.KILLED, message=message, traceback=output)
-        ending = ending or Ending(EndKind.KILLED)
+        ending = ending or Ending(EndKind.KILLED, message=NO_STATUS)
         self._unreported.discard(worker)
         self._lost(worker, ending, worker in self._killed or ending.message == REPLACED)
         self._killed.discard(worker)

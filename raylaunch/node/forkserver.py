@@ -35,11 +35,10 @@ from raylaunch.node.helper_process import detach, report_started
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, sign_in
 from raylaunch.protocol.config import WorkerConfig
-from raylaunch.protocol.function_file import cloudpickle
 from raylaunch.protocol.linux import is_own_user, start_time
 from raylaunch.protocol.worker_calls import frame
 from raylaunch.rank.fork import become
-from raylaunch.rank.preload import add_code_path, cannot_import, fast_imports, import_ddp_module
+from raylaunch.rank.preload import add_code_path, cannot_import, gc_paused, import_ddp_module
 
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
@@ -70,7 +69,7 @@ class Forkserver:
         for file in (0, listener, self._raylet):  # stdin ends with the agent
             self._selector.register(file, selectors.EVENT_READ)
 
-    @fast_imports()
+    @gc_paused()
     def preload(self) -> None:
         """Import the modules that ranks need. If that fails, it is tried again when a fork is needed.
 
@@ -87,8 +86,6 @@ class Forkserver:
                     Path(self._config.directory, UNFORKABLE_FILE).write_text(json.dumps([name, problem]))
                     os._exit(0)
             if self._config.calls_function:
-                cloudpickle()
-            if self._config.may_train:
                 import_ddp_module()
             self._failed = ""
         except BaseException as error:  # a module may raise anything, also SystemExit
@@ -157,9 +154,6 @@ class Forkserver:
                 self.preload()
             if self._failed:
                 raise ForkserverError(self._failed)
-        if imports is Imports.RAY:
-            with fast_imports(), contextlib.suppress(Exception):  # each fork reports the error
-                importlib.import_module("raylaunch.ray_private").import_worker_modules()
 
     def _report(self, fork: Fork) -> None:
         self._selector.unregister(fork.watch)

@@ -40,7 +40,6 @@ class Imports(enum.Enum):
 
     NONE = b"n"  # it starts a new interpreter
     PRELOAD = b"p"
-    RAY = b"r"  # `preload` and Ray
 
 
 class ExitStatus(int):

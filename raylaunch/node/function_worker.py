@@ -1,57 +1,58 @@
-"""A worker whose rank calls a function: the agent's side. `rank/function_rank.py` runs in the worker's process."""
+"""A fork whose rank calls a function (`isolation="process"`). `rank/function_rank.py` runs in the fork."""
 
 from __future__ import annotations
 
 import asyncio
-import functools
+import contextlib
 import mmap
-import pickle
-import signal
-from dataclasses import replace
+import os
+from pathlib import Path
 from typing import Any
 
 import ray
-from ray.util.placement_group import PlacementGroup
-from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from raylaunch.coordinator.commands import Assignment, Process, StartWorker
+from raylaunch.coordinator.commands import Assignment, Process
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.forkserver_client import WorkerGoneError
 from raylaunch.node.forkserver_supervisor import ForkserverError, ForkserverSupervisor, Imports
 from raylaunch.node.helper_process import log_path
-from raylaunch.node.processes import Watch
-from raylaunch.node.rank_requests import RankRequests
-from raylaunch.node.worker import NodeWorker
+from raylaunch.node.worker import ForkWorker
 from raylaunch.protocol.config import RunConfig, WorkerConfig
-from raylaunch.protocol.worker_calls import unhealthy
-from raylaunch.rank.function_rank import cannot_send
-from raylaunch.rank.worker_actor import MARK, WorkerActor
-
-#: How many actors are created for a worker. A worker that gets no CPU time may miss the process that Ray starts.
-ACTOR_ATTEMPTS = 3
+from raylaunch.protocol.pickled_call import PickledValue
+from raylaunch.protocol.worker_calls import cannot_send, unhealthy
 
 
-class FunctionWorker(NodeWorker):
+class FunctionFile:
+    """The file with the current run's call, which the forks of a node share."""
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        self._path = ""
+        self._writing = asyncio.Lock()
+
+    async def of(self, run: RunConfig) -> str:
+        """Return the path of a run's file. Write it if it doesn't exist yet. Raises OSError."""
+        path = os.path.join(self._directory, f"call-{run.run_id}.pickle")
+        async with self._writing:
+            if path != self._path:
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(self._path)  # of the launcher's previous run
+                await asyncio.to_thread(Path(path).write_bytes, (await run.function).data)
+                self._path = path
+        return path
+
+
+class FunctionWorker(ForkWorker):
     """One worker. Its process becomes the rank."""
 
-    def __init__(
-        self,
-        command: StartWorker,
-        group: PlacementGroup,
-        config: WorkerConfig,
-        forkserver: ForkserverSupervisor,
-        requests: RankRequests,
-    ) -> None:
-        super().__init__(command.worker, config)
-        self._bundle = PlacementGroupSchedulingStrategy(group, command.bundle)
-        self._is_spare = False
+    def __init__(self, worker: int, config: WorkerConfig, forkserver: ForkserverSupervisor, file: FunctionFile) -> None:
+        super().__init__(worker, config)
         self._forkserver = forkserver
-        self._requests = requests
+        self._file = file
         self._ended: asyncio.Future[tuple[Ending, bytes | None]] | None = None
 
     async def start(self) -> Process | Ending:
         """See `NodeWorker`. If the fork dies at once, a preloaded module may not support forks."""
-        preloaded = Imports.RAY if "ray" in self._config.preload else Imports.PRELOAD
         for fresh_interpreter, preloads in (
             (self._config.command.fresh_interpreter, True),
             (True, True),
@@ -60,7 +61,7 @@ class FunctionWorker(NodeWorker):
             if not preloads:
                 await asyncio.to_thread(self._forkserver.stop_preloading)
             try:
-                await self._fork(Imports.NONE if fresh_interpreter else preloaded)
+                await self._fork(Imports.NONE if fresh_interpreter else Imports.PRELOAD)
             except ForkserverError as error:
                 if fresh_interpreter:
                     return Ending(EndKind.KILLED, message=str(error))
@@ -72,41 +73,13 @@ class FunctionWorker(NodeWorker):
                 return self._process
         return self._died_at_start()
 
-    async def prepare(self) -> int | Ending:
-        """See `NodeWorker`."""
-        self._is_spare = True
-        return await super().prepare()
-
-    def preload_ray(self) -> None:
-        """Let the process import Ray before it becomes a rank. Does nothing if it is a rank already."""
-        self._config = replace(self._config, preload=(*self._config.preload, "ray"))
-        if self._is_spare:
-            self._client.call("import_ray")
-
-    async def create_actor(self, mark: str) -> Any:
-        """Create the actor for which the process waits, and return it. Raises Ray's errors, and ConnectionError."""
-        for _ in range(ACTOR_ATTEMPTS):
-            options = {"scheduling_strategy": self._bundle, "runtime_env": {"env_vars": {MARK: mark}}}
-            actor = _actor_class().options(**options).remote()
-            if await actor.pid.remote() == self._process.pid:
-                return actor
-            if not self.lives():
-                break
-        raise ConnectionError("it can't find or stop Ray's process in time, so it connects as a job of its own")
-
-    def lives(self) -> bool:
-        """Whether the process runs, and isn't ending."""
-        with Watch(self._process) as watch:
-            return not watch.exiting()
-
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """See `NodeWorker`. Also calls `run`, so that train_fn starts right after joining."""
-        self._is_spare = False
         try:
-            function = await self._requests.function_file(run)
+            function = await self._file.of(run)
         except OSError as error:
             return unhealthy(self._config.host, f"train_fn and its arguments can't be written to a file: {error}")
-        joined = self._client.call("join", self._rank(assignment, run, function))
+        joined = self._client.call("join", self._rank(assignment, run), function)
         log_path(self._directory, self._log).unlink(missing_ok=True)  # the rank has logs of its own
         self._ended = self._client.call("run")
         failed: Ending | None = await joined
@@ -118,12 +91,8 @@ class FunctionWorker(NodeWorker):
         ending, self.exception = await self._ended
         return ending
 
-    def rank_pid(self) -> int:
-        """See `NodeWorker`."""
-        return self._process.pid
-
     async def result(self) -> Any:
-        """See `NodeWorker`. Exit handlers have `timeouts.stop` seconds: they may wait for processes that don't end."""
+        """See `NodeWorker`."""
         path: str | Ending = await self._client.call("collect")
         if isinstance(path, Ending):
             return path
@@ -133,32 +102,8 @@ class FunctionWorker(NodeWorker):
             raise
         except Exception as error:  # Ray's object store is full
             return cannot_send(error)
-        finished = self._client.call("finish")
-        await asyncio.wait({finished}, timeout=self._config.spec.timeouts.stop)
-        if finished.done():
-            finished.result()  # raises if a handler has ended the process
+        await self._finish(self._client.call("finish"))
         return reference
-
-    def stop(self, seconds: float) -> None:  # noqa: ARG002 - the coordinator kills it
-        """See `NodeWorker`."""
-        with Watch(self._process) as watch:
-            watch.kill(signal.SIGTERM)
-
-
-class Value:
-    """A pickled value that is unpickled only where it is received."""
-
-    def __init__(self, pickled: mmap.mmap) -> None:
-        self._pickled = pickled
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return pickle.loads, (pickle.PickleBuffer(self._pickled),)
-
-
-@functools.cache
-def _actor_class() -> Any:
-    """Return the class of the actors. They need no resources: a rank and its spare share their bundle's."""
-    return ray.remote(num_cpus=0, max_restarts=0)(WorkerActor)
 
 
 def _store(path: str) -> Any:
@@ -168,4 +113,4 @@ def _store(path: str) -> Any:
             pickled = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
     except FileNotFoundError:
         raise WorkerGoneError from None
-    return ray.put((Value(pickled),))
+    return ray.put((PickledValue(pickled),))

@@ -22,11 +22,13 @@ from raylaunch.protocol.exit_record import exit_record_path
 from raylaunch.protocol.linux import (
     EXIT_CODE,
     FLAGS,
+    GROUP,
     SESSION,
     STARTED,
     STATE,
     open_files,
     open_pidfd,
+    reaped_status,
     send_signal,
     start_time,
     stat_fields,
@@ -105,13 +107,13 @@ class Watch:
                 send_signal(self._fd, signal)
 
     def exit_status(self) -> int | None:
-        """Return the raw status, as os.wait does, or None if the process runs or has been reaped."""
+        """Return the raw status, as os.wait does, or None if the process runs or Linux has forgotten it."""
         if self._fd < 0 or self.alive():
             return None
         fields = stat_fields(self._process.pid)
         if fields and fields[STATE] in (b"Z", b"X") and int(fields[STARTED]) == self._process.started:
             return int(fields[EXIT_CODE])
-        return None
+        return reaped_status(self._fd)
 
     def close(self) -> None:
         """Close the pidfd."""
@@ -171,7 +173,7 @@ def strays(token: str, directory: str) -> list[tuple[Process, Process]]:
     - Its initial environment has the worker's RAYLAUNCH_TOKEN. This finds programs, but no forks: /proc shows the
     environment of the last exec, and a worker sets the variable later.
     - It has the worker's exit record open, as forks have.
-    - It is in the session of the worker's forked rank.
+    - It is in the session of the worker's rank or, if that is an actor, in its process group.
 
     Processes that wait for the end of the others in order to free their shared memory are left out: they end by
     themselves, and without them /dev/shm would fill up.
@@ -223,11 +225,14 @@ def _sessions_of(directory: str, worker: Process) -> list[Process]:
 
 
 def _in_session(pid: int, sessions: Mapping[Process, Process]) -> Process | None:
-    """Return the worker whose rank's session the process `pid` is in, or None."""
+    """Return the worker whose rank leads the session or process group of `pid`, or None."""
     fields = stat_fields(pid)
     for leader, worker in sessions.items() if fields and fields[STATE] not in (b"Z", b"X") else ():
-        # As long as a session has processes, Linux gives its leader's pid to no new process.
-        if int(fields[SESSION]) == leader.pid and start_time(leader.pid) in (None, leader.started):
+        # As long as either has processes, Linux gives its leader's pid to no new process.
+        if leader.pid in (int(fields[SESSION]), int(fields[GROUP])) and start_time(leader.pid) in (
+            None,
+            leader.started,
+        ):
             return worker
     return None
 

@@ -1,4 +1,4 @@
-"""Answers requests of ranks, over a socket in the run's folder, and stores the run's function there.
+"""Answers requests of ranks, over a socket in the run's folder.
 
 `protocol/agent_socket.py` lists the requests.
 """
@@ -14,15 +14,12 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-import ray.cloudpickle
 import ray.exceptions
 
-from raylaunch import ray_private
 from raylaunch.coordinator.events import CountersRaised
 from raylaunch.node.background import Background
-from raylaunch.protocol.agent_socket import ACTOR, AGENT_SOCKET, HEARTBEAT, IS_CURRENT, NOTICE, PROGRESS, REQUEST
-from raylaunch.protocol.config import RunConfig, WorkerConfig
-from raylaunch.protocol.function_file import write_function
+from raylaunch.protocol.agent_socket import AGENT_SOCKET, HEARTBEAT, IS_CURRENT, NOTICE, PROGRESS, REQUEST
+from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.linux import is_own_user
 from raylaunch.protocol.messages import AgentEvent, Progress, UserMessage
 
@@ -40,26 +37,19 @@ class RankRequests:
         emit: Callable[[AgentEvent], None],
         *,
         heartbeat: Callable[[int], Awaitable[bool]],
-        create_actor: Callable[[int, str], Awaitable[bool]],
     ) -> None:
         self._coordinator = coordinator
         self._lease = config.spec.timeouts.lease
-        self._directory = config.directory
         self._emit = emit
         self._answers: dict[str, Callable[[Any], Awaitable[bool]]] = {
             IS_CURRENT: self._is_current,
             HEARTBEAT: heartbeat,
-            ACTOR: lambda about: create_actor(*about),
             REQUEST: lambda about: self._forward(CountersRaised(0.0, *about)),
             PROGRESS: lambda about: self._forward(Progress(*about)),
             NOTICE: lambda text: self._forward(UserMessage(text)),
         }
         self._listener = _listen(config.directory)
         self._server: asyncio.Task[asyncio.AbstractServer] | None = None
-        self._function_file = ""
-        #: The ObjectRefs that the function in the file needs.
-        self._references: list[Any] = []
-        self._writing = asyncio.Lock()
         self._background = Background()
 
     async def serve(self) -> None:
@@ -70,20 +60,6 @@ class RankRequests:
             serving = asyncio.start_unix_server(answer, sock=self._listener)
             self._server = asyncio.get_running_loop().create_task(serving)
         await self._server
-
-    async def function_file(self, run: RunConfig) -> str:
-        """Return the file with the run's function. It is written once for all ranks of the node."""
-        path = os.path.join(self._directory, f"call-{run.run_id}.pickle")
-        async with self._writing:
-            if path != self._function_file:
-                with contextlib.suppress(FileNotFoundError):
-                    os.unlink(self._function_file)  # the function of the launcher's previous run
-                ray_private.unpin(self._references)
-                data, self._references = await run.function
-                pickled = ray.cloudpickle.dumps(self._references) if self._references else b""
-                await asyncio.get_running_loop().run_in_executor(None, write_function, path, data, pickled)
-                self._function_file = path
-        return path
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, KeyError, ValueError):  # a rank may end before it has asked

@@ -46,7 +46,7 @@ def ending_from(error: BaseException) -> Ending:
         message = f"the runtime_env can't be set up there: {_last_line(str(error))}"
         return Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), fatal=True)
     if isinstance(error, rx.OutOfMemoryError) or (isinstance(error, rx.RayActorError) and _OUT_OF_MEMORY.search(text)):
-        return Ending(EndKind.OUT_OF_MEMORY, message="Ray's memory monitor ended it or its node's agent")
+        return Ending(EndKind.OUT_OF_MEMORY, message="Ray's memory monitor ended it")
     if isinstance(error, rx.ActorDiedError) and "creation task" in text:
         return _creation_failed(str(error))
     if isinstance(error, (rx.NodeDiedError, rx.RayActorError)) and _NODE_LOST.search(text):

@@ -12,21 +12,26 @@ import contextlib
 import os
 import select
 import shutil
+from typing import TYPE_CHECKING
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.node.helper_process import detach, report_started, start_helper
 from raylaunch.node.processes import Watch, end_process, strays, wait_for_end, workers_in
 from raylaunch.protocol.exit_record import forget_exit_record
 
+if TYPE_CHECKING:
+    from raylaunch.protocol.config import WorkerConfig
+
 #: How long a process may take to end after SIGKILL, in seconds.
 END_SECONDS = 3.0
 
 
-def start_reaper(token: str, directory: str, *, raylet: Process, agent: Process, lease: float) -> None:
-    """Start the reaper of an agent. `lease`: how long the agent may be stopped. Raises `HelperError`, OSError."""
+def start_reaper(config: WorkerConfig, agent: Process) -> None:
+    """Start the reaper of an agent. Raises `HelperError`, OSError."""
+    settings = config.token, config.directory, config.raylet, agent, config.spec.timeouts.lease, config.actors
     # The run's variables would mark the reaper as a process of the run.
     environ = {name: value for name, value in os.environ.items() if not name.startswith("RAYLAUNCH_")}
-    _, stdin = start_helper("reaper", (token, directory, raylet, agent, lease), directory, environ)
+    _, stdin = start_helper("reaper", settings, config.directory, environ)
     stdin.close()
 
 
@@ -62,7 +67,9 @@ def reap(token: str, directory: str, raylet: Process) -> None:
 
 def main() -> None:
     """Run the reaper."""
-    token, directory, raylet, agent, lease = detach()
+    token, directory, raylet, agent, lease, actors = detach()
     report_started()
     wait_for_end(agent, lease)
+    for worker in workers_in(directory) if actors else ():  # Ray 2.60 would let them run for another 5 s
+        end_process(worker, END_SECONDS)
     reap(token, directory, raylet)

@@ -1,10 +1,10 @@
-"""The agent's interface to a worker. There are two kinds: one runs a function, the other a command."""
+"""The agent's interface to a worker. It is a Ray actor, or a fork that runs a function or a command."""
 
 from __future__ import annotations
 
 import abc
 import asyncio
-import os
+import signal
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
@@ -15,9 +15,9 @@ from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.node.forkserver_supervisor import Imports
 from raylaunch.node.helper_process import log_path, printed, worker_log
 from raylaunch.node.numa import binding
+from raylaunch.node.processes import Watch
 from raylaunch.protocol.command import Entry
 from raylaunch.protocol.config import RunConfig, WorkerConfig
-from raylaunch.protocol.env import import_env
 from raylaunch.protocol.worker_calls import ForkRequest, RankSettings
 
 T = TypeVar("T")
@@ -35,22 +35,22 @@ class NodeWorker(abc.ABC):
         self._process = Process(0, 0)
         #: The pickled exception that has ended the rank, if there is one.
         self.exception: bytes | None = None
-        self._client = ForkserverClient(config.directory)
+        #: The GPUs that Ray has chosen for it among those of its bundle. Empty: the coordinator chooses.
+        self.own_devices: tuple[str, ...] = ()
+        self._closed = False
         self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
 
     @abc.abstractmethod
     async def start(self) -> Process | Ending:
         """Start its process."""
 
+    @abc.abstractmethod
     async def prepare(self) -> int | Ending:
         """Prepare it as a spare: import what a rank needs, and open a store. Returns the store's port."""
-        self._client.send((self._worker, self._config))
-        port: int | Ending = await self._client.call("prepare")
-        return port
 
+    @abc.abstractmethod
     async def answer(self) -> None:
         """Return when the process has answered a ping."""
-        await self._client.call("answer")
 
     @abc.abstractmethod
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
@@ -60,50 +60,75 @@ class NodeWorker(abc.ABC):
     async def run(self) -> Ending:
         """Wait until the rank's function or command has ended. Returns how it ended."""
 
-    @abc.abstractmethod
     def rank_pid(self) -> int:
         """Return the pid of the rank's process, or 0 if it hasn't started."""
+        return self._process.pid
 
     @abc.abstractmethod
     async def result(self) -> Any:
         """Return a reference to a tuple with the function's value, or an `Ending` if the process has failed since."""
 
-    @abc.abstractmethod
-    def stop(self, seconds: float) -> None:
+    def stop(self, seconds: float) -> None:  # noqa: ARG002 - the coordinator kills a function's rank
         """Send SIGTERM to the rank. It has this many seconds to end."""
+        with Watch(self._process) as watch:
+            watch.kill(signal.SIGTERM)
 
     def close(self) -> None:
         """End the worker and all that belongs to it. Its process ends by itself, or the agent kills it."""
-        self._client.close()
+        self._closed = True
         self._thread.shutdown(wait=False)
         log_path(self._directory, self._log).unlink(missing_ok=True)
 
     async def _in_thread(self, call: Callable[..., T], *arguments: Any) -> T:
         """Call a function in this worker's own thread. That is for the user's files, whose file system may hang."""
-        if self._client.closed:
+        if self._closed:
             raise WorkerGoneError
         return await asyncio.get_running_loop().run_in_executor(self._thread, call, *arguments)
+
+    async def _finish(self, finished: asyncio.Future[None]) -> None:
+        """Wait for a function's exit handlers, at most `timeouts.stop`: they may wait for processes that don't end."""
+        await asyncio.wait({finished}, timeout=self._config.spec.timeouts.stop)
+        if finished.done():
+            finished.result()  # raises if a handler has ended the process
+
+    def _rank(self, assignment: Assignment, run: RunConfig) -> RankSettings:
+        cpus, note = binding(self._config.command, assignment, use_gpu=self._config.use_gpu)
+        return RankSettings(assignment, run.run_id, run.max_restarts, cpus, note)
+
+
+class ForkWorker(NodeWorker):
+    """A worker whose process is a fork of the node's forkserver."""
+
+    def __init__(self, worker: int, config: WorkerConfig) -> None:
+        super().__init__(worker, config)
+        self._client = ForkserverClient(config.directory)
+
+    async def prepare(self) -> int | Ending:
+        """See `NodeWorker`."""
+        self._client.send((self._worker, self._config))
+        port: int | Ending = await self._client.call("prepare", True)
+        return port
+
+    async def answer(self) -> None:
+        """See `NodeWorker`."""
+        await self._client.call("answer")
+
+    def close(self) -> None:
+        """See `NodeWorker`."""
+        self._client.close()
+        super().close()
 
     async def _fork(self, imports: Imports) -> Process:
         """Start the worker's process. See `ForkserverClient.fork`."""
         self._process = await self._client.fork(imports)
-        self._client.send(await self._in_thread(self._order, imports is Imports.NONE))
+        self._client.send(await self._in_thread(self._request, imports is Imports.NONE))
         await self._client.next_answer()
         return self._process
 
-    def _order(self, fresh_interpreter: bool) -> ForkRequest:
+    def _request(self, fresh_interpreter: bool) -> ForkRequest:
         config, log = self._config, str(log_path(self._directory, self._log))
-        cwd = config.command.cwd if os.path.isdir(config.command.cwd) else os.getcwd()
-        env = config.process_env()
-        env.update(RAYLAUNCH_AGENT=self._directory, RAYLAUNCH_LEASE=str(config.spec.timeouts.lease))
-        if config.calls_function:
-            env.update(import_env(use_gpu=config.use_gpu))
-        return ForkRequest(Entry.FUNCTION, "", (), cwd, env, log, log, fresh_interpreter)
+        return ForkRequest(Entry.FUNCTION, "", (), config.cwd, config.worker_env(), log, log, fresh_interpreter)
 
     def _died_at_start(self) -> Ending:
         output = printed(self._directory, self._log) or printed(self._directory, "forkserver")
         return Ending(EndKind.KILLED, message="its process or its forkserver ended while it started", traceback=output)
-
-    def _rank(self, assignment: Assignment, run: RunConfig, function: str = "") -> RankSettings:
-        cpus, note = binding(self._config.command, assignment, use_gpu=self._config.use_gpu)
-        return RankSettings(assignment, run.run_id, run.max_restarts, function, cpus, note)

@@ -12,8 +12,6 @@ AGENT_SOCKET = "agent.sock"
 IS_CURRENT = "is_current"
 #: Says that the worker with this number is alive. The agent answers when the coordinator has confirmed it.
 HEARTBEAT = "heartbeat"
-#: Asks for a Ray actor, with the worker's number and mark. The agent answers yes when the worker has become that actor.
-ACTOR = "actor"
 #: Carries request counters and the rank's generation (`coordinator/requests.py`).
 REQUEST = "request"
 #: Carries iteration, total and generation for the driver's progress bar.

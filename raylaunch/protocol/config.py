@@ -8,8 +8,8 @@ from typing import Any
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.options import RunSpec
-from raylaunch.protocol import env as worker_env
 from raylaunch.protocol.command import Entry, Logs, RankCommand
+from raylaunch.protocol.env import import_env, process_env
 
 
 @dataclass(frozen=True)
@@ -31,15 +31,13 @@ class WorkerConfig:
     #: The driver's import paths. Appended to sys.path if they exist on the node.
     code_path: tuple[str, ...]
     #: Variables copied from the driver's environment. `home_env`: only for workers on the driver's node, as its user.
-    #: In a node's copy, `copied_env` has all that apply there, and those for connecting to Ray.
+    #: In a node's copy, `copied_env` has all that apply there.
     copied_env: dict[str, str]
     home_env: dict[str, str]
     #: The driver's node and user.
     home: tuple[str, int]
     env: dict[str, str]
     preload: tuple[str, ...]
-    #: Whether the ranks call a function that may train a model. Then `torch._dynamo` is preloaded too.
-    may_train: bool
     #: The folder of logs on each node. "": in Ray's session folder.
     log_dir: str
     #: The number of generations whose logs are kept.
@@ -47,10 +45,8 @@ class WorkerConfig:
     #: Rank output that is forwarded to the console.
     logs: Logs
     command: RankCommand
-    #: The namespace of the driver's Ray session. None: the ranks aren't connected to Ray.
-    namespace: str | None
-    #: Whether a worker that imports Ray becomes an actor. Otherwise it connects as a job of its own.
-    worker_actors: bool
+    #: Whether the workers are Ray actors. Otherwise they are forks.
+    actors: bool
     #: The user's health check: a command, or a pickled function.
     health_check: tuple[str, ...] | bytes | None
     #: In a node's copy: the agent's folder, the address that Ray uses for the node, and its raylet.
@@ -73,17 +69,30 @@ class WorkerConfig:
         """How long a rank waits until its slot is free. It is shorter than the time its peers wait for it."""
         return min(self.spec.timeouts.start, self.spec.timeouts.process_group / 2)
 
+    @property
+    def cwd(self) -> str:
+        """The ranks' working directory on this node."""
+        return self.command.cwd if os.path.isdir(self.command.cwd) else os.getcwd()
+
     def process_env(self) -> dict[str, str]:
         """Return the environment of the workers' processes on this node, without the variables of a rank."""
-        return worker_env.process_env(
+        return process_env(
             os.environ,
             run_id=self.spec.run_id,
             copied=self.copied_env,
             env=self.env,
             cpus_per_worker=self.spec.resources_per_worker.get("CPU", 1.0),
             use_gpu=self.use_gpu,
-            cwd=self.command.cwd if os.path.isdir(self.command.cwd) else os.getcwd(),
+            cwd=self.cwd,
         )
+
+    def worker_env(self) -> dict[str, str]:
+        """Return `process_env` with what a worker needs in addition: its agent, and no GPU before it has a rank."""
+        environ = self.process_env()
+        environ.update(RAYLAUNCH_AGENT=self.directory, RAYLAUNCH_LEASE=str(self.spec.timeouts.lease))
+        if self.calls_function:
+            environ.update(import_env(use_gpu=self.use_gpu))
+        return environ
 
 
 @dataclass(frozen=True)
@@ -91,9 +100,7 @@ class RunConfig:
     """The settings of one run, for workers that become its ranks."""
 
     run_id: str
-    #: A reference to the pickled function. None: the run is a command. It is in this object because Ray would replace a
+    #: A reference to the `PickledCall`. None: the run is a command. It is in this object because Ray would replace a
     #: reference that is itself an argument by its value.
     function: Any
     max_restarts: int
-    #: Whether it is known that loading the function imports Ray.
-    imports_ray: bool = False

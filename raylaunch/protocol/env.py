@@ -17,6 +17,12 @@ if TYPE_CHECKING:  # keeps `import raylaunch` fast
 
 #: Set on nodes with fake GPUs (`raylaunch.testing`): ranks there don't use CUDA.
 FAKE_GPUS = "RAYLAUNCH_FAKE_GPUS"
+#: Read before an actor's constructor runs: by the loader, libc, Python, Ray, and by numpy and pyarrow, which Ray 2.60
+#: imports. Only these go into a runtime_env, because `ps` and Ray's dashboard show that, and others may be secrets.
+_READ_AT_START = (
+    *("LD_*", "MALLOC_*", "GLIBC_TUNABLES", "LANG", "LC_*", "TZ", "TMPDIR", "PYTHON*", "RAY_[a-z]*"),
+    *("OMP_*", "GOMP_*", "KMP_*", "MKL_*", "OPENBLAS_*", "NPY_*", "NUMPY_*", "ARROW_*"),
+)
 
 
 def without_values(text: str, env: Mapping[str, Any]) -> str:
@@ -70,6 +76,16 @@ def process_env(
     if paths:
         whole["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(os.path.join(cwd, path) for path in paths))
     return whole
+
+
+def startup_env(wanted: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
+    """Return the wanted variables that an actor can't set for itself, unless Ray's workers have them anyway."""
+    return {name: value for name, value in wanted.items() if matches(name, _READ_AT_START) and given.get(name) != value}
+
+
+def set_by_ray(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of a Ray worker that `process_env` leaves out, and that Ray needs in an actor."""
+    return {name: value for name, value in environ.items() if name.startswith("RAY_") or is_rays_debugger(name, value)}
 
 
 def rank_env(

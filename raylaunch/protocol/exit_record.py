@@ -64,7 +64,6 @@ class ExitRecord:
     def __init__(self, directory: str) -> None:
         self._pid = os.getpid()
         self._leave = os._exit
-        Path(directory).mkdir(mode=0o700, parents=True, exist_ok=True)
         self.path = exit_record_path(directory, Process(self._pid, start_time(self._pid) or 0))
         # Kept open, because opening it at the end could fail: in a signal handler, or with no file descriptors left.
         self._file = self.path.open("ab", buffering=0)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import fcntl
 import os
 import socket
 import struct
@@ -20,7 +21,9 @@ from setproctitle import setproctitle
 #: The numbers of the system calls, which are the same on every architecture that torch supports.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 #: From Linux's headers.
-_MFD_CLOEXEC = 1
+_MFD_CLOEXEC, _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 1, 0xC040FF0B, 1 << 3
+#: `struct pidfd_info`: its mask and its exit code.
+_PIDFD_INFO = struct.Struct("Q52xi")
 _libc = ctypes.CDLL(None, use_errno=True)
 _syscall = _libc.syscall
 _syscall.restype = ctypes.c_long
@@ -34,6 +37,15 @@ def open_pidfd(pid: int) -> int:
 def send_signal(pidfd: int, signal: int) -> None:
     """Send a signal to the process. Raises OSError."""
     _call(_PIDFD_SEND_SIGNAL, pidfd, signal, 0, 0)
+
+
+def reaped_status(pidfd: int) -> int | None:
+    """Return the wait status of a process that its parent has reaped, or None. Linux keeps it since 6.15."""
+    try:
+        mask, status = _PIDFD_INFO.unpack(fcntl.ioctl(pidfd, _PIDFD_GET_INFO, _PIDFD_INFO.pack(_PIDFD_INFO_EXIT, 0)))
+    except OSError:
+        return None
+    return int(status) if mask & _PIDFD_INFO_EXIT else None
 
 
 def open_memory_file(name: str) -> int:
@@ -52,8 +64,8 @@ def _checked(result: int) -> int:
     return result
 
 
-#: Indices of fields in /proc/PID/stat after the command's name (`man proc`: fields 3, 4, 6, 9, 22 and 52).
-STATE, PARENT, SESSION, FLAGS, STARTED, EXIT_CODE = 0, 1, 3, 6, 19, 49
+#: Indices of fields in /proc/PID/stat after the command's name (`man proc`: fields 3 to 6, 9, 22 and 52).
+STATE, PARENT, GROUP, SESSION, FLAGS, STARTED, EXIT_CODE = 0, 1, 2, 3, 6, 19, 49
 #: `struct ucred`: pid, uid, gid.
 _UCRED = struct.Struct("iII")
 
@@ -77,14 +89,6 @@ def stat_fields(pid: int) -> list[bytes]:
     finally:
         os.close(file)
     return data[data.rindex(b")") + 2 :].split()  # the command's name may contain spaces and parentheses
-
-
-def command_line(pid: int) -> list[str]:
-    """Return a process's command line, or an empty list if it has ended or belongs to another user."""
-    with contextlib.suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:
-        if os.fstat(file.fileno()).st_uid == os.geteuid():
-            return os.fsdecode(file.read()).removesuffix("\0").split("\0")
-    return []
 
 
 def open_files(pid: int) -> Iterator[str]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raylaunch.coordinator.commands import Assignment, Process
-from raylaunch.errors import UNHEALTHY, Ending, EndKind
+from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 from raylaunch.protocol.command import Entry
 from raylaunch.protocol.linux import start_time
 
@@ -46,8 +46,6 @@ class RankSettings:
     assignment: Assignment
     run_id: str
     max_restarts: int
-    #: The file with the function. See `function_file.py`. "": the rank runs a command.
-    function: str
     #: The CPUs to which the rank is bound. Empty: all.
     cpus: tuple[int, ...]
     #: A message for the rank's stderr.
@@ -58,6 +56,13 @@ def unhealthy(host: str, reason: str) -> Ending:
     """Return the `Ending` of a worker whose node can't run a rank. `host`: the node's address."""
     message = f"on {socket.gethostname()} ({host}): {reason}"
     return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, fatal=True)
+
+
+def cannot_send(error: BaseException) -> Ending:
+    """Return the `Ending` of a rank whose return value can't be sent to the driver."""
+    message = f"its return value can't be sent to the driver: {error!r}"
+    trace = ending_of(error).traceback
+    return Ending(EndKind.CANNOT_WORK, message=message, traceback=trace, fatal=True)
 
 
 def own_process() -> Process:

@@ -32,7 +32,7 @@ from raylaunch.protocol.failure_report import record
 from raylaunch.protocol.linux import set_title
 from raylaunch.protocol.worker_calls import ForkRequest, own_process
 from raylaunch.rank.command_store import CommandStore
-from raylaunch.rank.function_rank import FunctionRank
+from raylaunch.rank.function_rank import ForkedRank
 from raylaunch.rank.progress import high_descriptor, show_progress
 from raylaunch.rank.train_function import ending_before_call
 from raylaunch.rank.worker_process import receive, send
@@ -105,7 +105,7 @@ def serve(connection: socket.socket) -> NoReturn:
     set_title("raylaunch spare")
     send(connection, None)
     number, config = receive(connection)
-    worker = FunctionRank(number, config) if config.calls_function else CommandStore(number, config)
+    worker = ForkedRank(number, config) if config.calls_function else CommandStore(number, config)
     while True:
         name, arguments = receive(connection)
         try:

@@ -1,11 +1,11 @@
-"""A worker whose rank calls a function: the process that the node's forkserver has forked for it.
+"""The life of a worker whose rank calls a function.
 
-The node's agent (`node/function_worker.py`) calls the methods of `FunctionRank` over a socket, one after the other:
+The node's agent calls the methods of `FunctionRank` one after the other:
 
-    prepare -> (answer, import_ray) -> join -> run -> collect -> finish
+    prepare -> (answer) -> join -> run -> collect -> finish
 
-They run on the main thread, so that signal handlers and asyncio.run work in train_fn. Ray is imported only if the
-function uses it (`worker_actor.py`).
+They run on the main thread, so signal handlers and asyncio.run work in train_fn. The process is a Ray actor
+(`worker_actor.py`) or, with `isolation="process"`, a fork that gets the calls over a socket (`ForkedRank`).
 """
 
 from __future__ import annotations
@@ -19,8 +19,11 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from types import ModuleType
 from typing import IO, Any
+
+import cloudpickle
 
 from raylaunch.context import context_in, enter_context
 from raylaunch.errors import Ending, EndKind, ending_of
@@ -28,15 +31,14 @@ from raylaunch.protocol import env as worker_env
 from raylaunch.protocol.agent_socket import NOTICE, ask_agent
 from raylaunch.protocol.collateral import is_collateral
 from raylaunch.protocol.config import WorkerConfig
-from raylaunch.protocol.function_file import NoRetry, cloudpickle, function_name, read_function
 from raylaunch.protocol.linux import open_memory_file, set_title
-from raylaunch.protocol.paths import RankFiles, no_logs
-from raylaunch.protocol.worker_calls import RankSettings, unhealthy
+from raylaunch.protocol.paths import no_logs
+from raylaunch.protocol.pickled_call import NoRetry, function_name, load
+from raylaunch.protocol.worker_calls import RankSettings, cannot_send, unhealthy
 from raylaunch.rank import process_group
-from raylaunch.rank.preload import add_code_path, cannot_import, fast_imports, import_ddp_module
+from raylaunch.rank.preload import add_code_path, cannot_import, gc_paused, import_ddp_module
 from raylaunch.rank.progress import show_progress
 from raylaunch.rank.train_function import ending_before_call, run_function
-from raylaunch.rank.worker_actor import after_ray_import, connect_to_ray
 from raylaunch.rank.worker_process import WorkerProcess
 
 #: How long train_fn's threads may continue after its return before the user is told, in seconds.
@@ -44,59 +46,48 @@ NOTICE_SECONDS = 10.0
 
 
 class FunctionRank(WorkerProcess):
-    """train_fn in a process: its imports, its process group, its call and its value."""
+    """train_fn in a process: its imports, its process group, its call and its value.
 
-    def __init__(self, number: int, config: WorkerConfig) -> None:
+    `pickler`: the cloudpickle module with which the driver has pickled the call.
+    """
+
+    def __init__(self, number: int, config: WorkerConfig, pickler: ModuleType) -> None:
         super().__init__(number, config)
-        self._number = number
+        self._pickler = pickler
         add_code_path(config.code_path)
         self._exit_record.leave_when_asked(self._pending_error)
         self._call: Callable[[], Any] | None = None
         self._no_retry: NoRetry = ()
         self._value: Any = None
-        self._pickled: IO[bytes] | None = None
         self._training = False
-        self._ray_import: threading.Thread | None = None
         #: The default process group, if train_fn has made a step.
         self._group: Any = None
 
-    def prepare(self) -> int | Ending:
-        """Import what train_fn needs, and open a store for the group. Returns its port. Does not use a GPU."""
+    def prepare(self, spare: bool) -> int | Ending:
+        """Import what train_fn needs, and open a store for the group. Returns its port. Does not use a GPU.
+
+        A `spare` has time, so it also imports what the first optimizer or DDP model would.
+        """
         try:
-            with fast_imports():
+            with gc_paused():
                 for name in self._config.preload:
                     importlib.import_module(name)
-                if self._config.may_train:
+                if spare:
                     import_ddp_module()
         except BaseException as error:  # a module may raise anything, also SystemExit
             text, trace = cannot_import(self._config.preload, error), traceback.format_exc()
             return Ending(EndKind.CANNOT_WORK, message=text, traceback=trace, fatal=True)
-        if (namespace := self._config.namespace) is not None:
-            after_ray_import(lambda: connect_to_ray(self._number, self._config.directory, namespace))
         port = self._open_store()  # imports torch, if `preload` doesn't
         show_progress(self._exit_record.path)
         process_group.after_each_step(self._keep_group)
         return port
 
-    def import_ray(self) -> None:
-        """Import Ray, which makes this spare an actor. A thread does it, so that the spare still answers pings."""
-
-        def work() -> None:
-            try:
-                importlib.import_module("ray")
-            except Exception as error:
-                self._exit_record.exit(1, f"it can't connect to Ray: {error}")
-
-        self._ray_import = threading.Thread(target=work, name="raylaunch-import", daemon=True)
-        self._ray_import.start()
-
-    def join(self, rank: RankSettings) -> Ending | None:
+    def _join(self, rank: RankSettings, pickled: IO[bytes], references: Sequence[Any] = ()) -> Ending | None:
         """Set environment, device and function, and join the process group. Returns why that failed, or None."""
         config, assignment = self._config, rank.assignment
-        if self._ray_import is not None:
-            self._ray_import.join()
         try:
-            _redirect(self._set_up(rank))
+            files = self._set_up(rank)
+            self._redirect(files.stdout, files.stderr)
         except OSError as error:
             return unhealthy(config.host, no_logs(config.log_dir, error))
         self._exit_record.note_stderr()
@@ -104,7 +95,7 @@ class FunctionRank(WorkerProcess):
             os.sched_setaffinity(0, rank.cpus)
         enter_context(context_in(os.environ))
         try:
-            call, self._no_retry = read_function(rank.function)
+            call, self._no_retry = load(pickled, references)
             process_group.join(
                 assignment,
                 backend=config.spec.backend,
@@ -121,10 +112,9 @@ class FunctionRank(WorkerProcess):
         """Run train_fn. Returns how it ended, and its pickled exception, if there is one that can be pickled."""
         if self._call is None:
             return Ending(EndKind.KILLED, message="it did not join the process group"), None
-        set_title(worker_env.rank_title(function_name(self._call), os.environ))
         rank = os.getpid()
         self._training = True
-        ending, self._value, pickled = run_function(self._call, no_retry=self._no_retry, dumps=cloudpickle().dumps)
+        ending, self._value, pickled = run_function(self._call, no_retry=self._no_retry, dumps=self._pickler.dumps)
         self._training = False
         if ending.traceback:
             _print(ending.traceback)
@@ -132,24 +122,19 @@ class FunctionRank(WorkerProcess):
             os._exit(0 if ending.kind is EndKind.RETURNED else ending.exit_code or 1)
         return ending, pickled
 
-    def collect(self) -> str | Ending:
-        """Wait for train_fn's threads, as Python does at a program's end. They may still write a checkpoint.
-
-        Then pickle train_fn's value. Returns the file, which is in this process's memory and not on a disk.
-        """
+    def _dump_value(self, file: IO[bytes]) -> Ending | None:
+        """Wait for train_fn's threads, as Python does at exit: they may still write a checkpoint. Pickle its value."""
         notice = threading.Timer(NOTICE_SECONDS, _name_threads, (self._config.directory,))
         notice.daemon = True
         notice.start()
         threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
         notice.cancel()
         try:
-            file = os.fdopen(open_memory_file("raylaunch-value"), "wb")
-            cloudpickle().dump(self._value, file)
+            self._pickler.dump(self._value, file)
             file.flush()
         except Exception as error:  # a pickler may raise anything
             return cannot_send(error)
-        self._pickled = file  # keeps it open
-        return f"/proc/{os.getpid()}/fd/{file.fileno()}"
+        return None
 
     def finish(self) -> None:
         """Leave the process group, and run the program's exit handlers. The agent then kills this process.
@@ -160,6 +145,14 @@ class FunctionRank(WorkerProcess):
         process_group.leave()
         self._group = None
         atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
+
+    def _redirect(self, stdout: str, stderr: str) -> None:
+        """Redirect stdout and stderr of this process to files, also for its C libraries."""
+        for stream, path in ((sys.stdout, stdout), (sys.stderr, stderr)):
+            stream.flush()
+            opened = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+            os.dup2(opened, stream.fileno())
+            os.close(opened)
 
     def _keep_group(self) -> None:
         """Keep the group until train_fn has ended.
@@ -185,11 +178,25 @@ class FunctionRank(WorkerProcess):
         return ending_of(error, fatal=isinstance(error, self._no_retry))
 
 
-def cannot_send(error: BaseException) -> Ending:
-    """Return the `Ending` of a rank whose return value can't be sent to the driver."""
-    message = f"its return value can't be sent to the driver: {error!r}"
-    trace = ending_of(error).traceback
-    return Ending(EndKind.CANNOT_WORK, message=message, traceback=trace, fatal=True)
+class ForkedRank(FunctionRank):
+    """A `FunctionRank` in a fork of the forkserver. The call and the value are in files."""
+
+    def __init__(self, number: int, config: WorkerConfig) -> None:
+        super().__init__(number, config, cloudpickle)
+
+    def join(self, rank: RankSettings, path: str) -> Ending | None:
+        """Become a rank that calls the function in this file. Returns why that failed, or None."""
+        with open(path, "rb") as file:
+            failed = self._join(rank, file)
+        if failed is None:
+            set_title(worker_env.rank_title(function_name(self._call), os.environ))
+        return failed
+
+    def collect(self) -> str | Ending:
+        """Return the path of a memfd with train_fn's pickled value. It stays open until this process ends."""
+        memfd = open_memory_file("raylaunch-value")
+        with open(memfd, "wb", closefd=False) as file:
+            return self._dump_value(file) or f"/proc/{os.getpid()}/fd/{memfd}"
 
 
 def _print(text: str) -> None:
@@ -205,12 +212,3 @@ def _name_threads(directory: str) -> None:
     where = f"rank {os.environ['RANK']} on {socket.gethostname()}"
     text = f"{where}: train_fn has returned, but the run waits for its threads: {', '.join(names)}"
     ask_agent(directory, f"{NOTICE} {json.dumps(text)}", 0)
-
-
-def _redirect(files: RankFiles) -> None:
-    """Redirect stdout and stderr of this process to the rank's files, also for its C libraries."""
-    for stream, path in ((sys.stdout, files.stdout), (sys.stderr, files.stderr)):
-        stream.flush()
-        opened = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        os.dup2(opened, stream.fileno())
-        os.close(opened)

@@ -1,43 +1,26 @@
-"""Helpers for importing `preload`: in the node's forkserver, or in a worker that has a new interpreter."""
+"""Helpers for importing `preload`: in the node's forkserver, or in a worker that isn't a fork of it."""
 
 from __future__ import annotations
 
 import contextlib
 import gc
 import importlib
-import inspect
 import os
 import sys
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 #: The module that the first DDP model or optimizer of a process imports (torch 2.15).
 DDP_MODULE = "torch._dynamo"
 
 
 @contextlib.contextmanager
-def fast_imports() -> Iterator[None]:
-    """In the block, skip two costs of imports: garbage collection, and the search for a stack frame's module.
-
-    torch 2.13 inspects the caller of each custom operator. For that, `inspect` resolves the paths of all modules.
-    """
-    search = inspect.getmodule
-
-    def getmodule(object: Any, _filename: str | None = None) -> Any:  # noqa: A002 - the original's name
-        if inspect.isframe(object):
-            module = sys.modules.get(object.f_globals.get("__name__", ""))
-            if getattr(module, "__file__", None) == object.f_code.co_filename:
-                return module
-        return search(object, _filename)
-
+def gc_paused() -> Iterator[None]:
+    """Pause the garbage collector for the imports in the block, and exempt their objects from later collections."""
     gc.disable()
-    vars(inspect)["getmodule"] = getmodule
     try:
         yield
     finally:
-        if inspect.getmodule is getmodule:  # otherwise a module has replaced it too
-            inspect.getmodule = search
-        gc.freeze()  # otherwise the garbage collector of each fork would copy every page
+        gc.freeze()  # otherwise a collection in a fork would copy every page
         gc.enable()
 
 

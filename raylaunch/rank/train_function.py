@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 from raylaunch.protocol.collateral import is_collateral
-from raylaunch.protocol.function_file import Dumps, NoRetry, PayloadError
+from raylaunch.protocol.pickled_call import Dumps, NoRetry, PayloadError
 from raylaunch.rank.process_group import CannotJoinError, DeviceHangsError
 
 #: The longest pickled exception that is sent to the driver, in bytes. An exception may refer to a whole model.

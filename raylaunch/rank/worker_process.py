@@ -59,7 +59,7 @@ class WorkerProcess:
                 virtual_local_rank=config.spec.virtual_local_rank,
                 use_gpu=config.use_gpu,
                 role=config.command.role,
-                agent_store=not rank.function,
+                agent_store=not config.calls_function,
             )
         )
         os.environ.update(env.tracker_env(os.environ, rank.run_id, assignment.rank))

@@ -7,10 +7,10 @@ import sys
 
 PROGRAM = """
 import contextlib, gc, inspect
-from raylaunch.rank.preload import fast_imports
+from raylaunch.rank.preload import gc_paused
 
 before = inspect.getmodule
-with contextlib.suppress(ImportError), fast_imports():
+with contextlib.suppress(ImportError), gc_paused():
     import inspects
     assert inspects.module is inspects and inspects.line == 3
     assert not inspect.modulesbyfile, "no module was searched for"

@@ -16,7 +16,7 @@ from facts import facts
 from raylaunch.driver.call import dump
 from raylaunch.errors import ConfigError, EndKind
 from raylaunch.options import RunOptions
-from raylaunch.protocol.function_file import PayloadError, load
+from raylaunch.protocol.pickled_call import PayloadError, load
 from raylaunch.rank.train_function import EXCEPTION_LIMIT, run_function
 
 dumps = ray.cloudpickle.dumps

@@ -1,0 +1,75 @@
+"""train_fn with its arguments, as the driver sends it to the ranks, and its return value on the way back."""
+
+from __future__ import annotations
+
+import functools
+import pickle
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import IO, Any
+
+from raylaunch.errors import RaylaunchError
+
+Dumps = Callable[[Any], bytes]
+NoRetry = tuple[type[BaseException], ...]
+
+
+class PayloadError(RaylaunchError):
+    """The function, its arguments or the `no_retry` types can't be loaded in a worker. A restart would not help."""
+
+
+@dataclass(frozen=True)
+class PickledCall:
+    """A pickled tuple of function, arguments, keyword arguments and `no_retry` types."""
+
+    data: bytes
+    #: The call's ObjectRefs, by their persistent ids. They stay outside the pickle so that Ray counts them.
+    references: tuple[Any, ...] = ()
+
+
+class PickledValue:
+    """A pickled return value. It is unpickled where it is received, and not by the agent that passes it on."""
+
+    def __init__(self, data: Any) -> None:
+        self._data = data
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickle.loads, (pickle.PickleBuffer(self._data),)
+
+
+def load(file: IO[bytes], references: Sequence[Any] = ()) -> tuple[Callable[[], Any], NoRetry]:
+    """Unpickle the data of a `PickledCall`. Returns the call and the `no_retry` types. Raises `PayloadError`."""
+
+    class Unpickler(pickle.Unpickler):
+        def persistent_load(self, number: Any) -> Any:
+            return references[number]
+
+    try:
+        fn, args, kwargs, no_retry = Unpickler(file).load()
+    except ModuleNotFoundError as error:
+        raise PayloadError(
+            f"train_fn doesn't load here: {error}. Install {error.name!r} on every node, or ship it "
+            "with runtime_env={'working_dir': ...} (a folder) or runtime_env={'pip': [...]} (a package)"
+        ) from error
+    except (ImportError, AttributeError) as error:
+        raise PayloadError(
+            f"train_fn doesn't load here: {error}. The module's version differs from the driver's: ship the "
+            "driver's with runtime_env={'working_dir': ...}, or install the same on every node"
+        ) from error
+    except (Exception, SystemExit) as error:  # loading imports the user's modules, which may raise anything
+        raise PayloadError(f"train_fn doesn't load here: {type(error).__name__}: {_text(error)}") from error
+    # A partial has no frame of its own, so tracebacks begin with the user's function.
+    return functools.partial(fn, *args, **kwargs), no_retry
+
+
+def function_name(fn: Any) -> str:
+    """Return a function's name for people; for a partial, that of its function."""
+    fn = fn.func if isinstance(fn, functools.partial) else fn
+    return str(getattr(fn, "__name__", None) or type(fn).__name__)
+
+
+def _text(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:
+        return "(its message can't be shown)"
