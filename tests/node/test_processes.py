@@ -11,6 +11,7 @@ import socket
 import subprocess
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -225,7 +226,9 @@ def test_torchs_memory_manager_is_left_alone(tmp_path):
 
 
 def reap(words, raylet, agent, lease=60.0):
-    start_reaper("run-1", words, raylet=identity(raylet), agent=identity(agent), lease=lease)
+    spec = SimpleNamespace(timeouts=SimpleNamespace(lease=lease))
+    config = SimpleNamespace(token="run-1", directory=words, raylet=identity(raylet), spec=spec, actors=False)
+    start_reaper(config, identity(agent))
 
 
 def test_the_reaper_ends_what_a_dead_worker_left(worker, sleeper, tmp_path):

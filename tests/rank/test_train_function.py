@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import io
 import pickle
 import re
 import signal
@@ -103,7 +104,7 @@ def test_what_was_packed_is_called_with_its_arguments():
         pass
 
     data = dump(lambda a, b: (a, b), (1,), {"b": 2}, dumps, (Mine,))
-    call, no_retry = load(lambda: pickle.loads(data))
+    call, no_retry = load(io.BytesIO(data))
     assert call() == (1, 2)
     assert [kind.__name__ for kind in no_retry] == ["Mine"]
 
@@ -166,7 +167,7 @@ def packed_elsewhere(tmp_path, monkeypatch):
 def test_a_function_that_does_not_load_says_why(packed_elsewhere, then, words):
     data = packed_elsewhere(then)
     with pytest.raises(PayloadError, match=r"^train_fn.*load") as caught:
-        load(lambda: pickle.loads(data))
+        load(io.BytesIO(data))
     assert re.search(facts(words), str(caught.value))
     assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
 

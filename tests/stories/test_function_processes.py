@@ -1,4 +1,4 @@
-"""The ranks of a function are forks that work like any other process, and can use Ray."""
+"""The ranks of a function work like any other process, as actors and as forks."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import enum
 import json
 import os
 import signal
-import sys
 import threading
 import zipfile
 
@@ -55,26 +54,30 @@ def test_a_rank_is_a_whole_process(one_node, start, capfdbinary):
 
         saving.start()  # as torch.distributed.checkpoint.async_save does
         assert torch.get_num_threads() == 2
+        assert not signal.pthread_sigmask(signal.SIG_BLOCK, ())
         weights = torch.ones(200_000, requires_grad=True)  # large enough for several threads
         weights.sin().sum().backward()
         batches = torch.utils.data.DataLoader(torch.arange(8.0), batch_size=4, num_workers=2)
         values = [asyncio.run(loss()), ray.get(double.remote(torch.ones(1))).item()]
         values += [batch.sum().item() for batch in batches]
-        return values, " ".join(psutil.Process().cmdline()).strip(), *parent()
+        return values, " ".join(psutil.Process().cmdline()).strip()
 
     options = {"num_workers": 2, "resources_per_worker": {"CPU": 2}, "env": {"OMP_NUM_THREADS": "2"}}
     dataset, labels = ray.put([1, 2, 3]), ray.put(["a", "b"])
     run = start(train, args=(dataset, {"labels": labels}), kwargs={"factor": 2}, **options)
     result = run.result()
-    for rank, (values, title, _, _) in enumerate(result):
+    for rank, (values, title) in enumerate(result):
         assert values == [6, 2, 6, 22]
-        assert title == f"train rank {rank} of 2"  # what `ps` shows
+        assert title == f"ray::{run.id} rank {rank} of 2"  # what `ps` shows
         output = run.journal.parent / "generation_1" / str(rank) / "stdout.log"
         assert output.read_text() == f"python {rank}\nshell {rank}\nsaved\n"
     shown = capfdbinary.readouterr()
     assert b"python 0\nshell 0\n" in shown.out
     assert b"python 1" not in shown.out + shown.err
-    (_, _, one, memory), (_, _, other, _) = result
+
+
+def test_forks_share_one_import_of_torch(one_node, start):
+    (one, memory), (other, _) = start(parent, num_workers=2, isolation="process").result()
     assert one == other, "one forkserver"
     assert memory < 100
 
@@ -95,7 +98,7 @@ def test_torch_compiles_after_a_fork(one_node, start):
     def work() -> float:
         return torch.compile(lambda x: (x * 2).sum())(torch.ones(3)).item()
 
-    assert list(start(work).result()) == [6]
+    assert list(start(work, isolation="process").result()) == [6]
 
 
 @pytest.mark.slow
@@ -103,7 +106,7 @@ def test_torch_compiles_after_a_fork(one_node, start):
 def test_workers_start_without_a_fork(one_node, start, tmp_path, monkeypatch, how):
     (tmp_path / "dies_in_forks.py").write_text("import os; os.register_at_fork(after_in_child=lambda: os._exit(1))")
     monkeypatch.syspath_prepend(tmp_path)
-    run = start(parent, num_workers=2, spares=0, preload=("dies_in_forks",) if how == "forks die" else ())
+    run = start(parent, num_workers=2, isolation="process", preload=("dies_in_forks",) if how == "forks die" else ())
     assert all(memory > 100 for _, memory in run.result())
     notes = [line["note"] for line in journal_lines(run.journal) if "note" in line]
     assert bool(notes) == (how == "nothing to preload"), json.dumps(notes)
@@ -122,7 +125,8 @@ def test_a_preload_with_threads_is_named(one_node, start, tmp_path, caplog):
         return has_thread.thread.is_alive(), os.path.exists("has_thread.py")
 
     runtime_env = {"working_dir": (tmp_path / "project.zip").as_uri()}
-    assert list(start(train, preload=("torch", "has_thread"), runtime_env=runtime_env).result()) == [(True, True)]
+    run = start(train, preload=("torch", "has_thread"), runtime_env=runtime_env, isolation="process")
+    assert list(run.result()) == [(True, True)]
     assert "has_thread" in caplog.text
 
 
@@ -132,17 +136,6 @@ def test_options_may_be_the_users_enums(one_node, start):
     options = {"backend": own.gloo, "placement_strategy": own.PACK, "resources_per_worker": {own.CPU: 1}}
     run = start(lambda: os.environ["CPU"], env={own.CPU: own.gloo}, preload=(own.torch,), **options)
     assert list(run.result()) == ["gloo"]
-
-
-def test_only_training_waits_for_dynamo(one_node, start):
-    def adds_up():
-        return "torch._dynamo" in sys.modules
-
-    def trains():
-        return adds_up(), torch.optim.SGD.__name__
-
-    assert start(adds_up, spares=0).result()[0] is False
-    assert start(trains, spares=0).result()[0] == (True, "SGD")
 
 
 @pytest.mark.slow

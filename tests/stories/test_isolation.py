@@ -1,6 +1,6 @@
 """The processes of functions: whether they have Ray, how they recover, and what happens when their agent is killed.
 
-For values, errors and endings, see test_forked_functions.
+For values, errors and endings, see test_function_endings.
 """
 
 from __future__ import annotations
@@ -85,9 +85,10 @@ def test_ray_is_not_available_inside(one_node, start):
 
 @pytest.mark.slow
 @pytest.mark.matrix
-def test_a_killed_rank_recovers_without_spares(one_node, start, tmp_path):
+@pytest.mark.parametrize("isolation", ["actor", "process"])
+def test_a_killed_rank_recovers_without_spares(one_node, start, tmp_path, isolation):
     go = str(tmp_path / "go")
-    run = start(step_until, args=(go, str(tmp_path / "up")), num_workers=2, spares=0)
+    run = start(step_until, args=(go, str(tmp_path / "up")), num_workers=2, spares=0, isolation=isolation)
     first = pids(tmp_path, 1)
     one_node.kill_worker(run, 1)
     second = pids(tmp_path, 2)
@@ -123,7 +124,7 @@ def test_a_needed_rank_that_returns_is_the_cause(one_node, start):
 
 @pytest.mark.slow
 def test_a_launcher_holds_forked_ranks_too(one_node, tmp_path):
-    with raylaunch.Launcher(num_workers=2, log_dir=str(tmp_path)) as launcher:
+    with raylaunch.Launcher(num_workers=2, log_dir=str(tmp_path), isolation="process") as launcher:
         first = launcher.run(lambda: (total(), os.getpid()))
         second = launcher.run(lambda: (total() + 1, os.getpid()))
         (directory,) = run_folders(launcher.name)
@@ -134,10 +135,11 @@ def test_a_launcher_holds_forked_ranks_too(one_node, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_killed_agent_is_a_failure(one_node, start, tmp_path):
+@pytest.mark.parametrize("isolation", ["actor", "process"])
+def test_a_killed_agent_is_a_failure(one_node, start, tmp_path, isolation):
     """The slots are in the agent: its ranks end with it, and the next ones need a new agent."""
     go = str(tmp_path / "go")
-    run = start(step_until, args=(go, str(tmp_path / "up")), num_workers=2)
+    run = start(step_until, args=(go, str(tmp_path / "up")), num_workers=2, isolation=isolation)
     first = pids(tmp_path, 1)
     (node,) = one_node.nodes
     eventually(lambda: len(actor_pids(node, "NodeAgent")) == 1, "an earlier run's agent is gone")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import functools
 import os
@@ -23,7 +22,6 @@ from raylaunch import ConfigError, LauncherClosedError, RunFailedError, Timeouts
 from raylaunch.coordinator import journal
 from raylaunch.coordinator.actor import NAMESPACE
 from raylaunch.coordinator.run_status import Activity
-from raylaunch.driver.executor import Executor
 from raylaunch.driver.session import Session
 from raylaunch.driver.signals import ONE_REQUEST_SECONDS
 from raylaunch.driver.status_publisher import published
@@ -189,14 +187,7 @@ def test_an_exception_in_the_block_stops_all_runs(two_nodes, launcher, gate):
 # -- use and misuse --------------------------------------------------------------------------------------------------
 
 
-def test_a_launcher_works_only_in_its_block(one_node, launcher, tmp_path, monkeypatch):
-    start = Executor.start
-
-    async def start_slowly(executor):
-        await start(executor)
-        await asyncio.sleep(0.2)  # until the block has been left
-
-    monkeypatch.setattr(Executor, "start", start_slowly)
+def test_a_launcher_works_only_in_its_block(one_node, launcher, tmp_path):
     held = launcher(name="once")
     with pytest.raises(LauncherClosedError, match=r"launcher once .* inside `with raylaunch\.Launcher"):
         held.run(who)
@@ -276,24 +267,19 @@ def test_a_cancelled_run_leaves_nothing(two_nodes, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("moment", ["journal", "first agents", "serializers"])
+@pytest.mark.parametrize("moment", ["journal", "first agents"])
 def test_an_interrupted_start_leaves_nothing(two_nodes, tmp_path, monkeypatch, moment):
     def interrupt(*_):
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
-    at_the_end = contextlib.ExitStack()
-    at_the_end.callback(interrupt)
     name, replacement = {
         "journal": ("driver.session.Journal", interrupt),
         "first agents": ("driver.executor.Executor.prestart", interrupt),
-        "serializers": ("ray_private.fast_actor_requests", lambda: at_the_end),
     }[moment]
     monkeypatch.setattr(f"raylaunch.{name}", replacement)
     monkeypatch.setattr("raylaunch.driver.loop.PRESTART_SECONDS", 60)
     with pytest.raises(KeyboardInterrupt):
-        Session(
-            Options(num_workers=4, preload=(), log_dir=tmp_path / "runs"), "interrupted", held=moment == "serializers"
-        )
+        Session(Options(num_workers=4, preload=(), log_dir=tmp_path / "runs"), "interrupted", held=False)
     nothing_is_left(tmp_path / "runs")
 
 

@@ -1,4 +1,4 @@
-"""A node runs out of memory: Ray's memory monitor kills the node's agent, and the error says so."""
+"""A node runs out of memory: Ray's memory monitor kills the rank and not its agent, and the error says so."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ def grows_on_rank_1() -> None:
 
 @pytest.mark.slow
 def test_an_out_of_memory_kill_is_named(one_node, start):
-    error = start(grows_on_rank_1, num_workers=2, max_restarts=0).error()
+    run = start(grows_on_rank_1, num_workers=2, max_restarts=0)
+    error = run.error()
+    assert not [event for event in run.events("WorkerLost") if "agent" in event["ending"]["message"]]
     assert error.root_cause.ending.kind is EndKind.OUT_OF_MEMORY
     assert error.root_cause.rank == 1
     assert "out of memory" in str(error)

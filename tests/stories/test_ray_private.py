@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import io
-import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -139,71 +139,13 @@ assert "RAY_AUTH_MODE" not in os.environ
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_pickled_references_can_be_unpinned(one_node):
-    """Otherwise a launcher would keep the data of all its runs."""
-    reference = ray.put(b"data")
-    name = reference.hex().encode()
-    ray.cloudpickle.dumps([reference])
-    counts = ray._private.worker.global_worker.core_worker.get_all_reference_counts
-    ray_private.unpin([reference])
-    del reference
-    eventually(lambda: name not in counts(), "nothing refers to it")
-
-
-def test_a_child_process_can_connect_as_a_driver(one_node):
-    program = "import ray; ray.init(); print(ray.get_runtime_context().gcs_address)"
-    env = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
-    env |= ray_private.child_env()
-    out = subprocess.run([sys.executable, "-c", program], env=env, capture_output=True, check=True, text=True).stdout
-    assert out.strip() == ray.get_runtime_context().gcs_address
-
-
-def test_lean_actors_import_no_serializers(one_node):
-    class Probe:
-        def imported(self, module):
-            return module in sys.modules
-
-    options = {"runtime_env": {"env_vars": {"A_NEW_PROCESS": "1"}}}
-    actors = [make(Probe).options(**options).remote() for make in (ray_private.lean_actor_class, ray.remote)]
-    assert ray.get([actor.imported.remote("pydantic") for actor in actors]) == [False, True]
-    apply = ray.util.serialization_addons.apply
-    ray.get(ray.put(actors[0]))
-    assert ray.util.serialization_addons.apply is apply, "a handle doesn't change the process that gets it"
-
-
-NEW_DRIVER = """
-import contextlib, sys, ray
-from raylaunch import ray_private
-
-class Echo:
-    def echo(self, value):
-        return value
-
-class Interrupt:
-    def find_spec(self, name, *_):
-        if name == "pyarrow":
-            sys.meta_path.remove(self)
-            raise KeyboardInterrupt
-
-def slices_are_small():
-    import pyarrow
-    row = ray.get(ray.put(pyarrow.table({"x": range(100_000)}).slice(0, 1)))
-    return row.get_total_buffer_size() < 1000
-
-_, address, case = sys.argv
-ray.init(address)
-if case == "in use":
-    import pyarrow
-if case == "interrupted":
-    sys.meta_path.insert(0, Interrupt())
-with contextlib.suppress(KeyboardInterrupt), ray_private.fast_actor_requests():
-    actor = ray.remote(num_cpus=0)(Echo).remote()
-    assert ray.get(actor.echo.remote(7)) == 7
-    assert slices_are_small() if case == "in use" else "pyarrow" not in sys.modules
-assert slices_are_small()
-"""
-
-
-@pytest.mark.parametrize("case", ["postponed", "in use", "interrupted"])
-def test_a_driver_gets_its_serializers_in_time(one_node, case):
-    subprocess.run([sys.executable, "-c", NEW_DRIVER, ray.get_runtime_context().gcs_address, case], check=True)
+def test_a_run_survives_without_any_private_function(one_node, start, monkeypatch, caplog):
+    """As after a release of Ray that has removed them all."""
+    monkeypatch.setattr(ray_private, "ray", SimpleNamespace(__version__="9.0"))
+    monkeypatch.setattr(ray_private, "_store", SimpleNamespace)
+    ray_private.hidden_workers.cache_clear()
+    try:
+        assert list(start(lambda: 7).result()) == [7]
+    finally:
+        ray_private.hidden_workers.cache_clear()
+    assert caplog.text.count("drained nodes") == 1

@@ -1,101 +1,157 @@
-"""A worker that imports Ray becomes an actor in its bundle. Its process stays what it was."""
+"""Every rank of a function is an ordinary Ray actor in its bundle, and Ray's tools understand it."""
 
 from __future__ import annotations
 
-import io
 import os
 import signal
 import subprocess
 import sys
 import time
 import zipfile
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
 import pytest
 import ray
 import torch.distributed as dist
-from harness import journal_lines
+from harness import eventually, nothing_is_left
 
 import raylaunch
-from raylaunch import ray_private
-from raylaunch.rank.worker_actor import MARK
+from raylaunch.protocol.paths import log_root
+
+
+def actors_of(run) -> dict[int, str]:
+    """Return the names of a run's living workers by pid, from the table that `ray list actors` shows."""
+    actors = ray._private.state.actors().values()
+    return {one["Pid"]: one["Name"] for one in actors if one["State"] == "ALIVE" and one["Name"].startswith(run.id)}
 
 
 @pytest.mark.matrix
-def test_importing_ray_makes_a_rank_an_actor(one_node, start):
-    """Rank 0 imports it on the main thread, rank 1 on many other threads at once."""
-
-    def process():
-        status = Path("/proc/self/status").read_text().splitlines()
-        # Signals 1 to 16. On Python 3.13, Ray imports readline, which handles SIGWINCH.
-        signals = [line[-4:] for line in status if line.startswith(("SigBlk", "SigCgt"))]
-        files = [os.readlink(f"/proc/self/fd/{number}") for number in (1, 2)]
-        variables = [os.environ[name] for name in ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")]
-        paths = [path for path in sys.path if "thirdparty_files" not in path]  # which any import of Ray adds
-        return signals, files, variables, psutil.Process().cmdline(), os.nice(0), sys.stdout, sys.argv, paths[:2]
-
-    def use_ray(seconds):
-        time.sleep(seconds)  # so that some imports begin during the handover
-        import ray
-
-        return ray.get(ray.put(True))
+def test_ranks_and_spares_are_actors(one_node, start, gate, capfd):
+    """Rank 1 is killed, and the spares take over."""
+    end = gate("end")
 
     def train():
-        assert "ray" not in sys.modules
-        sys.path.insert(0, "vendor")
-        sys.stdout = io.TextIOWrapper(sys.stdout.detach())
-        before = process()
-        if dist.get_rank() == 1:
-            with ThreadPoolExecutor(15) as pool:
-                assert all(pool.map(use_ray, [tenths / 10 for tenths in range(15)]))
-        import ray.dag
-
-        assert process() == before
         context = ray.get_runtime_context()
         assert ray.util.get_current_placement_group().bundle_count == 2
+        assert ("torch._dynamo" in sys.modules) == (raylaunch.get_context().generation == 2), "spares have time for it"
+        while not end.exists():
+            time.sleep(0.01)
         try:
             os.kill(os.getpid(), signal.SIGTERM)
             signal.pause()
         except SystemExit:
             assert signal.alarm(0) == 0, "Ray's handler would abort the process while it saves"
-            return context.get_job_id(), context.get_actor_id(), os.environ["RAY_DATA_SETTING"]
+            return os.getpid(), psutil.Process().parent().name(), context.get_job_id(), context.get_actor_id()
 
-    options = {"num_workers": 2, "spares": 0, "max_restarts": 0}
-    result = start(train, runtime_env={"env_vars": {"RAY_DATA_SETTING": "on"}}, **options).result()
-    jobs, actors, settings = zip(*result, strict=True)
-    assert set(jobs) == {ray.get_runtime_context().get_job_id()}
-    assert len(set(actors) - {None}) == 2
-    assert settings == ("on", "on")
+    run = start(train, num_workers=2, spares="auto", no_retry=(AssertionError,))
+    ranks = run.running(1, spares=2).members
+    names = actors_of(run)
+    for rank, member in ranks.items():
+        assert names.pop(member.process.pid).startswith(f"{run.id} rank {rank} of 2")
+        (log,) = Path(log_root()).parent.glob(f"worker-*-{member.process.pid}.out")
+        assert str(run.journal.parent / "generation_1" / str(rank) / "stdout.log") in log.read_text()
+    one_node.kill_worker(run, 1)
+    run.running(2)
+    end.touch()
+    result = run.result()
+    assert "SIGKILL" in result.recoveries[0].cause
+    for rank, (pid, parent, job, actor) in enumerate(result):
+        assert names[pid].startswith(f"{run.id} spare for rank {rank} of 2")
+        assert (parent, job) == ("raylet", ray.get_runtime_context().get_job_id())
+        assert actor
+    shown = "".join(capfd.readouterr())
+    assert "Worker PID" not in shown, "Ray's notices suggest wrong causes"
+    assert "stdout.log" not in shown, "the actors' logs stay off the console"
 
 
 @pytest.mark.matrix
-def test_spares_become_actors_before_they_are_needed(one_node, start, gate, capfd):
-    """Generation 2 has a spare from before the first import of Ray, generation 3 one from after it."""
-    go, imported = gate("go"), gate("imported")
+def test_variables_take_effect_and_secrets_stay_hidden(one_node, start):
+    """Python and numpy read these variables before any code of an actor runs."""
 
     def train():
-        generation = raylaunch.get_context().generation
-        assert ("ray" in sys.modules) == (generation > 1)
-        while not go.exists():
+        import threadpoolctl
+
+        threads = {pool["num_threads"] for pool in threadpoolctl.threadpool_info()}
+        return sys.flags.hash_randomization, threads, os.environ["KEY"], str(ray.get_runtime_context().runtime_env)
+
+    env = {"PYTHONHASHSEED": "0", "KEY": "secret"}
+    with raylaunch.Launcher(env=env, resources_per_worker={"CPU": 2}) as launcher:  # its actors take half of that
+        ((randomized, threads, key, shown),) = launcher.run(train)
+    assert (randomized, threads, key) == (0, {2}, "secret")
+    assert "secret" not in shown
+
+
+@pytest.mark.slow
+def test_numpy_has_one_thread_by_default(one_node, start):
+    def train():
+        import threadpoolctl
+
+        return {pool["num_threads"] for pool in threadpoolctl.threadpool_info()}
+
+    assert list(start(train).result()) == [{1}]
+
+
+@pytest.fixture(scope="module")
+def gpu_node(clusters):
+    """A node with four fake GPUs."""
+    yield clusters.take({"nodes": 1, "cpus": 4, "gpus": 4})
+    clusters.give_back()
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        pytest.param({"spares": "auto"}, [[0], [1]], marks=pytest.mark.matrix),
+        pytest.param({"spares": 0, "workers_per_node": 2}, [[0], [1]], marks=pytest.mark.slow),
+        pytest.param({"spares": "auto", "workers_per_node": 2}, [[], []], marks=pytest.mark.slow),
+        pytest.param(
+            {"spares": 0, "resources_per_worker": {"GPU": 2}, "virtual_local_rank": True},
+            [[0, 1], [2, 3]],
+            marks=pytest.mark.slow,
+        ),
+        pytest.param({"spares": "auto", "resources_per_worker": {"GPU": 0.5}}, [[0], [0]], marks=pytest.mark.slow),
+    ],
+    ids=["one each", "whole nodes", "whole nodes with spares", "two each", "shared"],
+)
+def test_ray_names_the_ranks_gpus(gpu_node, start, gate, options, expected):
+    """Also after a recovery. Ray never names a GPU other than the one that torch would use."""
+    end = gate("end")
+
+    def train():
+        ids = ray.get_gpu_ids()
+        visible = os.environ["CUDA_VISIBLE_DEVICES"].split(",")
+        assert not ids or visible[raylaunch.get_context().local_rank] == str(min(ids))
+        while not end.exists():
             time.sleep(0.01)
-        import ray
+        return sorted(ids)
 
-        assert ray.get_runtime_context().get_actor_id()
-        imported.touch()
-        while generation < 3:
-            time.sleep(1)
+    run = start(train, num_workers=2, use_gpu=True, backend="gloo", no_retry=(AssertionError,), **options)
+    run.running(1, spares=2 if options["spares"] else 0)
+    gpu_node.kill_worker(run, 0)
+    run.running(2)
+    end.touch()
+    assert list(run.result()) == expected
 
-    run = start(train, num_workers=1, spares=1, no_retry=(AssertionError,))
-    run.running(1, spares=1)
-    go.touch()
-    run.wait_until(imported.exists, "the import")
-    for generation in (1, 2):
-        run.running(generation, spares=1)
-        one_node.kill_worker(run, 0)
-    assert ["SIGKILL" in one.cause for one in run.result().recoveries] == [True, True]
-    assert "Worker PID" not in "".join(capfd.readouterr()), "Ray's notices suggest wrong causes"
+
+@pytest.mark.slow
+def test_ray_kill_is_a_failure_like_any_other(one_node, start):
+    def train():
+        if raylaunch.get_context().generation == 1 and dist.get_rank() == 1:
+            ray.kill(ray.get_runtime_context().current_actor)
+            signal.pause()
+        dist.barrier()
+
+    result = start(train, num_workers=2).result()
+    assert result.restarts == 1
+    assert result.recoveries[0].cause.startswith("rank 1")
+
+
+@pytest.mark.slow
+def test_actors_that_are_still_starting_are_ended(one_node, tmp_path):
+    with raylaunch.Launcher(num_workers=4, name="brief", log_dir=tmp_path):
+        eventually(lambda: "brief" in str(ray.util.list_named_actors(True)).replace(":brief:", ""), "an actor")
+    nothing_is_left(tmp_path)
 
 
 @pytest.mark.slow
@@ -115,109 +171,7 @@ assert raylaunch.run(lambda: logging.getLogger().level, spares=0)[0] == logging.
 
 
 @pytest.mark.slow
-def test_tasks_of_all_ranks_have_one_environment(one_node, start, tmp_path):
-    """Otherwise they couldn't share Ray's processes. It has the user's variables."""
-    (tmp_path / "sitecustomize.py").write_text("import sys; sys.customized = True")
-
-    def train():
-        assert ray.get_runtime_context().get_actor_id()
-        task = ray.remote(num_cpus=0)(lambda: sys.customized and ray.get_runtime_context().runtime_env["env_vars"])
-        return ray.get([task.remote(), task.options(runtime_env={"env_vars": {"OWN": "1"}}).remote()])
-
-    runtime_env = {"env_vars": {"PYTHONPATH": str(tmp_path)}}
-    one, other = start(train, num_workers=2, spares=0, runtime_env=runtime_env, max_restarts=0).result()
-    assert one == other == [one[0], {**one[0], "OWN": "1"}]
-
-
-@pytest.fixture
-def preload_with(tmp_path, monkeypatch):
-    """Return a function that returns `preload` with a module of this code, which can disturb the handover."""
-
-    def preload_with(code):
-        (tmp_path / "disturbs.py").write_text(f"import os\nfrom raylaunch import ray_private\n{code}")
-        monkeypatch.syspath_prepend(tmp_path)
-        return ("torch", "disturbs")
-
-    return preload_with
-
-
-def rays_processes():
-    """Return the states of the processes that Ray has started for workers' actors, and that haven't registered."""
-    found = psutil.process_iter(["cmdline", "status", "ppid"])
-    ours = {child.pid for child in psutil.Process().children()}  # the raylets
-    return [one.info["status"] for one in found if one.info["ppid"] in ours and MARK in str(one.info["cmdline"])]
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("one_node")
-@pytest.mark.parametrize("why", ["untested release", "no handover"])
-def test_otherwise_a_rank_connects_as_a_driver(start, monkeypatch, caplog, preload_with, why):
-    def train(data):
-        return ray.get(data), ray.get_runtime_context().get_actor_id()
-
-    preload = ("torch",)
-    if why == "untested release":
-        monkeypatch.setattr(ray_private, "HANDOVER_RELEASES", ())
-    else:
-        preload = preload_with("ray_private.worker_arguments = lambda *_: []")
-    run = start(train, args=(ray.put(7),), preload=preload, spares=0, max_restarts=0)
-    assert list(run.result()) == [(7, None)]
-    notes = "".join(line.get("note", "") for line in journal_lines(run.journal))
-    assert ray.__version__ in notes if why == "untested release" else "actor" in caplog.text
-
-
-@pytest.mark.slow
-def test_only_rays_process_has_a_time_limit(one_node, start, preload_with):
-    """The registration includes the job's setup hook, which may take long."""
-    preload = preload_with("""
-import time
-from raylaunch.rank import worker_actor
-
-def register(arguments, register=ray_private.register_worker):
-    time.sleep(worker_actor.ACTOR_SECONDS)
-    register(arguments)
-
-worker_actor.ACTOR_SECONDS, ray_private.register_worker = 5, register
-""")
-    assert start(lambda: ray.get_runtime_context().get_actor_id(), preload=preload, spares=0).result()[0]
-
-
-@pytest.mark.slow
-@pytest.mark.matrix
-def test_rays_python_may_have_options():
-    """With this variable, Ray adds -s to the command line of its workers."""
-    program = """
-import ray, raylaunch
-ray.init("local", num_cpus=1, include_dashboard=False)
-assert raylaunch.run(lambda: ray.get_runtime_context().get_actor_id(), spares=0)[0]
-"""
-    subprocess.run([sys.executable, "-c", program], env={**os.environ, "PYTHONNOUSERSITE": "1"}, check=True)
-
-
-@pytest.mark.slow
-def test_a_worker_that_misses_rays_process_gets_another(one_node, start, preload_with):
-    """It may get no CPU time until that process has become the actor."""
-    preload = preload_with("""
-missed = []
-
-def arguments(command, mark, arguments=ray_private.worker_arguments):
-    found = arguments(command, mark)
-    missed.extend([found] if found else [])
-    return [] if found in missed[:1] else found
-
-ray_private.worker_arguments = arguments
-""")
-
-    def train():
-        return ray.get_runtime_context().get_actor_id(), len(set(map(tuple, sys.modules["disturbs"].missed)))
-
-    ((actor, processes),) = start(train, preload=preload, spares=0, max_restarts=0).result()
-    assert actor
-    assert processes == 2
-
-
-@pytest.mark.slow
-def test_ranks_with_pip_packages_are_forked_actors(one_node, start, tmp_path):
+def test_ranks_with_pip_packages_are_actors(one_node, start, tmp_path):
     wheel = tmp_path / "extra-1-py3-none-any.whl"
     with zipfile.ZipFile(wheel, "w") as files:
         files.writestr("extra.py", "")
@@ -254,43 +208,3 @@ def test_ray_data_feeds_every_generation(one_node, start):
     result = start(train, args=(ray.data.range(100),), num_workers=2, max_restarts=1).result()
     assert result.restarts == 1
     assert sorted(result[0] + result[1]) == list(range(100))
-
-
-@pytest.mark.slow
-def test_ray_works_at_once_on_drained_nodes(one_node, start, gate):
-    """Ray starts no actor there, and a rank that saves has no time to wait for one."""
-    node, drained = one_node.add_node(resources={"spot": 1}), gate("drained")
-
-    def train():
-        sys.modules["raylaunch.rank.worker_actor"].ACTOR_SECONDS = 3600
-        while not drained.exists():
-            time.sleep(0.01)
-        import ray
-
-        return ray.get(ray.put(7))
-
-    run = start(train, resources_per_worker={"spot": 1}, spares=0)
-    run.running()
-    one_node.drain_node(node, seconds=600)
-    drained.touch()
-    assert list(run.result()) == [7]
-    one_node.kill_node(node)
-
-
-@pytest.mark.slow
-def test_a_death_during_the_handover_is_noticed(one_node, start, tmp_path, preload_with):
-    """The first worker dies when it has stopped Ray's process. Ray itself would wait 60 s for the registration."""
-    died = tmp_path / "died"
-    preload = preload_with(f"""
-def register(arguments, register=ray_private.register_worker):
-    if not os.path.exists("{died}"):
-        os.mkdir("{died}")
-        os.kill(os.getpid(), 9)
-    register(arguments)
-
-ray_private.register_worker = register
-""")
-    (actor,) = start(lambda: ray.get_runtime_context().get_actor_id(), preload=preload).result()
-    assert actor
-    assert time.time() - died.stat().st_mtime < 30
-    assert psutil.STATUS_STOPPED not in rays_processes()

@@ -1,4 +1,4 @@
-"""Functions in forked processes: their values, errors and endings. All runs here are those of one launcher."""
+"""The values, errors and endings of functions, in actors and in forks. Each kind has one launcher for all runs."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ def logs(tmp_path_factory):
     return tmp_path_factory.mktemp("runs")
 
 
-@pytest.fixture(scope="module")
-def launcher(one_node, logs):
+@pytest.fixture(scope="module", params=["actor", "process"])
+def launcher(request, one_node, logs):
     """A launcher of two ranks."""
-    with raylaunch.Launcher(num_workers=2, log_dir=str(logs)) as launcher:
+    with raylaunch.Launcher(num_workers=2, log_dir=str(logs), isolation=request.param) as launcher:
         yield launcher
     nothing_is_left(logs)
 
@@ -46,16 +46,15 @@ def test_values_and_context_belong_to_each_rank(launcher):
     def train(greeting, *, name):
         context = raylaunch.get_context()
         assert context.is_current()
-        return greeting + name, total(), context, os.getpid(), os.getppid(), torch.ones(3)
+        return greeting + name, total(), context, os.getpid(), torch.ones(3)
 
     result = launcher.run(train, args=("hello ",), kwargs={"name": "you"})
-    for rank, (text, ranks, context, pid, _, tensor) in enumerate(result):
+    for rank, (text, ranks, context, pid, tensor) in enumerate(result):
         assert (text, ranks, tensor.tolist()) == ("hello you", 2, [1.0] * 3)
         assert (context.rank, context.world_size) == (rank, 2)
         assert (context.run_id, context.generation) == (result.run_id, result.generation)
         assert (context.device, context.max_restarts) == ("cpu", 3)
         assert pid != os.getpid()
-    assert len({forkserver for *_, forkserver, _ in result}) == 1  # one import for both
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="becomes another user")
