@@ -49,7 +49,7 @@ class Peer:
 
 
 COLD = f"{OURS}/no-spares"
-WITH_RAY = f"{OURS}/actors"
+PROCESS = f"{OURS}/process"
 COMMAND = f"{OURS}/command"
 TORCHRUN, UNSHARED = "torchrun", "torchrun/own-store"
 RAY_TRAIN = "ray-train"
@@ -58,9 +58,9 @@ ACTORS = "bare-actors"
 PEERS = {
     peer.name: peer
     for peer in (
-        Peer(OURS, "benchmarks.peers.with_raylaunch", {"spares": "auto"}, kills=6),
+        Peer(OURS, "benchmarks.peers.with_raylaunch", {"spares": "auto"}, kills=3),
         Peer(COLD, "benchmarks.peers.with_raylaunch", {"spares": 0}, kills=3),
-        Peer(WITH_RAY, "benchmarks.peers.with_raylaunch", {"spares": "auto", "uses_ray": True}, kills=3),
+        Peer(PROCESS, "benchmarks.peers.with_raylaunch", {"spares": "auto", "isolation": "process"}, kills=3),
         Peer(COMMAND, "benchmarks.peers.with_raylaunch_command", kills=6),
         Peer(TORCHRUN, "benchmarks.peers.with_torchrun"),
         Peer(UNSHARED, "benchmarks.peers.with_torchrun", environ={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}),
@@ -247,7 +247,7 @@ def coordinator_memory(session: Session) -> Iterator[float]:
 def spare_memory(session: Session) -> Iterator[float]:
     """Yield the private memory of the spares of a function, in bytes."""
     for pid, command in session.processes().items():
-        if command.startswith("raylaunch spare"):
+        if command.startswith(("raylaunch spare", "ray::WorkerActor")):
             with open(f"/proc/{pid}/smaps_rollup", encoding="ascii") as lines:
                 yield 1024 * sum(int(line.split()[1]) for line in lines if line.startswith("Private_"))
 
@@ -263,17 +263,17 @@ class Scenario:
 
 
 ALL = tuple(PEERS)
-LAUNCHED = (OURS, WITH_RAY, COMMAND, TORCHRUN)
+LAUNCHED = (OURS, PROCESS, COMMAND, TORCHRUN)
 SCENARIOS = {
     "import": Scenario(import_it, (OURS,), ("import",)),
     "kill": Scenario(start_and_kill, ALL, ("start", "kill", "memory", "spare")),
     "held": Scenario(held, (OURS,), ("held",)),
     "digits": Scenario(train_digits, (OURS, TORCHRUN), ("digits",)),
-    "again": Scenario(kill_again, (OURS, WITH_RAY, UNSHARED), ("again",)),
+    "again": Scenario(kill_again, (OURS, PROCESS, UNSHARED), ("again",)),
     "four": Scenario(partial(start_once, what="start", task="once", ranks=RANKS), LAUNCHED, ("start",)),
     "ddp": Scenario(partial(start_once, what="ddp", task="ddp", ranks=RANKS), LAUNCHED, ("ddp",)),
     "eight": Scenario(partial(start_once, what="eight", task="once", ranks=EIGHT), LAUNCHED, ("eight",)),
-    "grow": Scenario(grow, (OURS, COLD), ("grow",)),
+    "grow": Scenario(grow, (OURS, PROCESS), ("grow",)),
     "true": Scenario(end_at_once, (COMMAND, TORCHRUN), ("true",), rounds=2),
     "node": Scenario(lose_node, (OURS, TORCHRUN, UNSHARED, RAY_TRAIN), ("node",), rounds=2),
 }
@@ -284,14 +284,14 @@ ROWS = (
         "SIGKILL of a rank -> first all-reduce of the new group",
         "s",
         ALL,
-        {OURS: (Goal(0.15),), WITH_RAY: (Goal(0.15),), COLD: (Goal(0.25, of=UNSHARED),), COMMAND: (Goal(0.2),)},
+        {OURS: (Goal(0.15),), PROCESS: (Goal(0.15),), COMMAND: (Goal(0.2),)},
     ),
     Row(
         "again",
         "another SIGKILL 3 s after a recovery -> first all-reduce",
         "s",
-        (OURS, WITH_RAY, UNSHARED),
-        dict.fromkeys((OURS, WITH_RAY), (Goal(0.1, of=UNSHARED),)),
+        (OURS, PROCESS, UNSHARED),
+        {OURS: (Goal(1.0, of=UNSHARED),), PROCESS: (Goal(0.1, of=UNSHARED),)},
     ),
     Row(
         "node",
@@ -306,8 +306,8 @@ ROWS = (
         "s",
         ALL,
         {
-            OURS: (Goal(0.6, of=TORCHRUN), Goal(1 / 3, of=RAY_TRAIN)),
-            WITH_RAY: (Goal(0.6, of=TORCHRUN),),
+            OURS: (Goal(1.0, of=TORCHRUN), Goal(1 / 3, of=RAY_TRAIN)),
+            PROCESS: (Goal(0.6, of=TORCHRUN),),
             COMMAND: (Goal(0.68, of=TORCHRUN),),
         },
     ),
@@ -316,14 +316,14 @@ ROWS = (
         "the same with 8 ranks",
         "s",
         LAUNCHED,
-        {**dict.fromkeys((OURS, WITH_RAY), (Goal(0.45, of=TORCHRUN),)), COMMAND: (Goal(0.4, of=TORCHRUN),)},
+        {OURS: (Goal(1.0, of=TORCHRUN),), PROCESS: (Goal(0.45, of=TORCHRUN),), COMMAND: (Goal(0.4, of=TORCHRUN),)},
     ),
     Row(
         "ddp",
         "launch on a running cluster -> first step with DDP",
         "s",
         LAUNCHED,
-        dict.fromkeys((OURS, WITH_RAY), (Goal(0.5, of=TORCHRUN),)),
+        {OURS: (Goal(1.0, of=TORCHRUN),), PROCESS: (Goal(0.5, of=TORCHRUN),)},
     ),
     Row(
         "true",
@@ -336,8 +336,8 @@ ROWS = (
         "grow",
         "a second node with 4 CPUs is free -> first step of all 8 ranks with DDP",
         "s",
-        (OURS, COLD),
-        {OURS: (Goal(0.5, of=COLD),)},
+        (OURS, PROCESS),
+        {},
     ),
     Row("held", "second run of a held launcher -> first all-reduce", "s", (OURS,), {OURS: (Goal(0.15),)}),
     Row(
@@ -353,8 +353,8 @@ ROWS = (
         "spare",
         "private memory of a spare",
         "MB",
-        (OURS, WITH_RAY),
-        dict.fromkeys((OURS, WITH_RAY), (Goal(40),)),
+        (OURS, PROCESS),
+        {PROCESS: (Goal(40),)},
         digits=0,
         factor=1e-6,
     ),

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 BEGIN, END = "<!-- written by a program: begin -->\n", "<!-- written by a program: end -->\n"
 #: The peer whose median is the basis for comparisons.
 OURS = "raylaunch"
-HEADER = ("what", "launcher", "done", "median", "middle half", "worst", "to raylaunch", "must reach")
+HEADER = ("what", "launcher", "done", "median", "middle half", "worst", "to raylaunch", "expected")
 
 
 @dataclass(frozen=True)

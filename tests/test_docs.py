@@ -240,6 +240,7 @@ def test_every_option_of_the_command_is_documented() -> None:
     from raylaunch.torchrun.options import RAY, TORCH_OPTIONS, WITHOUT_EFFECT
 
     kept = rows(DOCS / "torchrun.md", "## Options")
+    del kept["--print-completion"]  # an action of the parser, like --help
     assert list(kept) == [option.name for option in TORCH_OPTIONS]
     assert [name for name, (fate, what) in kept.items() if not fate or not what] == []
     without = [name for name, (fate, _) in kept.items() if fate == "without effect"]

@@ -1,4 +1,4 @@
-"""raylaunch: `raylaunch.run`, or runs of a held `raylaunch.Launcher`. Options: `spares`, `held`, `uses_ray`, `grow`."""
+"""raylaunch: `raylaunch.run`, or runs of a held `Launcher`. Options: `spares`, `held`, `isolation`, `grow`."""
 
 from __future__ import annotations
 
@@ -33,12 +33,11 @@ def main(folder: str) -> Any:
         watch.start()
         if "grow" in order.options:
             occupy_a_node(order)
-        task = TASKS[order.task]
-        uses_ray = "uses_ray" in order.options
         order.tell("called", time.monotonic())
         return raylaunch.run(
-            (lambda reference: task(ray.get(reference))) if uses_ray else task,
-            args=(ray.put(folder) if uses_ray else folder,),
+            TASKS[order.task],
+            args=(folder,),
+            isolation=order.options.get("isolation", "actor"),
             num_workers=order.workers if order.workers[0] < order.workers[1] else order.workers[1],
             max_restarts=order.restarts,
             spares=spares,

@@ -43,8 +43,8 @@ TOGETHER_SECONDS = 0.05
 
 
 #: The raylet reaps an actor at once, and Linux before 6.15 then forgets its exit status. Exits and crashes leave an
-#: exit record, so a signal remains.
-NO_STATUS = "probably by SIGKILL, as from the kernel's OOM killer; Linux before 6.15 doesn't tell an actor's signal"
+#: exit record, so a process without one was almost certainly killed by SIGKILL.
+NO_STATUS = Ending(EndKind.SIGNALED, signal=int(signal.SIGKILL), message="presumably: its exit status is unknown")
 
 
 class Deaths:
@@ -180,7 +180,7 @@ class Deaths:
                 output = printed(self._directory, worker_log(worker))
                 message = f"its process exited unexpectedly with code {code}"
                 ending = Ending(EndKind.KILLED, message=message, traceback=output)
-        ending = ending or Ending(EndKind.KILLED, message=NO_STATUS)
+        ending = ending or NO_STATUS
         self._unreported.discard(worker)
         self._lost(worker, ending, worker in self._killed or ending.message == REPLACED)
         self._killed.discard(worker)

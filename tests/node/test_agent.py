@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -105,3 +107,24 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
 
     asyncio.run(story())
     assert [event.ending.signal for event in agent.emitted] == [9]
+
+
+@pytest.mark.parametrize("kernel_keeps_status", [True, False])
+def test_the_death_of_a_reaped_process_has_a_cause(agent, python, tmp_path, monkeypatch, kernel_keeps_status):
+    """The raylet reaps an actor before the agent looks. Linux keeps the exit status since 6.15."""
+    if not kernel_keeps_status:
+        monkeypatch.setattr("raylaunch.protocol.linux._PIDFD_GET_INFO", 0xC040FFFF)
+    process, endings = python("input()"), []
+
+    async def story() -> None:
+        watched = deaths.Deaths("token", str(tmp_path), None, (), lambda _, ending, __: endings.append(ending))
+        watched.watch(1, Process(process.pid, start_time(process.pid)))
+        process.kill()
+        process.wait()
+        watched._note(1)
+        await watched._background.finish(60)
+
+    asyncio.run(story())
+    assert [(ending.kind, ending.signal) for ending in endings] == [(EndKind.SIGNALED, 9)]
+    is_new = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (6, 15)
+    assert (endings[0] is deaths.NO_STATUS) == (not (kernel_keeps_status and is_new))

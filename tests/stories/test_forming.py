@@ -63,7 +63,7 @@ def test_a_death_before_joining_is_one_recovery(one_node, start, gate):
     result = start(returns_generation, args=(Trap(die, gate("x")),), num_workers=2).result()
     assert list(result) == [2, 2]
     assert "rank 1" in result.recoveries[0].cause
-    assert "killed by SIGKILL while forming" in result.recoveries[0].cause
+    assert re.search("killed by SIGKILL.* while forming", result.recoveries[0].cause)
 
 
 def test_a_death_while_peers_join_is_one_recovery(one_node, start, gate):
