@@ -30,7 +30,7 @@ logger = logging.getLogger("raylaunch")
 
 #: How long to wait for the launcher's exit code after the end of its run, in seconds.
 NOTE_SECONDS = 15.0
-#: Maximum size of the result that is stored for other launchers, in bytes. Ray's control store keeps it in memory.
+#: Maximum size of the result that is stored for other launchers, in bytes. Ray's GCS keeps it in memory.
 OUTCOME_BYTES = 10_000_000
 #: After calls to the coordinator have failed for this many seconds, the run is over. Ray 2.60 restarts it in 1.7 s.
 RESTART_SECONDS = 5.0
@@ -105,7 +105,7 @@ def last_end(run_id: str) -> End | None:
 def follow(run_id: str, before: End | None) -> int | None:
     """Wait until the run is over. Return its launcher's exit code, or None if the launcher was killed.
 
-    `before`: what `last_end` returned while the run was going on.
+    `before`: the value of `last_end` while the run was in progress.
     """
     while True:
         try:
@@ -118,7 +118,7 @@ def follow(run_id: str, before: End | None) -> int | None:
                 break
     until = time.monotonic() + NOTE_SECONDS
     while (end := last_end(run_id)) == before and time.monotonic() < until:
-        time.sleep(0.1)  # Ray doesn't notify about changes of a key
+        time.sleep(0.1)  # Ray has no notification for changes of a key
     if end is None or end == before:
         return None
     _TAKEN_PART.add(end)

@@ -16,7 +16,7 @@ from raylaunch import ray_private
 from raylaunch.driver.admission import admitted
 from raylaunch.errors import ConfigError
 
-#: How long the cluster's head may take to accept a TCP connection, in seconds.
+#: Timeout for a TCP connection to the cluster's head, in seconds.
 KNOCK_SECONDS = 5.0
 #: Options that keep Ray quiet: the launcher itself shows the ranks' output and reports what happens.
 _QUIET: Mapping[str, Any] = {"log_to_driver": False, "logging_level": logging.WARNING}

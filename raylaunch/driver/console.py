@@ -1,4 +1,4 @@
-"""Shows the output of forked ranks on the driver's console.
+"""Shows the ranks' output on the driver's console.
 
 Ray's log forwarding isn't used, because it adds prefixes and drops repeated lines (2.60).
 """
@@ -90,7 +90,7 @@ class Console:
     def _write_activity(self, status: RunStatus) -> None:
         if status.state is not self._activity:
             self._activity, self._since = status.state, time.strftime("%H:%M:%S")
-        # Every run waits at first. A healthy one starts before it has told the user anything.
+        # Every run waits at first. A healthy one starts before it has logged any message.
         waits = status.state in (Activity.WAITING, Activity.RE_FORMING) and bool(status.messages)
         self._show_line(f"raylaunch: {status.state.value} since {self._since}" if waits else "")
 

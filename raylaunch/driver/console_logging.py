@@ -86,4 +86,4 @@ def announce(kind: str, run_id: str) -> None:
     """Write the first message of a run, before it connects to Ray. `kind`: "run" or "launcher"."""
     show_messages()
     logging.getLogger("raylaunch").info("%s %s: see `raylaunch status %s`", kind, run_id, run_id)
-    flush_messages()  # messages that aren't logged come later
+    flush_messages()  # keep it ahead of output that bypasses logging

@@ -27,7 +27,7 @@ from raylaunch.node.ray_errors import ending_from
 
 logger = logging.getLogger("raylaunch")
 
-#: How long the coordinator may be unavailable before the run fails, in seconds. Ray restarts it in 1.7.
+#: How long the coordinator may be unavailable before the run fails, in seconds. Ray restarts it in 1.7 s.
 COORDINATOR_SECONDS = 60.0
 #: A coordinator that doesn't answer for this long is killed, in seconds. Ray restarts it.
 ANSWER_SECONDS = 15.0
@@ -117,7 +117,7 @@ class CoordinatorLink:
                 self._snapshot = seq, state
 
     async def _restore(self, has: int, first: int) -> None:
-        """Send a coordinator that has `has` events all others before the event `first`."""
+        """Bring a restarted coordinator up to date: replay the events after number `has` and before `first`."""
         known, state = self._snapshot
         if has < known:
             await self._actor.restore.remote(known, state)

@@ -97,7 +97,7 @@ class Executor:
         self.prestarted.set()
 
     def prestart(self, survey: placement.Survey) -> None:
-        """Keep agents on the nodes that the run waits for, so that they import torch meanwhile. See ADR 17."""
+        """Start agents, with their forkservers if any, on the nodes that the run is waiting for. See ADR 17."""
         if not ray.is_initialized():  # otherwise Ray 2.60 would start a new session
             return
         awaited = frozenset() if survey.others_waiting else survey.needed - self._ever_used
@@ -112,7 +112,7 @@ class Executor:
     # -- commands ----------------------------------------------------------------------------------------------------
 
     def begin(self, run: RunConfig) -> None:
-        """Take a new run. The agents get it while the coordinator decides."""
+        """Begin a run. Its config is sent to the agents while the coordinator decides."""
         self.run, self.at_once = run, False
         self._nodes.send_run(run)
 
@@ -326,7 +326,7 @@ class Executor:
     # -- the end -----------------------------------------------------------------------------------------------------
 
     async def end(self) -> None:
-        """End everything of the run on all nodes, within a time limit."""
+        """End the run's processes on all nodes and remove its placement groups, with a timeout."""
         for task in self._waiting.values():
             task.cancel()
         self._first_survey.cancel()

@@ -28,7 +28,7 @@ SETTLE_SECONDS = 3.0
 AGAIN_SECONDS = 0.5
 #: How often to check where the run's bundles are placed, in seconds. Ray only notifies their owner.
 POLL_INTERVAL = 0.25
-#: How long the thread that does this may take to end, in seconds.
+#: Timeout for joining the polling thread, in seconds.
 END_SECONDS = 10.0
 
 

@@ -98,7 +98,7 @@ class DriverLoop:
         self._released = False  # no further run starts
         self._phase = Phase.NEW
         self._error: BaseException | None = None
-        #: Between the driver's threads and the end of the loop. Signal handlers take it, too.
+        #: Guards `_closed`. Reentrant, because signal handlers acquire it too.
         self._closing = threading.RLock()
         self._closed = False
         self._done = threading.Event()
@@ -123,11 +123,11 @@ class DriverLoop:
             self._fail_all()
 
     def stop(self, run: Run, reason: str) -> None:
-        """Stop a run in an orderly way. A second call ends it at once."""
+        """Stop a run gracefully. A second call ends it at once."""
         self._soon(self._post_stop, run, reason)
 
     def announce_preemption(self) -> None:
-        """Tell the ranks to save, because all nodes of the run are about to end."""
+        """Request a checkpoint, because all nodes of the run are about to end."""
         self._soon(self._post_preemption, "SIGUSR1 in the driver")
 
     def release(self, reason: str) -> None:
@@ -262,7 +262,7 @@ class DriverLoop:
             self._executor.start()
             await self._wakeup.wait()  # until a run is requested, which must be the first event
             await self._link.decide([])  # waits until the coordinator has started
-            # The run's time limits begin when the coordinator has started, which may take long.
+            # The run's timeouts begin when the coordinator has started, which may take long.
             self._inbox = [replace(event, at=time.monotonic()) for event in self._inbox]
             self._background.start(self._survey())
             self._background.start(self._listen_for_silence())
@@ -368,7 +368,7 @@ class DriverLoop:
             began = time.monotonic()
             try:
                 seen = await self._loop.run_in_executor(None, placement.survey, self._spec)
-            except Exception as error:  # Ray's control store is being restarted
+            except Exception as error:  # Ray's GCS is being restarted
                 logger.debug("can't read the state of the cluster: %r", error)
                 await asyncio.sleep(SURVEY_SECONDS)
                 continue

@@ -35,9 +35,9 @@ logger = logging.getLogger("raylaunch")
 
 #: Ask an agent which batch it has applied if one stays unacknowledged for this many seconds.
 ACK_SECONDS = 5.0
-#: How long it may take to answer, in seconds. After a cut of 10 s, TCP delivers what was sent meanwhile 3 s later.
+#: Timeout for its reply, in seconds. After a 10 s network partition, TCP takes another 3 s to retransmit.
 ANSWER_SECONDS = 15.0
-#: How long to wait before the next call to an agent that can't be reached, in seconds.
+#: Retry interval for calls to an unreachable agent, in seconds.
 RETRY_SECONDS = 0.2
 #: At the end of a run: how long processes may take to end after SIGKILL, and how long an agent may take to answer.
 END_SECONDS = 3.0
@@ -59,12 +59,12 @@ class NodeLink:
     run: RunConfig | None = None
     #: The number of the last batch.
     sent: int = 0
-    #: Unacknowledged batches by number, with the run if it was new, and since when they wait.
+    #: Unacknowledged batches by number, each with the run if it was new, and when the wait for them began.
     unacknowledged: dict[int, tuple[CommandBatch, RunConfig | None]] = field(default_factory=dict)
     open_since: float = 0.0
     #: The number of the agent's last event.
     received: int = 0
-    #: Whether the agent has been called: the first call brings the first batches.
+    #: Whether the agent has been called: the first call carries the first batches.
     called: bool = False
     #: Whether the agent has answered before. Otherwise it may still be starting.
     started: bool = False
@@ -176,7 +176,7 @@ class Nodes:
         self._endings.start(self._end(link, at_once=False))
 
     async def end(self, *, at_once: bool) -> None:
-        """End all agents, and what they have started, within a time limit."""
+        """End all agents and their processes, with a timeout."""
         links, self._links = list(self._links.values()), {}
         for link in links:
             self._endings.start(self._end(link, at_once=at_once))

@@ -146,7 +146,7 @@ class Survey:
 
 
 def survey(spec: RunSpec) -> Survey:
-    """Read the state of the cluster. Blocks for some milliseconds, or until Ray's control store answers."""
+    """Read the state of the cluster. Blocks for some milliseconds, or until Ray's GCS answers."""
     nodes = _ask(ray.nodes)
     living = [node for node in nodes if node["Alive"]]
     usable = [node for node in living if not _excluded(spec.exclude_nodes, node)]

@@ -296,7 +296,7 @@ def _log_generations() -> int:
 def _code_path() -> tuple[str, ...]:
     """Return the folders of sys.path outside the Python installation, such as the script's folder and PYTHONPATH.
 
-    The forkserver adds them to its own sys.path.
+    Workers and the forkserver append them to their sys.path.
     """
     installed = {sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")}
     paths = (os.path.abspath(path) for path in sys.path)

@@ -73,7 +73,7 @@ class StatusPublisher:
 
     async def _change_store(self, change: Callable[[Any], None], what: Any) -> None:
         async with self._storing:
-            with contextlib.suppress(Exception):  # Ray's control store is being restarted, or the session has ended
+            with contextlib.suppress(Exception):  # Ray's GCS is being restarted, or the session has ended
                 await asyncio.get_running_loop().run_in_executor(None, change, what)
 
     def begin(self, run: str) -> None:
@@ -121,7 +121,7 @@ class StatusPublisher:
                 status = replace(status, state=state, ranks=finish.world_size, costs=finish.costs)
             self._last = status
             self._show(status)
-            with contextlib.suppress(Exception):  # Ray's control store is being restarted, or the session has ended
+            with contextlib.suppress(Exception):  # Ray's GCS is being restarted, or the session has ended
                 set_gauges(status)
                 await asyncio.get_running_loop().run_in_executor(None, _put, status)
 
@@ -175,7 +175,7 @@ def _key(run: str) -> bytes:
 
 
 def end_key(run: str) -> bytes:
-    """Return the key of how a run's launcher ended. See `attach.py`."""
+    """Return the key of a run's `End`. See `attach.py`."""
     return f"raylaunch:{run}:end".encode()
 
 

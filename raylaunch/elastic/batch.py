@@ -1,4 +1,4 @@
-"""One rank's part of a batch: `split_batch`. Pure."""
+"""`split_batch`: one rank's part of a batch."""
 
 from __future__ import annotations
 

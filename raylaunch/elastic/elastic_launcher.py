@@ -53,7 +53,7 @@ class ElasticLauncher(RankInfo):
         master_port: without effect: it is a port that rank 0 has bound.
         max_restarts: how many failures a launch survives; -1 for any number.
         monitor_interval: without effect: failures are reported at once.
-        start_method: without effect: the ranks are forked from a clean process on their node.
+        start_method: without effect: each rank is a Ray actor.
         redirects: the streams of local ranks that are written only to files: '3', or '0:1,1:2'.
         tee: the streams that are written to files and to the console.
         log_dir: the folder for these files and for the run's journal.

@@ -28,7 +28,7 @@ WITHOUT_EFFECT = {
     "master_addr": "it is the address of rank 0's node",
     "master_port": "it is a port that rank 0 has bound",
     "monitor_interval": "failures are reported at once",
-    "start_method": "the ranks are forked from a clean process on their node",
+    "start_method": "each rank is a Ray actor",
 }
 #: The options of `raylaunch.run` that the launcher sets itself. `run_options` may contain all others.
 OWN_OPTIONS = (

@@ -31,7 +31,7 @@ from raylaunch.rank.worker_actor import WorkerActor
 
 
 class ActorWorker(NodeWorker):
-    """One worker. Its actor becomes the rank."""
+    """A worker whose actor becomes the rank."""
 
     def __init__(self, command: StartWorker, group: PlacementGroup, config: WorkerConfig) -> None:
         super().__init__(command.worker, config)
@@ -42,7 +42,7 @@ class ActorWorker(NodeWorker):
 
     async def start(self) -> Process | Ending:
         """See `NodeWorker`."""
-        self._actor = await self._in_thread(self._create)  # a name makes Ray 2.60 wait for its control store
+        self._actor = await self._in_thread(self._create)  # Ray 2.60 blocks on the GCS for a named actor
         if self._closed:
             self.close()
         self._process, devices = await self._actor.identify.remote()
@@ -87,7 +87,7 @@ class ActorWorker(NodeWorker):
         return value
 
     def close(self) -> None:
-        """See `NodeWorker`. The agent can kill only processes that it knows, so Ray ends one that is still starting."""
+        """See `NodeWorker`. An actor that is still starting has no known pid, so Ray has to kill it."""
         super().close()
         if self._actor is not None and not self._process.pid:
             ray.kill(self._actor)
@@ -109,7 +109,7 @@ class ActorWorker(NodeWorker):
     def _reply(self, reference: Any) -> asyncio.Future[Any]:
         """Return a future of a call's result. It raises `WorkerGoneError` if the process has died.
 
-        The kernel tells the agent how it died. Ray knows more only if its memory monitor has killed the process.
+        `Deaths` gets the exit status from the kernel. Ray's error adds information only for its own OOM kills.
         """
 
         async def wait() -> Any:
@@ -127,7 +127,7 @@ class ActorWorker(NodeWorker):
 
 
 def actor_name(run_id: str, command: StartWorker) -> str:
-    """Return what a worker was started as, such as `run-7 spare for rank 3 of 8 (worker 12)`.
+    """Return the actor's name, such as `run-7 spare for rank 3 of 8 (worker 12)`.
 
     Ray 2.60 can change neither the name nor the repr of an actor, so a promoted spare keeps its name.
     """

@@ -1,8 +1,9 @@
 """The node agent: one small actor on every node of a run, which starts, watches, stops and reports the node's workers.
 
-The driver sends it `CommandBatch`, and the agent reports the results (`driver_link.py`). It decides nothing about
-ranks and generations. If it ends, so do its workers: the forkserver ends its forks, and the reaper ends the rest.
-It imports neither torch nor the user's code.
+The driver sends it command batches, and the agent reports events (`driver_link.py`). It makes no decisions about ranks
+or generations, and imports neither torch nor the user's code.
+
+Its workers don't outlive it: the forkserver kills its forks, and the reaper kills actors and stray processes.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ from raylaunch.protocol.paths import log_root, rank_folder, remove_old_logs, run
 from raylaunch.protocol.versions import versions
 from raylaunch.protocol.worker_calls import own_process
 
-#: After this many seconds the user is told that a rank waits for an earlier process of its slot.
+#: Warn the user after a rank has waited this many seconds for its slot's previous process to exit.
 NOTICE_SECONDS = 5.0
 
 
@@ -66,7 +67,7 @@ class NodeAgent:
     """One node's agent. The driver calls all public methods remotely."""
 
     def __init__(self, config: WorkerConfig, node: str, incarnation: int) -> None:
-        #: Each agent of a node has a folder and a token of its own, so that none touches what another has started.
+        # Each incarnation has its own folder and token, so that it can't mistake another's processes for its own.
         tokens = [f"{config.token}.{number}" for number in range(1, incarnation)]
         self._earlier_folders = [run_folder_path(config.spec.run_id, token) for token in tokens]
         self._health_check = config.health_check
@@ -127,7 +128,7 @@ class NodeAgent:
         return await self._driver.next_report(received)
 
     async def result(self, worker: int) -> Any:
-        """Return `[reference]` to a rank's value, an `Ending` if it has failed, or None if the worker is gone."""
+        """Return a rank's value as `[ObjectRef]`, an `Ending` if it has failed, or None if the worker is gone."""
         if worker not in self._workers:
             return None
         try:
@@ -146,7 +147,7 @@ class NodeAgent:
         return await self._output.next(shown)
 
     async def end(self, seconds: float, *, at_once: bool) -> list[int]:
-        """End everything of the run on this node. Returns the pids of processes that don't end in this time.
+        """Kill all of the run's processes on this node. Returns the pids that are still alive after `seconds`.
 
         The processes of a command get `timeouts.stop` after SIGTERM, unless `at_once` is set.
         """
@@ -253,7 +254,7 @@ class NodeAgent:
         self._failed = {number: one for number, one in self._failed.items() if one[0] >= generation - 1}
         root = config.log_dir
         for number, assignment in command.assignments():
-            if number in self._workers:  # otherwise it has ended, which was reported
+            if number in self._workers:  # otherwise its exit has already been reported
                 self._background.start(self._run_rank(number, self._workers[number], assignment, run))
         self._background.start(asyncio.to_thread(remove_old_logs, root, run.run_id, generation, config.log_generations))
 
@@ -278,7 +279,7 @@ class NodeAgent:
         return self._emit(e.WorkerFailed(0.0, number, generation, ending))
 
     async def _free_slot(self, predecessors: Sequence[do.Process], waiting: str) -> Ending | None:
-        """Wait until the slot's earlier processes have ended. Returns why a rank can't start, or None.
+        """Wait for the slot's previous processes to exit. Returns an `Ending` on timeout, otherwise None.
 
         They may hold GPU memory for a while even after SIGKILL, and a new rank could run out of it.
         """
@@ -313,7 +314,7 @@ class NodeAgent:
             if number in self._workers and number not in self._deaths:  # its process may not have started yet
                 self._workers[number].close()
             elif number in self._workers and not self._config.calls_function:
-                # Don't wait for the end of the worker's store.
+                # Terminate the command now, without waiting for its store process to exit.
                 self._workers[number].stop(self._config.spec.timeouts.stop)
         self._background.start(self._deaths.kill(command.workers, ask=command.ask))
 
@@ -327,7 +328,7 @@ class NodeAgent:
         self._emit(e.WorkerLost(0.0, number, ending, killed=killed))
 
     def _call_failed(self, number: int, error: Exception) -> None:
-        """Handle a failed call to a worker. It may fail before the end of its process is noticed."""
+        """Handle a failed call to a worker. The failure may arrive before `Deaths` notices the exit."""
         ending = ending_from(error)
         watched = number in self._deaths
         if number in self._workers and not watched:
@@ -339,7 +340,7 @@ class NodeAgent:
     # -- heartbeats --------------------------------------------------------------------------------------------------
 
     async def _heartbeat(self, number: int) -> bool:
-        """Pass a worker's heartbeat on to the coordinator, and end the worker if it has been replaced."""
+        """Relay a worker's heartbeat to the coordinator, and kill the worker if it has been replaced."""
         if await self._relay.beat(number):
             self._deaths.end(number, REPLACED)
         return True
@@ -363,7 +364,7 @@ class NodeAgent:
 
 
 def _for_this_node(config: WorkerConfig, node: str, token: str) -> WorkerConfig:
-    """Create the agent's folder, and return this node's settings. A process can load them without importing Ray."""
+    """Create the agent's folder, and return this node's config, which can be unpickled without importing Ray."""
     home_env = config.home_env if config.home == (node, os.getuid()) else {}
     return replace(
         config,
@@ -393,7 +394,7 @@ def _start_forkserver(config: WorkerConfig) -> ForkserverSupervisor:
 
 
 def _end_with(raylet: do.Process) -> None:
-    """End this process when the raylet ends: Ray 2.60 doesn't do that for actors with asyncio. The reaper remains."""
+    """Exit when the raylet dies, which Ray 2.60's async actors don't do by themselves. The reaper cleans up."""
     with Watch(raylet) as watch:
         while not watch.wait(3600):
             pass

@@ -27,7 +27,7 @@ from raylaunch.protocol.worker_calls import ForkRequest
 
 
 class CommandWorker(ForkWorker):
-    """One worker."""
+    """A store process and a rank process."""
 
     def __init__(self, worker: int, config: WorkerConfig, sessions: RankSessions) -> None:
         super().__init__(worker, config)
@@ -102,6 +102,6 @@ class CommandWorker(ForkWorker):
             ending.add_done_callback(lambda _: self._rank_client.close())
 
     def _end_if_spare(self, _: object) -> None:
-        """End the worker if the rank's process has ended before the promotion."""
+        """Kill the store process if the rank process exits before it is promoted."""
         if self._session is None:
             end_process(self._process, 0.0)

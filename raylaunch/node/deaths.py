@@ -1,6 +1,6 @@
-"""Notices when a worker's process ends, finds out how it ended, and ends the processes that it has started.
+"""Detects the exit of a worker's process, determines the cause, and kills the processes that it leaves behind.
 
-A pidfd signals the end at once. How the process ended is in its exit record, or else in its exit status.
+A pidfd signals the exit immediately. The cause comes from the exit record, or else from the exit status.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from raylaunch.protocol.exit_record import (
 )
 from raylaunch.protocol.failure_report import watchdog_ending
 
-#: How long reading a dead process's log may take, in seconds.
+#: Timeout for reading a dead process's log, in seconds.
 EXPLAIN_SECONDS = 1.0
 #: How long a worker may take to report its error before it is killed, in seconds. It needs the GIL for that.
 ANSWER_SECONDS = 0.1
-#: How long a process started by a dead worker may take to end after SIGKILL, in seconds.
+#: Timeout for a dead worker's children to exit after SIGKILL, in seconds.
 CHILD_SECONDS = 3.0
-#: How long to collect deaths before searching for the processes that dead workers have started, in seconds.
+#: Deaths within this window share one scan of /proc for stray processes, in seconds.
 TOGETHER_SECONDS = 0.05
 
 
@@ -51,7 +51,7 @@ class Deaths:
     """Watches the processes of the node's workers. Runs on the agent's event loop.
 
     `lost(worker, ending, killed)` is called when a process has ended.
-    `killed`: the agent killed it on the coordinator's order.
+    `killed`: the agent killed it on the coordinator's command.
     """
 
     def __init__(
@@ -82,12 +82,12 @@ class Deaths:
         return worker in self._unreported
 
     def exit_record(self, worker: int) -> Path | None:
-        """Return the exit record of a living worker."""
+        """Return the path of a live worker's exit record."""
         process = self._processes.get(worker)
         return None if process is None else exit_record_path(self._directory, process)
 
     def watch(self, worker: int, process: Process) -> None:
-        """Watch a worker's process. Does nothing if there are no file descriptors left."""
+        """Watch a worker's process. Does nothing if the agent is out of file descriptors."""
         try:
             watch = Watch(process)
         except OSError:
@@ -100,7 +100,7 @@ class Deaths:
             asyncio.get_running_loop().add_reader(watch.fileno(), self._note, worker)
 
     async def kill(self, workers: Sequence[int], *, ask: bool) -> None:
-        """Kill workers with SIGKILL, also stopped ones. Workers that are already dying don't count as killed.
+        """Send SIGKILL to workers. Workers that are already dying don't count as killed.
 
         `ask`: let each worker report its own error first, if it has one.
         """
@@ -150,7 +150,7 @@ class Deaths:
                 await asyncio.wait_for(self._ended.wait(), until - loop.time())
 
     def _note(self, worker: int) -> None:
-        """Handle the end of a watched process."""
+        """Handle the exit of a watched process."""
         watch, process = self._watches.pop(worker), self._processes.pop(worker)
         self._ended.set()
         loop = asyncio.get_running_loop()
@@ -175,7 +175,7 @@ class Deaths:
         if ending is None and status is not None:
             ending = ending_from_status(status)
             if ending.kind is not EndKind.SIGNALED:
-                # The worker records how train_fn exits. This exit was made by Ray or by a library.
+                # An exit by train_fn would have left an exit record, so Ray or a library called exit().
                 code = os.waitstatus_to_exitcode(status)
                 output = printed(self._directory, worker_log(worker))
                 message = f"its process exited unexpectedly with code {code}"
@@ -186,7 +186,7 @@ class Deaths:
         self._killed.discard(worker)
 
     async def _clean_up(self) -> None:
-        """End the processes that dead workers have started, with one search for all workers that die together."""
+        """Kill the stray processes of dead workers. Workers that die together share one scan of /proc."""
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(TOGETHER_SECONDS)
@@ -200,7 +200,7 @@ class Deaths:
             await asyncio.wait(dead.values())
             for process in dead:
                 forget_progress(exit_record_path(self._directory, process))
-                forget_exit_record(self._directory, process)  # not before: the worker's forks are found by it
+                forget_exit_record(self._directory, process)  # last: `strays` identifies the worker's forks by it
                 del self._dead[process]
             if not self._dead:
                 return

@@ -1,6 +1,6 @@
 """The agent's end of its channel to the driver: applies command batches in order, and buffers events.
 
-The driver long-polls `next_report`. The failure of that call also tells it that the agent has died.
+The driver long-polls `next_report`. It detects the agent's death by the failure of that call.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ class DriverLink:
 
     def __init__(self, execute: Callable[[CommandBatch, RunConfig | None], None]) -> None:
         self._execute = execute
-        #: Batches that have overtaken an earlier one, as calls to an async actor may (Ray 2.60).
+        #: Batches received out of order. Ray 2.60 doesn't order the calls to an async actor.
         self._pending: dict[int, tuple[CommandBatch, RunConfig | None]] = {}
         self.last_applied = 0
         #: Unacknowledged events. The first one has the number `_acknowledged + 1`.

@@ -1,4 +1,4 @@
-"""Ends what earlier agents of the run have left on this node, before a new agent starts workers there."""
+"""Kills the run's earlier agents on this node and their processes, before a new agent starts workers there."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ EARLIER_SECONDS = 10.0
 
 
 def claim_folder(folder: str, agent: Process) -> None:
-    """Write down which process owns the folder, for the next agent."""
+    """Record which process owns the folder, for the next agent."""
     Path(folder, AGENT_FILE).write_text(f"{agent.pid} {agent.started}")
 
 
 async def end_earlier_agents(folders: Sequence[str], stop_seconds: float) -> None:
-    """End the agents that had these folders, with all that they have started."""
+    """Kill the agents that owned these folders, and all processes that they started."""
     loop = asyncio.get_running_loop()
     until = loop.time() + stop_seconds + EARLIER_SECONDS
     for folder in folders:

@@ -71,12 +71,12 @@ class Forkserver:
 
     @gc_paused()
     def preload(self) -> None:
-        """Import the modules that ranks need. If that fails, it is tried again when a fork is needed.
+        """Import the modules that ranks need. A failed import is retried when a fork is requested.
 
         Exit if a module can't be used in forks: the next forkserver doesn't preload it.
         """
         add_code_path(self._config.code_path)
-        # If an import hangs, print where, and exit before the coordinator's limit. The next forkserver tries again.
+        # If an import hangs, print where, and exit before the coordinator's timeout. The next forkserver retries.
         faulthandler.dump_traceback_later(0.9 * self._config.spec.timeouts.start, exit=True)
         before = dict(os.environ)
         try:
@@ -149,8 +149,8 @@ class Forkserver:
         return None
 
     def _import(self, imports: Imports) -> None:
-        if imports is not Imports.NONE and self._failed:  # perhaps long ago, while another job used the node
-            if not self._forks:  # they would end if the import crashed
+        if imports is not Imports.NONE and self._failed:  # the cause of the failure may be gone by now
+            if not self._forks:  # a crash in the import would kill them
                 self.preload()
             if self._failed:
                 raise ForkserverError(self._failed)
@@ -166,7 +166,7 @@ class Forkserver:
 
     def _reap(self, fork: Fork) -> None:
         with contextlib.suppress(OSError):
-            if fork.connection.recv(1 << 16):  # a call that came too late
+            if fork.connection.recv(1 << 16):  # discard a call sent to the dead fork
                 return
         self._selector.unregister(fork.connection)
         self._forks.remove(fork)
@@ -213,7 +213,7 @@ def _problem_in_forks() -> str:
 
 
 def main() -> None:
-    """Run the forkserver. In its forks, carry out the agent's order."""
+    """Run the forkserver. In its forks, execute the agent's `ForkRequest`."""
     if sys.path and sys.path[0] == "":
         del sys.path[0]  # added by -c; a command adds its own entry
     config: WorkerConfig = detach()

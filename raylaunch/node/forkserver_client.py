@@ -1,4 +1,4 @@
-"""The agent's connection to one fork of the node's forkserver. `forkserver.py` describes its beginning and end."""
+"""The agent's connection to one fork of the node's forkserver. `forkserver.py` describes the protocol."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.node.forkserver_supervisor import SOCKET, ExitStatus, ForkserverError, Imports
 from raylaunch.protocol.worker_calls import SIZE_BYTES, frame
 
-#: How long to wait for the socket of a forkserver that is restarting, and how often to look for it, in seconds.
+#: Timeout and poll interval for connecting to a forkserver that is restarting, in seconds.
 CONNECT_SECONDS = 60.0
 POLL_INTERVAL = 0.02
 
 
 class WorkerGoneError(Exception):
-    """The worker was ended while a method ran."""
+    """The worker exited or was closed before a call completed."""
 
 
 class ForkserverClient:
-    """One connection. Answers arrive in the order of the calls. After its end, calls raise `WorkerGoneError`."""
+    """One connection. Replies arrive in call order. Once it is closed, calls raise `WorkerGoneError`."""
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
@@ -35,7 +35,7 @@ class ForkserverClient:
         self.closed = False
 
     async def fork(self, imports: Imports) -> Process:
-        """Request a fork, or another after its end. Raises `ForkserverError`, `WorkerGoneError`."""
+        """Request a fork. May be repeated if the fork dies. Raises `ForkserverError`, `WorkerGoneError`."""
         if self._writer is not None:
             self._writer.close()
         until = time.monotonic() + CONNECT_SECONDS
@@ -54,17 +54,17 @@ class ForkserverClient:
         raise WorkerGoneError
 
     def send(self, message: Any) -> None:
-        """Send a message that has no answer, unless the connection has ended."""
+        """Send a one-way message. Does nothing if the connection is closed."""
         if self._writer is not None and not self._writer.is_closing():
             self._writer.write(frame(message))
 
     def call(self, name: str, *arguments: Any) -> asyncio.Future[Any]:
-        """Send a call. Returns a future of the answer."""
+        """Send a call. Returns a future of the reply."""
         self.send((name, arguments))
         return self.next_answer()
 
     def next_answer(self) -> asyncio.Future[Any]:
-        """Return a future of one more answer."""
+        """Return a future of the next reply that no other future waits for."""
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         # Retrieve the exception: otherwise asyncio logs it if the caller has given up.
         answer.add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -75,7 +75,7 @@ class ForkserverClient:
         return answer
 
     def close(self) -> None:
-        """End the connection for good."""
+        """Close the connection, and prevent further forks."""
         self.closed = True
         if self._writer is not None:
             self._writer.transport.abort()

@@ -68,7 +68,7 @@ class ForkserverSupervisor:
         self._ending = False
         #: Set when the node gets its first worker. Earlier restarts could waste another job's CPUs.
         self.needed = threading.Event()
-        #: Whether a process that runs a function has started.
+        #: Whether a `FunctionWorker` has started successfully.
         self.has_forked = False
         #: Messages for the user about modules that are not preloaded.
         self.warnings: list[str] = []
@@ -87,7 +87,7 @@ class ForkserverSupervisor:
         return printed(self._config.directory, "forkserver")
 
     def stop_preloading(self) -> None:
-        """Restart the forkserver without `preload`, unless it has died or a function's process has started."""
+        """Restart the forkserver without `preload`, unless it has died or a fork has already succeeded."""
         with self._lock:
             if self._config.preload and not self.has_forked and self.lives():
                 self.warnings.append("preload: forks with these modules die, so each rank imports them itself")

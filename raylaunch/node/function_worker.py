@@ -43,7 +43,7 @@ class FunctionFile:
 
 
 class FunctionWorker(ForkWorker):
-    """One worker. Its process becomes the rank."""
+    """A worker whose fork becomes the rank."""
 
     def __init__(self, worker: int, config: WorkerConfig, forkserver: ForkserverSupervisor, file: FunctionFile) -> None:
         super().__init__(worker, config)

@@ -1,8 +1,8 @@
-"""Watches the progress of a node's ranks, and finds ranks that hang. Runs in the node's agent.
+"""Monitors the progress of a node's ranks to detect hangs. Runs in the node's agent.
 
-A rank is idle if, for the whole limit, it and its children have made no step, used no CPU time, read and written
-nothing, and if its stack has stayed the same. So evaluation, compilation, saving and slow data loading aren't idle. An
-idle rank may also wait for a peer. The coordinator decides when it knows about all ranks (`coordinator/hangs.py`).
+A rank is idle if, for the whole hang timeout, it and its children take no step, use no CPU time and do no I/O, and its
+stack doesn't change. Evaluation, compilation, checkpointing and slow data loading therefore aren't idle. An idle rank
+may just be waiting for a peer, so the coordinator decides from the reports of all ranks (`coordinator/hangs.py`).
 
 A rank that waits for its GPU usually uses CPU time, but its main thread runs no Python code. It is reported as busy.
 """
@@ -28,23 +28,23 @@ from raylaunch.protocol.control_page import RankSteps, control_page_path, read_s
 
 logger = logging.getLogger("raylaunch")
 
-#: With `timeouts.hang="auto"`, the limit is this many times the run's longest pause between two steps on this node.
+#: With `timeouts.hang="auto"`, the timeout is this multiple of the run's longest step interval on this node.
 PAUSES = 5.0
-#: It exceeds that pause by at most this, in seconds, so that one outage of hours doesn't hide later hangs.
+#: It exceeds that interval by at most this many seconds, so that one long outage doesn't mask later hangs.
 LONGER_SECONDS = 1800.0
-#: The shortest limit with "auto", in seconds.
+#: The minimum timeout with "auto", in seconds.
 AUTO_SECONDS = 60.0
-#: The same for ranks that have made fewer steps than `AUTO_STEPS`.
+#: The minimum timeout during a rank's first `AUTO_STEPS` steps, in seconds.
 EARLY_SECONDS, AUTO_STEPS = 600.0, 20
 #: An idle process may use this share of a core, and this many bytes per second: Ray's threads and heartbeats do.
 IDLE_CPU, IDLE_BYTES = 0.05, 50_000
-#: All ranks make the same steps, so only the first node reports every new step. The others report after this many
+#: All ranks take the same steps, so only the first node reports every new step. The others report after this many
 #: seconds, and when a rank ends. Otherwise a month on 64 nodes would add 2 GB of steps to the journal.
 OTHERS_REPORT_SECONDS = 600.0
-#: A main thread that hasn't answered so often in a row waits in C code. Before that, stacks are only read of ranks that
-#: use no CPU time: faulthandler reads them without the GIL, which is unsafe while other threads run Python code.
+#: After this many missed probes, assume that the main thread is blocked in C. Until then, stacks are read only from
+#: ranks that use no CPU time: faulthandler reads them without the GIL, which is unsafe while Python code runs.
 UNANSWERED = 3
-#: `IDLE_CPU` and `IDLE_BYTES` apply to at least this many seconds.
+#: The minimum window over which `IDLE_CPU` and `IDLE_BYTES` are measured, in seconds.
 SHORTEST_SECONDS = 1.0
 #: Maximum length of the stack in a report, in characters.
 STACK_LIMIT = 2000
@@ -57,7 +57,7 @@ _ON_PURPOSE = re.compile(
 
 
 class Used(NamedTuple):
-    """What a process and its children have used."""
+    """The cumulative resource usage of a process and its children."""
 
     cpu: float = 0.0
     #: The CPU seconds of its children alone.
@@ -68,7 +68,7 @@ class Used(NamedTuple):
 
 @dataclass
 class Watched:
-    """A rank that is watched."""
+    """The monitoring state of one rank."""
 
     generation: int
     #: Returns the pid of its process, or 0.
@@ -78,13 +78,13 @@ class Watched:
     log: Path
     node_rank: int = 0
     run_id: str = ""
-    #: What the rank had used at the last look. None: it had just made a step.
+    #: The rank's usage at the last poll. None: it had taken a step since the poll before.
     used: Used | None = None
     looked_at: float = 0.0
     quiet_since: float = 0.0
-    #: The CPU seconds that it had used then.
+    #: Its CPU time at `quiet_since`, in seconds.
     quiet_cpu: float = 0.0
-    #: Whether its main thread was asked at the last look, and how often in a row it hasn't answered.
+    #: Whether its main thread was probed at the last poll, and the number of consecutive probes that it has missed.
     asked: bool = False
     unanswered: int = 0
     stacks: str = ""
@@ -101,14 +101,14 @@ class HangWatch:
         self._ranks: dict[int, Watched] = {}
         #: The run, and the longest pause between two steps of its ranks.
         self._run_id, self._longest_pause = "", 0.0
-        #: The steps of the rank of this generation that is furthest, and the highest step that the driver knows of.
+        #: The steps of this generation's most advanced rank, and the highest step reported to the driver.
         self._steps, self._reported = RankSteps(), -1
         self._generation = 0
         self._reported_at = time.monotonic()
         self._task: asyncio.Task[None] | None = None
 
     def watch(self, worker: int, rank: Watched) -> None:
-        """Watch a rank from now on."""
+        """Start to monitor a rank."""
         self._ranks[worker] = rank
         if rank.generation > self._generation:  # a launcher's next run begins at step 0 again
             self._generation, self._steps, self._reported = rank.generation, RankSteps(), -1
@@ -118,7 +118,7 @@ class HangWatch:
             self._task = asyncio.get_running_loop().create_task(self._look_again())
 
     def forget(self, worker: int) -> RankSteps:
-        """Stop watching a rank: it has ended. Return its steps. Call this before its end is reported."""
+        """Stop monitoring a rank, and return its steps. Call this before reporting that the rank has ended."""
         rank = self._ranks.pop(worker, None)
         if rank is None:
             return RankSteps()
@@ -130,7 +130,7 @@ class HangWatch:
         return steps
 
     def limit(self, rank: Watched) -> float:
-        """Return for how many seconds this rank may be idle."""
+        """Return this rank's hang timeout, in seconds."""
         return limit_of(self._limit, read_steps(control_page_path(rank.exit_record)).count, self._longest_pause)
 
     def _note_step(self, rank: Watched, steps: RankSteps) -> None:
@@ -152,7 +152,7 @@ class HangWatch:
             try:
                 await asyncio.get_running_loop().run_in_executor(None, self._look, dict(self._ranks))
             except Exception:  # no file descriptors, for example
-                logger.exception("can't look at the progress of this node's ranks; trying again")
+                logger.exception("can't read the progress of this node's ranks; trying again")
                 continue
             first = any(rank.node_rank == 0 for rank in self._ranks.values())
             if first or time.monotonic() >= self._reported_at + OTHERS_REPORT_SECONDS:
@@ -169,7 +169,7 @@ class HangWatch:
                     self._emit(_report(worker, rank, now - rank.quiet_since))
 
     def _look(self, ranks: dict[int, Watched]) -> None:
-        """Update what is known about the ranks. Blocks."""
+        """Sample the ranks' steps, usage and stacks. Blocks."""
         paused = []
         for rank in ranks.values():
             steps, now = read_steps(control_page_path(rank.exit_record)), time.monotonic()
@@ -199,7 +199,7 @@ class HangWatch:
 
 
 def limit_of(setting: float | str | None, steps: int, longest_pause: float) -> float:
-    """Return for how many seconds a rank that has made so many steps may be idle. `setting`: `timeouts.hang`."""
+    """Return the hang timeout of a rank after `steps` steps, in seconds. `setting`: `timeouts.hang`."""
     if isinstance(setting, float):
         return setting
     pause = min(PAUSES * longest_pause, longest_pause + LONGER_SECONDS)
@@ -209,7 +209,7 @@ def limit_of(setting: float | str | None, steps: int, longest_pause: float) -> f
 def _report(worker: int, rank: Watched, seconds: float) -> RankIdle:
     steps, stack = read_steps(control_page_path(rank.exit_record)), main_thread(rank.stacks)
     place, waits = place_of(rank.stacks)
-    # A server waits neither in a collective, which torch would end after 10 to 30 minutes, nor for a DataLoader.
+    # Distinguish training from an idle server, which takes no steps and blocks in no collective or DataLoader.
     trains = bool(steps.count or waits or "/torch/utils/data/" in stack)
     busy = rank.used is not None and rank.used.cpu - rank.quiet_cpu > IDLE_CPU * seconds
     stack = stack[:STACK_LIMIT]
@@ -224,7 +224,7 @@ def _write(path: Path, text: str) -> None:
 
 
 def _used_by(pid: int) -> Used:
-    """Return what a process and its descendants have used, including those that have been reaped."""
+    """Return the usage of a process and its descendants, including reaped ones."""
     try:
         rank = psutil.Process(pid)
         family = [rank, *rank.children(recursive=True)]

@@ -60,7 +60,7 @@ def pack_check(check: Any, dumps: Callable[[Any], bytes]) -> Check | None:
 def run_check(
     check: Check, environ: Mapping[str, str], code_path: Sequence[str], cwd: str = "", seconds: float = CHECK_SECONDS
 ) -> str:
-    """Return why the node is bad, or "". Blocks. Raises OSError, such as TimeoutError, if there is no answer."""
+    """Return why the node is unhealthy, or "". Blocks. Raises OSError if the check times out or can't run."""
     function = isinstance(check, bytes)
     process = subprocess.Popen(
         [sys.executable, "-c", _CALL] if function else check,

@@ -1,4 +1,4 @@
-"""Sends the heartbeats of all workers of a node to the coordinator together. Runs in the node's agent."""
+"""Batches the heartbeats of a node's workers into one call to the coordinator. Runs in the node's agent."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raylaunch.coordinator.actor import HeartbeatReply
 from raylaunch.coordinator.heartbeats import SHORTEST_SECONDS
 from raylaunch.coordinator.reachability import TRIES, Address, connect
 
-#: How often to check the connection to the coordinator's node while its answer is late, in seconds.
+#: Interval between TCP probes of the coordinator's node while its reply is overdue, in seconds.
 POLL_INTERVAL = 0.25
 
 
@@ -61,12 +61,12 @@ class HeartbeatRelay:
                 self._due = time.monotonic() + interval
             except ray.exceptions.RayError:  # restarting or gone; workers end with their lease
                 for worker, answer in waiting.items():
-                    if self._waiting.setdefault(worker, answer) is not answer:  # the worker has asked again
+                    if self._waiting.setdefault(worker, answer) is not answer:  # superseded by a newer heartbeat
                         answer.set_result(False)
             await asyncio.sleep(interval)
 
     async def _watch(self) -> None:
-        """Check the connection to the coordinator's node while its answer is late.
+        """Probe the coordinator's node while its reply is overdue.
 
         Do nothing if it never accepts a first connection: a firewall may block this port.
         """

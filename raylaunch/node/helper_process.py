@@ -19,7 +19,7 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.errors import TRACEBACK_LIMIT, RaylaunchError, signal_name
 from raylaunch.protocol.linux import set_title, start_time
 
-#: The first code of a helper process. The package's folder is on sys.path only for this import, so that a forkserver's
+#: A helper's bootstrap code. The package's folder is on sys.path only for this import, so that a forkserver's
 #: ranks get the sys.path of a fresh interpreter.
 _BEGIN = "import sys; sys.path.insert(0, {path!r}); from raylaunch.node import {name}; del sys.path[0]; {name}.main()"
 
@@ -75,7 +75,7 @@ def printed(directory: str, name: str) -> str:
 
 
 def detach() -> Any:
-    """Continue in a fork, and return the settings. Ray 2.60 kills a worker's own children when the worker exits."""
+    """Daemonize, and return the settings. Ray 2.60 kills a worker's direct children when the worker exits."""
     if os.fork():
         os._exit(0)
     with open(0, "rb", closefd=False) as given:  # arguments would be visible to all users
@@ -85,7 +85,7 @@ def detach() -> Any:
 
 
 def report_started() -> None:
-    """Tell `start_helper` that this process has started: write its pid and start time to stdout."""
+    """Report this process's pid and start time to `start_helper`, on stdout."""
     os.write(1, f"{os.getpid()} {start_time(os.getpid())}\n".encode())
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, 1)
@@ -93,7 +93,7 @@ def report_started() -> None:
 
 
 def worker_log(worker: int) -> str:
-    """Return the name under which the run's folder has the output of a worker before it becomes a rank."""
+    """Return the name of the log that a worker writes until it becomes a rank."""
     return f"worker-{worker}"
 
 

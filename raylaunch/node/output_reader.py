@@ -8,14 +8,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 from raylaunch.node.rank_output import Followers, Output, Source
 
-#: How often to look for new output, in seconds. Some file systems don't report writes. torchrun polls too, every 0.1 s.
+#: Poll interval for new output, in seconds. Not all file systems support inotify. torchrun polls too, every 0.1 s.
 POLL_INTERVAL = 0.05
-#: How long the last read may take when all ranks have ended, in seconds.
+#: Timeout for the final read, after all ranks have ended, in seconds.
 LAST_SECONDS = 10.0
 
 
 class OutputReader:
-    """Reads files in a thread of its own: the agent must go on when the file system of the logs hangs."""
+    """Reads the log files in a separate thread, so that a hung file system can't block the agent."""
 
     def __init__(self) -> None:
         self._followers = Followers()
@@ -26,7 +26,7 @@ class OutputReader:
         self._batch: tuple[int, Output | None] = (0, None)
 
     def follow(self, source: Source, path: str) -> None:
-        """Read this file from now on."""
+        """Start to follow a file."""
         self._thread.submit(self._followers.follow, source, path)
 
     def end(self) -> None:

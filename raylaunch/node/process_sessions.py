@@ -34,7 +34,7 @@ class RankSession:
 
 
 class RankSessions:
-    """The sessions on this node. A session that has not ended `patience` seconds after SIGKILL is given up."""
+    """The sessions on this node. One that survives SIGKILL for `kill_timeout` seconds is abandoned."""
 
     def __init__(self, stop_seconds: float, patience: float) -> None:
         self._stop_seconds = stop_seconds

@@ -37,8 +37,8 @@ from raylaunch.protocol.linux import (
 _PF_EXITING = 0x4  # linux/sched.h
 #: The name of an exit record: pid and start time.
 _EXIT_RECORD = re.compile(r"(\d+)-(\d+)\.txt")
-#: The command lines of torch's and Python's processes that free shared memory when those that used it have ended.
-#: torch's (2.13) does it 2 s later.
+#: The command lines of torch's shm manager and Python's resource tracker. They free shared memory after its users
+#: exit; torch 2.13 does so 2 s later.
 _MEMORY_HELPERS = re.compile(r"^torch_shm_manager |from multiprocessing\.resource_tracker import main")
 #: A process that outlives SIGKILL by this many seconds gets another one at each poll.
 KILL_AGAIN_SECONDS = 0.3
@@ -137,14 +137,14 @@ def ending_from_status(status: int) -> Ending:
 
 
 def end_process(process: Process, seconds: float) -> bool:
-    """Kill a process with SIGKILL, also a stopped one. Returns whether it has ended within `seconds`."""
+    """Send SIGKILL to a process. Returns whether it has exited within `seconds`."""
     with Watch(process) as watch:
         watch.kill()
         return watch.wait(seconds)
 
 
 async def ended_within(process: Process, seconds: float) -> bool:
-    """Wait until a process that has been killed has ended. Returns whether it has within this time."""
+    """Wait for a killed process to exit. Returns whether it did within `seconds`."""
     until = time.monotonic() + seconds
     with Watch(process) as watch:
         while watch.alive() and time.monotonic() < until:
@@ -175,8 +175,8 @@ def strays(token: str, directory: str) -> list[tuple[Process, Process]]:
     - It has the worker's exit record open, as forks have.
     - It is in the session of the worker's rank or, if that is an actor, in its process group.
 
-    Processes that wait for the end of the others in order to free their shared memory are left out: they end by
-    themselves, and without them /dev/shm would fill up.
+    torch's shm manager and Python's resource tracker are excluded. They exit by themselves after freeing shared memory,
+    and killing them would leak it in /dev/shm.
     """
     found = []
     sessions = {session: worker for worker in workers_in(directory) for session in _sessions_of(directory, worker)}
@@ -247,7 +247,7 @@ def workers_in(directory: str) -> list[Process]:
 
 
 def sign_in(directory: str) -> None:
-    """Make this process known to `workers_in`, by an empty exit record."""
+    """Create an empty exit record, so that `workers_in` finds this process."""
     own = Process(os.getpid(), start_time(os.getpid()) or 0)
     Path(directory).mkdir(mode=0o700, parents=True, exist_ok=True)
     exit_record_path(directory, own).touch(0o600)

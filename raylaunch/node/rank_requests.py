@@ -1,4 +1,4 @@
-"""Answers requests of ranks, over a socket in the run's folder.
+"""Serves the ranks' requests on a Unix socket in the run's folder.
 
 `protocol/agent_socket.py` lists the requests.
 """
@@ -23,12 +23,12 @@ from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.linux import is_own_user
 from raylaunch.protocol.messages import AgentEvent, Progress, UserMessage
 
-#: How long to wait before the next call to a coordinator that is restarting, in seconds.
+#: Retry interval for calls to a coordinator that is restarting, in seconds.
 RETRY_SECONDS = 0.2
 
 
 class RankRequests:
-    """Answers the ranks of one node. Runs on the agent's event loop."""
+    """The request server of one node. Runs on the agent's event loop."""
 
     def __init__(
         self,
@@ -55,14 +55,14 @@ class RankRequests:
     async def serve(self) -> None:
         """Start to accept requests, if that hasn't happened yet."""
         if self._server is None:
-            # asyncio of Python 3.11 may drop a task that waits here.
+            # Python 3.11 keeps no strong reference to a handler's task, and may garbage-collect it.
             answer = lambda reader, writer: self._background.start(self._answer(reader, writer))  # noqa: E731
             serving = asyncio.start_unix_server(answer, sock=self._listener)
             self._server = asyncio.get_running_loop().create_task(serving)
         await self._server
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.suppress(OSError, KeyError, ValueError):  # a rank may end before it has asked
+        with contextlib.suppress(OSError, KeyError, ValueError):  # a rank may die in the middle of a request
             if is_own_user(writer.get_extra_info("socket")):
                 while line := (await reader.readline()).decode():
                     question, _, about = line.partition(" ")

@@ -1,6 +1,6 @@
 """Converts Ray's exceptions into `Ending`s. All of this applies to Ray 2.60.
 
-`ActorDiedError` means that Ray has given up the actor, but its process may still run. It doesn't say how a process
+`ActorDiedError` means that Ray has given up the actor, but its process may still run. It doesn't include how a process
 ended, unless Ray killed it itself.
 """
 
@@ -71,7 +71,7 @@ def is_loss(error: BaseException) -> bool:
 
 
 def _creation_failed(text: str) -> Ending:
-    """Return why an agent could not start.
+    """Return the `Ending` for an exception in the constructor of an agent or a worker actor.
 
     A missing module is fatal. Other causes, such as a full disk, may be gone at the next attempt: the coordinator
     decides how often to retry.

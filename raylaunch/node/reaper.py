@@ -1,9 +1,8 @@
-"""The reaper: a plain process beside each node agent that ends what the run leaves on the node.
+"""The reaper: a companion process of each node agent, which kills the processes that the run leaves behind.
 
-First it waits until the agent has ended. If the agent stays stopped (SIGSTOP) for a lease, the reaper kills it, so that
-a new agent can start. Then it ends the processes of each worker that has ended. If the raylet ends, the reaper also
-kills the workers, stopped ones included. It exits when nothing of the run is left on the node. It uses neither Ray
-nor threads.
+It waits for the agent to exit. If the agent stays stopped (SIGSTOP) for a lease, the reaper kills it, so that a new
+agent can start. Then it kills the worker actors, and the stray processes of each worker that has exited. If the raylet
+dies, it kills the forked workers too. It exits when no process of the run remains, and uses neither Ray nor threads.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ def start_reaper(config: WorkerConfig, agent: Process) -> None:
 
 
 def reap(token: str, directory: str, raylet: Process) -> None:
-    """End what is left of a run on this node. Returns when nothing is left."""
+    """Kill a run's stray processes on this node, and remove its folder once all workers have exited."""
     with Watch(raylet) as ray_lives, contextlib.ExitStack() as held:
         watches: dict[Process, Watch] = {}
         while True:

@@ -46,9 +46,9 @@ def read_stacks(pid: int, path: Path) -> str:
 
 
 def ask_if_awake(pid: int) -> bool:
-    """Ask the main thread to set `ControlPage.awake` when it next runs Python code. Return whether that is possible.
+    """Signal the main thread to set `ControlPage.awake` when it next runs Python code. Return whether that was done.
 
-    Call this after `read_stacks`: of two signals at once, Linux gives one to another thread.
+    Call this after `read_stacks`: if two signals are pending, Linux delivers one to another thread.
     """
     try:
         if takes := _takes(pid, AWAKE_SIGNAL):
@@ -59,7 +59,7 @@ def ask_if_awake(pid: int) -> bool:
 
 
 def _takes(pid: int, signal: int) -> bool:
-    """Return whether a process can get a signal: it isn't in a debugger, and the signal wouldn't end its program."""
+    """Return whether it is safe to send a signal: the process has a handler for it, and isn't being traced."""
     status = Path(f"/proc/{pid}/status").read_text()
     caught = re.search(r"SigCgt:\s+(\w+)", status)
     traced = re.search(r"TracerPid:\s+[1-9]", status)

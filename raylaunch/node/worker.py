@@ -24,13 +24,13 @@ T = TypeVar("T")
 
 
 class NodeWorker(abc.ABC):
-    """One worker: calls to its process (`rank/worker_process.py`). After its end they raise `WorkerGoneError`."""
+    """A proxy for a worker's process (`rank/worker_process.py`). Once that exits, calls raise `WorkerGoneError`."""
 
     def __init__(self, worker: int, config: WorkerConfig) -> None:
         self._worker = worker
         self._config = config
         self._directory = config.directory
-        #: The name of the log for what the process prints before it becomes a rank.
+        #: The name of the process's log until it becomes a rank.
         self._log = worker_log(worker)
         self._process = Process(0, 0)
         #: The pickled exception that has ended the rank, if there is one.
@@ -74,13 +74,13 @@ class NodeWorker(abc.ABC):
             watch.kill(signal.SIGTERM)
 
     def close(self) -> None:
-        """End the worker and all that belongs to it. Its process ends by itself, or the agent kills it."""
+        """Release the worker's resources. Its process exits by itself, or the agent kills it."""
         self._closed = True
         self._thread.shutdown(wait=False)
         log_path(self._directory, self._log).unlink(missing_ok=True)
 
     async def _in_thread(self, call: Callable[..., T], *arguments: Any) -> T:
-        """Call a function in this worker's own thread. That is for the user's files, whose file system may hang."""
+        """Run a call in this worker's own thread, because it may block indefinitely, on a file system or on Ray."""
         if self._closed:
             raise WorkerGoneError
         return await asyncio.get_running_loop().run_in_executor(self._thread, call, *arguments)

@@ -1,4 +1,4 @@
-"""How a rank asks its node's agent, or tells it something. The agent's side is `node/rank_requests.py`."""
+"""A rank's requests to its node's agent, over a Unix socket. The agent's side is `node/rank_requests.py`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 AGENT_SOCKET = "agent.sock"
 #: Asks whether the generation with this number is the live one.
 IS_CURRENT = "is_current"
-#: Says that the worker with this number is alive. The agent answers when the coordinator has confirmed it.
+#: Carries a worker's number. The agent replies when the coordinator has confirmed it.
 HEARTBEAT = "heartbeat"
 #: Carries request counters and the rank's generation (`coordinator/requests.py`).
 REQUEST = "request"
@@ -22,9 +22,9 @@ NOTICE = "notice"
 
 @contextlib.contextmanager
 def agent_connection(directory: str, seconds: float | None) -> Iterator[Callable[[str], bool]]:
-    """Connect to the node's agent. Yields a function that sends a question, and returns whether the answer is yes.
+    """Connect to the node's agent. Yields a function that sends a request, and returns the boolean reply.
 
-    An answer may take `seconds`; None: there is no limit. Raises OSError.
+    `seconds`: the timeout for each reply, or None. Raises OSError.
     """
     import socket  # keeps `import raylaunch` fast
 
@@ -44,9 +44,9 @@ def agent_connection(directory: str, seconds: float | None) -> Iterator[Callable
 
 
 def ask_agent(directory: str, question: str, seconds: float | None) -> bool:
-    """Send a question to the node's agent. Return whether it answers yes within `seconds`.
+    """Send a request to the node's agent. Return its reply, or False on an error or after `seconds`.
 
-    None: there is no limit. 0: the agent gets the message, but its answer is ignored.
+    None: no timeout. 0: send the request without waiting for the reply.
     """
     with contextlib.suppress(OSError), agent_connection(directory, seconds) as ask:
         return ask(question)

@@ -60,7 +60,7 @@ class RankSteps:
 
 
 class ControlPage(ctypes.Structure):
-    """The page's layout. `reached` is the step plus one, so that a zeroed page means that none was reported."""
+    """The control page's layout. `reached` is the step plus one, so that a zeroed page means that none was reported."""
 
     _fields_ = (
         # written by the rank
@@ -75,7 +75,7 @@ class ControlPage(ctypes.Structure):
         ("asks", ctypes.c_uint64),  # whether the program polls for notices
         ("left", ctypes.c_uint64),
         ("awake", ctypes.c_uint64),  # not 0: the main thread has run Python code since the agent set this to 0
-        ("profile", ctypes.c_double),  # for how many seconds to record a trace; `raylaunch profile` sets it
+        ("profile", ctypes.c_double),  # the duration of the requested trace; set by `raylaunch profile`
         # the notice, written by the agent
         *[(name, ctypes.c_uint64) for name in COUNTERS],
         ("leaves", ctypes.c_uint64),
@@ -143,7 +143,7 @@ def write_notice(path: Path, notice: Notify) -> bool:
 
 
 def _read(path: Path) -> ControlPage:
-    """Return a copy of a page. What hasn't been written yet reads as zero."""
+    """Return a copy of a control page. What hasn't been written yet reads as zero."""
     try:
         data = path.read_bytes()
     except OSError:

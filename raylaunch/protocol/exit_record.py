@@ -1,4 +1,4 @@
-"""A worker's exit record: a file in which it records how it ends, if the kernel doesn't report that.
+"""A worker's exit record: a file with the details of its exit that the exit status lacks.
 
 The node's agent reads the file after the process has ended. Only the standard library is imported.
 """
@@ -87,7 +87,7 @@ class ExitRecord:
             self._file.write(f"raylaunch: stderr {os.readlink('/proc/self/fd/2')}\n".encode())
 
     def leave_when_asked(self, what: Callable[[], Ending | None]) -> None:
-        """Start to accept requests to end (`request_exit`). `what` returns the error to record, or None."""
+        """Start a thread that serves `request_exit`. `what` returns the error to record, or None."""
         path = _asking_path(self.path)
         os.mkfifo(path, 0o600)
         asked = os.open(path, os.O_RDWR)  # also for writing, so that read() waits instead of returning end-of-file
@@ -136,13 +136,13 @@ def noted_stderr(directory: str, process: Process) -> str:
 
 
 def write_exit_record(directory: str, process: Process, reason: str) -> None:
-    """Record for a process why it is being ended."""
+    """Record why a process is about to be killed."""
     with exit_record_path(directory, process).open("ab") as file:
         file.write(f"raylaunch: exit 1: {reason}\n".encode())
 
 
 def request_exit(directory: str, process: Process) -> bool:
-    """Tell a process to record its error, if it has one, and exit. Returns whether the request was sent.
+    """Ask a process to record its error, if it has one, and exit. Returns whether the request was sent.
 
     A stopped or busy process may not react.
     """
@@ -170,5 +170,5 @@ def _asking_path(exit_record: Path) -> Path:
 
 
 def exit_record_path(directory: str, process: Process) -> Path:
-    """Return the path of a worker's exit record. The worker's forks are found by it: they have it open."""
+    """Return the path of a worker's exit record. Forks of the worker inherit it open, which identifies them."""
     return Path(directory) / f"{process.pid}-{process.started}.txt"

@@ -15,7 +15,7 @@ from typing import Any
 
 
 def run_folder(name: str, token: str) -> str:
-    """Return the run's folder on this node, and create it if needed. It has sockets, exit record and functions.
+    """Return the run's folder on this node, and create it if needed. It holds sockets and exit records.
 
     Only the user that runs Ray can enter it. Other users can neither rename it nor create it first, since its name is
     derived from the run's token. It is not below Ray's folder, to which Ray 2.61 lets all users write. Raises OSError.

@@ -63,7 +63,7 @@ def load(file: IO[bytes], references: Sequence[Any] = ()) -> tuple[Callable[[], 
 
 
 def function_name(fn: Any) -> str:
-    """Return a function's name for people; for a partial, that of its function."""
+    """Return a function's display name; for a partial, that of its function."""
     fn = fn.func if isinstance(fn, functools.partial) else fn
     return str(getattr(fn, "__name__", None) or type(fn).__name__)
 

@@ -27,7 +27,7 @@ SEND_TIMEOUT = 5.0
 class RequestClient:
     """A process's view of the request counters. It takes no locks, so threads and forks may use it.
 
-    `path`: a rank's control page, which its agent updates. On the driver and in eager mode, the page is private memory.
+    `path`: a rank's control page, which its agent updates. The driver and eager mode use private memory instead.
     """
 
     def __init__(self, path: Path | None = None) -> None:

@@ -13,7 +13,7 @@ from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 from raylaunch.protocol.command import Entry
 from raylaunch.protocol.linux import start_time
 
-#: How many bytes the size of a message takes.
+#: The size of a message's length prefix, in bytes.
 SIZE_BYTES = 8
 
 

@@ -1,4 +1,4 @@
-"""The process of a worker that runs a command. It holds the store, and prepares the order for the rank's own process.
+"""The store process of a worker that runs a command. It hosts the store, and builds the rank's `ForkRequest`.
 
 It creates the rank's log files, so that a file system that hangs doesn't block the node's agent.
 """
@@ -37,7 +37,7 @@ class CommandStore(WorkerProcess):
         return port
 
     def join(self, rank: RankSettings, cwd: str) -> ForkRequest | Ending:
-        """Return the order for the rank's process, or why it can't run."""
+        """Return the request for the rank's process, or why it can't run."""
         config, command = self._config, self._config.command
         if command.master_port and rank.assignment.rank == 0 and (problem := self._listen_at(command.master_port)):
             return unhealthy(config.host, f"{problem}; leave --master-port out to use a free port")

@@ -1,4 +1,4 @@
-"""The life of a worker whose rank calls a function.
+"""The lifecycle of a worker whose rank calls a function.
 
 The node's agent calls the methods of `FunctionRank` one after the other:
 
@@ -41,7 +41,7 @@ from raylaunch.rank.progress import show_progress
 from raylaunch.rank.train_function import ending_before_call, run_function
 from raylaunch.rank.worker_process import WorkerProcess
 
-#: How long train_fn's threads may continue after its return before the user is told, in seconds.
+#: Warn the user if train_fn's threads are still running this many seconds after it has returned.
 NOTICE_SECONDS = 10.0
 
 
@@ -66,7 +66,7 @@ class FunctionRank(WorkerProcess):
     def prepare(self, spare: bool) -> int | Ending:
         """Import what train_fn needs, and open a store for the group. Returns its port. Does not use a GPU.
 
-        A `spare` has time, so it also imports what the first optimizer or DDP model would.
+        A `spare` isn't on the critical path, so it also imports what the first optimizer or DDP model would.
         """
         try:
             with gc_paused():
@@ -155,10 +155,10 @@ class FunctionRank(WorkerProcess):
             os.close(opened)
 
     def _keep_group(self) -> None:
-        """Keep the group until train_fn has ended.
+        """Hold a reference to the process group until train_fn has ended.
 
-        Otherwise the end of its last DDP model may end the group. That blocks the process forever if one of gloo's
-        threads needs the GIL at that moment (torch 2.13).
+        Otherwise freeing the last DDP model may run the group's destructor, which deadlocks if one of gloo's threads
+        needs the GIL at that moment (torch 2.13).
         """
         self._group = process_group.current() or self._group
 
@@ -206,7 +206,7 @@ def _print(text: str) -> None:
 
 
 def _name_threads(directory: str) -> None:
-    """Tell the user which threads the run waits for."""
+    """Warn the user about the threads that the run waits for."""
     main = threading.main_thread()
     names = [thread.name for thread in threading.enumerate() if not thread.daemon and thread is not main]
     where = f"rank {os.environ['RANK']} on {socket.gethostname()}"

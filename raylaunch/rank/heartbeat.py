@@ -1,7 +1,7 @@
 """A worker's heartbeat, by which the worker and the coordinator check that the other one is alive.
 
 The worker sends a request to its node's agent, and the next one after each answer. The agent sends one heartbeat for
-all workers of the node. A worker without an answer for the length of its lease ends itself.
+all workers of the node. A worker that gets no reply before its lease expires exits.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ import time
 from raylaunch.protocol.agent_socket import HEARTBEAT, agent_connection
 from raylaunch.protocol.exit_record import ExitRecord
 
-#: How long to wait before the next connection, in seconds.
+#: The delay before reconnecting, in seconds.
 PAUSE_SECONDS = 0.5
 
 
 def start_heartbeat(worker: int, directory: str, lease: float, exit_record: ExitRecord) -> None:
-    """Start to send heartbeats, from a thread. When the lease is over, it ends the process."""
+    """Start the heartbeat thread. It exits the process when the lease expires."""
 
     def beat() -> None:
         answered_at = time.monotonic()

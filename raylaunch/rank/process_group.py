@@ -82,7 +82,7 @@ def join(
     needs the store. `backend=None`: train_fn will initialise the group itself.
 
     All of this may take `timeout` seconds, and the initialisation of CUDA half of that: a rank whose GPU hangs must
-    fail before its peers give up. A thread enforces the limits, because the `timeout` of init_process_group (torch
+    fail before its peers give up. A thread enforces these timeouts, because the `timeout` of init_process_group (torch
     2.13) can't:
 
     - It also becomes the timeout of the user's collectives.
@@ -90,7 +90,7 @@ def join(
     times.
     - It has no effect if rank 0 is stopped: TCPStore then waits forever.
 
-    If a limit expires, the thread still runs. The worker is then replaced, and its process ends.
+    After a timeout the thread keeps running. The worker is then replaced, and its process ends.
     """
     import torch.distributed as dist
 

@@ -17,7 +17,7 @@ from raylaunch.protocol.control_page import UNFINISHED, ControlPage
 
 
 class TraceRecorder:
-    """Records a trace when the step page asks for it. Without a request, a step costs nothing."""
+    """Records a trace when one is requested on the control page. Without a request, a step costs nothing."""
 
     def __init__(self, page: ControlPage, path: Path) -> None:
         self._page, self._path = page, path

@@ -31,7 +31,7 @@ _HIGH_DESCRIPTOR = 100
 
 
 def show_progress(exit_record: Path) -> None:
-    """Let the agent read this process's steps and stacks. `exit_record`: its worker's exit record.
+    """Let the agent read this process's steps and stacks, from files next to its worker's `exit_record`.
 
     Steps are counted by a hook of torch, if torch has been imported.
     """
@@ -50,7 +50,7 @@ def _answer(page: ControlPage) -> None:
     torch.compile or a debugger might trace.
     """
     signal.signal(AWAKE_SIGNAL, functools.partial(struct.Struct("B?").pack_into, page, ControlPage.awake.offset))
-    signal.siginterrupt(AWAKE_SIGNAL, False)  # system calls in C code go on
+    signal.siginterrupt(AWAKE_SIGNAL, False)  # SA_RESTART: don't interrupt system calls in C code
 
 
 def _count_steps(path: Path) -> None:

@@ -80,7 +80,7 @@ class StepLoop:
         self.page = client.page
         self._agreement = Agreement()
         self._last_notice = self._saved = 0
-        self._has_left = False  # not `page.left`, which `Context.notice` sets, too
+        self._has_left = False  # `page.left` won't do: `Context.notice` also sets it
         self._pid = os.getpid()
         self._is_child = multiprocessing.parent_process() is not None
 

@@ -62,7 +62,7 @@ def ending_before_call(error: BaseException) -> Ending:
 
 
 def _sendable(error: BaseException, dumps: Dumps) -> bytes | None:
-    """Return the pickled exception after a test that it loads, or None.
+    """Return the pickled exception if it survives a round trip, otherwise None.
 
     Many exceptions can be pickled but not loaded, because their constructor needs other arguments. They are sent as
     `_Parts`.

@@ -26,7 +26,7 @@ from raylaunch.rank.function_rank import FunctionRank
 
 
 class WorkerActor(FunctionRank):
-    """One worker. `log`: the file for its output until it becomes a rank."""
+    """A worker's Ray actor. `log`: the file for its output until it becomes a rank."""
 
     def __init__(self, number: int, config: WorkerConfig, log: str) -> None:
         self._actor_logs = os.dup(1), os.dup(2)
@@ -40,7 +40,7 @@ class WorkerActor(FunctionRank):
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         os.setpgid(0, 0)  # as Ray 2.60 does, but not 2.55: signals for the driver's process group must not arrive here
-        atexit.unregister(ray.shutdown)  # `finish` runs the exit handlers, and has to answer afterwards
+        atexit.unregister(ray.shutdown)  # `finish` runs the exit handlers, and still needs Ray to return
         super().__init__(number, config, ray.cloudpickle)
 
     def identify(self) -> tuple[Process, tuple[str, ...]]:
@@ -58,7 +58,7 @@ class WorkerActor(FunctionRank):
         return failed, None if failed else (PickledValue(file.getbuffer()),)
 
     def _redirect(self, stdout: str, stderr: str) -> None:
-        """Also write to the actor's logs, which Ray's dashboard shows, where the output goes."""
+        """Redirect the output, and leave the new paths in the actor's own logs, which Ray's dashboard shows."""
         super()._redirect(stdout, stderr)
         for log, path in zip(self._actor_logs, (stdout, stderr), strict=True):
             with contextlib.suppress(OSError):  # the disk is full

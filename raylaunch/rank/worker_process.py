@@ -1,4 +1,4 @@
-"""What the processes of all workers have in common, and their messages to and from the agent (`node/worker.py`).
+"""The base class of all worker processes, and a fork's side of its socket to the agent (`node/worker.py`).
 
 The subclasses are in `function_rank.py` and `command_store.py`.
 """
@@ -30,7 +30,7 @@ class WorkerProcess:
         self._exit_record = ExitRecord(config.directory)
         start_heartbeat(number, config.directory, config.spec.timeouts.lease, self._exit_record)
         self._stores: list[Any] = []
-        #: gloo's interface, by whether the group has several nodes. A spare finds it in advance.
+        #: gloo's interface, by whether the group has several nodes. Computed before the promotion.
         self._interfaces: dict[bool, str] = {}
 
     def answer(self) -> None:
