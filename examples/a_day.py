@@ -125,7 +125,7 @@ def check(folder: Path, result: raylaunch.RunResult) -> None:
     assert not lost["planned changes"]
     intended = ("nothing has moved", "wrong products")
     assert all(any(words in recovery.cause for words in intended) for recovery in result.recoveries)
-    assert "it is left out" in Path(result.journal).read_text()  # the broken node
+    assert "it is excluded" in Path(result.journal).read_text()  # the broken node
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 """`raylaunch.get_context()`: rank, device and run of the current process.
 
-Outside of a run the context is that of torchrun, or rank 0 of 1, so that a program also runs without raylaunch. A
+Outside of a run the context is torchrun's, or else rank 0 of 1, so that a program also runs without raylaunch. A
 process belongs to only one generation, so its context never changes. Ranks and their child processes read it from
-environment variables; the rank of a function does that before it loads train_fn.
+environment variables; a function's rank does so before it loads train_fn.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ def _always() -> bool:
 
 @dataclass(frozen=True)
 class Notice:
-    """A request to save, before a node ends, the run grows or stops. A newer notice replaces an older one."""
+    """A request to save a checkpoint before a drain, growth or a stop. A newer notice replaces an older one."""
 
-    #: Notices are numbered, so that a program knows which of them it has followed.
+    #: A sequence number, with which a program can tell whether it has already handled this notice.
     number: int
     reason: str
-    #: When the nodes or processes end, in seconds since the epoch; None: no time is known.
+    #: When the nodes or processes terminate, in seconds since the epoch; None: unknown.
     deadline: float | None
-    #: Whether the ranks are to leave after they have saved. Otherwise they go on.
+    #: Whether the ranks should exit after saving. Otherwise they continue.
     leaves: bool
 
 
@@ -54,7 +54,7 @@ class Context:
     local_world_size: int = 1
     node_rank: int = 0
     run_id: str = ""
-    #: The number of the current process group. It rises with every re-formation.
+    #: The number of the current process group. It increases whenever the group is re-formed.
     generation: int = 0
     #: How many failures have been charged to `max_restarts` so far. All ranks have the same number.
     restart_count: int = 0
@@ -63,18 +63,18 @@ class Context:
     device: str = "cpu"
     master_addr: str = "127.0.0.1"
     master_port: int = 0
-    _ask: Callable[[], bool] = field(default=_always, repr=False, compare=False)
-    #: The file that this rank shares with its node's agent. Not for users.
+    _is_current: Callable[[], bool] = field(default=_always, repr=False, compare=False)
+    #: The control page that this rank shares with its node's agent. Internal.
     rank_file: Path | None = field(default=None, repr=False, compare=False)
 
     def is_current(self) -> bool:
         """Return whether this process's generation is the live one. Call it before committing a checkpoint.
 
-        It asks the coordinator, which takes some milliseconds, or longer while the coordinator restarts. If it returns
-        False, don't commit: the generation has been replaced, or the coordinator couldn't be reached for
+        This queries the coordinator, which takes a few milliseconds, or longer while the coordinator restarts. If it
+        returns False, don't commit: the generation has been replaced, or the coordinator was unreachable for
         `timeouts.lease`.
         """
-        return self._ask()
+        return self._is_current()
 
     def between_steps(self, step: int, total: int | None = None, save: Callable[[], Any] | None = None) -> bool:
         """Return whether training continues. All ranks call it between two steps, and get the same answer.
@@ -83,21 +83,21 @@ class Context:
                 train_step()
                 step += 1
 
-        Before a planned change, all ranks leave after the same step: when a node is drained, when the run grows, and
-        when it is stopped. They call `save` first. If only a checkpoint is needed, they save and go on. So planned
-        changes lose no steps, and don't count as failures. After False, return from the function or end the script.
+        Before a planned change (a drain, growth or a stop), all ranks call `save` and get False at the same step; they
+        should then return from the function or end the script. If only a checkpoint is needed, they call `save` and get
+        True. Planned changes therefore lose no steps, and don't count as failures.
 
-        Outside of a run it returns True, and also in child processes of a rank, such as those of a data loader. A call
-        takes some microseconds. The ranks agree while they train.
+        It always returns True outside of a run, and in a rank's child processes, such as data loader workers. A call
+        takes a few microseconds, because the ranks reach agreement asynchronously.
 
         Args:
             step: the number of finished steps, the same on all ranks. After a restart, it must continue from the
                 checkpoint's step. See `progress`.
             total: the total number of steps, if it is known.
-            save: saves a checkpoint. Called by all ranks at the same step. It returns when the checkpoint is complete.
+            save: saves a checkpoint, and blocks until it is complete. All ranks call it at the same step.
 
         Raises:
-            ConfigError: an argument can't work.
+            ConfigError: an argument is invalid.
             RuntimeError: the ranks are at different steps. The message names two of them.
         """
         finished = _steps("step", step)
@@ -114,8 +114,8 @@ class Context:
     def notice(self) -> Notice | None:
         """The newest notice of this generation, or None. For programs that can't call `between_steps`.
 
-        If there is a new one, save a checkpoint on all ranks. If `notice.leaves`, then return from the function or end
-        the script with exit code 0.
+        On a new notice, save a checkpoint on all ranks. If `notice.leaves` is true, then return from the function or
+        end the script with exit code 0.
         """
         loop = self._loop
         if loop is None:
@@ -132,9 +132,9 @@ class Context:
     def progress(self, step: int | None = None) -> None:
         """Report that training has reached this step. It takes about a microsecond.
 
-        `max_restarts` then counts only the failures since the run reached its highest step, so a long run doesn't use
-        it up. After a restart, the numbers must continue from the checkpoint's step. Any rank may call this. During a
-        long evaluation, calls without a number show that the rank doesn't hang.
+        `max_restarts` then counts only the failures since the run reached its highest step, so a long run doesn't
+        exhaust it. After a restart, steps must continue from the checkpoint's step. Any rank may call this. Calls
+        without a step keep hang detection from firing, for example during a long evaluation.
         """
         finished = None if step is None else _steps("step", step)
         loop = self._loop
@@ -150,7 +150,7 @@ class Context:
 
 @functools.cache
 def step_loop(path: Path) -> StepLoop:
-    """Return the loop of the rank with this file. It isn't part of the context, which programs may copy and pickle."""
+    """Return the `StepLoop` for a control page. It is kept outside the context, which programs may copy and pickle."""
     from raylaunch.protocol.request_client import RequestClient  # these imports take longer than `import raylaunch`
     from raylaunch.rank.step_loop import StepLoop
 
@@ -158,7 +158,7 @@ def step_loop(path: Path) -> StepLoop:
 
 
 def _steps(name: str, value: Any) -> int:
-    """Return a number of steps as an int. It may be an integer of numpy or torch."""
+    """Validate a step count and return it as an int. Integers of numpy and torch are accepted."""
     try:
         number = -1 if isinstance(value, bool) else operator.index(value)
     except TypeError:
@@ -188,7 +188,7 @@ def enter_context(context: Context) -> None:
 def context_in(environ: Mapping[str, str]) -> Context:
     """Return the context that a rank's environment variables describe. Raises KeyError, ValueError."""
     local_rank = int(environ["LOCAL_RANK"])
-    of_torchrun = Context(
+    torchrun_context = Context(
         rank=int(environ["RANK"]),
         local_rank=local_rank,
         world_size=int(environ["WORLD_SIZE"]),
@@ -202,23 +202,23 @@ def context_in(environ: Mapping[str, str]) -> Context:
         master_port=int(environ["MASTER_PORT"]),
     )
     if "RAYLAUNCH_AGENT" not in environ:
-        return of_torchrun
+        return torchrun_context
     from raylaunch.protocol.control_page import control_page_path  # keeps `import raylaunch` fast
 
     generation, lease = int(environ["RAYLAUNCH_GENERATION"]), float(environ["RAYLAUNCH_LEASE"])
     directory = environ["RAYLAUNCH_AGENT"]
     return replace(
-        of_torchrun,
+        torchrun_context,
         run_id=environ["RAYLAUNCH_RUN_ID"],
         generation=generation,
-        _ask=lambda: ask_agent(directory, f"{IS_CURRENT} {generation}", lease),
+        _is_current=lambda: ask_agent(directory, f"{IS_CURRENT} {generation}", lease),
         rank_file=control_page_path(_own_exit_record(environ)),
     )
 
 
 def _own_exit_record(environ: Mapping[str, str]) -> Path:
     """Return the exit record of the rank's worker. See `token_of` in `protocol/exit_record.py`."""
-    from pathlib import Path  # here, because it takes a tenth of the time of `import raylaunch`
+    from pathlib import Path  # lazy: a tenth of the time of `import raylaunch`
 
     _, pid, started = environ["RAYLAUNCH_TOKEN"].rsplit("-", 2)
     return Path(environ["RAYLAUNCH_AGENT"], f"{pid}-{started}.txt")

@@ -17,11 +17,11 @@ class RunResult(Sequence[Any]):
         values: the return values, by rank.
         run_id: the run's id.
         world_size: the number of workers in the last generation.
-        generation: the number of the last generation; 1 without re-formations. In a launcher the numbers continue from
-            run to run.
+        generation: the number of the last generation; 1 if the group was never re-formed. In a launcher the numbers
+            continue from run to run.
         restarts: how many failures were charged to `max_restarts`.
         journal: path of the journal, which the runs of a launcher share.
-        recoveries: for each re-formation after a failure: its cause, how many seconds it took, and the new world size.
+        recoveries: the cause, the duration and the new world size of each recovery from a failure.
     """
 
     values: tuple[Any, ...]
@@ -43,7 +43,7 @@ class RunResult(Sequence[Any]):
         return f"<RunResult of {self.run_id}: values of {len(self.values)} rank(s), restarts={self.restarts}>"
 
     def _repr_html_(self) -> str | None:
-        """Return the run's report for a notebook, or None if it can't be made on this machine."""
+        """Return the run's report for a notebook, or None if it can't be rendered on this machine."""
         from raylaunch.cli.report import framed
 
         return framed(self.journal)

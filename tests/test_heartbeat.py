@@ -30,14 +30,14 @@ class Monitor(HeartbeatMonitor):
 def test_silence_is_reported_at_lease_and_limit():
     heartbeats = Monitor(Timeouts(lease=10, unresponsive=60))
     present = workers(one=WorkerState.RUNNING, other=WorkerState.RUNNING)
-    heartbeats.heard([1, 2], 0.0)
+    heartbeats.record([1, 2], 0.0)
     assert heartbeats.silent(present, 9.0) == []
-    heartbeats.heard([2], 9.0)
+    heartbeats.record([2], 9.0)
     assert heartbeats.silent(present, 11.0) == [(1, 11.0)]
     assert heartbeats.silent(present, 12.0) == []
-    heartbeats.heard([2], 50.0)
+    heartbeats.record([2], 50.0)
     assert heartbeats.silent(present, 60.0) == [(1, 60.0), (2, 10.0)]
-    heartbeats.heard([1, 2], 61.0)
+    heartbeats.record([1, 2], 61.0)
     assert heartbeats.silent(present, 70.0) == []
     assert heartbeats.silent(present, 71.0) == [(1, 10.0), (2, 10.0)]
 
@@ -54,17 +54,17 @@ def test_a_pause_of_the_whole_run_costs_nothing():
     heartbeats = Monitor(Timeouts(lease=10, unresponsive=60))
     present = workers(one=WorkerState.RUNNING)
     present[1].node = "a"
-    heartbeats.heard([1], 0.0)
+    heartbeats.record([1], 0.0)
     assert heartbeats.silent(present, 1.0) == []
     heartbeats.looked_at = 1001.0
     assert heartbeats.silent(present, 1001.0) == []
-    assert heartbeats.nodes_heard(present) == {"a": 1001.0}
+    assert heartbeats.last_seen_by_node(present) == {"a": 1001.0}
     assert heartbeats.silent(present, 1011.0) == [(1, 10.0)]
 
 
 def test_workers_that_are_being_ended_are_not_missed():
     heartbeats = HeartbeatMonitor(Timeouts(lease=10, unresponsive=60))
-    heartbeats.heard([1], 0.0)
+    heartbeats.record([1], 0.0)
     assert heartbeats.silent(workers(one=WorkerState.DYING), 100.0) == []
 
 
@@ -75,9 +75,9 @@ def test_any_worker_proves_that_its_node_lives():
     )
     for worker, node in ((1, "a"), (2, "a"), (3, "b")):
         present[worker].node = node
-    heartbeats.heard([1, 2, 3, 4], 1.0)
-    heartbeats.heard([2], 5.0)
-    assert heartbeats.nodes_heard(present) == {"a": 5.0}
+    heartbeats.record([1, 2, 3, 4], 1.0)
+    heartbeats.record([2], 5.0)
+    assert heartbeats.last_seen_by_node(present) == {"a": 5.0}
 
 
 @pytest.mark.parametrize(

@@ -270,7 +270,7 @@ def _nodes(history: History) -> list[Row]:
         seconds = sum((one.ended or history.ended) - one.began for one in out)
         notes = ["lost"] * node.lost + ["drained"] * node.drained
         if out:
-            notes.append(f"left out for {duration(seconds)}: {out[-1].why}")
+            notes.append(f"excluded for {duration(seconds)}: {out[-1].why}")
         if failures or notes:
             rows.append({"node": _name(node), "failures": str(failures), "notes": "; ".join(notes)})
     return sorted(rows, key=lambda row: -int(row["failures"]))

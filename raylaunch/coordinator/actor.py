@@ -1,12 +1,12 @@
 """The coordinator's Ray actor: the state machine and the heartbeats of one run.
 
-The driver sends events to `handle`, and gets decisions. The call is idempotent: events are numbered, and decisions
-about events that were already handled are remembered. If the actor dies, Ray restarts it with an empty state
-(`max_restarts=-1`). It then answers `Behind`, and the driver sends the last snapshot and all later events. Since the
-machine is pure, its state is then the same as before.
+The driver sends events to `handle` and receives decisions. The call is idempotent: events have sequence numbers, and a
+retry returns the cached decisions. If the actor dies, Ray restarts it with an empty state (`max_restarts=-1`). It then
+returns `Behind`, and the driver sends the last snapshot and replays all later events. The state machine is pure, so
+this restores the same state.
 
-Heartbeats are not written to the journal. The actor is async: in Ray 2.60 all its methods run on one event loop, so
-waiting calls don't delay heartbeats.
+Heartbeats are not journaled. The actor is async: in Ray 2.60 all its methods run on one event loop, so long polls don't
+delay heartbeats.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ from raylaunch.options import Timeouts
 from raylaunch.protocol.linux import open_pidfd
 
 NAMESPACE = "raylaunch"
-#: The number of allocations that starts a garbage collection. With 700, Python 3.10's default, a run with thousands of
-#: ranks would spend a quarter of its decision time on garbage collection.
+#: The garbage collector's threshold for generation 0. With Python 3.10's default of 700, a run with thousands of ranks
+#: would spend a quarter of its decision time on garbage collection.
 GC_ALLOCATIONS = 50_000
 
 
 @dataclass(frozen=True)
 class Behind:
-    """The coordinator has handled events only up to `seq`, and needs the missing ones first."""
+    """The coordinator has applied events only up to `seq`. The driver must replay the missing ones."""
 
     seq: int
 
@@ -84,7 +84,7 @@ def group_name(run_id: str, group: int, *, minimum: bool) -> str:
 
 @dataclass(frozen=True)
 class Silence:
-    """Workers without heartbeats, and nodes that can't be reached, with the time in seconds."""
+    """Workers that have missed heartbeats, and unreachable nodes, each with the duration in seconds."""
 
     workers: list[tuple[int, float]]
     #: Node id, seconds, and whether the host refuses the connection.
@@ -93,11 +93,11 @@ class Silence:
 
 @dataclass(frozen=True)
 class HeartbeatReply:
-    """The coordinator's answer to a heartbeat."""
+    """The coordinator's reply to a heartbeat."""
 
-    #: Seconds until the next one is due.
+    #: Seconds until the next heartbeat is due.
     interval: float
-    #: Workers that have been replaced and must end.
+    #: Workers that have been replaced and must exit.
     ended: tuple[int, ...]
 
 
@@ -113,7 +113,7 @@ class CoordinatorActor:
         self._last: dict[int, Decision | None] = {}
         self._restored = asyncio.Event()
         self._heartbeats = HeartbeatMonitor(timeouts)
-        #: How many nodes had bundles at the last look.
+        #: The number of nodes with bundles at the last poll.
         self._node_count = 0
         self._reachability = Reachability()
         self._stop_requests: asyncio.Queue[tuple[str, bool]] = asyncio.Queue()
@@ -123,8 +123,8 @@ class CoordinatorActor:
     async def handle(self, first: int, events: bytes, *, replay: bool = False) -> bytes:
         """Handle pickled events, which are numbered from `first`. Return the pickled decisions, or a `Behind`.
 
-        `replay`: the caller already has the decisions. Empty decisions, which are most, are sent as None. Events and
-        decisions are pickled here because Ray's own pickling takes three times as long (2.60).
+        With `replay`, no decisions are returned: the caller already has them. Most decisions are empty, and are sent as
+        None. Events and decisions are pickled here because Ray's serialization takes three times as long (2.60).
         """
         return pickle.dumps(self._handle(first, pickle.loads(events), replay=replay))  # noqa: S301 - the driver's
 
@@ -155,7 +155,7 @@ class CoordinatorActor:
 
     async def heartbeat(self, workers: list[int]) -> HeartbeatReply:
         """Record that these workers are alive. A node's agent calls this for all of its workers."""
-        self._heartbeats.heard(workers, time.monotonic())
+        self._heartbeats.record(workers, time.monotonic())
         if not self._restored.is_set():
             return HeartbeatReply(self._heartbeats.interval(0), ())
         cluster = self._machine.cluster
@@ -166,7 +166,7 @@ class CoordinatorActor:
         return HeartbeatReply(self._heartbeats.interval(self._node_count), tuple(ended))
 
     async def is_current(self, generation: int) -> bool:
-        """Return whether a generation is live and may commit a checkpoint. Waits while this actor is restored."""
+        """Return whether a generation is live and may commit a checkpoint. Blocks until the state is restored."""
         await self._restored.wait()
         return self._machine.is_current(generation)
 
@@ -193,38 +193,37 @@ class CoordinatorActor:
         self._stop_requests.put_nowait((run_id, at_once))
 
     async def next_stop(self) -> tuple[str, bool]:
-        """Wait until a stop is requested. Return the run's id, and whether it is to end at once."""
+        """Long-poll for a stop request. Return the run's id, and whether to stop immediately."""
         return await self._stop_requests.get()
 
     async def over(self) -> None:
-        """Wait until this actor is gone. `driver/attach.py` uses the call to notice the end of a run."""
+        """Block forever. The call fails when this actor exits, which tells `driver/attach.py` that the run is over."""
         await asyncio.Event().wait()
 
     async def next_silent(self) -> Silence:
-        """Wait until a worker sends no heartbeats, or a node that is late with its heartbeat can't be reached.
+        """Long-poll for workers that have missed heartbeats, and for unreachable nodes.
 
-        A worker is reported twice: after `timeouts.lease` and after `timeouts.unresponsive`. A node is reported at
-        every check.
+        A worker is reported twice: after `timeouts.lease` and after `timeouts.unresponsive`. Nodes are probed if their
+        heartbeat is overdue or an incident suspects them, and are reported at every poll while they are unreachable.
         """
         await self._restored.wait()
         while True:
-            await asyncio.sleep(self._heartbeats.patience(self._node_count))
+            await asyncio.sleep(self._heartbeats.poll_interval(self._node_count))
             cluster, now = self._machine.cluster, time.monotonic()
             workers = self._heartbeats.silent(cluster.workers, now)
-            heard = self._heartbeats.nodes_heard(cluster.workers)
+            last_seen = self._heartbeats.last_seen_by_node(cluster.workers)
             due = now - self._heartbeats.interval(self._node_count)
             self._node_count = sum(bool(node.bundles) for node in cluster.nodes.values())
-            late = {node for node, at in heard.items() if at < due} | self._machine.run.incidents.suspects()
-            nodes = await asyncio.get_running_loop().run_in_executor(None, self._reachability.check, heard, late)
+            late = {node for node, at in last_seen.items() if at < due} | self._machine.run.incidents.suspects()
+            nodes = await asyncio.get_running_loop().run_in_executor(None, self._reachability.check, last_seen, late)
             if workers or nodes:
                 return Silence(workers, nodes)
 
     def _watch_driver(self, pid: int) -> None:
         """Remove the run's placement groups when the driver dies. Ray 2.60 removes them only when the whole job ends.
 
-        This is for a driver that is a Ray task or actor on this node. The coordinator is then a detached actor, since
-        Ray ends the actors that a dead actor owned. It uses a thread, because the constructor runs outside the event
-        loop.
+        Needed if the driver is itself a Ray task or actor. The coordinator is then detached, because Ray would kill it
+        together with its owner. The watcher is a thread because the constructor runs outside the event loop.
         """
 
         def watch() -> None:
@@ -262,4 +261,4 @@ def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool) -> Any
             scheduling_strategy=here,
         ).remote(run_id, timeouts, os.getpid(), owns_job)
     except ray.exceptions.ActorAlreadyExistsError as error:
-        raise RunInUseError(f"run_id={run_id!r} is in use: a run with this id is going on in this cluster") from error
+        raise RunInUseError(f"run_id={run_id!r} is in use: a run with this id is active in this cluster") from error

@@ -3,9 +3,8 @@
     group 1──n bundle 1──unit slot 1──1 spare   (a worker without a rank)
                                   1──1 member  (the worker that is a rank of the live generation)
 
-`ClusterState` only stores facts; `transitions.py` decides what follows from them. A bundle's state is
-recomputed and counted when something in the bundle changes, so the cost per event doesn't depend on the number of
-slots.
+`ClusterState` only stores facts; `transitions.py` makes the decisions. Bundle states and their counts are updated
+incrementally, so the cost per event doesn't depend on the number of slots.
 """
 
 from __future__ import annotations
@@ -40,13 +39,13 @@ class WorkerState(str, enum.Enum):
     GONE = "gone"
 
 
-#: After this many failed starts in a row, the run prefers other nodes. Before the first generation, it ends.
+#: After this many consecutive failed starts, the node is excluded. Before the first generation, the run fails instead.
 MAX_FAILED_STARTS = 3
 #: A worker in one of these states holds a rank of the live generation.
 MEMBER_STATES = frozenset({WorkerState.JOINING, WorkerState.RUNNING, WorkerState.RETURNED, WorkerState.COLLECTED})
 
-#: What a worker was doing when it failed.
-PHASE_WORDS = {
+#: `Failure.phase` for each state in which a worker can fail.
+FAILURE_PHASES = {
     WorkerState.STARTING: "starting",
     WorkerState.WARMING: "starting",
     WorkerState.JOINING: "forming",
@@ -60,13 +59,13 @@ class BundleState(str, enum.Enum):
 
     PENDING = "pending"  # not reserved: never placed, or lost with its node
     BLOCKED = "blocked"  # reserved, but its node is draining or suspect, or one of its spares is silent
-    COMING = "coming"  # reserved; its workers are starting
+    STARTING = "starting"  # reserved; its workers are starting
     USABLE = "usable"  # every slot has a ready spare
 
 
 @dataclass(slots=True, eq=False)
 class Worker:
-    """One worker process, from the command that starts it until it is known to be gone."""
+    """One worker process, from `StartWorker` until its exit is confirmed."""
 
     id: int
     slot: Slot
@@ -79,13 +78,13 @@ class Worker:
     generation: int = 0
     rank: int | None = None
     local_rank: int | None = None
-    ping: int = 0  # the ping that it hasn't answered yet; 0: none
+    ping: int = 0  # the number of its outstanding ping; 0: none
     silent_since: float = 0.0
-    checks: bool = False  # whether it runs the health check before it is ready
-    early: WorkerReady | None = None  # a WorkerReady that arrived before WorkerStarted
+    runs_health_check: bool = False  # whether it runs the health check before it is ready
+    early_ready: WorkerReady | None = None  # a WorkerReady that arrived before WorkerStarted
 
     def failure(self, ending: Ending, state: WorkerState, at: float) -> Failure:
-        """Return an ending together with this worker's rank, node and process. `state`: in which it failed."""
+        """Return a `Failure` with this worker's rank, node and process. `state` is the state in which it failed."""
         return Failure(
             ending=ending,
             rank=self.rank,
@@ -94,14 +93,14 @@ class Worker:
             host=self.host,
             pid=ending.pid or (self.process.pid if self.process else 0),
             generation=self.generation,
-            phase=PHASE_WORDS.get(state, ""),
+            phase=FAILURE_PHASES.get(state, ""),
             at=at,
         )
 
 
 @dataclass(slots=True, eq=False)
 class Slot:
-    """A place for one rank."""
+    """The resources of one rank within a bundle."""
 
     bundle: Bundle
     index: int
@@ -109,18 +108,18 @@ class Slot:
     member: Worker | None = None
     #: Earlier workers of this slot whose processes may still exist.
     predecessors: list[Worker] = field(default_factory=list)
-    #: Number of failed starts in a row.
+    #: The number of consecutive failed starts.
     failed_starts: int = 0
-    #: The last failed start; None: a spare has become ready since.
+    #: The last failed start. Cleared when a spare becomes ready.
     failed: tuple[Worker, Failure] | None = None
     #: Whether a rank has failed here and no health check has passed since.
-    unchecked: bool = False
-    #: When to start the next worker here, or to replace one that is still starting; None: neither.
+    needs_health_check: bool = False
+    #: When to retry a failed start, or when the current start times out. None: neither is pending.
     due_at: float | None = None
 
     @property
-    def given_up(self) -> bool:
-        """Whether too many starts in a row have failed here."""
+    def exhausted(self) -> bool:
+        """Whether the slot has reached `MAX_FAILED_STARTS`."""
         return self.failed_starts >= MAX_FAILED_STARTS
 
 
@@ -166,15 +165,15 @@ class Node:
     id: str
     order: int  # position in the order in which the run first used its nodes
     draining: bool = False
-    #: When a draining node ends; None: not known.
+    #: When a draining node terminates; None: unknown.
     ends_at: float | None = None
-    #: How often the ranks were told to save because this node will be lost.
+    #: The number of checkpoints requested because of this node's drain.
     saves: int = 0
     lost: bool = False
     suspect: bool = False
     unhealthy: str = ""  # why no rank may start there, such as wrong versions; "": ranks may start
     unhealthy_until: float = math.inf
-    exclusions: int = 0  # how often it was left out because of repeated failures
+    exclusions: int = 0  # how often it has been excluded for repeated failures
     bundles: dict[BundleKey, Bundle] = field(default_factory=dict)
 
 
@@ -186,21 +185,21 @@ class ClusterState:
         self.groups: dict[int, Group] = {}
         self.workers: dict[int, Worker] = {}  # all that are not GONE
         self.nodes: dict[str, Node] = {}
-        #: All nodes that Ray has declared dead. News of a placement that is older than that may still name them.
+        #: All nodes that Ray has declared dead. A delayed `BundlesPlaced` may still name them.
         self.dead: set[str] = set()
         self.usable: dict[BundleKey, Bundle] = {}
         self.bundle_states: Counter[BundleState] = Counter()
-        #: How many bundles without ranks there are in each state: growth can use them.
+        #: The number of bundles without ranks in each state. Growth can use these.
         self.unoccupied: Counter[BundleState] = Counter()
         self.silent: dict[int, Worker] = {}
         self.draining: set[str] = set()
         self.unhealthy: set[str] = set()
-        #: Whether the run's nodes, or their fitness, have changed. See `clear_moved`.
-        self.moved = False
+        #: Whether the set of the run's nodes, or their health, has changed. See `clear_nodes_changed`.
+        self.nodes_changed = False
         #: Number of bundles of the minimum group that are not reserved.
         self.minimum_pending = 0
         self._due: list[tuple[float, int, Slot]] = []
-        self._tickets = 0  # orders slots that are due at the same time
+        self._due_seq = 0  # tie-breaker for slots that are due at the same time
         self.last_worker = 0
         self.last_group = 0
         self._counted: dict[BundleKey, tuple[BundleState, bool]] = {}
@@ -220,7 +219,7 @@ class ClusterState:
         return group
 
     def remove_group(self, group: Group) -> None:
-        """Remove a group. Its workers must have been killed before."""
+        """Remove a group. Its workers must already have been killed."""
         for bundle in group.bundles:
             self._move(bundle, "")
             for slot in bundle.slots:
@@ -245,7 +244,7 @@ class ClusterState:
 
     def _move(self, bundle: Bundle, node: str) -> None:
         key = bundle.key
-        self.moved = self.moved or bundle.node != node
+        self.nodes_changed = self.nodes_changed or bundle.node != node
         if bundle.node and bundle.node in self.nodes:
             self.nodes[bundle.node].bundles.pop(key, None)
         bundle.node = node
@@ -291,7 +290,7 @@ class ClusterState:
         silent = self.silent and any(slot.spare is not None and slot.spare.id in self.silent for slot in bundle.slots)
         if silent or (node is not None and node.suspect):
             return BundleState.BLOCKED
-        return BundleState.COMING
+        return BundleState.STARTING
 
     def bundles(self) -> Iterator[Bundle]:
         """Iterate over the bundles of all groups."""
@@ -316,26 +315,26 @@ class ClusterState:
             self.nodes[node] = Node(node, order=len(self.nodes))
         return self.nodes[node]
 
-    def clear_moved(self) -> None:
+    def clear_nodes_changed(self) -> None:
         """Record that the growth requests reflect the current nodes."""
-        self.moved = False
+        self.nodes_changed = False
 
     def suspect(self, node: str, suspect: bool) -> None:
-        """Mark a node as possibly gone, or clear the mark."""
+        """Mark a node as possibly lost, or clear the mark."""
         record = self.nodes.get(node)
         if record is not None and record.suspect != suspect:
             record.suspect = suspect
             self._refresh_bundles(record)
 
     def set_unhealthy(self, node: Node, why: str, until: float = math.inf) -> None:
-        """Set why no rank may start on a node, and until when. An empty `why` allows ranks again."""
+        """Mark a node as unhealthy until the given time. An empty `why` marks it as healthy."""
         node.unhealthy, node.unhealthy_until = why, until
         (self.unhealthy.add if why else self.unhealthy.discard)(node.id)
         self.refresh_node(node)
 
     def refresh_node(self, node: Node) -> None:
-        """Recompute the state of every bundle on a node, after its fitness has changed."""
-        self.moved = True
+        """Recompute the state of every bundle on a node, after its health has changed."""
+        self.nodes_changed = True
         self._refresh_bundles(node)
 
     def _refresh_bundles(self, node: Node) -> None:
@@ -345,7 +344,7 @@ class ClusterState:
     # -- workers -----------------------------------------------------------------------------------------------------
 
     def add_worker(self, slot: Slot, *, until: float) -> Worker:
-        """Add a spare to a slot that has none. `until`: when it should be ready."""
+        """Add a spare to a slot that has none. `until` is the deadline for its start."""
         assert slot.spare is None, f"slot {slot.index} of bundle {slot.bundle.index} already has a spare"
         self.last_worker += 1
         worker = Worker(self.last_worker, slot)
@@ -395,16 +394,16 @@ class ClusterState:
                     slot.predecessors.remove(worker)
 
     def forget_predecessors(self, slot: Slot) -> None:
-        """Forget the slot's earlier workers: its new one has made sure that their processes are gone."""
+        """Drop the slot's earlier workers: its new worker has verified that their processes have exited."""
         for worker in slot.predecessors:
             self.workers.pop(worker.id, None)
         slot.predecessors.clear()
 
     def set_due(self, slot: Slot, at: float) -> None:
-        """Set when to start a worker in this slot, or to replace one that is still starting."""
+        """Schedule the retry of a failed start, or the timeout of the current one."""
         slot.due_at = at
-        self._tickets += 1
-        heapq.heappush(self._due, (at, self._tickets, slot))
+        self._due_seq += 1
+        heapq.heappush(self._due, (at, self._due_seq, slot))
 
     def due_slots(self, now: float) -> list[Slot]:
         """Return the slots that are due, and remove them from the schedule."""

@@ -1,4 +1,4 @@
-"""The coordinator's output: commands. The driver loop carries them out and makes no decisions.
+"""The coordinator's output: commands. The driver loop executes them and makes no decisions.
 
 The results of a command reach the coordinator as events.
 """
@@ -20,7 +20,7 @@ class Command:
 
 @dataclass(frozen=True)
 class RequestBundles(Command):
-    """Request a placement group of `bundles` bundles from Ray. Answer: `BundlesPlaced` or `BundlesLost`.
+    """Request a placement group of `bundles` bundles from Ray. Response: `BundlesPlaced` or `BundlesLost`.
 
     `minimum`: the group is for the run's minimum, and Ray places all of its bundles or none. Otherwise it has one
     bundle for growth, which must not be placed on `avoid_nodes` (with workers_per_node, the nodes that the run uses).
@@ -51,7 +51,7 @@ class Process:
 
 @dataclass(frozen=True)
 class StartWorker(Command):
-    """Start a spare in a bundle. Answers: `WorkerStarted` and `WorkerReady`, or `WorkerFailed` or `WorkerLost`."""
+    """Start a spare in a bundle. Responses: `WorkerStarted` and `WorkerReady`, or `WorkerFailed` or `WorkerLost`."""
 
     worker: int
     group: int
@@ -60,9 +60,9 @@ class StartWorker(Command):
     node: str = ""
     #: Whether to run the user's health check before the worker counts as ready: a rank has failed in this slot.
     check: bool = False
-    #: Earlier processes of the bundle that may still use its GPUs. They must be gone before the check.
+    #: Earlier processes of the bundle that may still use its GPUs. They must exit before the health check.
     predecessors: tuple[Process, ...] = ()
-    #: Whether no rendezvous waits for this worker: a generation is live, or a launcher is between runs.
+    #: Whether the start is off the critical path: a generation is live, or a launcher is between runs.
     spare: bool = False
     #: The slot's rank and the world size in the live generation, or else as predicted for the next one. None and 0:
     #: unknown. Only for display: `Promote` has the real rank.
@@ -72,7 +72,7 @@ class StartWorker(Command):
 
 @dataclass(frozen=True)
 class PingWorkers(Command):
-    """Ping spares. Answers: `WorkerAnswered`."""
+    """Ping spares. Responses: `WorkerAnswered`."""
 
     ping: int
     workers: tuple[int, ...]
@@ -96,7 +96,7 @@ class Assignment:
     devices: tuple[str, ...] = ()
     #: Positions in `devices` that belong to this rank.
     own_devices: tuple[int, ...] = ()
-    #: Earlier processes of this slot that may still exist. They must be gone before the rank allocates GPU memory.
+    #: Earlier processes of this slot that may still exist. They must exit before the rank allocates GPU memory.
     predecessors: tuple[Process, ...] = ()
 
 
@@ -104,14 +104,14 @@ class Assignment:
 class Promote(Command):
     """Promote the spares of one node to ranks.
 
-    Answers for each: `WorkerJoined` and `WorkerReturned`, or a failure.
+    Responses for each: `WorkerJoined` and `WorkerReturned`, or a failure.
     """
 
     #: By local rank.
     workers: tuple[int, ...]
-    #: The assignment of the first of them. The others follow from it.
+    #: The assignment of local rank 0. `assignments` derives the others.
     first: Assignment
-    #: `Assignment.own_devices` and `Assignment.predecessors` of each.
+    #: `Assignment.own_devices` and `Assignment.predecessors`, by local rank.
     own_devices: tuple[tuple[int, ...], ...]
     predecessors: tuple[tuple[Process, ...], ...]
 
@@ -132,7 +132,7 @@ class Promote(Command):
 
 @dataclass(frozen=True)
 class CollectResult(Command):
-    """Fetch a worker's return value to the driver. Answer: `ResultCollected`, or a failure."""
+    """Fetch a worker's return value to the driver. Response: `ResultCollected`, or a failure."""
 
     worker: int
     generation: int
@@ -140,16 +140,16 @@ class CollectResult(Command):
 
 @dataclass(frozen=True)
 class Notify(Command):
-    """Give ranks notice of a change. Answers: `NoticeIgnored`, or `WorkerReturned` of each if they are to leave."""
+    """Send a notice to ranks. Responses: `NoticeIgnored`, or with `leaves` a `WorkerReturned` for each."""
 
     workers: tuple[int, ...]
     generation: int
-    #: Notices are numbered, so that all ranks can agree on the newest. 0: only `requests` are new.
+    #: A sequence number, so that all ranks can agree on the newest notice. 0: only `requests` has changed.
     number: int = 0
     reason: str = ""
     #: Whether the ranks leave after saving a checkpoint. Otherwise they save one and continue.
     leaves: bool = False
-    #: Seconds until a node or the run ends; None: not known.
+    #: Seconds until a node terminates or the run is killed; None: unknown.
     seconds: float | None = None
     #: The request counters. See `requests.py`.
     requests: dict[str, int] = field(default_factory=dict)
@@ -157,22 +157,22 @@ class Notify(Command):
 
 @dataclass(frozen=True)
 class StopWorkers(Command):
-    """Ask running workers to end, with SIGTERM. How they end is reported as usual."""
+    """Send SIGTERM to running workers. Their exits are reported as usual."""
 
     workers: tuple[int, ...]
-    #: How long they have until they are killed.
+    #: The grace period before SIGKILL.
     seconds: float
 
 
 @dataclass(frozen=True)
 class KillWorkers(Command):
-    """Kill workers without waiting for their end. Answer: one `WorkerLost` for each, once it is gone.
+    """Kill workers asynchronously. Response: one `WorkerLost` for each, once it has exited.
 
-    `ask`: give each worker a short time to report its own error first, which may be the cause.
+    With `collect_errors`, each worker first gets a grace period to report its own error, which may be the root cause.
     """
 
     workers: tuple[int, ...]
-    ask: bool = False
+    collect_errors: bool = False
 
 
 @dataclass(frozen=True)
@@ -191,7 +191,7 @@ class WakeAt(Command):
 
 
 class Level(str, enum.Enum):
-    """How important a message to the user is."""
+    """The log level of a message for the user."""
 
     INFO = "info"  # normal progress
     WARNING = "warning"  # a failure, a recovery, a long wait
@@ -199,7 +199,7 @@ class Level(str, enum.Enum):
 
 @dataclass(frozen=True)
 class Log(Command):
-    """Log a message for the user. `shortage`: the driver adds which resources the cluster has and lacks."""
+    """Log a message for the user. With `shortage`, the driver appends the available and the missing resources."""
 
     text: str
     level: Level = Level.INFO
@@ -211,7 +211,7 @@ class Outcome(str, enum.Enum):
 
     SUCCEEDED = "succeeded"
     FAILED = "failed"
-    NO_PROGRESS = "no_progress"  # generation after generation has failed without a new highest step
+    NO_PROGRESS = "no_progress"  # too many consecutive generations have failed without a new highest step
     NO_ROOM = "no_room"  # the cluster had no room for the minimum within `timeouts.placement`
     STOPPED = "stopped"
 

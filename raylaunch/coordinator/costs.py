@@ -1,4 +1,4 @@
-"""What a run has cost: its time, its recoveries, repeated steps, and its goodput."""
+"""A run's cost accounting: elapsed time, recoveries, repeated steps and goodput."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 class Recovery:
     """One re-formation after a failure."""
 
-    generation: int  # the first generation after it
+    generation: int  # the generation that the recovery formed
     cause: str
     #: From the first event of the failure until every rank of the new generation had joined.
     seconds: float
@@ -26,7 +26,7 @@ class Costs:
 
     #: Since the run was requested.
     seconds: float = 0.0
-    #: How many failures the run has recovered from, and how long that took.
+    #: The number of recoveries, and their total duration.
     recoveries: int = 0
     recovery_seconds: float = 0.0
     #: The number of steps that were repeated, because they came after the last checkpoint.
@@ -35,7 +35,7 @@ class Costs:
     goodput: float | None = None
 
     def with_time(self) -> str:
-        """Return the time and what `describe` returns: `6 h 12 min; 3 recoveries cost ...`."""
+        """Return the elapsed time followed by `describe()`: `6 h 12 min; 3 recoveries cost ...`."""
         return "; ".join(filter(None, (duration(self.seconds), self.describe())))
 
     def describe(self) -> str:
@@ -51,7 +51,7 @@ class Costs:
 
 
 class StepCount:
-    """Counts the steps that were repeated, and the time of those that were not."""
+    """Counts repeated steps, and the seconds spent on new ones."""
 
     def __init__(self) -> None:
         self.repeated, self.productive = 0, 0.0
@@ -60,7 +60,7 @@ class StepCount:
         self._before = 0, 0.0, 0
 
     def reached(self, event: StepReached, highest: int) -> None:
-        """Record a report of a generation's steps. `highest`: the highest step that was known before."""
+        """Record a step report. `highest` is the run's highest step before this report."""
         if event.generation > self._generation:
             self._generation, self._before = event.generation, (self.repeated, self.productive, highest)
         repeated, productive, highest = self._before

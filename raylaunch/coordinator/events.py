@@ -1,8 +1,8 @@
 """The coordinator's input: events. Each one is a fact, with the time at which it happened.
 
-`at` is in seconds of the driver's monotonic clock; the coordinator has no clock. The numbers in `worker`, `group` and
-`ping` come from the coordinator's commands. An event with an unknown number is a bug. An event about something that has
-already ended is late, which is normal.
+`at` is in seconds of the driver's monotonic clock; the coordinator has no clock. The ids in `worker`, `group` and
+`ping` come from the coordinator's commands, so an unknown id is a bug. An event about something that has already ended
+is called late; that is normal.
 
 Events and commands have no slots: Python pickles and encodes objects with a `__dict__` much faster (3.10 to 3.13).
 """
@@ -70,7 +70,7 @@ class WorkerStarted(Event):
     #: Indices of the GPUs that the worker's bundle has reserved. All slots of a bundle have the same list.
     devices: tuple[str, ...] = ()
     #: Those of `devices` that Ray has given to this worker's actor. Set only if the bundle has several slots with whole
-    #: GPUs and `spares=0`: Ray then chooses anew for each worker. Otherwise the slot's index determines its share.
+    #: GPUs and `spares=0`: Ray then chooses for each new worker. Otherwise the slot's index determines its share.
     own_devices: tuple[str, ...] = ()
 
 
@@ -102,7 +102,7 @@ class WorkerJoined(Event):
 class WorkerReturned(Event):
     """train_fn returned or called sys.exit(0). The worker still holds the return value.
 
-    `left`: it returned because of a notice, before the end of the training.
+    `left` is true if it returned early because of a notice.
     """
 
     worker: int
@@ -129,16 +129,16 @@ class WorkerFailed(Event):
 
 @dataclass
 class WorkerLost(Event):
-    """A worker's process is gone, or can't be used any more.
+    """A worker's process has exited, or is no longer usable.
 
     The node's agent reports this. If the agent is lost, the driver does.
     """
 
     worker: int
     ending: Ending
-    #: Whether the process was still alive when the agent killed it. None: not known.
+    #: Whether the process was still alive when the agent killed it. None: unknown.
     killed: bool | None = None
-    #: False: a call to the worker has failed, but its process has not ended.
+    #: False: a call to the worker has failed, but its process may still be alive.
     certain: bool = True
 
 
@@ -151,11 +151,11 @@ class NodeLost(Event):
 
 @dataclass
 class NodeUnreachable(Event):
-    """A node is late with its heartbeat and has accepted no connection for `seconds`. Reported repeatedly."""
+    """A node's heartbeat is overdue, and connections to it have failed for `seconds`. Reported repeatedly."""
 
     node: str
     seconds: float
-    #: Whether the host refuses the connection: the node's raylet has ended.
+    #: Whether the host refuses the connection, which means that the node's raylet has exited.
     refused: bool = False
 
 
@@ -163,7 +163,7 @@ class NodeUnreachable(Event):
 class NodeDraining(Event):
     """Ray is about to remove a node (preemption, scale-down). The node still works.
 
-    `seconds`: until its end; None: not known.
+    `seconds` is the time until it terminates, or None if that is unknown.
     """
 
     node: str
@@ -173,7 +173,7 @@ class NodeDraining(Event):
 
 @dataclass
 class PreemptionAnnounced(Event):
-    """The driver was told that the whole run is about to lose its machines."""
+    """The driver has received a preemption notice for the whole run."""
 
     reason: str
 
@@ -189,7 +189,7 @@ class CountersRaised(Event):
 
 @dataclass
 class NoticeIgnored(Event):
-    """A rank got a notice, but its program hasn't asked for notices so far."""
+    """A rank has received a notice, but its program has never polled for notices."""
 
     generation: int
 
@@ -205,8 +205,8 @@ class OthersWaiting(Event):
 class Growth(str, enum.Enum):
     """How a cluster may grow."""
 
-    NONE = "none"  # not at all: the driver has started it
-    BY_HAND = "by hand"  # nodes are started by hand, and join one after another
+    NONE = "none"  # a local cluster that the driver has started
+    BY_HAND = "by hand"  # nodes are started manually, and join one after another
     MANAGED = "managed"  # an autoscaler or operator adds or replaces nodes
 
 
@@ -215,7 +215,7 @@ class ClusterMeasured(Event):
     """The cluster's size was measured for the first time, or has changed."""
 
     nodes: int
-    #: Whether the nodes could hold the minimum if nothing else ran there.
+    #: Whether the cluster's total resources could hold the minimum.
     enough: bool
     growth: Growth
 
@@ -230,17 +230,17 @@ class HeartbeatMissed(Event):
 
 @dataclass
 class RankIdle(Event):
-    """Nothing has moved in a rank for `seconds`: no step, no CPU time, no input or output, always the same stack.
+    """A rank has shown no activity for `seconds`: no step, no CPU time, no I/O, and an unchanged stack.
 
-    If it is `busy`, it has used CPU time, but only in one C function.
+    A `busy` rank has used CPU time, but has stayed in one C function.
     """
 
     worker: int
     generation: int
     seconds: float
-    #: The function and the line where it is, such as `load (data.py:12)`.
+    #: Its current function and line, such as `load (data.py:12)`.
     place: str
-    #: Whether it waits there for other ranks, in a collective.
+    #: Whether it is blocked in a collective.
     waits: bool
     #: The stack of its main thread.
     stack: str = ""
@@ -249,13 +249,13 @@ class RankIdle(Event):
     since: int = 0
     #: Whether it is known to train. A rank that has made no step may be a server that waits for requests.
     trains: bool = True
-    #: It waits for its GPU, and so for other ranks, or it computes.
+    #: Whether it uses CPU time. It may be computing, or spinning on its GPU while it waits for other ranks.
     busy: bool = False
 
 
 @dataclass
 class RankActive(Event):
-    """Something moves again in a rank that was idle."""
+    """An idle rank has become active again."""
 
     worker: int
     generation: int
@@ -263,19 +263,19 @@ class RankActive(Event):
 
 @dataclass
 class StepReached(Event):
-    """The program has reported that training reached `step`. `total`: the number of steps planned; 0: not known."""
+    """The program has reported that training reached `step`. `total` is the planned number of steps, or 0."""
 
     step: int
     generation: int
     total: int = 0
-    #: The step at which this generation began, and for how many seconds it has made steps since.
+    #: This generation's first step, and the seconds from that step to `step`.
     first: int = 0
     seconds: float = 0.0
 
 
 @dataclass
 class StopRequested(Event):
-    """A request of the user or the driver to stop the run. A second request ends it at once."""
+    """The user or the driver has requested a graceful stop. A second request kills the workers."""
 
     reason: str
 
@@ -289,7 +289,7 @@ class ReleaseRequested(Event):
 
 @dataclass
 class Tick(Event):
-    """The time of a `WakeAt` has come, or there was no event for a minute."""
+    """A `WakeAt` timer has expired, or there was no event for a minute."""
 
 
 EVENTS: dict[str, type[Event]] = {

@@ -1,10 +1,10 @@
-"""Temporarily leaves out nodes on which ranks keep failing or can't start.
+"""Temporarily excludes nodes on which ranks repeatedly fail or can't start.
 
-Such a node counts as unhealthy for half an hour, the next time for an hour, and so on, up to 16 hours: no rank starts
-there, and growth avoids it. Its bundles of the minimum stay reserved, and the run requests others in their place. If
-the minimum can't be held in this way, the node is used again at once.
+An excluded node is unhealthy for 30 minutes, doubling with each exclusion up to 16 hours: no rank starts there, and
+growth avoids it. Its bundles of the minimum group stay reserved, and the run requests replacements. If the minimum
+can't be met without the node, it is readmitted immediately.
 
-Nodes with other versions, with a failed health check, or in `exclude_nodes` are never used again: see
+Nodes with mismatched versions, with a failed health check, or in `exclude_nodes` are unhealthy permanently: see
 `starts.spare_failed`.
 """
 
@@ -20,17 +20,17 @@ from raylaunch.coordinator.root_cause import Incident
 from raylaunch.coordinator.state import State
 from raylaunch.errors import short_id
 
-#: A node is left out when it was the root cause this many times without progress in between.
+#: A node is excluded after it has been the root cause this many times without progress in between.
 MAX_BLAMED = 2
-#: For how many seconds a node is left out the first time, and how often that time doubles.
-FIRST_SECONDS = 1800.0
+#: The duration of a node's first exclusion, and the maximum number of times that it doubles.
+FIRST_EXCLUSION_SECONDS = 1800.0
 MAX_DOUBLINGS = 5
-#: How long Ray may take to place other bundles, in seconds, before a node is used again. Ray needs about 5 ms.
+#: How long to wait for Ray to place replacement bundles before a node is readmitted. Ray needs about 5 ms.
 REPLACED_SECONDS = 0.3
 
 
 def blame(state: State, incident: Incident) -> None:
-    """Count a settled incident against its node, and leave the node out if it was the cause too often."""
+    """Count a settled incident against its node, and exclude the node at `MAX_BLAMED`."""
     node = state.cluster.nodes.get(incident.blamed_node())
     if node is None or node.lost or node.draining or node.unhealthy or not incident.charged:
         return
@@ -43,18 +43,18 @@ def blame(state: State, incident: Incident) -> None:
 
 
 def exclude(state: State, node: Node, why: str) -> None:
-    """Leave a node out for a while if others could replace it. `why`: a clause about it."""
+    """Exclude a node temporarily if others could replace it. `why` completes the sentence "node X ..."."""
     if node.lost or node.draining or node.unhealthy or not _can_replace_nodes(state):
         return
-    seconds = FIRST_SECONDS * 2 ** min(node.exclusions, MAX_DOUBLINGS)
+    seconds = FIRST_EXCLUSION_SECONDS * 2 ** min(node.exclusions, MAX_DOUBLINGS)
     node.exclusions += 1
     why = f"node {short_id(node.id)} {why}"
     state.cluster.set_unhealthy(node, why, until=state.now + seconds)
-    state.log(f"{why}: it is left out for {seconds / 60:.0f} minutes", Level.WARNING)
+    state.log(f"{why}: it is excluded for {seconds / 60:.0f} minutes", Level.WARNING)
 
 
 def is_undecided(state: State) -> bool:
-    """Return whether a node may be left out as soon as an incident is settled."""
+    """Return whether settling an open incident may exclude a node."""
     return bool(state.run.progress.blamed_nodes and state.run.incidents.open) and _can_replace_nodes(state)
 
 
@@ -65,22 +65,22 @@ def _can_replace_nodes(state: State) -> bool:
 
 
 def excluded(state: State) -> list[Node]:
-    """Return the nodes that are left out for a while. Nodes that are unhealthy for other reasons stay so."""
+    """Return the temporarily excluded nodes, without the permanently unhealthy ones."""
     nodes = [state.cluster.nodes[node] for node in sorted(state.cluster.unhealthy)]
     return [node for node in nodes if node.unhealthy_until < math.inf]
 
 
 def readmit(state: State, nodes: list[Node], why: str) -> None:
-    """Use nodes again that were left out."""
+    """End the exclusion of these nodes."""
     for node in nodes:
         state.cluster.set_unhealthy(node, "")
-        state.log(f"node {short_id(node.id)} is used again: {why}", Level.WARNING)
+        state.log(f"node {short_id(node.id)} is no longer excluded: {why}", Level.WARNING)
     if nodes and state.phase is Phase.RUNNING and state.spec.spares:
         state.generation.schedule_spares(state.now)
 
 
 def review(state: State) -> None:
-    """Use nodes again if their exclusion has expired, or if the minimum needs them."""
+    """Readmit nodes whose exclusion has expired, or without which the minimum can't be met."""
     if state.cluster.unhealthy:
         readmit(
             state, [node for node in excluded(state) if state.now >= node.unhealthy_until], "its exclusion has expired"
@@ -90,7 +90,7 @@ def review(state: State) -> None:
             readmit(state, excluded(state), "the minimum can't be held without it")
         for node in excluded(state):
             state.output.wake_at(node.unhealthy_until)
-    # Release unused bundles above the maximum, which were requested in the place of others.
+    # Release unused replacement bundles that now exceed the maximum.
     bounds = state.spec.bounds
     surplus = (
         len(state.generation.members) // bounds.unit + state.cluster.unoccupied[BundleState.USABLE] - bounds.max_units
@@ -105,7 +105,7 @@ def _is_ready(bundle: Bundle) -> bool:
 
 
 def replaceable(state: State) -> int:
-    """Return the number of reserved bundles on unhealthy nodes. Others are requested in their place."""
+    """Return the number of unoccupied bundles on unhealthy nodes, for which replacements are requested."""
     if state.spec.placement_strategy == "STRICT_PACK":  # growth must be on the same node
         return 0
     bundles = [bundle for node in state.cluster.unhealthy for bundle in state.cluster.nodes[node].bundles.values()]

@@ -1,7 +1,7 @@
-"""What happens when workers, generations and runs end.
+"""Handles failures, and ends generations and runs.
 
-The first failure of a rank ends the whole generation at once: its ranks are fenced and killed, and the next rendezvous
-begins before their processes are gone. In the meantime `root_cause.py` finds out why the generation ended.
+The first failure of a rank ends the whole generation: its ranks are fenced and killed, and the next rendezvous begins
+without waiting for them to exit. Meanwhile `root_cause.py` determines the root cause.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from raylaunch.errors import SIGTERM, UNHEALTHY, Ending, EndKind, Failure
 PROGRESS_SECONDS = 30.0
 
 
-def end_generation(state: State, *, ask: bool = False) -> None:
+def end_generation(state: State, *, collect_errors: bool = False) -> None:
     """Fence the live generation and kill its workers. Events from it are ignored from now on.
 
-    `ask`: the cause is not known yet. Let the ranks report first whether they had already left the process group.
+    Set `collect_errors` if the root cause is unknown: the ranks can then report their errors before they are killed.
     """
     formed_at = state.generation.formed_at
     trained = state.phase is Phase.RUNNING and formed_at is not None and state.now >= formed_at + PROGRESS_SECONDS
     if trained and state.run.progress.highest_step < 0:
         state.run.advance(state.now)
-    state.end_generation(ask=ask)
+    state.end_generation(collect_errors=collect_errors)
 
 
 def fail(state: State, worker: Worker, ending: Ending) -> None:
@@ -40,9 +40,9 @@ def fail(state: State, worker: Worker, ending: Ending) -> None:
     incident.add(worker.id, failure, state.now)
     state.pings.require(root_cause.may_be_lost_node(ending))
     _require_health_check(state, worker, ending)
-    end_generation(state, ask=ending.collateral)
+    end_generation(state, collect_errors=ending.collateral)
     if _ends_run(state, failure):
-        conclude(state, fatal_sentence(ending))
+        conclude(state, fatal_reason(ending))
         return
     if not charge(state, incident, worker):
         return
@@ -56,7 +56,7 @@ def fail(state: State, worker: Worker, ending: Ending) -> None:
 def _ends_run(state: State, failure: Failure) -> bool:
     """Return whether a rank's failure ends the run, because a restart can't help.
 
-    A rank that can't begin ends the run only in the first generation. Later its node is left out instead.
+    A rank that can't initialize is fatal only in the first generation. Later, its node is excluded instead.
     """
     ending = failure.ending
     if ending.error_type == UNHEALTHY and failure.generation > state.run.first_generation:
@@ -66,20 +66,20 @@ def _ends_run(state: State, failure: Failure) -> bool:
 
 
 def _require_health_check(state: State, worker: Worker, ending: Ending) -> None:
-    """Let the next worker in a failed rank's slot run the health check first, unless a peer was the cause."""
+    """Require a health check in a failed rank's slot, unless the failure was collateral."""
     if state.spec.health_check and not ending.collateral:
-        worker.slot.unchecked = True
+        worker.slot.needs_health_check = True
 
 
 def failure_of(state: State, worker: Worker, ending: Ending) -> Failure:
-    """Return a worker's ending together with its rank, node and process."""
+    """Return a `Failure` for a worker that fails now."""
     return worker.failure(ending, worker.state, state.now)
 
 
 def incident_for(state: State, worker: Worker, ending: Ending) -> root_cause.Incident:
     """Return the open incident if this ending may belong to it, otherwise a new one.
 
-    A failure that is a cause by itself and comes from a later generation always opens a new incident.
+    A primary failure (`root_cause.is_cause`) in a later generation always opens a new incident.
     """
     known = state.run.incidents.newest
     if known is not None and not known.settled:
@@ -92,8 +92,8 @@ def incident_for(state: State, worker: Worker, ending: Ending) -> root_cause.Inc
 
 
 def charge(state: State, incident: root_cause.Incident, worker: Worker) -> bool:
-    """Charge an incident to `no_progress` and `max_restarts`, once. If one is used up, end the run and return False."""
-    # The peers of a drained node may report its end first.
+    """Charge an incident to `no_progress` and `max_restarts`, once. At either limit, fail the run and return False."""
+    # A drain isn't charged, even if the node's peers report its loss first.
     if incident.charged or (incident.suspects() | {worker.node}) & state.cluster.draining:
         return True
     progress, allowed = state.run.progress, state.spec.no_progress
@@ -104,14 +104,14 @@ def charge(state: State, incident: root_cause.Incident, worker: Worker) -> bool:
         conclude(state, reason, Outcome.NO_PROGRESS)
         return False
     if 0 <= state.spec.max_restarts <= state.run.restarts.used:
-        conclude(state, _budget_sentence(state))
+        conclude(state, _max_restarts_reason(state))
         return False
     incident.charged = True
     state.run.restarts.charge()
     return True
 
 
-def _budget_sentence(state: State) -> str:
+def _max_restarts_reason(state: State) -> str:
     allowed, progress = state.spec.max_restarts, state.run.progress
     if allowed == 0:
         return "max_restarts=0 allows no restart"
@@ -131,19 +131,16 @@ def prepare_next(state: State) -> None:
 
 
 def conclude(state: State, reason: str, outcome: Outcome = Outcome.FAILED) -> None:
-    """Fail the run: end its workers, and wait until the root cause is settled.
-
-    Then `finish` releases the groups.
-    """
+    """Fail the run and kill its workers. `finish` follows once the root cause is settled."""
     state.run.fail(reason, outcome)
     state.output.explain(reason)
     end_generation(state)
     if not state.held:
-        dismiss_spares(state)
+        kill_spares(state)
     state.enter(Phase.SETTLING)
 
 
-def dismiss_spares(state: State) -> None:
+def kill_spares(state: State) -> None:
     """Kill every worker without a rank: there will be no further generation."""
     state.kill([worker for worker in state.cluster.workers.values() if worker.state not in MEMBER_STATES])
 
@@ -188,7 +185,7 @@ def finish(state: State, outcome: Outcome, reason: str, incident: root_cause.Inc
         state.enter(Phase.DONE)
         return
     state.enter(Phase.HELD)
-    formation.fill_slots(state, given_up=False)
+    formation.fill_slots(state, reset_failures=False)
 
 
 def _recoveries(state: State) -> tuple[Recovery, ...]:
@@ -198,14 +195,14 @@ def _recoveries(state: State) -> tuple[Recovery, ...]:
 
 
 def release(state: State, reason: str) -> None:
-    """Release everything that a launcher holds. No run is going on."""
+    """Release all placement groups of an idle launcher."""
     state.release_groups(list(state.cluster.groups.values()))
     state.output.explain(reason)
     state.enter(Phase.DONE)
 
 
 def settle(state: State, incident: root_cause.Incident) -> None:
-    """Close the incident. Tell the user its cause if it differs from the first report."""
+    """Close the incident. Log its root cause if that differs from the one logged first."""
     state.run.incidents.settle(incident)
     text = incident.describe()
     if incident.logged and text != incident.logged:
@@ -213,8 +210,8 @@ def settle(state: State, incident: root_cause.Incident) -> None:
     exclusion.blame(state, incident)
 
 
-def watch_incidents(state: State) -> None:
-    """Settle the open incidents whose time window is over."""
+def settle_due_incidents(state: State) -> None:
+    """Settle the open incidents whose time window has expired."""
     for incident in tuple(state.run.incidents.open):
         if state.now >= incident.settle_at:
             settle(state, incident)
@@ -222,21 +219,20 @@ def watch_incidents(state: State) -> None:
             state.output.wake_at(incident.settle_at)
 
 
-def node_explains(state: State, node: str) -> None:
-    """Record a lost node in the newest open incident that may be about it."""
+def attribute_to_node(state: State, node: str) -> None:
+    """Attribute the newest open incident that involves this node to the node's loss."""
     about = [one for one in state.run.incidents.open if any(member.node == node for member in one.members.values())]
     for incident in (about or state.run.incidents.open)[-1:]:
         incident.lose_node(node, state.now)
 
 
 def member_ended(state: State, worker: Worker, ending: Ending) -> None:
-    """Handle the end of a rank. It is a failure unless the rank was told to end, or has delivered its value."""
+    """Handle a rank's exit. It is a failure unless the exit was requested or the rank's result was collected."""
     if worker.state is WorkerState.COLLECTED:
         state.kill([worker])
     elif state.phase is Phase.STOPPING or state.generation.exiting:
-        if ending.kind is EndKind.RAISED and not (
-            ending.collateral or state.generation.exiting
-        ):  # it was asked to save
+        failed_to_save = ending.kind is EndKind.RAISED and not (ending.collateral or state.generation.exiting)
+        if failed_to_save:
             state.log(
                 f"{failure_of(state, worker, ending).describe()}; so the ranks may have saved no checkpoint",
                 Level.WARNING,
@@ -252,7 +248,7 @@ def record_late_failure(state: State, worker: int, ending: Ending) -> None:
     if incident is None:
         return state.output.ignore("the cause is settled, or the worker had no rank in a generation that failed")
     failed = incident.failures.get(worker)
-    if failed is None and ending.signal == SIGTERM:  # commands get it from their agent
+    if failed is None and ending.signal == SIGTERM:  # the agent stops scripts with SIGTERM
         return state.output.explain("killed by the coordinator")
     if failed is None:
         rank = incident.members[worker]
@@ -260,17 +256,17 @@ def record_late_failure(state: State, worker: int, ending: Ending) -> None:
     else:
         failure = replace(failed, ending=ending, pid=ending.pid or failed.pid, at=state.now)
     incident.add(worker, failure, state.now)
-    state.output.skip_transitions(ending.collateral and not ending.fatal)  # a consequence changes no decision
+    state.output.skip_transitions(ending.collateral and not ending.fatal)  # a collateral failure changes nothing
     if worker in state.cluster.workers:
         _require_health_check(state, state.cluster.workers[worker], ending)
-    going_on = state.phase in (Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.RUNNING)
-    if going_on and _ends_run(state, failure):
-        conclude(state, fatal_sentence(ending))
+    active = state.phase in (Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.RUNNING)
+    if active and _ends_run(state, failure):
+        conclude(state, fatal_reason(ending))
     return None
 
 
-def fatal_sentence(ending: Ending) -> str:
-    """Return why the run isn't tried again after this ending."""
+def fatal_reason(ending: Ending) -> str:
+    """Return why a fatal ending isn't retried."""
     return "a restart can't help" if ending.kind is EndKind.CANNOT_WORK else "no_retry names this exception"
 
 

@@ -1,11 +1,11 @@
-"""The rendezvous: collects ready slots, and decides when to wait, to form a generation or to give up.
+"""The rendezvous: collects ready slots, and decides whether to wait, to form a generation or to time out.
 
-- The maximum is ready: form at once.
-- The minimum is ready: wait for workers that are starting, for `timeouts.last_call`, or for as long as the minimum took
-  if that is longer, since a slow file system delays all workers. Only the first generation also waits for bundles
-  that Ray hasn't placed yet; later they join by growth.
-- Less than the minimum is ready: wait for at most `timeouts.placement` (no room) or `timeouts.start` (room, but workers
-  not ready), and tell the user why.
+- The maximum is ready: form immediately.
+- The minimum is ready: wait for workers that are starting. The limit is `timeouts.last_call`, or the time that the
+  minimum took if that is longer, since a slow file system delays all workers. Only the first generation also waits for
+  pending bundles; later ones add them by growth.
+- Less than the minimum is ready: log the reason, and wait for at most `timeouts.placement` (too few bundles) or
+  `timeouts.start` (enough bundles, but their workers aren't ready).
 """
 
 from __future__ import annotations
@@ -24,31 +24,30 @@ from raylaunch.coordinator.state import State
 from raylaunch.errors import short_id
 from raylaunch.options import describe_resources
 
-#: With `timeouts.placement=0`, Ray still gets this many seconds. It places a group that fits in about 5 ms.
+#: The lower bound of `timeouts.placement`. Ray places a feasible group in about 5 ms.
 PLACEMENT_FLOOR_SECONDS = 1.0
-#: How long to wait for another node to join after the last one, in seconds. Not measured.
-JOINING_SECONDS = 40.0
-#: The same for a cluster that the driver has started itself: Ray may not have counted all resources yet.
-COUNTING_SECONDS = 3.0
-#: When to release all groups and request them again, as a share of `timeouts.placement`. The second value applies while
-#: groups of other jobs wait: Ray may give them the released nodes at once.
+#: In a manually started cluster that is too small, how long to wait for each further node. Not measured.
+NODE_JOIN_SECONDS = 40.0
+#: The same for a local cluster, whose resources Ray may not have registered yet.
+LOCAL_REGISTRATION_SECONDS = 3.0
+#: When to release all groups and request them again, as a fraction of `timeouts.placement`. The second value applies
+#: while other jobs have pending groups, which may take the released nodes immediately.
 RENEWAL_SHARES = (0.5, 0.9)
-#: A draining node may end this many seconds earlier or later than announced. Not measured.
+#: The tolerance for a draining node's announced termination time. Not measured.
 NODE_END_SECONDS = 30.0
-#: Pause between releasing all groups and requesting them again, in seconds: from the first value to the second. Two
-#: partly lost groups can block each other forever (ray#65147). The pause differs between runs, so that two runs don't
-#: request at the same time.
+#: The range of the delay between releasing all groups and requesting them again. Two partly lost groups can deadlock
+#: (ray#65147), so the delay is jittered per run.
 RENEWAL_PAUSE_SECONDS = (0.5, 2.5)
-#: How many nodes a message names.
-SHOWN_NODES = 8
-#: If no steps are known, only generations that last less than this many seconds lead to a pause.
-SHORT_SECONDS = 2.0
-#: Pauses after one, two, three and more generations in a row that have failed without progress, in seconds.
+#: The maximum number of nodes listed in a message.
+MAX_LISTED_NODES = 8
+#: If the program reports no steps, only generations shorter than this cause a backoff.
+SHORT_GENERATION_SECONDS = 2.0
+#: The backoff after 1, 2, 3, ... consecutive generations have failed without progress.
 BACKOFF_SECONDS = (0.0, 0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0)
 
 
 @dataclass(frozen=True, slots=True)
-class GiveUp:
+class RendezvousTimeout:
     """The rendezvous has timed out: there was no room (NO_ROOM), or workers didn't get ready (FAILED)."""
 
     outcome: Outcome
@@ -58,16 +57,18 @@ class GiveUp:
 def begin(state: State, *, expected: int = 0) -> None:
     """Start a rendezvous, and a spare in every slot that has none. See `Rendezvous.expected`."""
     state.begin_rendezvous(backoff=_backoff(state), expected=expected)
-    fill_slots(state, given_up=True)
+    fill_slots(state, reset_failures=True)
 
 
 def _backoff(state: State) -> float:
-    """Return how long to wait before the next generation, because the last ones have failed without progress.
+    """Return the backoff in seconds before the next generation, after consecutive failures without progress.
 
-    A file system or network that they need may be overloaded or restarting. Planned changes don't wait.
+    A file system or network that the ranks need may be overloaded or restarting. Planned changes have no backoff.
     """
     failures = state.run.progress.failures_without_progress
-    trained = state.run.progress.highest_step < 0 and state.now >= state.generation.promoted_at + SHORT_SECONDS
+    trained = (
+        state.run.progress.highest_step < 0 and state.now >= state.generation.promoted_at + SHORT_GENERATION_SECONDS
+    )
     if not state.run.incidents.recovering or not failures or trained:
         return 0.0
     longest = BACKOFF_SECONDS[min(failures, len(BACKOFF_SECONDS)) - 1]
@@ -79,7 +80,7 @@ def _backoff(state: State) -> float:
 
 
 def _jitter(text: str) -> float:
-    """Return a number from 0 to 1 that differs between runs. No random numbers here: it is derived from a text."""
+    """Return a deterministic jitter in [0, 1). The state machine must not use random numbers."""
     return zlib.crc32(text.encode()) % 1000 / 1000
 
 
@@ -89,20 +90,22 @@ def predict_ranks(state: State) -> None:
     The size of an elastic run's first generation is unknown until the maximum is placed.
     """
     bounds = state.spec.bounds
-    bundles = [bundle for bundle in state.cluster.bundles() if bundle.state in (BundleState.USABLE, BundleState.COMING)]
+    bundles = [
+        bundle for bundle in state.cluster.bundles() if bundle.state in (BundleState.USABLE, BundleState.STARTING)
+    ]
     if (bounds.min_units if state.generation.number else bounds.max_units) <= len(bundles) <= bounds.max_units:
         state.rank_order.predict(bundles, state.cluster.nodes)
 
 
-def fill_slots(state: State, *, given_up: bool) -> None:
-    """Start a spare in every slot that has none. With `given_up`, also in slots that were given up.
+def fill_slots(state: State, *, reset_failures: bool) -> None:
+    """Start a spare in every slot that has none. With `reset_failures`, also retry exhausted slots.
 
-    This includes lost bundles. Their workers wait until Ray has placed the bundle again. Spares are replaced where the
-    health check must run first.
+    This includes lost bundles, whose workers wait until Ray has placed them again. In slots that need a health check,
+    existing spares are replaced.
     """
     if state.spec.health_check:
-        spares = [slot.spare for bundle in state.cluster.bundles() for slot in bundle.slots if slot.unchecked]
-        state.kill([spare for spare in spares if spare is not None and not spare.checks])
+        spares = [slot.spare for bundle in state.cluster.bundles() for slot in bundle.slots if slot.needs_health_check]
+        state.kill([spare for spare in spares if spare is not None and not spare.runs_health_check])
     predict_ranks(state)
     for bundle in state.cluster.bundles():
         node = state.cluster.nodes[bundle.node] if bundle.node else None
@@ -112,14 +115,14 @@ def fill_slots(state: State, *, given_up: bool) -> None:
             if slot.spare is not None:
                 continue
             lost = slot.due_at is not None or slot.failed_starts
-            if given_up:
+            if reset_failures:
                 slot.failed_starts = 0
-            if (bundle.placed or lost) and not slot.given_up:
+            if (bundle.placed or lost) and not slot.exhausted:
                 state.start_worker(slot)
 
 
-def decide(state: State) -> GiveUp | None:
-    """Form a generation or wait. Return a `GiveUp` if the rendezvous has timed out."""
+def decide(state: State) -> RendezvousTimeout | None:
+    """Form a generation or wait. Return a `RendezvousTimeout` if the rendezvous has timed out."""
     rendezvous, bounds, usable = state.rendezvous, state.spec.bounds, state.cluster.bundle_states[BundleState.USABLE]
     if state.now < rendezvous.began_at:
         state.output.wake_at(rendezvous.began_at)
@@ -132,7 +135,7 @@ def decide(state: State) -> GiveUp | None:
     if usable >= bounds.min_units:
         _last_call(state, usable)
         return None
-    if state.placement.retry_at is not None:  # no group is requested, so time without room doesn't count
+    if state.placement.retry_at is not None:  # no group is requested, so the placement timeout is paused
         rendezvous.record_shortage(None, state.now)
         return None
     return _wait(state)
@@ -142,7 +145,7 @@ def _last_call(state: State, usable: int) -> None:
     rendezvous, last_call = state.rendezvous, state.spec.timeouts.last_call
     ready_at = rendezvous.reach_minimum(state.now)
     until = state.now
-    if state.cluster.bundle_states[BundleState.COMING]:
+    if state.cluster.bundle_states[BundleState.STARTING]:
         until = ready_at + max(last_call, ready_at - rendezvous.began_at)
         if usable < rendezvous.expected:
             until = rendezvous.began_at + state.spec.timeouts.start
@@ -154,9 +157,9 @@ def _last_call(state: State, usable: int) -> None:
         form(state)
 
 
-def _wait(state: State) -> GiveUp | None:
+def _wait(state: State) -> RendezvousTimeout | None:
     rendezvous, limits, bundle_states = state.rendezvous, state.spec.timeouts, state.cluster.bundle_states
-    room = bundle_states[BundleState.USABLE] + bundle_states[BundleState.COMING]
+    room = bundle_states[BundleState.USABLE] + bundle_states[BundleState.STARTING]
     if room >= state.spec.bounds.min_units:
         spent, limit = rendezvous.record_shortage(Shortage.READY_WORKERS, state.now), limits.start
     else:
@@ -165,7 +168,7 @@ def _wait(state: State) -> GiveUp | None:
         if exclusion.excluded(state):
             state.output.wake_at(rendezvous.shortage_began_at + exclusion.REPLACED_SECONDS)
     if spent >= limit:
-        return _give_up(state, spent, room)
+        return _timeout(state, spent, room)
     if (
         rendezvous.shortage is Shortage.ROOM
         and not rendezvous.renewed
@@ -174,28 +177,28 @@ def _wait(state: State) -> GiveUp | None:
         # Ray moves no bundle off a draining node, and may have placed lost bundles on an unreachable node.
         drained = any(_keeps_bundles(state, state.cluster.nodes[node]) for node in state.cluster.draining)
         share, share_if_others_wait = RENEWAL_SHARES
-        patience = limit * (share_if_others_wait if state.placement.others_waiting else share)
-        if drained or spent >= patience:
+        renew_after = limit * (share_if_others_wait if state.placement.others_waiting else share)
+        if drained or spent >= renew_after:
             _renew(state, "a node is being drained" if drained else f"there has been no room for {spent:.0f} s")
             return None
-        state.output.wake_at(state.now + patience - spent)
+        state.output.wake_at(state.now + renew_after - spent)
     state.output.wake_at(state.now + limit - spent)
     _log_waiting(state, room, limit - spent)
     return None
 
 
 def _keeps_bundles(state: State, node: Node) -> bool:
-    """Return whether a draining node has bundles, and doesn't end soon. Ray moves them only when it ends."""
+    """Return whether a draining node holds bundles and won't terminate soon. Ray reschedules them only then."""
     near = max(NODE_END_SECONDS, state.spec.timeouts.stop)
     return bool(node.bundles) and (node.ends_at is None or abs(node.ends_at - state.now) > near)
 
 
 def _room_limit(state: State, spent: float) -> float:
-    """Return how long the rendezvous may be short of room in total, in seconds. `spent`: how long it has been."""
+    """Return the placement timeout of this rendezvous in seconds, of which `spent` have elapsed."""
     limits, cluster = state.spec.timeouts, state.placement.capacity
     first = limits.placement is None and not state.generation.number  # later, a lost node may come back
     if first and cluster is not None and not cluster.enough and cluster.growth is not Growth.MANAGED:
-        joining = JOINING_SECONDS if cluster.growth is Growth.BY_HAND else COUNTING_SECONDS
+        joining = NODE_JOIN_SECONDS if cluster.growth is Growth.BY_HAND else LOCAL_REGISTRATION_SECONDS
         return spent + max(0.0, cluster.at + joining - state.now)
     return max(limits.longest_placement, PLACEMENT_FLOOR_SECONDS)
 
@@ -214,8 +217,8 @@ def _too_small(state: State) -> str:
     )
 
 
-def _give_up(state: State, spent: float, room: int) -> GiveUp:
-    """Return the `GiveUp` for what the rendezvous is short of."""
+def _timeout(state: State, spent: float, room: int) -> RendezvousTimeout:
+    """Return the `RendezvousTimeout` that describes the current shortage."""
     rendezvous, bounds = state.rendezvous, state.spec.bounds
     after = f" after {state.run.incidents.recovering[-1].describe()}" if state.run.incidents.recovering else ""
     if rendezvous.shortage is Shortage.ROOM:
@@ -228,18 +231,20 @@ def _give_up(state: State, spent: float, room: int) -> GiveUp:
             text += f"; {too_small}"
         unhealthy = sorted(node.unhealthy for node in state.cluster.nodes.values() if node.unhealthy)
         if unhealthy:
-            more = f"; and {len(unhealthy) - SHOWN_NODES} more nodes" if len(unhealthy) > SHOWN_NODES else ""
-            text += f"; not used: {'; '.join(unhealthy[:SHOWN_NODES])}{more}"
+            more = f"; and {len(unhealthy) - MAX_LISTED_NODES} more nodes" if len(unhealthy) > MAX_LISTED_NODES else ""
+            text += f"; not used: {'; '.join(unhealthy[:MAX_LISTED_NODES])}{more}"
         if rendezvous.refusal:
             text += f"; Ray: {rendezvous.refusal}"
-        return GiveUp(Outcome.NO_ROOM, text)
-    slow = sorted({_where(bundle) for bundle in state.cluster.bundles() if bundle.state is BundleState.COMING})
+        return RendezvousTimeout(Outcome.NO_ROOM, text)
+    slow = sorted({_where(bundle) for bundle in state.cluster.bundles() if bundle.state is BundleState.STARTING})
     rendezvous.restart_start_timeout(state.now)
-    return GiveUp(Outcome.FAILED, f"not ready after {spent:.0f} s (timeouts.start): {'; '.join(slow[:SHOWN_NODES])}")
+    return RendezvousTimeout(
+        Outcome.FAILED, f"not ready after {spent:.0f} s (timeouts.start): {'; '.join(slow[:MAX_LISTED_NODES])}"
+    )
 
 
 def _renew(state: State, why: str) -> None:
-    """Release all groups and request them again, once per lack of room."""
+    """Release all groups and request them again. This happens once per shortage of bundles."""
     state.rendezvous.record_renewal(state.now)
     low, high = RENEWAL_PAUSE_SECONDS
     retry_at = state.now + low + (high - low) * _jitter(state.spec.run_id)
@@ -267,7 +272,7 @@ def form(state: State) -> None:
 
 
 def log_forming(state: State) -> None:
-    """Tell the user from time to time how many ranks have not joined yet."""
+    """Periodically log how many ranks have not joined yet."""
     generation = state.generation
     waiting = f"{generation.world_size - generation.joined} of {generation.world_size} ranks"
     _remind(state, generation.reminder, f"forming generation {generation.number}: {waiting} have not joined yet")

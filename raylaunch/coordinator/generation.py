@@ -44,22 +44,22 @@ class Rendezvous:
         #: After a planned change, the number of bundles to wait for so that the group doesn't shrink. Further bundles
         #: get only `timeouts.last_call`, because training is interrupted.
         self.expected = expected
-        #: Since when the minimum has been ready, or None.
+        #: When the minimum became ready, or None while it isn't.
         self.minimum_ready_at: float | None = None
         self.shortage: Shortage | None = None
         self.shortage_began_at = 0.0
-        #: The total seconds of earlier periods of each shortage.
+        #: The accumulated seconds of each kind of shortage, without the current period.
         self._waited = dict.fromkeys(Shortage, 0.0)
-        #: Whether all groups were released and requested again during this lack of room.
+        #: Whether all groups were released and requested again during this shortage of bundles.
         self.renewed = False
-        #: Ray's message, if it has refused the minimum's group.
+        #: Ray's error message, if it has rejected the minimum group.
         self.refusal = ""
         self.growth_requested_at = -math.inf
         self.reminder = Reminder(began_at + FIRST_REMINDER_SECONDS)
         self._last_start_failure = ""
 
     def reach_minimum(self, now: float) -> float:
-        """Record that the minimum is ready, and return since when it has been."""
+        """Record that the minimum is ready, and return when it became ready."""
         if self.minimum_ready_at is None:
             self.record_shortage(None, now)
             self.minimum_ready_at = now
@@ -75,7 +75,7 @@ class Rendezvous:
             if self.shortage is not None:
                 self._waited[self.shortage] += now - self.shortage_began_at
             self.shortage, self.shortage_began_at = shortage, now
-        if shortage is Shortage.READY_WORKERS:  # a later lack of room counts from zero
+        if shortage is Shortage.READY_WORKERS:  # a later shortage of bundles counts from zero
             self._waited[Shortage.ROOM], self.renewed = 0.0, False
         return 0.0 if shortage is None else self._waited[shortage] + now - self.shortage_began_at
 
@@ -113,7 +113,7 @@ class PlannedChange:
     reason: str
     #: The spares that were starting in occupied slots when the change was planned, and may still be.
     awaited: set[int]
-    #: Until when to wait for further new bundles, so that one restart adds them all.
+    #: The end of the batching window, in which further new bundles can join the same restart.
     batch_until: float
     #: When to stop waiting for `awaited`. A drain then proceeds without them, leaving the ranks half of the node's
     #: remaining time to save. Before growth they are replaced.
@@ -122,7 +122,7 @@ class PlannedChange:
 
 @dataclass(slots=True, eq=False)
 class Leaving:
-    """A request that the ranks save and exit. Only `leaving.py` changes it."""
+    """A request that the ranks save and exit. Owned by `leaving.py`."""
 
     reason: str
     #: The seconds between SIGTERM and SIGKILL if the program ignores notices.
@@ -133,7 +133,7 @@ class Leaving:
 
 @dataclass(slots=True, eq=False)
 class Generation:
-    """One process group, from the promotion of its ranks."""
+    """One process group, from the promotion of its ranks until it is fenced."""
 
     #: 0 before the first generation.
     number: int = 0
@@ -147,7 +147,7 @@ class Generation:
     #: Worker ids by rank.
     members: dict[int, int] = field(default_factory=dict)
     reminder: Reminder = field(default_factory=lambda: Reminder(math.inf))
-    #: The number of ranks that have joined, and of those whose return value the driver has.
+    #: The number of ranks that have joined, and the number whose return values the driver has collected.
     joined: int = 0
     collected: int = 0
     #: When to start the spares for the next generation, or None.
@@ -161,7 +161,7 @@ class Generation:
 
     @property
     def exiting(self) -> bool:
-        """Whether the ranks are expected to exit, so that an exit is no failure."""
+        """Whether the ranks are expected to exit, in which case an exit isn't a failure."""
         return self.leaving is not None and self.leaving.deadline is not None
 
     def ended(self) -> Generation:

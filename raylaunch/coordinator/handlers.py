@@ -1,6 +1,6 @@
-"""One function per event: records the event's fact in the run's state, the same way in every phase.
+"""One handler per event. A handler records the event in the state, the same way in every phase.
 
-What to do next is decided in `transitions.py`, except that a failure ends its generation at once. An event about
+`transitions.py` decides what to do next, except that a failure ends its generation immediately. An event about
 something that has already ended is late and changes nothing.
 """
 
@@ -17,11 +17,11 @@ from raylaunch.coordinator.state import State
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.options import RunSpec
 
-#: Ranks that can't reach the coordinator's node end themselves after `timeouts.unreachable`. The others re-form this
-#: many seconds later: both sides check at least once a second.
+#: Ranks that can't reach the coordinator's node exit after `timeouts.unreachable`. The others wait this much longer
+#: before they re-form, because both sides poll at least once a second.
 FENCE_SECONDS = 1.0
-#: A node that has been unreachable for this many seconds explains why other ranks lost a peer.
-DOUBT_SECONDS = 1.0
+#: A node that has been unreachable for this long becomes the root cause of its peers' connection errors.
+SUSPECT_SECONDS = 1.0
 
 
 def hold_requested(state: State, event: e.HoldRequested) -> None:
@@ -104,21 +104,21 @@ def worker_started(state: State, event: e.WorkerStarted) -> None:
             fatal=True,
         )
         starts.spare_failed(state, worker, ending)
-    elif worker.early is not None:
-        worker_ready(state, worker.early)
+    elif worker.early_ready is not None:
+        worker_ready(state, worker.early_ready)
 
 
 def worker_ready(state: State, event: e.WorkerReady) -> None:
     known = state.cluster.workers.get(event.worker)
     if known is not None and known.state is WorkerState.STARTING:  # this event came before WorkerStarted
-        known.early = event
+        known.early_ready = event
         return
     worker = _spare(state, event.worker, WorkerState.WARMING)
     if worker is None:
         return
     worker.port = event.port
-    if worker.checks:
-        worker.slot.unchecked = False
+    if worker.runs_health_check:
+        worker.slot.needs_health_check = False
     worker.slot.failed = None
     state.cluster.suspect(worker.node, suspect=False)
     state.cluster.set_state(worker, WorkerState.READY)
@@ -209,7 +209,7 @@ def node_lost(state: State, event: e.NodeLost) -> None:
     state.cluster.dead.add(event.node)
     if node is None or node.lost:
         return state.output.explain("the run doesn't use this node")
-    failures.node_explains(state, node.id)
+    failures.attribute_to_node(state, node.id)
     node.lost = True
     state.cluster.unhealthy.discard(node.id)
     slots = [slot for bundle in node.bundles.values() for slot in bundle.slots]
@@ -225,18 +225,18 @@ def node_lost(state: State, event: e.NodeLost) -> None:
 
 
 def node_unreachable(state: State, event: e.NodeUnreachable) -> None:
-    """Give up an unreachable node once its ranks have ended themselves, or at once if its raylet has ended.
+    """Treat an unreachable node as lost once its ranks have fenced themselves, or immediately if its raylet is gone.
 
-    Its bundles stay reserved. Workers requested there start when the node is back, unless Ray declares it dead first.
+    Its bundles stay reserved. Workers requested there start when it is back, unless Ray declares it dead first.
     """
     node = state.cluster.nodes.get(event.node)
     if node is None or node.lost:
         return state.output.explain("the run doesn't use this node")
     limit = state.spec.timeouts.unreachable + FENCE_SECONDS
     lost = event.refused or event.seconds >= limit
-    explains = event.seconds >= DOUBT_SECONDS and node.id in state.run.incidents.suspects()
+    explains = event.seconds >= SUSPECT_SECONDS and node.id in state.run.incidents.suspects()
     if lost or explains:
-        failures.node_explains(state, node.id)
+        failures.attribute_to_node(state, node.id)
     if not lost:
         return state.output.explain(
             f"node {short_id(node.id)} counts as lost once it has been unreachable for {limit:g} s"
@@ -254,7 +254,7 @@ def node_unreachable(state: State, event: e.NodeUnreachable) -> None:
 
 
 def forget_bundles(state: State, bundles: list[Bundle]) -> None:
-    """Handle bundles that were lost with their node: release growth units; Ray places the minimum's bundles again."""
+    """Handle bundles that were lost with their node. Growth bundles are released; Ray reschedules the minimum's."""
     growth = {bundle.group.id: bundle.group for bundle in bundles if not bundle.group.minimum}
     for bundle in bundles:
         state.kill([slot.spare for slot in bundle.slots if slot.spare is not None])
@@ -273,7 +273,7 @@ def node_draining(state: State, event: e.NodeDraining) -> None:
         state.cluster.draining.add(node.id)
         state.cluster.refresh_node(node)
         if state.phase is Phase.RUNNING and not state.generation.exiting:
-            state.generation.cancel_change()  # without this node, too, the run may fall below its minimum
+            state.generation.cancel_change()  # losing this node too may put the run below its minimum
         if node.bundles:
             state.log(f"node {short_id(event.node)} is being drained{': ' + event.reason if event.reason else ''}")
 
@@ -281,9 +281,9 @@ def node_draining(state: State, event: e.NodeDraining) -> None:
 def preemption_announced(state: State, event: e.PreemptionAnnounced) -> None:
     if state.phase in (Phase.HELD, Phase.STOPPING, Phase.SETTLING):
         return state.output.ignore("the run is about to end")
-    state.log(f"{event.reason}: the ranks are told to save a checkpoint", Level.WARNING)
+    state.log(f"{event.reason}: requesting a checkpoint", Level.WARNING)
     state.run.request_save(event.reason)
-    return leaving.ask_to_save(state) if state.phase is Phase.RUNNING else None
+    return leaving.deliver_save_request(state) if state.phase is Phase.RUNNING else None
 
 
 def notice_ignored(state: State, event: e.NoticeIgnored) -> None:
@@ -326,7 +326,7 @@ def heartbeat_missed(state: State, event: e.HeartbeatMissed) -> None:
                 Level.WARNING,
             )
     elif event.silent >= (spec.lease if worker.state is WorkerState.READY else spec.unresponsive):
-        # Imports may hold the GIL for a long time. A ready spare only waits, so it must send heartbeats.
+        # Imports may hold the GIL for a long time, so a warming spare gets the longer timeout.
         starts.spare_failed(state, worker, Ending(EndKind.UNRESPONSIVE))
     return None
 
@@ -352,7 +352,7 @@ def step_reached(state: State, event: e.StepReached) -> None:
 
 def stop_requested(state: State, event: e.StopRequested) -> None:
     if state.phase is Phase.HELD:
-        return state.output.ignore("no run is going on")
+        return state.output.ignore("no run is active")
     if state.phase is Phase.SETTLING:
         assert state.run.incidents.newest is not None
         return state.run.incidents.newest.close_window(state.now)
@@ -363,7 +363,7 @@ def stop_requested(state: State, event: e.StopRequested) -> None:
     state.enter(Phase.STOPPING)
     state.run.stop(event.reason, state.now + state.spec.timeouts.stop)
     if not state.held:
-        failures.dismiss_spares(state)
+        failures.kill_spares(state)
     state.log(f"stopping: {event.reason}; the workers have {state.spec.timeouts.stop:g} s", Level.WARNING)
     if not state.generation.exiting:  # otherwise they would get a second SIGTERM while they save
         leaving.begin(state, f"the run is stopped: {event.reason}", graceful=True, seconds=state.spec.timeouts.stop)
@@ -376,7 +376,7 @@ def release_requested(state: State, event: e.ReleaseRequested) -> None:
     state.close_launcher()
     if state.phase not in (Phase.STOPPING, Phase.SETTLING):
         return stop_requested(state, e.StopRequested(state.now, event.reason))
-    return failures.dismiss_spares(state)  # the run is about to end and releases everything
+    return failures.kill_spares(state)  # the run is about to end and releases everything
 
 
 def tick(state: State, event: e.Tick) -> None:

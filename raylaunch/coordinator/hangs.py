@@ -1,15 +1,15 @@
 """Decides whether a generation hangs, and which rank is the cause.
 
-The node agents report idle ranks repeatedly (`node/hang_watch.py`). An idle rank may wait for a rank that still works.
-So a generation hangs only when all of its ranks are idle, apart from those that have returned. Idle servers don't hang:
-at least one rank must be known to train.
+The node agents report idle ranks periodically (`node/hang_watch.py`). An idle rank may be waiting for an active one, so
+a generation hangs only if all ranks that haven't returned are idle. At least one of them must be known to train:
+servers are idle between requests.
 
-On GPUs, a rank that waits for others usually uses a whole core. It looks like one that computes in a long call of a C
-function, for which idle ranks may wait, as for a file. So busy ranks count as waiting only if an idle rank isn't in a
-collective, which makes it the cause, and if there are more busy ranks than such idle ranks.
+On GPUs, a rank that waits for its peers usually spins. From outside it looks like a rank that computes in a long C
+call, which its idle peers may legitimately wait for. So busy ranks count as waiting only if some idle ranks are outside
+a collective, which makes those the cause, and the busy ranks outnumber them.
 
-If another generation hangs at the same step, without progress in between, it isn't ended: a restart hasn't helped, or
-the ranks wait for something that takes long.
+A second hang at the same step is reported but not restarted: either a restart doesn't help, or the ranks are waiting
+for something slow.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raylaunch.coordinator.root_cause import ranges
 from raylaunch.coordinator.state import State
 from raylaunch.errors import Ending, EndKind
 
-#: With `timeouts.hang="auto"`, busy ranks may wait for this long, in seconds: the first checkpoint may take minutes.
+#: With `timeouts.hang="auto"`, the timeout while any rank is busy. The first checkpoint may take minutes.
 BUSY_SECONDS = 300.0
 
 
@@ -47,7 +47,7 @@ def end_if_hung(state: State) -> None:
     places: dict[tuple[str, bool], list[Worker]] = defaultdict(list)
     for worker, report in zip(running, reports, strict=True):
         places[report.place, report.waits or report.busy].append(worker)
-    # The cause is a rank that doesn't wait for others. If all wait, it is at the place with the fewest ranks.
+    # The cause is a rank that isn't waiting for its peers. If all are waiting, blame the smallest set of ranks.
     cause = min(places, key=lambda place: (place[1], len(places[place])))
     culprit = places[cause][0]
     found = sorted(places, key=lambda place: place != cause)
@@ -56,7 +56,7 @@ def end_if_hung(state: State) -> None:
     step = max((report.step, report.since) for report in reports)
     if step in state.run.hangs.positions:
         if state.generation.first_warning("hang"):
-            state.log(f"{message}. A restart hasn't helped at this step, so the ranks are left alone", Level.WARNING)
+            state.log(f"{message}. Not restarting: the last restart at this step didn't help", Level.WARNING)
         return
     state.run.hangs.add(step, state.generation.number)
     stacks = "\n\n".join([f"{_ranks(places[place])}:\n{idle[places[place][0].id].stack}" for place in found])

@@ -35,10 +35,10 @@ from raylaunch.errors import InternalError
 
 logger = logging.getLogger("raylaunch")
 
-#: How many batches of lines may wait to be written: enough for some minutes of failures in a large run.
-LONGEST_QUEUE = 20_000
-#: How long writing the last lines may take at the end of a run, in seconds.
-CLOSE_SECONDS = 5.0
+#: The maximum number of batches in the write queue: enough for several minutes of failures in a large run.
+MAX_QUEUE_SIZE = 20_000
+#: The timeout for flushing the queue at the end of a run.
+CLOSE_TIMEOUT = 5.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -70,21 +70,21 @@ Items = list[tuple[int, Event | Decision | Header | str]]
 class Journal:
     """Writes a journal in a separate thread, so that a slow file system doesn't delay decisions.
 
-    If the file can't be written, the user gets one warning, and the run goes on.
+    If the file can't be written, one warning is logged and the run continues.
     """
 
     def __init__(self, folder: str, run_id: str, program: str = "") -> None:
         self.path = os.path.join(folder, "journal.jsonl")
         self._run_id = run_id
         self._file: BinaryIO | None = None
-        self._broken = False
-        #: Items to write, with their event numbers. None ends the thread.
-        self._waiting: queue.Queue[Items | None] = queue.Queue(LONGEST_QUEUE)
+        self._disabled = False
+        #: Items to write, with their sequence numbers. None stops the thread.
+        self._queue: queue.Queue[Items | None] = queue.Queue(MAX_QUEUE_SIZE)
         try:
             os.makedirs(folder, exist_ok=True)
             self._open(folder)
         except OSError as error:
-            self._give_up(error)
+            self._disable(error)
         self._put([(0, Header.here(run_id, program))])
         self._thread = threading.Thread(target=self._write_all, name="raylaunch-journal", daemon=True)
         self._thread.start()
@@ -102,22 +102,22 @@ class Journal:
         self._put([(seq, item) for seq, item in enumerate(items, first) if item is not None])
 
     def note(self, text: str) -> None:
-        """Record something that is neither an event nor a decision. `read` leaves it out."""
+        """Record a free-form note. `read` skips it."""
         self._put([(0, text)])
 
     def close(self) -> None:
-        """Write the remaining lines and close the file. Waits at most `CLOSE_SECONDS`."""
+        """Write the remaining lines and close the file. Waits at most `CLOSE_TIMEOUT`."""
         self._put(None)
-        self._thread.join(CLOSE_SECONDS)
+        self._thread.join(CLOSE_TIMEOUT)
 
     def _put(self, items: Items | None) -> None:
         try:
-            self._waiting.put_nowait(items)
+            self._queue.put_nowait(items)
         except queue.Full:
-            self._give_up(TimeoutError("the file system is too slow"))
+            self._disable(TimeoutError("the file system is too slow"))
 
     def _write_all(self) -> None:
-        while (items := self._waiting.get()) is not None:
+        while (items := self._queue.get()) is not None:
             self._write("".join([f"{self._line(seq, item)}\n" for seq, item in items]).encode())
         if self._file is not None:
             self._file.close()
@@ -132,18 +132,18 @@ class Journal:
         return encode({"seq": seq, "run": self._run_id, "event": type(item).__name__, **vars(item)})
 
     def _write(self, data: bytes) -> None:
-        if self._file is None or self._broken:
+        if self._file is None or self._disabled:
             return
         try:
             while data:
                 data = data[self._file.write(data) :]
         except OSError as error:
-            self._give_up(error)
+            self._disable(error)
 
-    def _give_up(self, error: OSError) -> None:
-        if not self._broken:
-            self._broken = True
-            logger.warning("the journal %s can't be written: %s; the run goes on without it", self.path, error)
+    def _disable(self, error: OSError) -> None:
+        if not self._disabled:
+            self._disabled = True
+            logger.warning("the journal %s can't be written: %s; the run continues without it", self.path, error)
 
 
 def encode(value: Any) -> str:
@@ -167,13 +167,13 @@ _ENCODER = json.JSONEncoder(separators=(",", ":"), default=vars, check_circular=
 
 
 def decode(hint: Any, data: Any) -> Any:
-    """Return the value of type `hint` that `encode` has made `data` from."""
+    """Decode the parsed output of `encode` as a value of type `hint`."""
     return _decoder(hint)(data)
 
 
 @functools.cache
 def _decoder(hint: Any) -> Callable[[Any], Any]:
-    """Return the function that decodes values of this type. A journal may have millions of them."""
+    """Return the decoder for a type. Cached, because a journal may have millions of values."""
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin in (typing.Union, types.UnionType):
         inner = _decoder(next(argument for argument in arguments if argument is not type(None)))
@@ -188,14 +188,14 @@ def _decoder(hint: Any) -> Callable[[Any], Any]:
         return _dataclass_decoder(hint)
     if isinstance(hint, type) and issubclass(hint, enum.Enum):
         return hint
-    return _same
+    return _identity
 
 
 def _dataclass_decoder(cls: type) -> Callable[[Any], Any]:
     hints = typing.get_type_hints(cls)
     decoders = {item.name: _decoder(hints[item.name]) for item in dataclasses.fields(cls)}
-    plain = [name for name, decoder in decoders.items() if decoder is _same]
-    others = [(name, decoder) for name, decoder in decoders.items() if decoder is not _same]
+    plain = [name for name, decoder in decoders.items() if decoder is _identity]
+    others = [(name, decoder) for name, decoder in decoders.items() if decoder is not _identity]
 
     def decoded(data: dict[str, Any]) -> Any:
         values = {name: data[name] for name in plain if name in data}
@@ -205,7 +205,7 @@ def _dataclass_decoder(cls: type) -> Callable[[Any], Any]:
     return decoded
 
 
-def _same(data: Any) -> Any:
+def _identity(data: Any) -> Any:
     return data
 
 
@@ -219,7 +219,7 @@ class JournalEntry:
 
 
 def sessions() -> str:
-    """Return the common beginning of the paths of Ray's session folders on this machine."""
+    """Return the path prefix of Ray's session directories on this machine."""
     return os.path.join(os.environ.get("RAY_TMPDIR", "/tmp"), "ray", "session_")  # noqa: S108 - Ray's default
 
 
@@ -265,7 +265,7 @@ def read(path: str) -> Iterator[JournalEntry]:
 
 @dataclasses.dataclass(frozen=True)
 class Step:
-    """One replayed event. `same`: whether its decision is the recorded one; None: no decision was recorded."""
+    """One replayed event. `same` is whether its decision matches the journal, or None if none was recorded."""
 
     seq: int
     event: Event
@@ -285,6 +285,6 @@ def replay(path: str) -> Iterator[Step]:
                 decision = coordinator.refuse(error)
             if entry.seq in recorded:
                 same = recorded[entry.seq] == json.loads(encode(encoded_decision(decision)))
-            else:  # decisions to do nothing aren't recorded
+            else:  # empty decisions aren't recorded
                 same = True if decision.is_empty() else None
             yield Step(entry.seq, entry.event, decision, same)

@@ -1,8 +1,8 @@
-"""How the ranks of a running generation leave before a planned change, without losing steps.
+"""Graceful exit of a running generation before a planned change, without losing steps.
 
-They get a notice. Programs that ask for notices (`Context.between_steps`) save a checkpoint and return, all after the
-same step. They have as long as they need, because a step or a checkpoint may take minutes. The ranks of other programs
-get SIGTERM if a node goes or the run is stopped: many frameworks then save a checkpoint. Otherwise they are killed.
+The ranks receive a notice. Programs that poll for notices (`Context.between_steps`) save a checkpoint and return, all
+after the same step. There is no timeout, because a step or a checkpoint may take minutes. Other programs get SIGTERM
+before a drain or a stop, on which many frameworks save a checkpoint. Before growth they are killed.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from raylaunch.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.coordinator.commands import Notify, StopWorkers
 from raylaunch.coordinator.state import State
 
-#: After the first rank has left, the others have this many seconds. They have all saved by then.
+#: The grace period of the other ranks after the first one has left. All have saved by then.
 LEAVE_SECONDS = 10.0
 
 
 def announce(state: State, reason: str, *, leaves: bool, seconds: float | None = None) -> None:
-    """Give notice to all running ranks."""
+    """Send a notice to all running ranks."""
     running = _running(state)
     if running:
         state.output.add(Notify(running, state.generation.number, state.next_notice(), reason, leaves, seconds))
 
 
-def ask_to_save(state: State) -> None:
-    """Tell the ranks to save if that was requested, unless an earlier group has done so, or they are about to leave."""
+def deliver_save_request(state: State) -> None:
+    """Deliver the run's save request, unless it has expired or the ranks are about to leave."""
     request = state.run.save_request
     if request is not None and state.generation.leaving is None and request.deliver(state.now):
         announce(state, request.reason, leaves=False)
@@ -32,14 +32,14 @@ def ask_to_save(state: State) -> None:
 def begin(state: State, reason: str, *, graceful: bool, seconds: float | None = None) -> None:
     """Ask all ranks to leave.
 
-    `graceful`: if they ignore notices, they get SIGTERM, and `seconds` to end, or `timeouts.stop`.
+    If they ignore notices and `graceful` is set, they get SIGTERM with a grace period of `seconds` or `timeouts.stop`.
     """
     state.generation.begin_leaving(reason, (seconds or state.spec.timeouts.stop) if graceful else 0.0)
     announce(state, reason, leaves=True, seconds=seconds)
 
 
 def ignored(state: State) -> None:
-    """End the ranks of a program that ignores notices."""
+    """Terminate the ranks of a program that ignores notices."""
     leaving = state.generation.leaving
     assert leaving is not None
     if leaving.deadline is None:
@@ -49,7 +49,7 @@ def ignored(state: State) -> None:
 
 
 def joined_late(state: State, worker: Worker) -> None:
-    """End a rank that has joined after the stop began: by a notice, unless the program ignores them."""
+    """Stop a rank that has joined after the stop began: with a notice, or SIGTERM if the program ignores notices."""
     seconds = max(0.0, state.run.stop_deadline - state.now)
     leaving = state.generation.leaving
     if leaving is not None and leaving.deadline is None:
@@ -65,10 +65,10 @@ def left(state: State) -> None:
 
 
 def have_left(state: State) -> bool:
-    """Return whether all ranks have left, or had enough time for it."""
+    """Return whether all ranks have left, or their grace period has expired."""
     leaving = state.generation.leaving
     assert leaving is not None
-    if leaving.deadline is None:  # none has left: ranks that have returned have finished the training
+    if leaving.deadline is None:  # no rank has left yet; any that returned has finished training
         return False
     if all(worker.state not in (WorkerState.JOINING, WorkerState.RUNNING) for worker in state.members()):
         return True

@@ -6,9 +6,9 @@ It controls one run or, for a launcher, several runs that follow one another on 
 `Coordinator.handle` processes an event in three steps:
 
 1. If `TABLE` doesn't allow the event in this phase, raise `InternalError` and change nothing.
-2. Call the event's function in `handlers.py`, which records the fact, the same way in every phase.
+2. Call the event's function in `handlers.py`, which records it in the state, the same way in every phase.
 3. Unless the event was late, call the phase's function in `transitions.py`, which may change the phase. Repeat until
-   the phase stays.
+   the phase is stable.
 
 The state machine must not use ray, torch, clocks, random numbers, environment variables, threads or async code. So
 tests can simulate ten thousand failure schedules in a minute, and a user's run can be replayed from its journal.
@@ -36,14 +36,14 @@ from raylaunch.errors import InternalError
 
 @dataclass
 class Decision:
-    """The coordinator's answer to one event."""
+    """The coordinator's output for one event."""
 
     commands: tuple[Command, ...]
     reason: str
     before: Phase
     after: Phase
     generation: int
-    #: The event was impossible and has changed nothing. This is a bug in raylaunch.
+    #: The event was invalid and has changed nothing. This is a bug in raylaunch.
     refused: bool = False
     #: The number of ranks of the live generation, the restarts so far, and the request counters. Not in the journal.
     world_size: int = 0
@@ -62,7 +62,7 @@ class Coordinator(State):
     _timer = -math.inf
 
     def handle(self, event: e.Event) -> Decision:
-        """Process one event. An impossible event raises `InternalError` and changes nothing."""
+        """Process one event. An invalid event raises `InternalError` and changes nothing."""
         self._check(event)
         before = self.phase
         self.now = event.at
@@ -93,7 +93,7 @@ class Coordinator(State):
         )
 
     def refuse(self, error: InternalError) -> Decision:
-        """Return the decision to record for an event that `handle` has refused: no commands, and the reason."""
+        """Return the decision to journal for an event that `handle` has rejected. It has a reason and no commands."""
         reason = f"InternalError, please report it: {error}"
         return Decision((), reason, self.phase, self.phase, self.generation.number, refused=True)
 
@@ -126,30 +126,30 @@ class Row:
     leads_to: frozenset[Phase]
 
 
-_BEGINNINGS = frozenset({e.HoldRequested, e.RunRequested})
+_FIRST_EVENTS = frozenset({e.HoldRequested, e.RunRequested})
 #: Events other than the first can happen in every phase of a run.
-_ANY_FACT = frozenset(e.EVENTS.values()) - _BEGINNINGS
+_LATER_EVENTS = frozenset(e.EVENTS.values()) - _FIRST_EVENTS
 _ENDS = frozenset({Phase.SETTLING, Phase.HELD, Phase.DONE})
 
 TABLE: dict[Phase, Row] = {
-    Phase.NEW: Row(_BEGINNINGS, transitions.nothing, frozenset({Phase.HELD, Phase.RENDEZVOUS})),
+    Phase.NEW: Row(_FIRST_EVENTS, transitions.nothing, frozenset({Phase.HELD, Phase.RENDEZVOUS})),
     Phase.HELD: Row(
-        _ANY_FACT | {e.RunRequested}, transitions.held, frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.DONE})
+        _LATER_EVENTS | {e.RunRequested}, transitions.held, frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.DONE})
     ),
-    Phase.RENDEZVOUS: Row(_ANY_FACT, transitions.rendezvous, _ENDS | {Phase.FORMING}),
-    Phase.PINGING: Row(_ANY_FACT, transitions.pinging, _ENDS | {Phase.RENDEZVOUS}),
+    Phase.RENDEZVOUS: Row(_LATER_EVENTS, transitions.rendezvous, _ENDS | {Phase.FORMING}),
+    Phase.PINGING: Row(_LATER_EVENTS, transitions.pinging, _ENDS | {Phase.RENDEZVOUS}),
     Phase.FORMING: Row(
-        _ANY_FACT,
+        _LATER_EVENTS,
         transitions.forming,
         _ENDS | {Phase.RUNNING, Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING},
     ),
-    Phase.RUNNING: Row(_ANY_FACT, transitions.running, _ENDS | {Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING}),
-    Phase.SETTLING: Row(_ANY_FACT, transitions.settling, frozenset({Phase.HELD, Phase.DONE})),
-    Phase.STOPPING: Row(_ANY_FACT, transitions.stopping, frozenset({Phase.HELD, Phase.DONE})),
-    Phase.DONE: Row(_ANY_FACT, transitions.nothing, frozenset()),
+    Phase.RUNNING: Row(_LATER_EVENTS, transitions.running, _ENDS | {Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING}),
+    Phase.SETTLING: Row(_LATER_EVENTS, transitions.settling, frozenset({Phase.HELD, Phase.DONE})),
+    Phase.STOPPING: Row(_LATER_EVENTS, transitions.stopping, frozenset({Phase.HELD, Phase.DONE})),
+    Phase.DONE: Row(_LATER_EVENTS, transitions.nothing, frozenset()),
 }
 
-#: The function that records each event. After the end of a run every event is late and ignored.
+#: The handler of each event. In `Phase.DONE` none is called: every event is late.
 HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
     e.HoldRequested: handlers.hold_requested,
     e.RunRequested: handlers.run_requested,

@@ -18,7 +18,7 @@ class Output:
         self.phases: list[Phase] = []
         #: The earliest time at which a `Tick` is needed, if any.
         self.timer: float | None = None
-        #: Whether the event has changed nothing that `transitions.py` depends on.
+        #: Whether the event can't affect the decisions in `transitions.py`.
         self.skips_transitions = False
 
     def add(self, command: Command) -> None:

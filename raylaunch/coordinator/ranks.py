@@ -1,6 +1,6 @@
 """Assigns ranks to slots.
 
-The ranks of a node are contiguous and in GPU order. Nodes may have different numbers of slots. Nodes are ordered so:
+The ranks of a node are contiguous and in GPU order. Nodes may have different numbers of slots. The order of nodes:
 
 - At the same world size, slots keep their ranks. A new node takes the ranks of a departed node with as many slots. New
   nodes of other sizes fill the remaining gaps as far as they fit.
@@ -95,7 +95,7 @@ def _fill_gaps(layout: Layout, sizes: dict[str, int]) -> list[str]:
 
 
 def _order_bundles(bundles: list[Bundle], before: list[BundleKey]) -> list[BundleKey]:
-    """Order a node's bundles by GPU. Where that doesn't decide, they keep their positions and new ones fill gaps."""
+    """Order a node's bundles by GPU index. On ties, known bundles keep their positions and new ones fill the gaps."""
     devices, known = {bundle.key: bundle.devices for bundle in bundles}, set(before)
     new = deque(key for key in devices if key not in known)
     keys = [key if key in devices else new.popleft() for key in before if key in devices or new] + list(new)

@@ -1,7 +1,7 @@
-"""Checks whether nodes can be reached, by connecting to their raylet's port, which is open to all nodes.
+"""Probes nodes with TCP connections to their raylet's port, which Ray requires to be open to all nodes.
 
-A late heartbeat isn't enough: it uses Ray's existing connections, and TCP doubles the pause before each retransmission.
-Data sent while a cable was cut for 8 s arrived 12.6 s after the cut.
+An overdue heartbeat isn't enough evidence: it uses Ray's existing connections, on which TCP backs off exponentially.
+After a network outage of 8 s, data arrived 12.6 s after the outage began.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from collections.abc import Collection, Sequence
 
 import ray
 
-#: How long a node may take to accept a connection, in seconds. Its kernel does that even if all processes are busy.
-CONNECT_SECONDS = 0.5
+#: The connect timeout in seconds. A node's kernel accepts connections even if all its processes are busy.
+CONNECT_TIMEOUT = 0.5
 
-#: How often to try a first connection to a node. The network may be down during the first attempts.
-TRIES = 10
+#: The number of attempts at a first connection to a node. The network may be down during the first ones.
+CONNECT_ATTEMPTS = 10
 
 #: A raylet's host and port.
 Address = tuple[str, int]
@@ -32,9 +32,9 @@ def raylet_addresses() -> dict[str, Address]:
 
 
 def connect(addresses: Sequence[Address]) -> list[int]:
-    """Connect to all addresses at the same time. Return 0 or the error number for each (ETIMEDOUT: no answer)."""
+    """Connect to all addresses concurrently. Return 0 or an errno for each."""
     errors = [errno.ETIMEDOUT] * len(addresses)
-    until = time.monotonic() + CONNECT_SECONDS
+    until = time.monotonic() + CONNECT_TIMEOUT
     with contextlib.ExitStack() as opened:
         poller, waiting = select.poll(), {}
         for index, address in enumerate(addresses):
@@ -47,7 +47,7 @@ def connect(addresses: Sequence[Address]) -> list[int]:
                 waiting[connection.fileno()] = index, connection
             else:
                 errors[index] = error
-        # Poll once more after the deadline: an answer may have come while this process was not running.
+        # Poll once more after the deadline: a connection may have completed while this process wasn't scheduled.
         while waiting and (ready := poller.poll(max(0.0, until - time.monotonic()) * 1000)):
             for number, _ in ready:
                 poller.unregister(number)
@@ -57,24 +57,28 @@ def connect(addresses: Sequence[Address]) -> list[int]:
 
 
 class Reachability:
-    """Records which of a run's nodes can't be reached, and for how long."""
+    """Tracks which of a run's nodes are unreachable, and for how long."""
 
     def __init__(self) -> None:
-        #: Addresses of the nodes that have accepted a first connection. Only these are checked: a firewall may block
-        #: others.
+        #: Addresses of the nodes that have accepted a connection before. Only these are probed: a firewall may block
+        #: the others.
         self._addresses: dict[str, Address] = {}
-        #: How often a first connection to each node was tried.
-        self._tries: Counter[str] = Counter()
+        #: The number of attempts at a first connection to each node.
+        self._attempts: Counter[str] = Counter()
         #: When a node first failed to accept a connection, in seconds of the monotonic clock.
         self._failed_at: dict[str, float] = {}
 
     def check(self, nodes: Collection[str], late: Collection[str]) -> list[tuple[str, float, bool]]:
-        """Connect to new nodes, and to nodes that are late with their heartbeat.
+        """Probe new nodes, and the `late` ones, whose heartbeat is overdue.
 
-        Returns the late nodes that accept no connection, for how many seconds, and whether their hosts refuse it.
-        Blocks for at most twice `CONNECT_SECONDS`.
+        Returns `(node, seconds, refused)` for each late node that is unreachable. Blocks for at most twice
+        `CONNECT_TIMEOUT`.
         """
-        new = [node for node in nodes if node not in self._addresses and node not in late and self._tries[node] < TRIES]
+        new = [
+            node
+            for node in nodes
+            if node not in self._addresses and node not in late and self._attempts[node] < CONNECT_ATTEMPTS
+        ]
         if new:
             self._connect_first(new)
         late = [node for node in late if node in self._addresses]
@@ -89,4 +93,4 @@ class Reachability:
         new = [node for node in nodes if node in addresses]
         errors = connect([addresses[node] for node in new])
         self._addresses.update({node: addresses[node] for node, error in zip(new, errors, strict=True) if not error})
-        self._tries.update(nodes)
+        self._attempts.update(nodes)

@@ -1,12 +1,12 @@
 """Requests to pause, save and stop (`ElasticLauncher.events`), and the ranks' acknowledgements.
 
-They are counters that only rise, so events and notices may be repeated or reordered:
+They are monotonic counters, so events and notices may be duplicated or reordered:
 
     pause     odd while a pause is requested; resuming makes it even
     save      the number of checkpoints requested
     stop      1 if all ranks are to leave their loops
     paused    the value of `pause` at which the ranks wait. Each generation starts with 0
-    saved     the value of `save` that the ranks have carried out
+    saved     the value of `save` that the ranks have completed
     debugged  the number of the last `set_trace` that has continued
 
 The counters last as long as the run: a generation that forms during a pause is paused from its first step.

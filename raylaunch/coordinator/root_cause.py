@@ -1,8 +1,8 @@
-"""Finds out why a generation ended: failures within one time window form an incident, and one is its root cause.
+"""Root cause analysis: the failures within one time window form an incident, and one of them is its root cause.
 
-When a process dies, its peers fail too, and their failures may be reported first. So failures are ordered by kind, then
-by arrival: a signal, a user's exception or a lost node comes before "connection closed by peer". The next generation
-forms without waiting for the result.
+When a process dies, its peers fail too, and these collateral failures may be reported first. So failures are ranked by
+kind, then by arrival: a primary failure, such as a signal, a user's exception or a lost node, outranks "connection
+closed by peer". The next generation forms without waiting for the result.
 """
 
 from __future__ import annotations
@@ -13,11 +13,10 @@ from dataclasses import dataclass, field, replace
 from raylaunch.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.errors import SIGABRT, Ending, EndKind, Failure
 
-#: How long to wait for a stronger cause after a failure that is a cause by itself, in seconds. Ray reports an
-#: out-of-memory kill 10 to 30 ms after the death.
+#: How long to wait for a stronger cause after a primary failure, in seconds. Ray reports an out-of-memory kill 10 to
+#: 30 ms after the process has died.
 WINDOW = 0.3
-#: The same while all known failures may be consequences. Ray 2.60 reports nothing for 1.3 to 1.9 s after a node is
-#: lost.
+#: The window while all known failures may be collateral. Ray 2.60 takes 1.3 to 1.9 s to report a lost node.
 LONGEST_WINDOW = 3.0
 
 _STRENGTH = {
@@ -35,14 +34,14 @@ _STRENGTH = {
     EndKind.RETURNED: 6,
 }
 _COLLATERAL = 5
-#: SIGABRT may be a cause. But torch's watchdog (2.13) also uses it to end ranks that have lost a peer with NCCL.
+#: SIGABRT may be a primary failure, but torch's NCCL watchdog (2.13) also aborts ranks that have lost a peer.
 _ABORTED = 4
-#: At this strength or below, a failure is a cause by itself.
+#: A failure of at most this strength is primary: it can't be the consequence of another.
 _CAUSE = 2
 
 
 def strength(ending: Ending) -> int:
-    """Return how strong an ending is as a cause: the lower the number, the stronger."""
+    """Return an ending's strength as a root cause. Lower numbers are stronger."""
     if ending.collateral:
         return _COLLATERAL
     return _ABORTED if _aborted(ending) else _STRENGTH[ending.kind]
@@ -81,7 +80,7 @@ class Incident:
     logged: str = ""
 
     def add(self, worker: int, failure: Failure, now: float) -> None:
-        """Add a failure, or replace a worker's known failure by one that explains more."""
+        """Add a failure, or replace the worker's known failure if this one is more informative."""
         known = self.failures.get(worker)
         if known is not None:
             if not _unexplained(known.ending) and strength(failure.ending) >= strength(known.ending):
@@ -110,7 +109,7 @@ class Incident:
             self.members[member.id] = EndedRank(member, member.node, member.state, now)
 
     def close_window(self, now: float) -> None:
-        """Wait for no further failures."""
+        """Let the incident settle now, without waiting for further failures."""
         self.settle_at = now
 
     def suspects(self) -> set[str]:
@@ -120,14 +119,14 @@ class Incident:
         return {member.node for member in self.members.values()}
 
     def cause(self) -> tuple[int, Failure]:
-        """Return the root cause that is known so far: (worker id, failure). Of equal ones, the first to arrive."""
+        """Return `(worker id, failure)` of the root cause so far. Ties go to the first to arrive."""
         found = self.failures
         if self.lost_nodes:
             found = {worker: _with_node_loss(failure, self.lost_nodes) for worker, failure in found.items()}
         return min(found.items(), key=lambda candidate: self._strength(candidate[1]))
 
     def blamed_node(self) -> str:
-        """Return the root cause's node, or "" if it isn't known, or if several nodes have failed by themselves."""
+        """Return the root cause's node, or "" if it is unknown or several nodes have primary failures."""
         _, cause = self.cause()
         nodes = {failure.node for failure in self.failures.values() if is_cause(failure.ending)} | {cause.node}
         return cause.node if len(nodes) == 1 and strength(cause.ending) < _COLLATERAL else ""
@@ -170,11 +169,11 @@ class Recovered:
     cause: str = ""
 
     def describe(self) -> str:
-        """Return a sentence about the cause, as far as it is known."""
+        """Describe the root cause, which may not be settled yet."""
         return self.cause if self.incident is None else self.incident.describe()
 
     def settle(self) -> None:
-        """Replace the incident by a sentence about its cause."""
+        """Replace the incident with the description of its root cause."""
         self.cause, self.incident = self.describe(), None
 
 
@@ -183,14 +182,14 @@ class Incidents:
     """The incidents of one run, and the recoveries from them."""
 
     newest: Incident | None = None
-    #: Those whose cause isn't settled yet, oldest first.
+    #: The unsettled incidents, oldest first.
     open: list[Incident] = field(default_factory=list)
-    #: Those that have ended a generation since the last one that formed.
+    #: The incidents that have ended a generation since one last formed.
     recovering: list[Incident] = field(default_factory=list)
     recoveries: list[Recovered] = field(default_factory=list)
 
     def begin(self, now: float, generation: int) -> Incident:
-        """Open an incident. It stays open for `LONGEST_WINDOW`, unless a failure is added that is a cause by itself."""
+        """Open an incident. It stays open for `LONGEST_WINDOW`, unless a primary failure shortens that."""
         self.newest = Incident(opened_at=now, generation=generation, settle_at=now + LONGEST_WINDOW)
         self.open.append(self.newest)
         return self.newest
@@ -235,7 +234,7 @@ def _with_node_loss(failure: Failure, lost: set[str]) -> Failure:
 
 
 def is_cause(ending: Ending) -> bool:
-    """Return whether an ending is a cause by itself."""
+    """Return whether an ending is a primary failure."""
     return strength(ending) <= _CAUSE
 
 
@@ -250,7 +249,7 @@ def _aborted(ending: Ending) -> bool:
 
 
 def _unexplained(ending: Ending) -> bool:
-    """Return whether the reason of a death isn't known yet. The agent reports it later."""
+    """Return whether a process was killed for a reason that the agent hasn't reported yet."""
     return ending.kind is EndKind.KILLED and not ending.message
 
 

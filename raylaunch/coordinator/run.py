@@ -11,13 +11,13 @@ from raylaunch.coordinator.costs import Costs, StepCount
 from raylaunch.coordinator.events import StepReached
 from raylaunch.coordinator.root_cause import Incidents
 
-#: A generation that fails within this many seconds of a save request may not have saved, so the next one is asked too.
+#: A generation that fails within this long of a save request may not have saved, so the next one gets the request too.
 SAVE_SECONDS = 600.0
 
 
 @dataclass(slots=True, eq=False)
 class Progress:
-    """How far training has got, and what has failed since it last advanced."""
+    """The training's progress, and the failures since it last advanced."""
 
     #: -1: the program has reported no step.
     highest_step: int = -1
@@ -32,7 +32,7 @@ class Progress:
     blamed_nodes: list[str] = field(default_factory=list)
 
     def record(self, report: StepReached, *, current: bool) -> bool:
-        """Record a report, and return whether it has a new highest step. `current`: it is of the newest generation."""
+        """Record a report, and return whether it has a new highest step. `current`: the newest generation sent it."""
         if current:
             self.last_report = report
         self.steps.reached(report, self.highest_step)
@@ -91,7 +91,7 @@ class Restarts:
 
 @dataclass(slots=True, eq=False)
 class HangHistory:
-    """Where generations were restarted for hanging since the last progress."""
+    """The steps at which hung generations were restarted since the last progress."""
 
     #: Each position is the last reported step and the number of steps counted after it.
     positions: set[tuple[int, int]] = field(default_factory=set)
@@ -116,7 +116,7 @@ class SaveRequest:
     expires_at: float = math.inf
 
     def deliver(self, now: float) -> bool:
-        """Return whether the live generation should get the request. It expires `SAVE_SECONDS` after the first one."""
+        """Return whether to send the request to the live generation. It expires `SAVE_SECONDS` after the first send."""
         self.expires_at = min(self.expires_at, now + SAVE_SECONDS)
         return now < self.expires_at
 
@@ -144,7 +144,7 @@ class Run:
     stop_deadline: float = 0.0
 
     def record_step(self, report: StepReached, *, current: bool) -> None:
-        """Record a reported step. `current`: it is of the newest generation."""
+        """Record a reported step. `current`: the newest generation reported it."""
         if self.progress.record(report, current=current):
             self.restarts.record_progress(report.generation)
             self.hangs.record_progress(report.generation)

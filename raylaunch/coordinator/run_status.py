@@ -1,4 +1,4 @@
-"""A run's status, for people who look at it from outside. The driver publishes it (`driver/status_publisher.py`).
+"""A run's externally visible status, which the driver publishes (`driver/status_publisher.py`).
 
 `raylaunch status --json` prints its fields, so their names and meanings are stable. All times are in seconds since the
 epoch.
@@ -20,7 +20,7 @@ class Activity(str, enum.Enum):
     """What a run is doing, as users see it."""
 
     IDLE = "idle"  # a launcher without a run
-    WAITING = "waiting"  # for room in the cluster
+    WAITING = "waiting"  # for resources
     STARTING = "starting"
     TRAINING = "training"
     SAVING = "saving"  # the ranks save a checkpoint and leave, because the group changes
@@ -52,9 +52,9 @@ class IdleRanks:
 
     ranks: tuple[int, ...]
     place: str
-    #: Whether they wait there for other ranks.
+    #: Whether they are blocked in a collective.
     waits: bool
-    #: The longest time that one of them has been there, in seconds.
+    #: The longest idle time among them.
     seconds: float
 
 
@@ -81,18 +81,18 @@ class RunStatus:
 
     run: str
     state: Activity
-    #: The number of ranks that train or are forming a group, and the bounds. After the run's end: of the last group.
+    #: The world size of the live generation, or after the run of the last one; and its bounds.
     ranks: int
     min_ranks: int
     max_ranks: int
-    #: The number of the newest group, and when all of its ranks had joined it; 0: they haven't yet.
+    #: The number of the newest generation, and when all of its ranks had joined; 0: not yet.
     generation: int
     formed: float
-    #: The failure after which it was formed; "": it followed none.
+    #: The failure that preceded this generation, or "".
     cause: str
     #: The rank that caused the last failure; None: none has failed.
     failed: FailedRank | None
-    #: All failures that were followed by a restart, those since the last progress, and how many of these are allowed.
+    #: The total number of restarts, the number since the last progress, and the limit for the latter.
     restarts: int
     restarts_used: int
     max_restarts: int
@@ -101,10 +101,10 @@ class RunStatus:
     step_time: float
     #: 0: not known.
     total_steps: int
-    #: The average speed of the newest group; 0: not known.
+    #: The average throughput of the newest generation; 0: unknown.
     steps_per_second: float
     costs: Costs
-    #: Ranks in which nothing has moved for a minute or more, although others work.
+    #: Ranks that have been idle for a minute or more while others are active.
     idle: tuple[IdleRanks, ...]
     #: The newest messages for the user, oldest first.
     messages: tuple[StatusMessage, ...]
@@ -125,7 +125,7 @@ class RunStatus:
 
 
 def status_of(state: State, epoch: float) -> RunStatus:
-    """Return a run's status. `epoch`: what to add to the times of events, to get seconds since the epoch."""
+    """Return a run's status. `epoch` is the offset from event times to seconds since the epoch."""
     recoveries = state.run.incidents.recoveries
     recovery = recoveries[-1] if recoveries and recoveries[-1].generation == state.generation.number else None
     bounds, steps = state.spec.bounds, state.run.progress.last_report
@@ -187,7 +187,7 @@ def _idle(state: State) -> tuple[IdleRanks, ...]:
 
 
 def _nodes(state: State) -> tuple[NodeRanks, ...]:
-    """Return the nodes of the live generation. The ranks of a node follow one another."""
+    """Return the nodes of the live generation. The ranks of a node are contiguous."""
     ranks: dict[tuple[str, str], list[int]] = defaultdict(list)
     for rank, number in state.generation.members.items():
         worker = state.cluster.workers.get(number)

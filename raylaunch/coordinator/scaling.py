@@ -17,10 +17,12 @@ from raylaunch.errors import short_id
 
 #: Spares start this many seconds after a generation has formed, so that they don't slow down its first steps.
 SPARES_AFTER_SECONDS = 0.3
-#: How long a ready new node waits for others that are starting, in seconds: one change then takes in all of them.
+#: The batching window: how long a ready new node waits for others that are starting, so that one restart adds all.
 BATCH_SECONDS = 2.0
-#: How many bundles above the minimum are requested at a time: enough for a new node, without overloading Ray.
-GROWTH_AT_ONCE = 16
+#: The maximum number of pending growth bundles: enough for a new node, without overloading Ray.
+MAX_PENDING_GROWTH = 16
+#: `Notice.reason` before the group grows.
+GROWTH_REASON = "new resources are available"
 
 
 # -- growth ----------------------------------------------------------------------------------------------------------
@@ -29,10 +31,10 @@ GROWTH_AT_ONCE = 16
 def request_growth(state: State) -> None:
     """Request the minimum again if its group is gone; otherwise request bundles above the minimum, or withdraw them.
 
-    Pending bundles take freed resources from other jobs' groups and from the run's own minimum (Ray 2.60). So growth is
-    withdrawn while any of those wait.
+    Pending bundles compete for freed resources with other jobs' groups and with the run's own minimum (Ray 2.60), so
+    growth requests are withdrawn while any of those are pending.
     """
-    _release_doubled(state)
+    _release_colocated(state)
     if _is_complete(state):
         return
     exclusion.review(state)
@@ -40,13 +42,13 @@ def request_growth(state: State) -> None:
     cluster, bounds, placement = state.cluster, state.spec.bounds, state.placement
     if placement.retry_at is not None and state.now >= placement.retry_at:
         placement.schedule_retry(None)
-        needed = {node.id for node in exclusion.excluded(state)}  # perhaps there is no room without them
+        needed = {node.id for node in exclusion.excluded(state)}  # the minimum may not fit without them
         state.request_group(
             bounds.min_units, minimum=True, avoid=tuple(n for n in _nodes_to_avoid(state) if n not in needed)
         )
     if placement.retry_at is not None:
         state.output.wake_at(placement.retry_at)
-    nodes = _nodes_for_growth(state) if cluster.moved else placement.growth_nodes
+    nodes = _nodes_for_growth(state) if cluster.nodes_changed else placement.growth_nodes
     wanted = state.phase in (Phase.RENDEZVOUS, Phase.HELD) or state.spec.grow
     blocked = cluster.minimum_pending or placement.retry_at is not None or placement.others_waiting or not wanted
     pending = cluster.requested - cluster.reserved - cluster.minimum_pending
@@ -54,9 +56,9 @@ def request_growth(state: State) -> None:
         state.release_groups([g for g in cluster.groups.values() if not g.minimum and not g.bundles[0].placed])
         pending = 0
     placement.constrain_growth(nodes)
-    cluster.clear_moved()
-    at_once = 1 if state.spec.placement_strategy == "STRICT_SPREAD" else GROWTH_AT_ONCE
-    room = min(bounds.max_units - cluster.requested + exclusion.replaceable(state), at_once - pending)
+    cluster.clear_nodes_changed()
+    max_pending = 1 if state.spec.placement_strategy == "STRICT_SPREAD" else MAX_PENDING_GROWTH
+    room = min(bounds.max_units - cluster.requested + exclusion.replaceable(state), max_pending - pending)
     if blocked or room <= 0:
         return
     avoid, only = nodes
@@ -66,14 +68,14 @@ def request_growth(state: State) -> None:
 
 
 def _is_complete(state: State) -> bool:
-    """Return whether the run has all bundles that it may have, on usable nodes. This is the usual case."""
+    """Return whether the run holds its maximum on healthy nodes. This is the fast path."""
     cluster = state.cluster
-    changing = cluster.moved or cluster.draining or cluster.unhealthy or state.placement.retry_at is not None
+    changing = cluster.nodes_changed or cluster.draining or cluster.unhealthy or state.placement.retry_at is not None
     return not changing and cluster.reserved == cluster.requested == state.spec.bounds.max_units
 
 
 def log_blocked_growth(state: State) -> None:
-    """Tell the user why the run stays smaller than it could be."""
+    """Log that other jobs' pending placement groups block growth, if they do."""
     if (
         state.placement.others_waiting
         and state.spec.grow
@@ -92,7 +94,7 @@ def _nodes_for_growth(state: State) -> NodeConstraints:
 
 
 def _release_unused(state: State) -> None:
-    """Release unused growth bundles on unhealthy nodes, and on draining nodes, which can end sooner then."""
+    """Release unused growth bundles on unhealthy and draining nodes. The latter can then terminate sooner."""
     if not state.cluster.draining and not state.cluster.unhealthy:
         return
     nodes = [state.cluster.nodes[node] for node in sorted(state.cluster.draining | state.cluster.unhealthy)]
@@ -100,7 +102,7 @@ def _release_unused(state: State) -> None:
     state.release_groups([bundle.group for bundle in bundles if not bundle.group.minimum and not bundle.occupied])
 
 
-def _release_doubled(state: State) -> None:
+def _release_colocated(state: State) -> None:
     """With STRICT_SPREAD, release unused growth bundles on nodes that have another bundle.
 
     Ray may place a lost bundle of the minimum again on a node that already has a growth bundle.
@@ -138,22 +140,22 @@ def decide(state: State) -> None:
             return _save_before_losses(state)
         state.output.explain(reason)
         if state.spec.spares:
-            _fill(state)
+            _start_spares(state)
         left = _until_drained(state) if draining else None
-        patience = state.spec.timeouts.start if left is None else min(left / 2, state.spec.timeouts.start)
+        timeout = state.spec.timeouts.start if left is None else min(left / 2, state.spec.timeouts.start)
         plan = PlannedChange(
-            reason, _warming(state), batch_until=state.now + BATCH_SECONDS, deadline=state.now + patience
+            reason, _starting_spares(state), batch_until=state.now + BATCH_SECONDS, deadline=state.now + timeout
         )
         generation.plan_change(plan)
     draining = _reason_to_leave(state)
-    if not draining and not _fresh(state):
+    if not draining and not _available_bundles(state):
         generation.plan_change(None)  # its reason no longer applies
         return _save_before_losses(state)
     late = state.now >= plan.deadline
-    if (late or _batch_is_complete(state, plan)) and (_warm(state, plan) or (late and draining)):
+    if (late or _batch_is_complete(state, plan)) and (_spares_ready(state, plan) or (late and draining)):
         leaving.begin(state, plan.reason, graceful=bool(draining), seconds=_until_drained(state))
     elif late:  # spares hang: without them the group would not grow
-        state.kill([state.cluster.workers[worker] for worker in sorted(plan.awaited & _warming(state))])
+        state.kill([state.cluster.workers[worker] for worker in sorted(plan.awaited & _starting_spares(state))])
         generation.plan_change(None)
         decide(state)
     else:
@@ -162,16 +164,16 @@ def decide(state: State) -> None:
 
 
 def _until_drained(state: State) -> float | None:
-    """Return how many seconds the first draining node with ranks has left, or None if that isn't known."""
+    """Return the seconds until the first draining node with ranks terminates, or None if that is unknown."""
     nodes = [state.cluster.nodes[node] for node in state.cluster.draining]
     ends = [node.ends_at for node in nodes if any(bundle.occupied for bundle in node.bundles.values())]
     known = [at for at in ends if at is not None]
     return max(0.0, min(known) - state.now) if known else None
 
 
-def _fresh(state: State) -> int:
+def _available_bundles(state: State) -> int:
     """Return the number of unused bundles whose workers are ready or starting."""
-    return state.cluster.unoccupied[BundleState.USABLE] + state.cluster.unoccupied[BundleState.COMING]
+    return state.cluster.unoccupied[BundleState.USABLE] + state.cluster.unoccupied[BundleState.STARTING]
 
 
 def _reason_to_grow(state: State) -> str:
@@ -181,13 +183,13 @@ def _reason_to_grow(state: State) -> str:
         return ""
     report = state.run.progress.last_report
     if state.run.progress.highest_step >= 0 and (report is None or report.generation != state.generation.number):
-        return ""  # the ranks still load their checkpoint, and would not see a notice
+        return ""  # the ranks are still loading their checkpoint, and wouldn't see a notice
     assert state.generation.formed_at is not None, "only a running generation grows"
     old_enough = state.generation.formed_at + state.spec.timeouts.min_generation_age
     if state.now < old_enough:
         state.output.wake_at(old_enough)
         return ""
-    return "new slots are free"
+    return GROWTH_REASON
 
 
 def _reason_to_leave(state: State) -> str:
@@ -223,20 +225,20 @@ def _next_size(state: State) -> int:
 
 def _batch_is_complete(state: State, plan: PlannedChange) -> bool:
     """Return whether all new bundles are ready, or have had `BATCH_SECONDS` to get ready."""
-    if not state.cluster.unoccupied[BundleState.COMING]:
+    if not state.cluster.unoccupied[BundleState.STARTING]:
         return True
     if state.now < plan.batch_until:
         state.output.wake_at(plan.batch_until)
     return state.now >= plan.batch_until
 
 
-def _warming(state: State) -> set[int]:
+def _starting_spares(state: State) -> set[int]:
     """Return the ids of spares that are starting in occupied slots."""
     starting = (WorkerState.STARTING, WorkerState.WARMING)
     return {w.id for w in state.cluster.workers.values() if w.state in starting and w.slot.member is not None}
 
 
-def _warm(state: State, plan: PlannedChange) -> bool:
+def _spares_ready(state: State, plan: PlannedChange) -> bool:
     """Return whether none of the spares that the plan waits for is still starting."""
     while plan.awaited:
         worker = state.cluster.workers.get(next(iter(plan.awaited)))
@@ -248,9 +250,10 @@ def _warm(state: State, plan: PlannedChange) -> bool:
 
 
 def _save_before_losses(state: State) -> None:
-    """Tell the ranks to save and continue, if the run can't leave a node that is being drained.
+    """Request checkpoints if a node is draining and the run can't leave it.
 
-    They save at once, and again `timeouts.stop` before the node's end. Programs that ignore notices get SIGTERM then.
+    The ranks save immediately, and again `timeouts.stop` before the node terminates. At that point, programs that
+    ignore notices get SIGTERM.
     """
     for node in [state.cluster.nodes[node] for node in sorted(state.cluster.draining)]:
         if not any(bundle.occupied for bundle in node.bundles.values()):
@@ -268,15 +271,21 @@ def _save_before_losses(state: State) -> None:
     return None
 
 
-def carry_out(state: State) -> None:
+def restart(state: State) -> None:
     """End the generation, whose ranks have left, and form the next one."""
     assert state.generation.leaving is not None
     before, reason, expected = state.generation.world_size, state.generation.leaving.reason, _next_size(state)
     failures.end_generation(state)
-    state.log(
-        f"generation {state.generation.number} ({before} workers) ended in order to re-form: {reason}", Level.WARNING
-    )
+    state.log(_restart_message(state, before, expected * state.spec.bounds.unit, reason), Level.WARNING)
     formation.begin(state, expected=expected)
+
+
+def _restart_message(state: State, before: int, after: int, reason: str) -> str:
+    """Return the log message for a planned change from `before` to an expected `after` ranks."""
+    if after == before or after < state.spec.bounds.min_workers:  # below the minimum, the next size is unknown
+        return f"restarting because {reason}"
+    resize = f"restarting to {'grow' if after > before else 'shrink'} from {before} to {after} ranks"
+    return resize if reason == GROWTH_REASON else f"{resize}: {reason}"
 
 
 # -- spares ----------------------------------------------------------------------------------------------------------
@@ -290,10 +299,10 @@ def replenish_spares(state: State) -> None:
         state.output.wake_at(state.generation.spares_due_at)
         return
     state.generation.schedule_spares(None)
-    _fill(state)
+    _start_spares(state)
 
 
-def _fill(state: State) -> None:
+def _start_spares(state: State) -> None:
     """Start spares in occupied slots that have none, up to each node's limit."""
     for node in state.cluster.nodes.values():
         slots = [slot for bundle in node.bundles.values() for slot in bundle.slots]

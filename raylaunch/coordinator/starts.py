@@ -1,11 +1,11 @@
-"""Workers that don't start: they fail, or hang.
+"""Handles workers that fail or hang while starting.
 
-A failed start is repeated after a pause. That costs no restart, but a rendezvous waits for its workers for at most
-`timeouts.start`, and then counts one failure. A node where several starts in a row have failed is left out, if others
-can replace it. Before the first generation, repeated failures end the run, so that the user can correct the mistake.
+A failed start is retried with backoff and costs no restart. But a rendezvous waits for at most `timeouts.start`, and
+then counts one failure. A node with several consecutive failed starts is excluded if others can replace it. Before the
+first generation, repeated failures end the run instead, so that the user can fix the cause.
 
-While ranks train, a spare that isn't ready after `timeouts.start` is replaced (`transitions.py`).
-That costs no restart.
+While ranks train, a spare that isn't ready after `timeouts.start` is replaced (`transitions.py`), also without a
+restart.
 """
 
 from __future__ import annotations
@@ -17,17 +17,19 @@ from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.state import State
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, Failure
 
-#: Pauses before failed starts are repeated, in seconds: after the first one, the second one, and so on.
+#: The backoff after 1, 2, 3, ... consecutive failed starts.
 RETRY_SECONDS = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)
 
 
 def starts_timed_out(state: State, reason: str) -> None:
-    """Replace all workers that take too long to start. Together with the failed starts they count as one failure."""
-    slots = [slot for bundle in state.cluster.bundles() if bundle.state is BundleState.COMING for slot in bundle.slots]
+    """Replace all workers whose start has timed out. Together with the failed starts, they count as one failure."""
+    slots = [
+        slot for bundle in state.cluster.bundles() if bundle.state is BundleState.STARTING for slot in bundle.slots
+    ]
     late = [slot.spare for slot in slots if slot.spare is not None and slot.spare.state is not WorkerState.READY]
     ending = Ending(EndKind.TIMED_OUT, message=reason)
     failed = {worker.slot: (worker, failures.failure_of(state, worker, ending)) for worker in late}
-    failed |= {slot: slot.failed for slot in slots if slot.failed is not None}  # these have the reason
+    failed |= {slot: slot.failed for slot in slots if slot.failed is not None}  # more informative than a timeout
     state.output.wake_at(state.now + state.spec.timeouts.start)
     if not failed:
         return
@@ -51,7 +53,7 @@ def starts_timed_out(state: State, reason: str) -> None:
 
 
 def spare_failed(state: State, worker: Worker, ending: Ending) -> None:
-    """Replace a spare that has ended, after a pause."""
+    """Kill a failed spare, and schedule its replacement with backoff."""
     slot, failure = worker.slot, failures.failure_of(state, worker, ending)
     state.kill([worker])
     awaited = state.phase in (Phase.RENDEZVOUS, Phase.PINGING)
@@ -59,20 +61,20 @@ def spare_failed(state: State, worker: Worker, ending: Ending) -> None:
         if not awaited:  # no run is waiting; the first run will fail with the same error
             slot.failed_starts = MAX_FAILED_STARTS
             return state.log(failure.describe(), Level.WARNING)
-        return _cannot_start(state, worker, failure, failures.fatal_sentence(ending))
-    if ending.error_type == UNHEALTHY and failure.node:  # it isn't known yet where a lost bundle was placed again
+        return _cannot_start(state, worker, failure, failures.fatal_reason(ending))
+    if ending.error_type == UNHEALTHY and failure.node:  # a rescheduled bundle's node may be unknown
         state.cluster.set_unhealthy(state.cluster.node(failure.node), ending.describe())
-        return state.log(f"{ending.describe()}; the run goes on without that node", Level.WARNING)
+        return state.log(f"{ending.describe()}; the run continues without that node", Level.WARNING)
     slot.failed_starts += 1
     if ending.kind is not EndKind.NODE_LOST:
         slot.failed = worker, failure
-        if awaited and slot.given_up and not state.generation.number:
+        if awaited and slot.exhausted and not state.generation.number:
             why = f"{slot.failed_starts} starts in a row failed there; repair that node or exclude it"
             return _cannot_start(state, worker, failure, why)
         if awaited and state.rendezvous.record_start_failure(ending.describe()):  # many may fail for the same reason
             state.log(f"{failure.describe()}; starting another", Level.WARNING)
         if slot.failed_starts == MAX_FAILED_STARTS and failure.node and not slot.bundle.occupied:
-            _give_up_slots(state, state.cluster.node(failure.node))
+            _exclude_failing_node(state, state.cluster.node(failure.node))
     if slot.bundle.group.id in state.cluster.groups:
         state.cluster.set_due(slot, state.now + RETRY_SECONDS[min(slot.failed_starts, len(RETRY_SECONDS)) - 1])
     return None
@@ -84,8 +86,8 @@ def _cannot_start(state: State, worker: Worker, failure: Failure, reason: str) -
     failures.conclude(state, reason)
 
 
-def _give_up_slots(state: State, node: Node) -> None:
-    """Leave out a node on which starts keep failing. Its slots are given up together, so that this happens once."""
+def _exclude_failing_node(state: State, node: Node) -> None:
+    """Exclude a node on which starts keep failing. All its slots are marked exhausted, so that this happens once."""
     for slot in [slot for bundle in node.bundles.values() for slot in bundle.slots]:
         slot.failed_starts = max(slot.failed_starts, MAX_FAILED_STARTS)
     exclusion.exclude(state, node, f"has failed to start a worker {MAX_FAILED_STARTS} times in a row")

@@ -55,7 +55,7 @@ NodeConstraints = tuple[tuple[str, ...], tuple[str, ...]]
 class Placement:
     """What the coordinator requests from Ray's scheduler, and what it knows about the rest of the cluster."""
 
-    #: When to request the minimum's group again. None: no request is scheduled.
+    #: When to request the minimum group again. None: no request is scheduled.
     retry_at: float | None = None
     #: The constraints with which the pending growth bundles were requested.
     growth_nodes: NodeConstraints = ((), ())
@@ -87,7 +87,7 @@ class Pings:
 
     #: Whether the next rendezvous needs a ping, because a lost node may have ended the last generation.
     needed: bool = False
-    #: The pinged spare of each node that hasn't answered yet.
+    #: The outstanding pings: one worker id per node.
     unanswered: dict[str, int] = field(default_factory=dict)
     deadline: float = 0.0
     _count: int = 0
@@ -192,12 +192,12 @@ class State:
         self.run.restarts.begin_generation(number)
         self.enter(Phase.FORMING)
 
-    def end_generation(self, *, ask: bool) -> None:
-        """Fence the live generation and kill its workers. See `KillWorkers` for `ask`."""
+    def end_generation(self, *, collect_errors: bool) -> None:
+        """Fence the live generation and kill its workers. See `KillWorkers` for `collect_errors`."""
         members = self.members()
         self.generation = self.generation.ended()
         self.pings.cancel()
-        self.kill(members, ask=ask)
+        self.kill(members, collect_errors=collect_errors)
 
     def enter(self, phase: Phase) -> None:
         """Change the phase. `Coordinator.handle` checks the change against `TABLE`."""
@@ -238,17 +238,19 @@ class State:
         """Start a spare in a slot that has none."""
         worker, bundle = self.cluster.add_worker(slot, until=self.now + self.spec.timeouts.start), slot.bundle
         node = bundle.node if bundle.placed else ""
-        worker.checks = slot.unchecked and not bundle.occupied  # not on GPUs that ranks use
-        before = [old for other in bundle.slots for old in other.predecessors] if worker.checks else []
+        worker.runs_health_check = slot.needs_health_check and not bundle.occupied  # not on GPUs that ranks use
+        before = [old for other in bundle.slots for old in other.predecessors] if worker.runs_health_check else []
         earlier = tuple(old.process for old in before if old.process is not None)
         spare = self.phase not in (Phase.RENDEZVOUS, Phase.PINGING)
         rank, world_size = self.rank_order.rank_of(slot)
-        self.output.add(StartWorker(worker.id, *bundle.key, node, worker.checks, earlier, spare, rank, world_size))
+        self.output.add(
+            StartWorker(worker.id, *bundle.key, node, worker.runs_health_check, earlier, spare, rank, world_size)
+        )
 
-    def kill(self, workers: list[Worker], *, ask: bool = False) -> None:
-        """Kill workers. With `ask` they may first report their own errors; all their other events are ignored."""
+    def kill(self, workers: list[Worker], *, collect_errors: bool = False) -> None:
+        """Kill workers. With `collect_errors` they may first report their errors; other events are ignored."""
         alive = [worker for worker in workers if worker.state not in (WorkerState.DYING, WorkerState.GONE)]
         if alive:
             self.cluster.set_states(alive, WorkerState.DYING)
             self.pings.discard({worker.id for worker in alive})
-            self.output.add(KillWorkers(tuple(worker.id for worker in alive), ask))
+            self.output.add(KillWorkers(tuple(worker.id for worker in alive), collect_errors))

@@ -20,7 +20,7 @@ def nothing(state: State) -> None:
 
 
 def held(state: State) -> None:
-    failures.watch_incidents(state)
+    failures.settle_due_incidents(state)
     start_due_workers(state)
     replace_silent(state)
     if state.cluster.groups or state.placement.retry_at is not None:  # otherwise the next run requests the groups
@@ -28,7 +28,7 @@ def held(state: State) -> None:
 
 
 def rendezvous(state: State) -> None:
-    failures.watch_incidents(state)
+    failures.settle_due_incidents(state)
     start_due_workers(state)
     replace_silent(state)
     scaling.request_growth(state)
@@ -43,11 +43,11 @@ def rendezvous(state: State) -> None:
     elif timeout is not None:
         starts.starts_timed_out(state, timeout.reason)
         if state.phase is Phase.RENDEZVOUS:
-            scaling.request_growth(state)  # in the place of a node that is left out now
+            scaling.request_growth(state)  # replaces a node that was just excluded
 
 
 def pinging(state: State) -> None:
-    failures.watch_incidents(state)
+    failures.settle_due_incidents(state)
     if state.pings.unanswered and state.now < state.pings.deadline:
         return state.output.wake_at(state.pings.deadline)
     gone = state.pings.unanswered.keys() | {node.id for node in state.cluster.nodes.values() if node.suspect}
@@ -64,7 +64,7 @@ def pinging(state: State) -> None:
 
 
 def forming(state: State) -> None:
-    failures.watch_incidents(state)
+    failures.settle_due_incidents(state)
     start_due_workers(state)
     if state.generation.joined == state.generation.world_size:
         return formed(state)
@@ -95,12 +95,12 @@ def formed(state: State) -> None:
         state.log(f"formed {size} (generation {generation.number})")
     state.enter(Phase.RUNNING)
     failures.collect_returned(state)
-    leaving.ask_to_save(state)
+    leaving.deliver_save_request(state)
     scaling.log_blocked_growth(state)
 
 
 def running(state: State) -> None:
-    failures.watch_incidents(state)
+    failures.settle_due_incidents(state)
     if state.generation.collected == state.generation.world_size:
         costs = state.run.costs(state.now)
         return failures.finish(state, Outcome.SUCCEEDED, f"run {state.spec.run_id} finished in {costs.with_time()}")
@@ -110,13 +110,13 @@ def running(state: State) -> None:
     scaling.replenish_spares(state)
     if state.generation.leaving is None:
         return scaling.decide(state)
-    return scaling.carry_out(state) if leaving.have_left(state) else None
+    return scaling.restart(state) if leaving.have_left(state) else None
 
 
 def settling(state: State) -> None:
     run, incident = state.run, state.run.incidents.newest
     assert incident is not None, "a run in SETTLING has an incident"
-    failures.watch_incidents(state)
+    failures.settle_due_incidents(state)
     if incident.settled:
         text = f"run {state.spec.run_id} failed: {incident.describe()}"
         failures.finish(state, run.outcome, f"{text}; {run.end_reason}" if run.end_reason else text, incident)
@@ -137,15 +137,14 @@ def stopping(state: State) -> None:
 
 
 def start_due_workers(state: State) -> None:
-    """Start workers in the slots whose pause after a failed start is over, and replace those that hang."""
+    """Retry failed starts whose backoff has expired, and replace workers whose start has timed out."""
     limit = state.spec.timeouts.start
     for slot in state.cluster.due_slots(state.now):
-        waits_here = (
-            state.phase in (Phase.RUNNING, Phase.HELD) and state.generation.plan is None
-        )  # otherwise another limit applies
+        # A rendezvous and a planned change enforce their own timeouts.
+        times_out = state.phase in (Phase.RUNNING, Phase.HELD) and state.generation.plan is None
         if slot.spare is None:
             state.start_worker(slot)
-        elif waits_here and slot.bundle.state is BundleState.COMING:
+        elif times_out and slot.bundle.state is BundleState.STARTING:
             starts.spare_failed(state, slot.spare, Ending(EndKind.TIMED_OUT, message=f"not ready after {limit:.0f} s"))
         else:
             state.cluster.set_due(slot, state.now + limit)
@@ -155,7 +154,7 @@ def start_due_workers(state: State) -> None:
 
 
 def replace_silent(state: State) -> None:
-    """Kill spares that don't answer, and start new ones in their slots."""
+    """Replace spares whose ping has been outstanding for `SILENT_SECONDS`."""
     if not state.cluster.silent:
         return None
     oldest = next(iter(state.cluster.silent.values())).silent_since

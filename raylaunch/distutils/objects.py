@@ -1,7 +1,7 @@
 """Collectives for Python objects.
 
-Each rank pickles its object before the collective. If that fails, it sends the error instead, so that all ranks learn
-of it. torch's own functions (2.13) raise on that rank only, and the others wait until the group's timeout. They
+Each rank pickles its object before the collective. If that fails, it sends the error instead, so that its peers raise
+too. torch's own functions (2.13) raise on that rank only, and the others wait until the group's timeout. They
 also need numpy (torch 2.9 to 2.16), so the pickles are sent with tensor collectives.
 """
 
@@ -41,12 +41,12 @@ def broadcast_object_list(
     if size_of(group) == 1:
         return
     device = device or _device_of(group)
-    own = _packed(object_list) if get_rank() == src else b""
+    own = _serialize(object_list) if get_rank() == src else b""
     length = torch.tensor([len(own)], device=device)
     dist.broadcast(length, src, group=group)
     sent = _padded(own, int(length), device)
     dist.broadcast(sent, src, group=group)
-    received = _unpacked(sent)
+    received = _deserialize(sent)
     if get_rank() != src:
         object_list[:] = received
 
@@ -63,12 +63,12 @@ def gather_objects(data: T, group: Group = None) -> list[T] | None:
     size = size_of(group)
     if size == 1:
         return [data]
-    own = _packed(data)
+    own = _serialize(data)
     sent = _padded_to_longest(own, group)
     parts = [torch.empty_like(sent) for _ in range(size)] if dist.get_rank(group) == 0 else None
     dist.gather(sent, parts, group=group, group_dst=0)
-    _check(own)
-    return None if parts is None else [_unpacked(part) for part in parts]
+    _raise_if_error(own)
+    return None if parts is None else [_deserialize(part) for part in parts]
 
 
 def all_gather_objects(data: T, group: Group = None) -> list[T]:
@@ -83,10 +83,10 @@ def all_gather_objects(data: T, group: Group = None) -> list[T]:
     size = size_of(group)
     if size == 1:
         return [data]
-    sent = _padded_to_longest(_packed(data), group)
+    sent = _padded_to_longest(_serialize(data), group)
     parts = [torch.empty_like(sent) for _ in range(size)]
     dist.all_gather(parts, sent, group=group)
-    return [_unpacked(part) for part in parts]
+    return [_deserialize(part) for part in parts]
 
 
 def _device_of(group: Group) -> str:
@@ -95,7 +95,7 @@ def _device_of(group: Group) -> str:
     return "cpu" if "cpu" in types else str(types[0])
 
 
-def _packed(value: Any) -> bytes:
+def _serialize(value: Any) -> bytes:
     try:
         return pickle.dumps(value)
     except Exception as error:  # __reduce__ may raise anything
@@ -118,13 +118,13 @@ def _padded_to_longest(packed: bytes, group: Group) -> torch.Tensor:
     return _padded(packed, int(length), device)
 
 
-def _check(packed: bytes | bytearray) -> None:
+def _raise_if_error(packed: bytes | bytearray) -> None:
     if packed.startswith(_ERROR):
         raise pickle.PicklingError(packed.removeprefix(_ERROR).rstrip(b"\0").decode())
 
 
-def _unpacked(tensor: torch.Tensor) -> Any:
+def _deserialize(tensor: torch.Tensor) -> Any:
     packed = bytearray(len(tensor))
     torch.frombuffer(packed, dtype=torch.uint8).copy_(tensor)
-    _check(packed)
+    _raise_if_error(packed)
     return pickle.loads(packed)  # noqa: S301 - sent by our own ranks

@@ -24,7 +24,7 @@ except ImportError:  # neither torch nor Ray requires it
 _SUMMED_AS_INT64 = frozenset({torch.bool, torch.int16, torch.uint16, torch.uint32, torch.uint64})
 
 
-class _Done(dist.Work):  # type: ignore[misc] # torch's types are not followed
+class _CompletedWork(dist.Work):  # type: ignore[misc] # torch's types are not followed
     """The handle of a collective with a single rank, which is complete at once."""
 
     def wait(self, timeout: Any = None) -> bool:  # noqa: ARG002 - torch's signature
@@ -55,15 +55,15 @@ def broadcast(tensor: torch.Tensor, src: int, group: Group = None, async_op: boo
     Raises:
         ValueError: this rank doesn't belong to `group`; or `async_op` is True and the tensor isn't contiguous.
     """
-    held = tensor.detach()
-    sent = _settled(held)
-    if async_op and sent is not held:
+    detached = tensor.detach()
+    sent = _materialized(detached)
+    if async_op and sent is not detached:
         raise ValueError("async_op=True needs a contiguous tensor: the result would have to be copied back later")
     if size_of(group) == 1:
-        return _Done() if async_op else None
+        return _CompletedWork() if async_op else None
     handle = dist.broadcast(_bytes_of(sent), src, group=group, async_op=async_op)
-    if sent is not held:
-        held.copy_(sent)
+    if sent is not detached:
+        detached.copy_(sent)
     return handle
 
 
@@ -94,23 +94,24 @@ def all_reduce(
         TypeError: `data` contains something other than numbers.
     """
     size = size_of(group)
-    given = _tensor_of(data)
-    held = given.detach()
-    promoted = average and not (held.is_floating_point() or held.is_complex())  # integers: `data` can't hold the result
-    summed_as = torch.int64 if promoted or held.dtype in _SUMMED_AS_INT64 else held.dtype
-    total = _settled(held.to(held.device if device is None else device, summed_as, copy=promoted))
+    tensor = _tensor_of(data)
+    detached = tensor.detach()
+    # The average of integers doesn't fit into `data`.
+    promoted = average and not (detached.is_floating_point() or detached.is_complex())
+    summed_as = torch.int64 if promoted or detached.dtype in _SUMMED_AS_INT64 else detached.dtype
+    total = _materialized(detached.to(detached.device if device is None else device, summed_as, copy=promoted))
     if size > 1:
         dist.all_reduce(total, group=group)
     if promoted:
-        total = total.to(torch.get_default_dtype() if given is data else torch.float64) / size
-        return total if given is data else _plain(total)
+        total = total.to(torch.get_default_dtype() if tensor is data else torch.float64) / size
+        return total if tensor is data else _to_python(total)
     if average:
         total /= size
-    if total is not held:
-        held.copy_(total)
-    if given is not data:
-        return _plain(held)
-    return given if given.device == total.device else given.to(total.device)
+    if total is not detached:
+        detached.copy_(total)
+    if tensor is not data:
+        return _to_python(detached)
+    return tensor if tensor.device == total.device else tensor.to(total.device)
 
 
 def all_gather(data: Any, group: Group = None, device: torch.device | str | int | None = None) -> list[Any]:
@@ -131,8 +132,8 @@ def all_gather(data: Any, group: Group = None, device: torch.device | str | int 
         TypeError: `data` contains something other than numbers.
     """
     size = size_of(group)
-    given = _tensor_of(data)
-    sent = _settled(given.detach().to(given.device if device is None else device))
+    tensor = _tensor_of(data)
+    sent = _materialized(tensor.detach().to(tensor.device if device is None else device))
     if size == 1:
         gathered = [sent.clone()]
     else:
@@ -140,7 +141,7 @@ def all_gather(data: Any, group: Group = None, device: torch.device | str | int 
         parts = [torch.empty_like(own) for _ in range(size)]
         dist.all_gather(parts, own, group=group)
         gathered = [part.view(sent.dtype).reshape(sent.shape) for part in parts]
-    return gathered if given is data else [_array_of(one) for one in gathered]
+    return gathered if tensor is data else [_array_of(one) for one in gathered]
 
 
 def _tensor_of(data: Any) -> torch.Tensor:
@@ -160,13 +161,13 @@ def _array_of(tensor: torch.Tensor) -> Any:
     return tensor.tolist() if np is None else tensor.cpu().numpy()
 
 
-def _plain(tensor: torch.Tensor) -> Any:
+def _to_python(tensor: torch.Tensor) -> Any:
     """Convert a tensor to a number or an array."""
     return _array_of(tensor) if tensor.dim() else tensor.item()
 
 
-def _settled(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the same values, contiguous and without a pending conjugation; `tensor` itself if that holds already."""
+def _materialized(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the tensor contiguous and with lazy conjugation and negation resolved. Copies only if necessary."""
     return tensor.contiguous().resolve_conj().resolve_neg()
 
 

@@ -316,7 +316,7 @@ class NodeAgent:
             elif number in self._workers and not self._config.calls_function:
                 # Terminate the command now, without waiting for its store process to exit.
                 self._workers[number].stop(self._config.spec.timeouts.stop)
-        self._background.start(self._deaths.kill(command.workers, ask=command.ask))
+        self._background.start(self._deaths.kill(command.workers, ask=command.collect_errors))
 
     # -- events ------------------------------------------------------------------------------------------------------
 

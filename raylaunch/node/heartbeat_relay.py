@@ -10,8 +10,8 @@ from typing import Any
 import ray.exceptions
 
 from raylaunch.coordinator.actor import HeartbeatReply
-from raylaunch.coordinator.heartbeats import SHORTEST_SECONDS
-from raylaunch.coordinator.reachability import TRIES, Address, connect
+from raylaunch.coordinator.heartbeats import MIN_INTERVAL
+from raylaunch.coordinator.reachability import CONNECT_ATTEMPTS, Address, connect
 
 #: Interval between TCP probes of the coordinator's node while its reply is overdue, in seconds.
 POLL_INTERVAL = 0.25
@@ -49,7 +49,7 @@ class HeartbeatRelay:
         return await asyncio.shield(self._waiting[worker])
 
     async def _send_all(self) -> None:
-        interval = SHORTEST_SECONDS
+        interval = MIN_INTERVAL
         while True:
             waiting, self._waiting = self._waiting, {}
             try:
@@ -70,7 +70,7 @@ class HeartbeatRelay:
 
         Do nothing if it never accepts a first connection: a firewall may block this port.
         """
-        for _ in range(TRIES):
+        for _ in range(CONNECT_ATTEMPTS):
             if await self._connects():
                 break
             await asyncio.sleep(POLL_INTERVAL)

@@ -98,7 +98,7 @@ def cli_connection(asked: Plan, log: Callable[[str], None]) -> AbstractContextMa
         if missing and "working_dir" not in (asked.runtime_env or {}):
             raise ConfigError(missing)
 
-    check_with_ray(asked.trial())
+    check_with_ray(asked.provisional_options())
     per_node = asked.size_request.per_node
     if per_node is None:
         nodes, workers = 1, asked.bounds[1]

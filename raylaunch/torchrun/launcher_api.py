@@ -45,7 +45,7 @@ __all__ = [
 logger = logging.getLogger("raylaunch")
 
 #: torch's LaunchConfig (2.13) always adds this to `rdzv_configs`.
-_TORCHS_TIMEOUT = ("timeout", 900)
+_DEFAULT_RDZV_TIMEOUT = ("timeout", 900)
 
 
 @dataclass
@@ -110,38 +110,38 @@ def launch_agent(
         The return values by global rank, of all ranks on all nodes; None for each rank of a command.
 
     Raises:
-        ConfigError: the configuration can't work. Nothing was started.
+        ConfigError: the configuration is invalid. Nothing was started.
         ChildFailedError: a worker failed, and no restart was left; raylaunch's RunFailedError is its `__cause__`.
         RunStoppedError: `raylaunch stop` has stopped the run.
         RendezvousTimeoutError: the cluster had too few free resources until the timeout.
-        SignalException: this process got one of `config.signals_to_handle`; the run was stopped first.
+        SignalException: this process received one of `config.signals_to_handle`; the run was stopped first.
     """
-    asked = plan_of(config, entrypoint, args)
+    plan = plan_of(config, entrypoint, args)
     metrics.initialize_metrics(metrics.MetricsConfig(config.metrics_cfg))
-    report = Reporter(asked)
+    report = Reporter(plan)
 
-    def own(options: Options, run_id: str) -> RunResult:
+    def run_here(options: Options, run_id: str) -> RunResult:
         if callable(entrypoint):
-            return run_function(asked, entrypoint, args, options, run_id)
-        return run_command(asked, options, run_id)
+            return run_function(plan, entrypoint, args, options, run_id)
+        return run_command(plan, options, run_id)
 
     def work(options: Options, run_id: str) -> RunResult:
         config.run_id = run_id  # as torch does with a generated id
         try:
-            return launch_or_follow(asked, own, logger.warning, options, run_id)
+            return launch_or_follow(plan, run_here, logger.warning, options, run_id)
         except Followed as followed:
             return followed.result()
 
     try:
         with _health_checks(health_check_server):
-            result = launch(asked, work, connection=_session(), log=logger.warning, exception_for=_signal_exception)
+            result = launch(plan, work, connection=_session(), log=logger.warning, exception_for=_signal_exception)
     except PlacementTimeout as error:
         report.failed(error)
         raise RendezvousTimeoutError(str(error)) from error
     except RunFailedError as error:
         report.failed(error)
-        _count(asked, "failed", 0)
-        raised = child_failed_error(asked.command.target, error)
+        _put_metrics(plan, "failed", 0)
+        raised = child_failed_error(plan.command.target, error)
         if raised is None:
             raise
         raise raised from error
@@ -149,7 +149,7 @@ def launch_agent(
         report.failed(error)
         raise
     report.succeeded(result)
-    _count(asked, "success", result.restarts)
+    _put_metrics(plan, "success", result.restarts)
     return dict(enumerate(result))
 
 
@@ -175,9 +175,9 @@ def plan_of(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
         duplicate_stderr_filters=tuple(option("duplicate_stderr_filters") or ()),
         **({} if prefix is None else {"prefix": prefix}),
     )
-    rendezvous = {name: value for name, value in config.rdzv_configs.items() if (name, value) != _TORCHS_TIMEOUT}
+    rendezvous = {name: value for name, value in config.rdzv_configs.items() if (name, value) != _DEFAULT_RDZV_TIMEOUT}
     mode = "" if config.numa_options is None else config.numa_options.affinity_mode.value
-    asked = Plan(
+    plan = Plan(
         bounds=(low, high),
         size_request=SizeRequest(per_node, use_gpu, resources, low),
         command=replace(command_for(entrypoint, args), cwd=os.getcwd(), role=config.role, numa_binding=mode),
@@ -197,8 +197,8 @@ def plan_of(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
         event_log_handler=config.event_log_handler,
         notes=tuple(notes_on(config.logs_specs, "logs_specs")),
     )
-    asked.trial()
-    return asked
+    plan.provisional_options()
+    return plan
 
 
 def child_failed_error(name: str, error: RunFailedError) -> ChildFailedError | None:
@@ -220,13 +220,13 @@ def child_failed_error(name: str, error: RunFailedError) -> ChildFailedError | N
 def _process_failure(error: RunFailedError, failure: Failure) -> ProcessFailure:
     """Convert a failure to torch's ProcessFailure."""
     local_rank = -1 if failure.local_rank is None else failure.local_rank
-    made = ProcessFailure(local_rank, failure.pid, process_exit_code(failure), "")
-    data, made.timestamp = error_data(error, failure), int(wall_clock(failure.at))
-    made.error_file_data = data
-    made.message = data["message"]
+    converted = ProcessFailure(local_rank, failure.pid, process_exit_code(failure), "")
+    data, converted.timestamp = error_data(error, failure), int(wall_clock(failure.at))
+    converted.error_file_data = data
+    converted.message = data["message"]
     path = write_error_file(error, failure) if failure.ending.traceback else ""
-    made.error_file = path or made.error_file
-    return made
+    converted.error_file = path or converted.error_file
+    return converted
 
 
 @contextlib.contextmanager
@@ -255,9 +255,9 @@ def _signal_exception(number: int) -> SignalException:
     return SignalException(f"Process {os.getpid()} got signal: {name}", sigval=name)
 
 
-def _count(asked: Plan, end: str, restarts: int) -> None:
+def _put_metrics(plan: Plan, end: str, restarts: int) -> None:
     """Record the metrics that torch records for a run."""
-    prefix = f"workers.{asked.command.role}"
+    prefix = f"workers.{plan.command.role}"
     metrics.put_metric(f"{prefix}.run_total", 1)
     for one in ("success", "failed"):
         for how, happened in (("with_retries", restarts > 0), ("no_retries", restarts == 0)):

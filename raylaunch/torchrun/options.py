@@ -189,7 +189,7 @@ LOGS = (
     Option(("--event-log-handler",), "name of a handler for torch's elastic events", "null", metavar="NAME"),
 )
 
-#: Accepted, so that torchrun's command lines work. The launcher prints which of them it ignores.
+#: Accepted for compatibility with torchrun. The launcher logs which of them it ignores.
 WITHOUT_EFFECT = (
     Option(("--rdzv-backend",), "c10d, static and ray mean the same here; etcd is refused", "static", metavar="NAME"),
     Option(("--rdzv-endpoint",), "the coordinator is found through Ray: see --address", "", metavar="HOST:PORT"),

@@ -12,18 +12,18 @@ from raylaunch.protocol.versions import __version__
 from raylaunch.torchrun.options import GROUPS, PROGRAM, RAY, TORCH_OPTIONS, USE_ENV, Option, names_in_torchrun
 
 
-class _RefusedOption(argparse.Action):
+class _UnsupportedOption(argparse.Action):
     """An option of the installed torchrun that raylaunch doesn't support, with or without a value."""
 
-    def __call__(self, parser: argparse.ArgumentParser, _chosen: Any, _value: Any, name: str | None = None) -> None:
-        """Refuse the command line."""
-        parser.error(_unknown(str(name)))
+    def __call__(self, parser: argparse.ArgumentParser, _namespace: Any, _value: Any, name: str | None = None) -> None:
+        """Exit with a usage error."""
+        parser.error(_unsupported(str(name)))
 
 
 class _PrintCompletion(argparse.Action):
     """Prints a shell completion script and exits. As in torchrun, this needs the optional package shtab."""
 
-    def __call__(self, parser: argparse.ArgumentParser, _chosen: Any, shell: Any, name: str | None = None) -> None:
+    def __call__(self, parser: argparse.ArgumentParser, _namespace: Any, shell: Any, name: str | None = None) -> None:
         """Print the script for `shell`."""
         try:
             import shtab
@@ -67,7 +67,7 @@ class _Parser(argparse.ArgumentParser):
             help="print a script that completes the options of `raylaunch run` in bash, zsh or tcsh; needs shtab",
         )
         self._additions.add(completion)
-        self._refuse(names - self._option_string_actions.keys())
+        self._reject(names - self._option_string_actions.keys())
         self.add_argument(
             "training_script", metavar="PROGRAM", help="a Python script, unless --module or --no-python is given"
         )
@@ -105,34 +105,36 @@ class _Parser(argparse.ArgumentParser):
         )
         return valued
 
-    def _refuse(self, names: frozenset[str]) -> None:
-        """Refuse these options, and their environment variables, with an error message."""
+    def _reject(self, names: frozenset[str]) -> None:
+        """Make these options, and their environment variables, usage errors."""
         if names:
-            self.add_argument(*names, action=_RefusedOption, nargs="?", dest=argparse.SUPPRESS, help=argparse.SUPPRESS)
+            self.add_argument(
+                *names, action=_UnsupportedOption, nargs="?", dest=argparse.SUPPRESS, help=argparse.SUPPRESS
+            )
         for variable in (f"PET_{name.strip('-').replace('-', '_').upper()}" for name in names):
             if variable in os.environ:
-                self.error(_unknown(variable))
+                self.error(_unsupported(variable))
 
     def _get_option_tuples(self, option_string: str) -> list[Any]:
-        """Return what an abbreviation may mean. The installed torchrun's options come first; aliases count once."""
+        """Return the candidates for an abbreviation. The installed torchrun's options win; aliases count once."""
         found: list[Any] = super()._get_option_tuples(option_string)
         found = [one for one in found if one[0] not in self._additions] or found
         return found[:1] if len({one[0] for one in found}) == 1 else found
 
-    def own_part(self, arguments: Sequence[str]) -> int:
+    def count_launcher_args(self, arguments: Sequence[str]) -> int:
         """Return how many of the arguments belong to the launcher: all up to and including the program.
 
-        argparse (Python 3.11) would look for abbreviations among the program's arguments too, and refuse those that
-        could mean several of the launcher's options.
+        argparse (Python 3.11) would also look for abbreviations among the program's arguments, and reject ambiguous
+        ones.
         """
         at = 0
         while at < len(arguments) and arguments[at].startswith("-") and arguments[at] not in ("-", "--"):
-            at += 1 if self._whole(arguments[at]) else 2
+            at += 1 if self._is_complete(arguments[at]) else 2
         if at < len(arguments) and arguments[at] == "--":
             at += 1
         return min(at + 1, len(arguments))
 
-    def _whole(self, argument: str) -> bool:
+    def _is_complete(self, argument: str) -> bool:
         """Return whether this argument is complete: a flag, or an option with its value."""
         if argument.startswith("--"):
             name, equals, _ = argument.partition("=")
@@ -148,11 +150,11 @@ class _Parser(argparse.ArgumentParser):
         return True
 
 
-def _unknown(name: str) -> str:
+def _unsupported(name: str) -> str:
     torch = metadata.version("torch")
     return (
         f"{name}: torchrun of torch {torch} has this option, but raylaunch {__version__} doesn't:"
-        " leave it out, or use torchrun"
+        " remove it, or use torchrun"
     )
 
 
@@ -168,9 +170,11 @@ def parse(arguments: Sequence[str], *, prog: str = "raylaunch run", launch_style
         SystemExit: with 2, after a message, for a malformed command line; with 0 after --help.
     """
     parser = _Parser(use_env=launch_style, prog=prog)
-    end = parser.own_part(arguments)
-    chosen = parser.parse_args(arguments[:end])
-    own = arguments[end:]
+    end = parser.count_launcher_args(arguments)
+    args = parser.parse_args(arguments[:end])
+    script_args = arguments[end:]
     # As torchrun, drop the first `--` after the program, unless there is one before it, which argparse drops instead.
-    chosen.training_script_args = list(own[1:] if own[:1] == ["--"] and "--" not in arguments[:end] else own)
-    return chosen
+    args.training_script_args = list(
+        script_args[1:] if script_args[:1] == ["--"] and "--" not in arguments[:end] else script_args
+    )
+    return args

@@ -1,7 +1,7 @@
 """Turns parsed options into a plan: what to run, and with how many workers.
 
-Options that can't work are refused here, before anything starts. What depends on the cluster, such as the number of
-GPUs per node, is left to `sizing`.
+Invalid options are rejected here, before anything starts. `sizing` resolves what depends on the cluster, such as the
+number of GPUs per node.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SHUTDOWN_SECONDS = 30
 
 @dataclass(frozen=True)
 class Plan:
-    """What a command line or a LaunchConfig asks for."""
+    """The run that a command line or a LaunchConfig describes."""
 
     #: The smallest and the largest number of nodes, or of workers if `size_request.per_node` is None.
     bounds: tuple[int, int]
@@ -47,7 +47,7 @@ class Plan:
     spares: int | str = "auto"
     preload: tuple[str, ...] = ("torch",)
     runtime_env: Mapping[str, Any] | None = None
-    #: Variables that are copied to all nodes although they describe the launcher's machine.
+    #: Machine-specific environment variables that are nevertheless copied to all nodes.
     env: tuple[str, ...] = ()
     log_dir: str | None = None
     logs_specs: str | None = None
@@ -87,88 +87,88 @@ class Plan:
             isolation="process",
         )
 
-    def trial(self) -> Options:
-        """Return the options, as far as they are known without the cluster. Raises `ConfigError`."""
+    def provisional_options(self) -> Options:
+        """Return the options with placeholders for what depends on the cluster. Raises `ConfigError`."""
         request = self.size_request
         per_node = 1 if isinstance(request.per_node, str) else request.per_node
         return self.options(settled(request) or Size(per_node, bool(request.use_gpu)))
 
 
-def plan(chosen: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan:
+def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan:
     """Return the plan for a command line.
 
     Args:
-        chosen: the parsed options.
+        args: the parsed options.
         environ: the launcher's environment.
         cwd: the launcher's working directory.
 
     Raises:
-        ConfigError: the options can't work.
+        ConfigError: the options are invalid.
     """
-    rendezvous_options.check_backend(chosen.rdzv_backend)
+    rendezvous_options.check_backend(args.rdzv_backend)
     notes = []
-    command = command_of(chosen, environ, cwd)
-    without_effect = [option.name for option in WITHOUT_EFFECT if _given(chosen, option.dest)]
-    without_effect += ["--master-port"] if chosen.master_port and not command.master_port else []
+    command = command_of(args, environ, cwd)
+    without_effect = [option.name for option in WITHOUT_EFFECT if _given(args, option.dest)]
+    without_effect += ["--master-port"] if args.master_port and not command.master_port else []
     without_effect += [
-        name for name in rendezvous_options.parse_conf(chosen.rdzv_conf) if name in rendezvous_options.WITHOUT_EFFECT
+        name for name in rendezvous_options.parse_conf(args.rdzv_conf) if name in rendezvous_options.WITHOUT_EFFECT
     ]
     if without_effect:
         notes.append(
             "without effect on Ray, where the coordinator assigns ranks and detects failures:"
             f" {', '.join(without_effect)}"
         )
-    run_id = rendezvous_options.run_id_for(chosen.rdzv_id)
-    if run_id is not None and run_id != chosen.rdzv_id:
-        notes.append(f"the run's id is {run_id}, because Ray doesn't allow the name {chosen.rdzv_id!r}")
-    resources = values.amounts("--resources-per-worker", chosen.resources_per_worker)
-    use_gpu = chosen.use_gpu
+    run_id = rendezvous_options.run_id_for(args.rdzv_id)
+    if run_id is not None and run_id != args.rdzv_id:
+        notes.append(f"the run's id is {run_id}, because Ray doesn't allow the name {args.rdzv_id!r}")
+    resources = values.amounts("--resources-per-worker", args.resources_per_worker)
+    use_gpu = args.use_gpu
     if use_gpu is False and resources.get("GPU"):
         raise ConfigError(
-            f"--resources-per-worker={chosen.resources_per_worker}: can't reserve GPUs together with --no-use-gpu"
+            f"--resources-per-worker={args.resources_per_worker}: can't reserve GPUs together with --no-use-gpu"
         )
     if use_gpu is None and "GPU" in resources:
         use_gpu = resources["GPU"] > 0
-    if chosen.standalone and chosen.address:
+    if args.standalone and args.address:
         raise ConfigError(
-            f"--standalone starts a new Ray cluster, and --address={chosen.address} uses an existing"
+            f"--standalone starts a new Ray cluster, and --address={args.address} uses an existing"
             " one: give only one of them"
         )
-    bounds, per_node = _bounds(chosen, notes)
+    bounds, per_node = _bounds(args, notes)
     result = Plan(
         bounds=bounds,
         size_request=SizeRequest(per_node, _gpu_of(per_node, use_gpu), resources, bounds[0]),
         command=command,
-        logs=_logs(chosen, environ),
+        logs=_logs(args, environ),
         run_id=run_id,
-        max_restarts=chosen.max_restarts,
-        timeouts=_timeouts(chosen, environ),
-        virtual_local_rank=chosen.virtual_local_rank,
-        placement_strategy=chosen.placement_strategy or "PACK",
-        label_selector=values.labels("--label-selector", chosen.label_selector),
-        exclude_nodes=tuple(chosen.exclude_node),
-        no_progress=chosen.no_progress or None,
-        health_check=values.words("--health-check", chosen.health_check),
-        spares=_spares(chosen.spares),
-        preload=_preload(chosen),
-        runtime_env=values.runtime_env(chosen.runtime_env),
-        env=values.variables("--env", chosen.env, environ),
-        log_dir=_log_dir(chosen.log_dir, cwd, notes),
-        logs_specs=chosen.logs_specs,
-        address=chosen.address,
-        standalone=chosen.standalone,
-        signals=signals_for(chosen.signals_to_handle),
-        event_log_handler=chosen.event_log_handler,
+        max_restarts=args.max_restarts,
+        timeouts=_timeouts(args, environ),
+        virtual_local_rank=args.virtual_local_rank,
+        placement_strategy=args.placement_strategy or "PACK",
+        label_selector=values.labels("--label-selector", args.label_selector),
+        exclude_nodes=tuple(args.exclude_node),
+        no_progress=args.no_progress or None,
+        health_check=values.words("--health-check", args.health_check),
+        spares=_spares(args.spares),
+        preload=_preload(args),
+        runtime_env=values.runtime_env(args.runtime_env),
+        env=values.variables("--env", args.env, environ),
+        log_dir=_log_dir(args.log_dir, cwd, notes),
+        logs_specs=args.logs_specs,
+        address=args.address,
+        standalone=args.standalone,
+        signals=signals_for(args.signals_to_handle),
+        event_log_handler=args.event_log_handler,
         notes=tuple(notes),
     )
-    result.trial()
+    result.provisional_options()
     return result
 
 
-def _given(chosen: argparse.Namespace, dest: str) -> bool:
+def _given(args: argparse.Namespace, dest: str) -> bool:
     """Return whether an option differs from its default."""
     option = next(option for option in OPTIONS if option.dest == dest)
-    return bool(getattr(chosen, dest) != option.default)
+    return bool(getattr(args, dest) != option.default)
 
 
 def min_max(option: str, text: str) -> tuple[int, int]:
@@ -182,26 +182,25 @@ def min_max(option: str, text: str) -> tuple[int, int]:
     return low, high
 
 
-def _bounds(chosen: argparse.Namespace, notes: list[str]) -> tuple[tuple[int, int], int | str | None]:
+def _bounds(args: argparse.Namespace, notes: list[str]) -> tuple[tuple[int, int], int | str | None]:
     """Return the bounds, and the workers per node."""
-    if chosen.num_workers is not None:
-        both = [name for name in ("nnodes", "nproc_per_node") if _given(chosen, name)]
+    if args.num_workers is not None:
+        both = [name for name in ("nnodes", "nproc_per_node") if _given(args, name)]
         if both:
             name = "--" + both[0].replace("_", "-")
-            raise ConfigError(f"--num-workers={chosen.num_workers}: can't be used together with {name}")
-        return min_max("--num-workers", chosen.num_workers), None
-    if chosen.placement_strategy is not None:
+            raise ConfigError(f"--num-workers={args.num_workers}: can't be used together with {name}")
+        return min_max("--num-workers", args.num_workers), None
+    if args.placement_strategy is not None:
         raise ConfigError(
-            f"--placement-strategy={chosen.placement_strategy}: needs --num-workers; --nnodes always"
-            " uses different nodes"
+            f"--placement-strategy={args.placement_strategy}: needs --num-workers; --nnodes always uses different nodes"
         )
-    low, high = min_max("--nnodes", chosen.nnodes)
-    if chosen.standalone and low > 1:
-        raise ConfigError(f"--standalone starts one node, but --nnodes={chosen.nnodes} needs at least {low}")
-    if chosen.standalone and high > 1:
-        notes.append(f"--standalone starts one node, so the run has one node instead of --nnodes={chosen.nnodes}")
+    low, high = min_max("--nnodes", args.nnodes)
+    if args.standalone and low > 1:
+        raise ConfigError(f"--standalone starts one node, but --nnodes={args.nnodes} needs at least {low}")
+    if args.standalone and high > 1:
+        notes.append(f"--standalone starts one node, so the run has one node instead of --nnodes={args.nnodes}")
         high = 1
-    return (low, high), _per_node(chosen.nproc_per_node)
+    return (low, high), _per_node(args.nproc_per_node)
 
 
 def _per_node(text: str) -> int | str:
@@ -231,19 +230,19 @@ def _spares(text: str) -> int | str:
     return int(text)
 
 
-def _preload(chosen: argparse.Namespace) -> tuple[str, ...]:
-    names = tuple(name.strip() for name in chosen.preload.split(",") if name.strip())
-    wrong = [name for name in names if not re.fullmatch(r"[^\W\d]\w*(\.[^\W\d]\w*)*", name)]
-    if wrong:
-        raise ConfigError(f"--preload={chosen.preload}: {wrong[0]!r} is not the name of a module")
-    return () if chosen.no_preload else names
+def _preload(args: argparse.Namespace) -> tuple[str, ...]:
+    names = tuple(name.strip() for name in args.preload.split(",") if name.strip())
+    invalid = [name for name in names if not re.fullmatch(r"[^\W\d]\w*(\.[^\W\d]\w*)*", name)]
+    if invalid:
+        raise ConfigError(f"--preload={args.preload}: {invalid[0]!r} is not the name of a module")
+    return () if args.no_preload else names
 
 
-def _timeouts(chosen: argparse.Namespace, environ: Mapping[str, str]) -> Timeouts:
-    conf = rendezvous_options.timeouts_of(rendezvous_options.parse_conf(chosen.rdzv_conf), "--rdzv-conf ")
-    hang = chosen.hang_timeout
+def _timeouts(args: argparse.Namespace, environ: Mapping[str, str]) -> Timeouts:
+    conf = rendezvous_options.timeouts_of(rendezvous_options.parse_conf(args.rdzv_conf), "--rdzv-conf ")
+    hang = args.hang_timeout
     return Timeouts(
-        stop=shutdown_seconds(chosen.shutdown_timeout, environ),
+        stop=shutdown_seconds(args.shutdown_timeout, environ),
         hang="auto" if hang == "auto" else values.seconds("--hang-timeout", hang) or None,
         **conf,
     )
@@ -270,14 +269,14 @@ def signals_for(text: str) -> tuple[signal.Signals, ...]:
     return tuple(found)
 
 
-def _logs(chosen: argparse.Namespace, environ: Mapping[str, str]) -> Logs:
-    prefix = chosen.log_line_prefix_template or environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE")
+def _logs(args: argparse.Namespace, environ: Mapping[str, str]) -> Logs:
+    prefix = args.log_line_prefix_template or environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE")
     return Logs(
-        redirects=values.streams("--redirects", chosen.redirects),
-        tee=values.streams("--tee", chosen.tee),
-        local_ranks_filter=values.ranks("--local-ranks-filter", chosen.local_ranks_filter),
-        duplicate_stdout_filters=_filters(chosen.duplicate_stdout_filters),
-        duplicate_stderr_filters=_filters(chosen.duplicate_stderr_filters),
+        redirects=values.streams("--redirects", args.redirects),
+        tee=values.streams("--tee", args.tee),
+        local_ranks_filter=values.ranks("--local-ranks-filter", args.local_ranks_filter),
+        duplicate_stdout_filters=_filters(args.duplicate_stdout_filters),
+        duplicate_stderr_filters=_filters(args.duplicate_stderr_filters),
         **({} if prefix is None else {"prefix": prefix}),
     )
 

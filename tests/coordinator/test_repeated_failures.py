@@ -1,4 +1,4 @@
-"""Failures that repeat: pauses between them, the end of a run without progress, and nodes that are left out."""
+"""Failures that repeat: pauses between them, the end of a run without progress, and excluded nodes."""
 
 from __future__ import annotations
 
@@ -221,7 +221,7 @@ def test_a_node_that_the_minimum_needs_returns():
         fail_on(story, "b")
         assert recover(story, after=2) < 5
     assert nodes(story) == ["a", "b"]
-    assert "used again" in story.logged()
+    assert "no longer excluded" in story.logged()
 
 
 def test_a_launchers_next_run_starts_with_all_nodes():
@@ -247,7 +247,7 @@ def test_a_launchers_next_run_starts_with_all_nodes():
 NO_LOGS = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="the ranks' logs can't be written", fatal=True)
 
 
-def test_an_unhealthy_node_is_left_out():
+def test_an_unhealthy_node_is_excluded():
     """No rank can run there."""
     story = on_three_nodes()
     fail_on(story, "a")

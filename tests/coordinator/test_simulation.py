@@ -397,7 +397,7 @@ class ChargedChanges(Mutant):
     """Charges a restart for a planned change."""
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
-        if decision.before is Phase.RUNNING and "in order to re-form" in decision.reason:
+        if decision.before is Phase.RUNNING and "restarting " in decision.reason:
             self.run.restarts.charge()
         return list(decision.commands)
 

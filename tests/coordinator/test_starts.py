@@ -87,7 +87,7 @@ def test_a_new_node_that_starts_nothing_is_released():
     assert story.new(c.RequestBundles)[-1].avoid_nodes == ()
 
 
-def test_a_node_where_starts_hang_is_left_out():
+def test_a_node_where_starts_hang_is_excluded():
     story = Story(2, spares=0, timeouts={"start": 20}).run("a", "b")
     story.fail(0)
     on_a, on_b = sorted(story.due())

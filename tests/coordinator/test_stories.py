@@ -435,12 +435,12 @@ def test_our_own_kill_is_no_cause(lost: tuple[Ending, bool | None], cause: str):
     assert re.search(facts(cause), story.finish.reason)
 
 
-@pytest.mark.parametrize(("first", "ask"), [(CLOSED, True), (RAISED, False)])
-def test_ranks_are_asked_only_without_a_known_cause(first: Ending, ask: bool):
+@pytest.mark.parametrize(("first", "collect_errors"), [(CLOSED, True), (RAISED, False)])
+def test_ranks_are_asked_only_without_a_known_cause(first: Ending, collect_errors: bool):
     story = Story(2).run("a", "b")
     story.fail(1, first)
     (kill,) = story.new(c.KillWorkers)
-    assert kill.ask is ask
+    assert kill.collect_errors is collect_errors
 
 
 @pytest.mark.parametrize("fatal", [True, False])
@@ -1177,7 +1177,7 @@ def test_no_two_generations_are_ended_at_one_step():
             story.start()
             story.join()
         assert story.generation == before + ends
-    assert story.logged().count("left alone") == 1
+    assert story.logged().count("Not restarting") == 1
 
 
 def test_a_hang_after_progress_is_a_new_one():

@@ -107,7 +107,7 @@ def _check_held(cluster: ClusterState) -> None:
     for bundle in cluster.bundles():
         fit = bundle.placed and not (cluster.nodes[bundle.node].lost or cluster.nodes[bundle.node].unhealthy)
         for slot in bundle.slots:
-            occupied = slot.spare is not None or slot.due_at is not None or slot.given_up
+            occupied = slot.spare is not None or slot.due_at is not None or slot.exhausted
             assert occupied or not fit, f"a slot of bundle {bundle.index} of group {bundle.group.id} is empty"
 
 

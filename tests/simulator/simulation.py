@@ -35,7 +35,7 @@ from simulator.witness import Witness
 MAX_EVENTS = 20_000
 #: How many of the last events a failure report shows.
 SHOWN = 30
-#: For how long a node is left out the first time: a simulated run lasts no half hour.
+#: For how long a node is excluded the first time: a simulated run lasts no half hour.
 EXCLUSION_SECONDS = 8.0
 #: Phases that need no wake-up: running has no limit.
 _UNLIMITED = frozenset({Phase.RUNNING, Phase.HELD, Phase.DONE})
@@ -156,7 +156,7 @@ class _Run:
     def go(self) -> SimulationResult:
         """Run to the end, and a little further: events after the end must change nothing."""
         try:
-            with mock.patch.object(exclusion, "FIRST_SECONDS", EXCLUSION_SECONDS):
+            with mock.patch.object(exclusion, "FIRST_EXCLUSION_SECONDS", EXCLUSION_SECONDS):
                 self._run()
         except Exception as error:
             problem = f"{type(error).__name__}: {error}"
@@ -271,8 +271,8 @@ class _Run:
         if decision.generation > before:
             self._check_spread(decision)
             self._judge_growth()
-            left_out = self.coordinator.cluster.unhealthy & {w.node for w in self._members()}
-            assert not left_out, f"ranks start on nodes {left_out}, which are left out"
+            excluded = self.coordinator.cluster.unhealthy & {w.node for w in self._members()}
+            assert not excluded, f"ranks start on nodes {excluded}, which are excluded"
         self.faults.on_phase(phase.name)
 
     def _members(self) -> list[FakeWorker]:
@@ -341,7 +341,7 @@ class _Run:
         if finish.outcome is Outcome.FAILED:
             assert self.faults.harm, "failed, but nothing had happened"
         if finish.outcome is Outcome.NO_ROOM:
-            assert not exclusion.excluded(self.coordinator), "the minimum can't be held, and a node is left out"
+            assert not exclusion.excluded(self.coordinator), "the minimum can't be held, and a node is excluded"
         impatient = self.schedule.spec.timeouts.longest_placement < 2 and kinds & _DOUBTS
         blocked = kinds & _BLOCKS or (self.schedule.spec.health_check and "bad_node" in kinds)
         if finish.outcome is Outcome.NO_ROOM and not blocked and not impatient:

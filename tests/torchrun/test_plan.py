@@ -63,7 +63,7 @@ def test_the_limit_for_hangs(line, limit):
 def test_a_health_check_is_a_command():
     asked = plan(parse(["--no-use-gpu", "--health-check=python 'my check.py'", "t.py"]), {}, "/home/me")
     assert asked.health_check == ("python", "my check.py")
-    assert asked.trial().health_check
+    assert asked.provisional_options().health_check
 
 
 def test_nnodes_means_different_ray_nodes():
