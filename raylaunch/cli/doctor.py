@@ -22,7 +22,7 @@ from raylaunch import ray_private
 from raylaunch.api import run
 from raylaunch.cli.node_probe import TORCH_TIMEOUT, NodeInfo, NodeProbe
 from raylaunch.cli.runs import connected
-from raylaunch.coordinator.handlers import differences
+from raylaunch.coordinator.handlers import version_mismatch
 from raylaunch.driver.status_publisher import forget
 from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, short_id
 from raylaunch.options import Timeouts
@@ -154,7 +154,7 @@ def compare(facts: Sequence[NodeInfo], here: Mapping[str, str]) -> Iterator[Chec
     same = ", ".join([f"{name} {version}" for name, version in here.items()])
     yield check(
         "versions",
-        lambda one: differences(here, one.versions),
+        lambda one: version_mismatch(here, one.versions),
         f"{same} everywhere",
         "install the same versions on all nodes",
     )

@@ -164,7 +164,7 @@ def _wait(state: State) -> RendezvousTimeout | None:
         spent, limit = rendezvous.record_shortage(Shortage.READY_WORKERS, state.now), limits.start
     else:
         spent = rendezvous.record_shortage(Shortage.ROOM, state.now)
-        limit = _room_limit(state, spent)
+        limit = _placement_timeout(state, spent)
         if exclusion.excluded(state):
             state.output.wake_at(rendezvous.shortage_began_at + exclusion.REPLACED_SECONDS)
     if spent >= limit:
@@ -175,7 +175,7 @@ def _wait(state: State) -> RendezvousTimeout | None:
         and (state.cluster.reserved or state.cluster.workers)
     ):
         # Ray moves no bundle off a draining node, and may have placed lost bundles on an unreachable node.
-        drained = any(_keeps_bundles(state, state.cluster.nodes[node]) for node in state.cluster.draining)
+        drained = any(_pins_bundles(state, state.cluster.nodes[node]) for node in state.cluster.draining)
         share, share_if_others_wait = RENEWAL_SHARES
         renew_after = limit * (share_if_others_wait if state.placement.others_waiting else share)
         if drained or spent >= renew_after:
@@ -187,13 +187,13 @@ def _wait(state: State) -> RendezvousTimeout | None:
     return None
 
 
-def _keeps_bundles(state: State, node: Node) -> bool:
+def _pins_bundles(state: State, node: Node) -> bool:
     """Return whether a draining node holds bundles and won't terminate soon. Ray reschedules them only then."""
     near = max(NODE_END_SECONDS, state.spec.timeouts.stop)
     return bool(node.bundles) and (node.ends_at is None or abs(node.ends_at - state.now) > near)
 
 
-def _room_limit(state: State, spent: float) -> float:
+def _placement_timeout(state: State, spent: float) -> float:
     """Return the placement timeout of this rendezvous in seconds, of which `spent` have elapsed."""
     limits, cluster = state.spec.timeouts, state.placement.capacity
     first = limits.placement is None and not state.generation.number  # later, a lost node may come back
@@ -236,7 +236,9 @@ def _timeout(state: State, spent: float, room: int) -> RendezvousTimeout:
         if rendezvous.refusal:
             text += f"; Ray: {rendezvous.refusal}"
         return RendezvousTimeout(Outcome.NO_ROOM, text)
-    slow = sorted({_where(bundle) for bundle in state.cluster.bundles() if bundle.state is BundleState.STARTING})
+    slow = sorted(
+        {_describe_unready(bundle) for bundle in state.cluster.bundles() if bundle.state is BundleState.STARTING}
+    )
     rendezvous.restart_start_timeout(state.now)
     return RendezvousTimeout(
         Outcome.FAILED, f"not ready after {spent:.0f} s (timeouts.start): {'; '.join(slow[:MAX_LISTED_NODES])}"
@@ -312,6 +314,6 @@ def _remind(state: State, reminder: Reminder, text: str, *, shortage: bool = Fal
     state.output.wake_at(reminder.due_at)
 
 
-def _where(bundle: Bundle) -> str:
+def _describe_unready(bundle: Bundle) -> str:
     states = [slot.spare.state.value if slot.spare else "not started" for slot in bundle.slots]
     return f"a worker on node {bundle.node[:8]} is {', '.join(sorted(set(states) - {'ready'}))}"

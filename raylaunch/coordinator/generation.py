@@ -102,7 +102,7 @@ class Rendezvous:
         return description != previous
 
     def remind_now(self, now: float) -> None:
-        """Make the first reminder due again at once."""
+        """Restart the reminders, with the first one due now."""
         self.reminder = Reminder(now)
 
 

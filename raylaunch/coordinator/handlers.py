@@ -25,13 +25,13 @@ SUSPECT_SECONDS = 1.0
 
 
 def hold_requested(state: State, event: e.HoldRequested) -> None:
-    state.output.explain(f"{_span(event.spec)} workers are to be reserved")
+    state.output.explain(f"{_size_range(event.spec)} workers are to be reserved")
     state.reserve(event.spec, held=True)
     state.enter(Phase.HELD)
 
 
 def run_requested(state: State, event: e.RunRequested) -> None:
-    state.output.explain(f"a run of {_span(event.spec)} workers was requested")
+    state.output.explain(f"a run of {_size_range(event.spec)} workers was requested")
     if state.phase is Phase.NEW:
         state.reserve(event.spec, held=False)
         state.begin_run(event.spec)
@@ -95,12 +95,12 @@ def worker_started(state: State, event: e.WorkerStarted) -> None:
         state.cluster.place(bundle, event.node)
     state.cluster.set_state(worker, WorkerState.WARMING)
     state.cluster.suspect(event.node, suspect=False)
-    wrong = differences(state.spec.versions, event.versions)
-    if wrong:
+    mismatch = version_mismatch(state.spec.versions, event.versions)
+    if mismatch:
         ending = Ending(
             EndKind.CANNOT_WORK,
             error_type=UNHEALTHY,
-            message=f"node {short_id(event.node)} has {wrong}",
+            message=f"node {short_id(event.node)} has {mismatch}",
             fatal=True,
         )
         starts.spare_failed(state, worker, ending)
@@ -400,16 +400,18 @@ def _member(state: State, worker: int, generation: int, expected: WorkerState) -
     return known
 
 
-def _span(spec: RunSpec) -> str:
+def _size_range(spec: RunSpec) -> str:
     low, high = spec.bounds.min_workers, spec.bounds.max_workers
     return str(low) if low == high else f"{low} to {high}"
 
 
-def differences(driver: Mapping[str, str], node: Mapping[str, str]) -> str:
+def version_mismatch(driver: Mapping[str, str], node: Mapping[str, str]) -> str:
     """Return which of the node's versions differ from the driver's, or ''."""
-    wrong = []
+    mismatches = []
     for name, version in driver.items():
-        there = node.get(name, "none")
-        if there.split("+")[0] != version.split("+")[0]:  # the local part of torch's version (+cpu, +cu130) may differ
-            wrong.append(f"{name} {there} where the driver has {version}")
-    return ", ".join(wrong)
+        installed = node.get(name, "none")
+        if (
+            installed.split("+")[0] != version.split("+")[0]
+        ):  # the local part of torch's version (+cpu, +cu130) may differ
+            mismatches.append(f"{name} {installed} where the driver has {version}")
+    return ", ".join(mismatches)

@@ -139,7 +139,7 @@ class Incident:
         return found
 
     def describe(self) -> str:
-        """Return a sentence about the root cause."""
+        """Describe the root cause for the user."""
         _, failure = self.cause()
         text = failure.describe()
         if failure.ending.kind is EndKind.NODE_LOST:

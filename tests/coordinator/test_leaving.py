@@ -44,6 +44,7 @@ def test_ranks_have_time_to_save():
     leave(story)
     assert story.generation == 2
     assert [node for node, *_ in story.ranks()] == ["a", "b"]
+    assert "from 3 to 2 ranks: node c" in story.logged()
     story.join()
     assert story.succeed().restarts == 0
 

@@ -592,6 +592,7 @@ def test_a_spare_that_answers_late_joins_by_growth():
         story.start()
     assert story.coordinator.generation.world_size == 3
     assert story.generation == 3
+    assert "grow from 2 to 3 ranks" in story.logged()
 
 
 def test_rank_0_stays_on_its_node_until_that_is_replaced():
