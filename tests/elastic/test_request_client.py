@@ -68,7 +68,7 @@ def test_a_rank_sends_each_request_once_and_little_progress(page: Path):
 
     async def agent() -> None:
         config = SimpleNamespace(spec=make_spec(), directory=str(page.parent))
-        requests = RankRequests(None, config, emitted.append, heartbeat=None, create_actor=None)
+        requests = RankRequests(None, config, emitted.append, heartbeat=None)
         await requests.serve()
         await asyncio.to_thread(train)
         requests._listener.close()

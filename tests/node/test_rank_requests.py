@@ -15,9 +15,7 @@ from raylaunch.node.rank_requests import RankRequests
 
 def test_systemd_does_not_delete_the_folder(tmp_path: Path):
     """systemd-tmpfiles skips a folder that it can't lock."""
-    requests = RankRequests(
-        None, SimpleNamespace(spec=make_spec(), directory=str(tmp_path)), None, heartbeat=None, create_actor=None
-    )
+    requests = RankRequests(None, SimpleNamespace(spec=make_spec(), directory=str(tmp_path)), None, heartbeat=None)
     folder = os.open(tmp_path, os.O_RDONLY)
     with pytest.raises(BlockingIOError):
         fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -268,7 +268,7 @@ def test_an_interruption_doesnt_lose_an_agent(one_node):
     link, lost = NodeLink("a", 1, Agent.remote()), []
     nodes = object.__new__(Nodes)
     nodes._links = {"a": link}
-    nodes._heard = lambda _: nodes._links.clear()  # which ends the story
+    nodes._on_event = lambda _: nodes._links.clear()  # which ends the story
     nodes._lost = lambda *how: lost.append(how)
 
     async def story() -> None:
@@ -279,7 +279,7 @@ def test_an_interruption_doesnt_lose_an_agent(one_node):
         await listening
 
     asyncio.run(story())
-    assert link.known == 1
+    assert link.received == 1
     assert not lost
 
 
