@@ -218,7 +218,7 @@ class Simulation:
             (placement, "nodes_of", lambda group: group.placed),
             (placement, "survey", lambda _: survey),
             (executor, "remove_placement_group", lambda _: None),
-            (nodes.Nodes, "_can_be_reached", _is_reachable),
+            (nodes.Nodes, "_is_reachable", _is_reachable),
             (nodes, "ACK_SECONDS", 600.0),  # hundreds of agents share a process here
             (nodes.Nodes, "_start_agent", lambda *which: self._start_agent(*which)),  # noqa: PLW0108 - binds it
         ):

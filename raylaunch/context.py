@@ -105,7 +105,7 @@ class Context:
         if save is not None and not callable(save):
             raise ConfigError(f"save={save!r}: must be a function without arguments")
         loop = self._loop
-        if loop is None or not loop.is_ranks_own:
+        if loop is None or not loop.is_rank_process:
             return True
         loop.reached(finished, expected)
         return loop.between(finished, save, self.rank, self.world_size, self.generation)

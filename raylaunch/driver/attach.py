@@ -29,7 +29,7 @@ from raylaunch.result import RunResult
 logger = logging.getLogger("raylaunch")
 
 #: How long to wait for the launcher's exit code after the end of its run, in seconds.
-NOTE_SECONDS = 15.0
+END_RECORD_TIMEOUT = 15.0
 #: Maximum size of the result that is stored for other launchers, in bytes. Ray's GCS keeps it in memory.
 OUTCOME_BYTES = 10_000_000
 #: After calls to the coordinator have failed for this many seconds, the run is over. Ray 2.60 restarts it in 1.7 s.
@@ -116,7 +116,7 @@ def follow(run_id: str, before: End | None) -> int | None:
         except ray.exceptions.RayActorError:
             if not _comes_back(run_id):
                 break
-    until = time.monotonic() + NOTE_SECONDS
+    until = time.monotonic() + END_RECORD_TIMEOUT
     while (end := last_end(run_id)) == before and time.monotonic() < until:
         time.sleep(0.1)  # Ray has no notification for changes of a key
     if end is None or end == before:

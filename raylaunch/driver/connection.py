@@ -17,7 +17,7 @@ from raylaunch.driver.admission import admitted
 from raylaunch.errors import ConfigError
 
 #: Timeout for a TCP connection to the cluster's head, in seconds.
-KNOCK_SECONDS = 5.0
+CONNECT_TIMEOUT = 5.0
 #: Options that keep Ray quiet: the launcher itself shows the ranks' output and reports what happens.
 _QUIET: Mapping[str, Any] = {"log_to_driver": False, "logging_level": logging.WARNING}
 #: Keys of a runtime_env that may name local folders. Ray 2.60 uploads such folders only in ray.init, for the whole job.
@@ -141,4 +141,4 @@ def check_listener(where: str) -> None:
     """Raise OSError if an address accepts no connection. ray.init (2.60) would try for more than five minutes."""
     host, _, port = where.rpartition(":")
     if host and port.isdigit():
-        socket.create_connection((host.strip("[]"), int(port)), KNOCK_SECONDS).close()
+        socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT).close()

@@ -36,9 +36,9 @@ MESSAGE = 1000
 class Consequences:
     """Removes the tracebacks of ranks that have lost a peer."""
 
-    def __init__(self, tell: Callable[[Source, str], None]) -> None:
-        self._tell = tell  # called with the first such exception of each generation
-        self._told = 0
+    def __init__(self, log: Callable[[Source, str], None]) -> None:
+        self._log = log  # called with the first such exception of each generation
+        self._logged_generation = 0
         self._begun: dict[Source, bytes] = {}
 
     def leave_out(self, source: Source, data: bytes) -> bytes:
@@ -64,7 +64,7 @@ class Consequences:
         error = _EXCEPTION.search(text)
         if error is None or not is_collateral_text(error[0]):
             return traceback
-        if source.generation > self._told:
-            self._told = source.generation
-            self._tell(source, error[0].strip())
+        if source.generation > self._logged_generation:
+            self._logged_generation = source.generation
+            self._log(source, error[0].strip())
         return b""

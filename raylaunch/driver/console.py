@@ -45,7 +45,7 @@ class Console:
         self._activity, self._since, self._line = Activity.STARTING, "", ""
         self._files: dict[str, IO[bytes]] = {}
         self._mergers = {name: Merger(_writer(name)) for name in _STREAMS}
-        self._consequences = Consequences(_tell_consequence)
+        self._consequences = Consequences(_log_consequence)
         words = {"stdout": logs.duplicate_stdout_filters, "stderr": logs.duplicate_stderr_filters}
         self._filters = {name: Filter(some, self._writer_to(name)) for name, some in words.items() if some}
 
@@ -124,7 +124,7 @@ class Console:
         return write
 
 
-def _tell_consequence(source: Source, error: str) -> None:
+def _log_consequence(source: Source, error: str) -> None:
     kind, _, message = error.partition(": ")
     ending = Ending(EndKind.RAISED, error_type=kind, message=message, collateral=True)
     logger.info(

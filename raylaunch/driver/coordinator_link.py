@@ -69,7 +69,7 @@ class CoordinatorLink:
         """
         first = self.next_event
         self._history += events
-        patience, waited = self._start_seconds if first == 1 else 0.0, 0.0
+        start_timeout, waited = self._start_seconds if first == 1 else 0.0, 0.0
         while True:
             began = time.monotonic()
             try:
@@ -79,7 +79,7 @@ class CoordinatorLink:
                 await self._restore(answer.seq, first)
             except asyncio.TimeoutError:
                 self._check_own_node()
-                if waited < patience:
+                if waited < start_timeout:
                     logger.warning("waiting for the coordinator to start on the driver's node")
                 else:
                     logger.warning("the coordinator has not answered for %g s; restarting it", ANSWER_SECONDS)

@@ -265,7 +265,7 @@ class DriverLoop:
             # The run's timeouts begin when the coordinator has started, which may take long.
             self._inbox = [replace(event, at=time.monotonic()) for event in self._inbox]
             self._background.start(self._survey())
-            self._background.start(self._listen_for_silence())
+            self._background.start(self._listen_for_missed_heartbeats())
             self._background.start(self._listen_for_stops())
             self._background.start(self._status.publish_changes())
             while self._phase is not Phase.DONE:
@@ -350,9 +350,9 @@ class DriverLoop:
 
     async def _describe_shortage(self) -> str:
         groups = self._executor.placement_groups()
-        look = self._loop.run_in_executor(None, placement.shortage, self._spec, groups)
+        describing = self._loop.run_in_executor(None, placement.shortage, self._spec, groups)
         try:
-            return await asyncio.wait_for(look, SHORTAGE_SECONDS)
+            return await asyncio.wait_for(describing, SHORTAGE_SECONDS)
         except asyncio.TimeoutError:
             return "Ray's head node doesn't answer: it may be down, or unreachable from this node"
 
@@ -402,7 +402,7 @@ class DriverLoop:
                 if self._run is not None and self._run.spec.run_id == run_id:  # otherwise it has just ended
                     self._post_stop(self._run, "`raylaunch stop` was called")
 
-    async def _listen_for_silence(self) -> None:
+    async def _listen_for_missed_heartbeats(self) -> None:
         """Post missed heartbeats and unreachable nodes."""
         while ray.is_initialized():
             try:

@@ -200,7 +200,7 @@ class Nodes:
                 _resend(link)
             except ray.exceptions.RayError as error:
                 ending = ending_of_agent(error)
-                if ending is AGENT_LOST and not await self._can_be_reached(link.node):
+                if ending is AGENT_LOST and not await self._is_reachable(link.node):
                     ending = Ending(EndKind.NODE_LOST)  # Ray reports this only after it has declared the node dead
                 return self._lose(link, ending)
             else:
@@ -239,12 +239,12 @@ class Nodes:
         except ray.exceptions.RayError:
             return  # `_listen` handles it
         except asyncio.TimeoutError:
-            if await self._can_be_reached(link.node):
+            if await self._is_reachable(link.node):
                 logger.warning("the agent on node %s doesn't answer; starting another", short_id(link.node))
                 ray.kill(link.actor)
                 self._lose(link, AGENT_LOST)
 
-    async def _can_be_reached(self, node: str) -> bool:
+    async def _is_reachable(self, node: str) -> bool:
         """Return whether a node accepts a connection."""
 
         def ask() -> bool:
@@ -279,13 +279,13 @@ class Nodes:
                 shown += 1
 
     async def _end(self, link: NodeLink, *, at_once: bool) -> None:
-        patient = not self._config.calls_function and not at_once
-        seconds = AGENT_SECONDS + (self._config.spec.timeouts.stop if patient else 0.0)
+        graceful = not self._config.calls_function and not at_once
+        seconds = AGENT_SECONDS + (self._config.spec.timeouts.stop if graceful else 0.0)
         try:
             answer = link.actor.end.remote(END_SECONDS, at_once=at_once)
-            stubborn = await asyncio.wait_for(self._while_reachable(link.node, answer), seconds)
-            if stubborn:
-                logger.warning("node %s: processes %s don't end", short_id(link.node), stubborn)
+            survivors = await asyncio.wait_for(self._while_reachable(link.node, answer), seconds)
+            if survivors:
+                logger.warning("node %s: processes %s don't end", short_id(link.node), survivors)
             if link.output is not None:
                 await link.output  # until the console has written the rest
         except Exception as error:
@@ -308,7 +308,7 @@ class Nodes:
         future = asyncio.wrap_future(answer.future())
         try:
             while not (await asyncio.wait({future}, timeout=POLL_INTERVAL))[0]:
-                if not await self._can_be_reached(node):
+                if not await self._is_reachable(node):
                     raise ConnectionError("it can't be reached")
             return future.result()
         finally:

@@ -253,7 +253,7 @@ def total_resources() -> dict[str, dict[str, float]]:
     return {node["NodeID"]: node["Resources"] for node in _ask(ray.nodes) if node["Alive"]}
 
 
-def _ask(question: Callable[..., Any], *arguments: Any) -> Any:
+def _ask(function: Callable[..., Any], *arguments: Any) -> Any:
     """Call a function of Ray if this process is connected; otherwise raise ConnectionError.
 
     The session may end while a thread makes several calls. Without a session, Ray 2.60 would start a new one or connect
@@ -261,4 +261,4 @@ def _ask(question: Callable[..., Any], *arguments: Any) -> Any:
     """
     if not ray.is_initialized():
         raise ConnectionError("the connection to Ray is closed")
-    return question(*arguments)
+    return function(*arguments)

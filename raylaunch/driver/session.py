@@ -259,8 +259,8 @@ def check_with_ray(options: Options) -> None:
         RuntimeEnv(**runtime_env)
     except Exception as error:
         variables = runtime_env.pop("env_vars", {})
-        told = without_values(str(error), variables if isinstance(variables, dict) else {"": variables})
-        raise ConfigError(f"runtime_env={runtime_env!r}: Ray refuses it: {told}") from None
+        message = without_values(str(error), variables if isinstance(variables, dict) else {"": variables})
+        raise ConfigError(f"runtime_env={runtime_env!r}: Ray refuses it: {message}") from None
 
 
 def connect() -> None:

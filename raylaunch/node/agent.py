@@ -78,8 +78,8 @@ class NodeAgent:
         self._driver = DriverLink(self._execute)
         self._emit = self._driver.emit
         self._node, self._host = node, config.host
-        with ThreadPoolExecutor(1) as beside:  # each start takes 0.1 s of CPU time, and ranks wait for the forkserver
-            reaper = beside.submit(start_reaper, config, own)
+        with ThreadPoolExecutor(1) as executor:  # each start takes 0.1 s of CPU time, and ranks wait for the forkserver
+            reaper = executor.submit(start_reaper, config, own)
             try:
                 self._forkserver = None if config.actors else _start_forkserver(config)
                 self._requests = RankRequests(actor, config, self._emit, heartbeat=self._heartbeat)
@@ -100,7 +100,7 @@ class NodeAgent:
         self._output = OutputReader()
         self._hangs = HangWatch(timeouts.hang, self._emit)
         self._background = Background()
-        self._carry_out: dict[type[do.Command], Callable[[Any, CommandBatch], None]] = {
+        self._handlers: dict[type[do.Command], Callable[[Any, CommandBatch], None]] = {
             do.StartWorker: self._start,
             do.PingWorkers: self._ping,
             do.Promote: self._promote,
@@ -169,7 +169,7 @@ class NodeAgent:
     def _execute(self, batch: CommandBatch, run: RunConfig | None) -> None:
         self._run = run or self._run
         for command in batch.commands:
-            self._carry_out[type(command)](command, batch)
+            self._handlers[type(command)](command, batch)
 
     def _start(self, command: do.StartWorker, batch: CommandBatch) -> None:
         worker: NodeWorker
@@ -300,8 +300,8 @@ class NodeAgent:
 
     def _notify(self, command: do.Notify, _: CommandBatch) -> None:
         files = [self._deaths.exit_record(number) for number in command.workers]
-        asks = [write_notice(control_page_path(file), command) for file in files if file is not None]
-        if command.number and not all(asks):
+        delivered = [write_notice(control_page_path(file), command) for file in files if file is not None]
+        if command.number and not all(delivered):
             self._emit(e.NoticeIgnored(0.0, command.generation))
 
     def _stop(self, command: do.StopWorkers, _: CommandBatch) -> None:

@@ -35,7 +35,7 @@ class CommandWorker(ForkWorker):
         self._rank_client = ForkserverClient(config.directory)
         self._rank_process = Process(0, 0)
         self._session: RankSession | None = None
-        self._rank_order: ForkRequest
+        self._rank_request: ForkRequest
         self._started = False
 
     async def start(self) -> Process | Ending:
@@ -56,12 +56,12 @@ class CommandWorker(ForkWorker):
             with Watch(process) as watch:
                 watch.kill(signal.SIGCONT)  # all other ranks would wait for a spare that was stopped
         rank = self._rank(assignment, run)
-        order: ForkRequest | Ending = await self._client.call("join", rank, os.getcwd())
-        if isinstance(order, Ending):
-            return order
+        request: ForkRequest | Ending = await self._client.call("join", rank, os.getcwd())
+        if isinstance(request, Ending):
+            return request
         if self._client.closed:
             raise WorkerGoneError
-        self._rank_order, self._session = order, self._sessions.add(self._rank_process, assignment.generation)
+        self._rank_request, self._session = request, self._sessions.add(self._rank_process, assignment.generation)
         return None
 
     async def run(self) -> Ending:
@@ -70,13 +70,13 @@ class CommandWorker(ForkWorker):
         if stuck := await self._sessions.end_older(self._session.generation):
             message = f"on {socket.gethostname()}: process {stuck}, an earlier rank, doesn't end after SIGKILL"
             return Ending(EndKind.CANNOT_WORK, message=message)
-        order, self._started = self._rank_order, True
-        self._rank_client.send(order)
+        request, self._started = self._rank_request, True
+        self._rank_client.send(request)
         status = await self._rank_client.ended
         if status is None:
             raise WorkerGoneError
         ending = replace(ending_from_status(status), pid=self._rank_process.pid)
-        return await self._in_thread(explain_ending, ending, order.env["TORCHELASTIC_ERROR_FILE"], order.stderr)
+        return await self._in_thread(explain_ending, ending, request.env["TORCHELASTIC_ERROR_FILE"], request.stderr)
 
     def rank_pid(self) -> int:
         """See `NodeWorker`."""

@@ -20,26 +20,26 @@ from raylaunch.node.forkserver_supervisor import ForkserverSupervisor
 from raylaunch.node.helper_process import printed, worker_log
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, end_process, ending_from_status, strays
-from raylaunch.protocol.control_page import forget_progress
+from raylaunch.protocol.control_page import remove_progress_files
 from raylaunch.protocol.exit_record import (
     REPLACED,
     exit_record_path,
-    forget_exit_record,
-    noted_stderr,
     read_exit_record,
+    recorded_stderr,
+    remove_exit_record,
     request_exit,
     write_exit_record,
 )
 from raylaunch.protocol.failure_report import watchdog_ending
 
 #: Timeout for reading a dead process's log, in seconds.
-EXPLAIN_SECONDS = 1.0
+LOG_READ_TIMEOUT = 1.0
 #: How long a worker may take to report its error before it is killed, in seconds. It needs the GIL for that.
-ANSWER_SECONDS = 0.1
+REPORT_TIMEOUT = 0.1
 #: Timeout for a dead worker's children to exit after SIGKILL, in seconds.
-CHILD_SECONDS = 3.0
+KILL_TIMEOUT = 3.0
 #: Deaths within this window share one scan of /proc for stray processes, in seconds.
-TOGETHER_SECONDS = 0.05
+SCAN_DELAY = 0.05
 
 
 #: The raylet reaps an actor at once, and Linux before 6.15 then forgets its exit status. Exits and crashes leave an
@@ -95,9 +95,9 @@ class Deaths:
         self._watches[worker], self._processes[worker] = watch, process
         self._unreported.add(worker)
         if watch.fileno() < 0:
-            self._note(worker)
+            self._on_exit(worker)
         else:
-            asyncio.get_running_loop().add_reader(watch.fileno(), self._note, worker)
+            asyncio.get_running_loop().add_reader(watch.fileno(), self._on_exit, worker)
 
     async def kill(self, workers: Sequence[int], *, ask: bool) -> None:
         """Send SIGKILL to workers. Workers that are already dying don't count as killed.
@@ -141,15 +141,15 @@ class Deaths:
         return [process.pid for process, gone in zip(processes, ended, strict=True) if not gone]
 
     async def _wait(self, workers: list[int]) -> None:
-        """Wait until these workers have ended, at most `ANSWER_SECONDS`."""
+        """Wait until these workers have ended, at most `REPORT_TIMEOUT`."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + ANSWER_SECONDS
+        until = loop.time() + REPORT_TIMEOUT
         while any(worker in self._watches for worker in workers) and loop.time() < until:
             self._ended.clear()
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._ended.wait(), until - loop.time())
 
-    def _note(self, worker: int) -> None:
+    def _on_exit(self, worker: int) -> None:
         """Handle the exit of a watched process."""
         watch, process = self._watches.pop(worker), self._processes.pop(worker)
         self._ended.set()
@@ -163,10 +163,10 @@ class Deaths:
     async def _explain(self, worker: int, watch: Watch, process: Process) -> None:
         ending = read_exit_record(self._directory, process)
         if ending is not None:
-            stderr, loop = noted_stderr(self._directory, process), asyncio.get_running_loop()
+            stderr, loop = recorded_stderr(self._directory, process), asyncio.get_running_loop()
             with contextlib.suppress(asyncio.TimeoutError):  # the file system of the logs hangs
                 reading = loop.run_in_executor(self._logs, watchdog_ending, ending, stderr)
-                ending = await asyncio.wait_for(reading, EXPLAIN_SECONDS) or ending
+                ending = await asyncio.wait_for(reading, LOG_READ_TIMEOUT) or ending
         status = watch.exit_status()
         if ending is None and self._forkserver is not None and not self._forkserver.lives():
             message = "its node's forkserver has ended"
@@ -189,18 +189,18 @@ class Deaths:
         """Kill the stray processes of dead workers. Workers that die together share one scan of /proc."""
         loop = asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(TOGETHER_SECONDS)
+            await asyncio.sleep(SCAN_DELAY)
             dead = dict(self._dead)
             try:
                 found = await loop.run_in_executor(None, strays, self._token, self._directory)
             except OSError:  # no file descriptors are left
                 continue
             ours = [process for process, parent in found if parent in dead and process not in self._sessions]
-            await self._end_processes(ours, CHILD_SECONDS)
+            await self._end_processes(ours, KILL_TIMEOUT)
             await asyncio.wait(dead.values())
             for process in dead:
-                forget_progress(exit_record_path(self._directory, process))
-                forget_exit_record(self._directory, process)  # last: `strays` identifies the worker's forks by it
+                remove_progress_files(exit_record_path(self._directory, process))
+                remove_exit_record(self._directory, process)  # last: `strays` identifies the worker's forks by it
                 del self._dead[process]
             if not self._dead:
                 return

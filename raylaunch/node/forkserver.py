@@ -33,7 +33,7 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.node.forkserver_supervisor import SOCKET, UNFORKABLE_FILE, ExitStatus, ForkserverError, Imports
 from raylaunch.node.helper_process import detach, report_started
 from raylaunch.node.process_sessions import RankSessions
-from raylaunch.node.processes import Watch, sign_in
+from raylaunch.node.processes import Watch, register_process
 from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.linux import is_own_user, start_time
 from raylaunch.protocol.worker_calls import frame
@@ -121,7 +121,7 @@ class Forkserver:
 
         SIGTERM to all processes of a job ends the reaper too. The ranks then have time to save, until the raylet ends.
         """
-        sessions = RankSessions(self._config.spec.timeouts.stop, patience=1.0)
+        sessions = RankSessions(self._config.spec.timeouts.stop, kill_timeout=1.0)
         for fork in self._forks:
             sessions.add(fork.process, generation=0)
         asyncio.get_running_loop().add_reader(self._raylet, sessions.kill_all)
@@ -141,7 +141,7 @@ class Forkserver:
             process = Process(pid, start_time(pid) or 0)
             fork = Fork(process, Watch(process), connection)
         except (ForkserverError, OSError, ValueError) as error:  # OSError: no more processes or file descriptors
-            _tell(connection, ForkserverError(f"it can't be started: {error}"))
+            _send(connection, ForkserverError(f"it can't be started: {error}"))
             connection.close()
         else:
             self._forks.add(fork)
@@ -160,7 +160,7 @@ class Forkserver:
         self._selector.register(fork.connection, selectors.EVENT_READ, fork)
         result = os.waitid(os.P_PID, fork.process.pid, os.WEXITED | os.WNOWAIT)
         assert result is not None, "it has ended"
-        _tell(
+        _send(
             fork.connection, ExitStatus(result.si_status << 8 if result.si_code == os.CLD_EXITED else result.si_status)
         )
 
@@ -200,7 +200,7 @@ class Forkserver:
             os.kill(os.getpid(), number)
 
 
-def _tell(connection: socket.socket, answer: Any) -> None:
+def _send(connection: socket.socket, answer: Any) -> None:
     with contextlib.suppress(OSError):  # the agent has closed the connection
         connection.sendall(frame(answer))
 
@@ -219,7 +219,7 @@ def main() -> None:
     config: WorkerConfig = detach()
     faulthandler.enable(all_threads=False)  # a preloaded module may crash
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray 2.60 blocks SIGINT in its workers
-    sign_in(config.directory)  # so that the reaper finds this process
+    register_process(config.directory)  # so that the reaper finds this process
     listener = _listen(config.directory)
     report_started()
     forkserver = Forkserver(config, listener)

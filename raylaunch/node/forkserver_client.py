@@ -28,7 +28,7 @@ class ForkserverClient:
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._writer: asyncio.StreamWriter | None = None
-        self._answers: deque[asyncio.Future[Any]] = deque()
+        self._replies: deque[asyncio.Future[Any]] = deque()
         #: Completes when the fork has ended, or with None when the connection has.
         self.ended: asyncio.Task[ExitStatus | None]
         #: Whether `close` was called.
@@ -47,7 +47,7 @@ class ForkserverClient:
             else:
                 if not self.closed:
                     self._writer.write(imports.value)
-                    self.ended = asyncio.get_running_loop().create_task(self._hear(reader, self._writer))
+                    self.ended = asyncio.get_running_loop().create_task(self._read_replies(reader, self._writer))
                     process: Process = await self.next_answer()
                     return process
                 self._writer.close()
@@ -71,7 +71,7 @@ class ForkserverClient:
         if self._writer is None or self.closed or self.ended.done():
             answer.set_exception(WorkerGoneError())
         else:
-            self._answers.append(answer)
+            self._replies.append(answer)
         return answer
 
     def close(self) -> None:
@@ -80,7 +80,7 @@ class ForkserverClient:
         if self._writer is not None:
             self._writer.transport.abort()
 
-    async def _hear(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> ExitStatus | None:
+    async def _read_replies(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> ExitStatus | None:
         error: Exception = WorkerGoneError()
         try:
             while True:
@@ -96,11 +96,11 @@ class ForkserverClient:
             writer.close()  # which ends the fork
             return None
         finally:
-            while self._answers:
+            while self._replies:
                 self._deliver(error)
 
     def _deliver(self, answer: Any) -> None:
-        waiting = self._answers.popleft()
+        waiting = self._replies.popleft()
         if waiting.cancelled():
             return
         if isinstance(answer, Exception):

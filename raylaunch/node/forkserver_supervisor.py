@@ -74,7 +74,7 @@ class ForkserverSupervisor:
         self.warnings: list[str] = []
         self._forkserver, self._pipe = start_forkserver(config, environ)
         self._lock = threading.Lock()  # so that `end` and a restart can't overlap
-        self._thread = threading.Thread(target=self._keep, name="raylaunch-forkserver", daemon=True)
+        self._thread = threading.Thread(target=self._supervise, name="raylaunch-forkserver", daemon=True)
         self._thread.start()
 
     def lives(self) -> bool:
@@ -107,7 +107,7 @@ class ForkserverSupervisor:
             self._thread.join(END_SECONDS)
         end_process(self._forkserver, END_SECONDS)
 
-    def _keep(self) -> None:
+    def _supervise(self) -> None:
         while True:
             # This kills a forkserver that stays stopped, since it can't report the end of a rank.
             wait_for_end(self._forkserver, self._config.spec.timeouts.lease)

@@ -23,15 +23,15 @@ from typing import NamedTuple
 import psutil
 
 from raylaunch.coordinator.events import Event, RankActive, RankIdle, StepReached
-from raylaunch.node.stack_reader import ask_if_awake, main_thread, place_of, read_stacks
-from raylaunch.protocol.control_page import RankSteps, control_page_path, read_steps, stacks_path, was_awake
+from raylaunch.node.stack_reader import main_thread, place_of, probe_main_thread, read_stacks
+from raylaunch.protocol.control_page import RankSteps, control_page_path, probe_answered, read_steps, stacks_path
 
 logger = logging.getLogger("raylaunch")
 
 #: With `timeouts.hang="auto"`, the timeout is this multiple of the run's longest step interval on this node.
-PAUSES = 5.0
+PAUSE_FACTOR = 5.0
 #: It exceeds that interval by at most this many seconds, so that one long outage doesn't mask later hangs.
-LONGER_SECONDS = 1800.0
+MAX_MARGIN_SECONDS = 1800.0
 #: The minimum timeout with "auto", in seconds.
 AUTO_SECONDS = 60.0
 #: The minimum timeout during a rank's first `AUTO_STEPS` steps, in seconds.
@@ -43,9 +43,9 @@ IDLE_CPU, IDLE_BYTES = 0.05, 50_000
 OTHERS_REPORT_SECONDS = 600.0
 #: After this many missed probes, assume that the main thread is blocked in C. Until then, stacks are read only from
 #: ranks that use no CPU time: faulthandler reads them without the GIL, which is unsafe while Python code runs.
-UNANSWERED = 3
+MAX_MISSED_PROBES = 3
 #: The minimum window over which `IDLE_CPU` and `IDLE_BYTES` are measured, in seconds.
-SHORTEST_SECONDS = 1.0
+MIN_WINDOW_SECONDS = 1.0
 #: Maximum length of the stack in a report, in characters.
 STACK_LIMIT = 2000
 #: A main thread with one of these frames waits on purpose: for a debugger, for Ray, or in a pause of `ElasticLauncher`.
@@ -56,7 +56,7 @@ _ON_PURPOSE = re.compile(
 )
 
 
-class Used(NamedTuple):
+class Usage(NamedTuple):
     """The cumulative resource usage of a process and its children."""
 
     cpu: float = 0.0
@@ -79,14 +79,14 @@ class Watched:
     node_rank: int = 0
     run_id: str = ""
     #: The rank's usage at the last poll. None: it had taken a step since the poll before.
-    used: Used | None = None
-    looked_at: float = 0.0
+    usage: Usage | None = None
+    polled_at: float = 0.0
     quiet_since: float = 0.0
     #: Its CPU time at `quiet_since`, in seconds.
     quiet_cpu: float = 0.0
     #: Whether its main thread was probed at the last poll, and the number of consecutive probes that it has missed.
-    asked: bool = False
-    unanswered: int = 0
+    probed: bool = False
+    missed_probes: int = 0
     stacks: str = ""
     #: When the rank was last reported as idle; 0: it is active.
     reported_at: float = 0.0
@@ -115,7 +115,7 @@ class HangWatch:
         if rank.run_id != self._run_id:
             self._run_id, self._longest_pause = rank.run_id, 0.0
         if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._look_again())
+            self._task = asyncio.get_running_loop().create_task(self._poll_loop())
 
     def forget(self, worker: int) -> RankSteps:
         """Stop monitoring a rank, and return its steps. Call this before reporting that the rank has ended."""
@@ -123,17 +123,17 @@ class HangWatch:
         if rank is None:
             return RankSteps()
         steps = read_steps(control_page_path(rank.exit_record))
-        self._note_step(rank, steps)
+        self._record_step(rank, steps)
         for one in self._ranks.values():  # another rank may have gone further
-            self._note_step(one, read_steps(control_page_path(one.exit_record)))
+            self._record_step(one, read_steps(control_page_path(one.exit_record)))
         self._report_step()
         return steps
 
     def limit(self, rank: Watched) -> float:
         """Return this rank's hang timeout, in seconds."""
-        return limit_of(self._limit, read_steps(control_page_path(rank.exit_record)).count, self._longest_pause)
+        return hang_timeout(self._limit, read_steps(control_page_path(rank.exit_record)).count, self._longest_pause)
 
-    def _note_step(self, rank: Watched, steps: RankSteps) -> None:
+    def _record_step(self, rank: Watched, steps: RankSteps) -> None:
         if rank.run_id == self._run_id:
             self._longest_pause = max(self._longest_pause, steps.longest_pause)
         if rank.generation == self._generation and steps.reached >= self._steps.reached:
@@ -145,12 +145,12 @@ class HangWatch:
             self._reported, self._reported_at = steps.reached, time.monotonic()
             self._emit(StepReached(0.0, steps.reached, self._generation, steps.total, steps.first, steps.seconds))
 
-    async def _look_again(self) -> None:
+    async def _poll_loop(self) -> None:
         period = min(10.0, self._limit / 8) if isinstance(self._limit, float) else 10.0
         while True:
             await asyncio.sleep(period)
             try:
-                await asyncio.get_running_loop().run_in_executor(None, self._look, dict(self._ranks))
+                await asyncio.get_running_loop().run_in_executor(None, self._poll, dict(self._ranks))
             except Exception:  # no file descriptors, for example
                 logger.exception("can't read the progress of this node's ranks; trying again")
                 continue
@@ -168,41 +168,41 @@ class HangWatch:
                     rank.reported_at = now
                     self._emit(_report(worker, rank, now - rank.quiet_since))
 
-    def _look(self, ranks: dict[int, Watched]) -> None:
+    def _poll(self, ranks: dict[int, Watched]) -> None:
         """Sample the ranks' steps, usage and stacks. Blocks."""
         paused = []
         for rank in ranks.values():
             steps, now = read_steps(control_page_path(rank.exit_record)), time.monotonic()
-            self._note_step(rank, steps)
-            if steps.last_at < rank.looked_at and self._limit is not None:
+            self._record_step(rank, steps)
+            if steps.last_at < rank.polled_at and self._limit is not None:
                 paused.append(rank)
             else:
-                rank.used, rank.stacks, rank.looked_at = None, "", now
+                rank.usage, rank.stacks, rank.polled_at = None, "", now
         for rank in paused:
-            before, now = rank.used, time.monotonic()
-            rank.used = after = _used_by(rank.pid())
-            seconds, rank.looked_at = max(SHORTEST_SECONDS, now - rank.looked_at), now
-            awake = was_awake(control_page_path(rank.exit_record))
+            before, now = rank.usage, time.monotonic()
+            rank.usage = after = _usage_of(rank.pid())
+            seconds, rank.polled_at = max(MIN_WINDOW_SECONDS, now - rank.polled_at), now
+            awake = probe_answered(control_page_path(rank.exit_record))
             still = (
                 before is not None
                 and after.transferred - before.transferred <= IDLE_BYTES * seconds
                 and after.children_cpu - before.children_cpu <= IDLE_CPU * seconds
             )
-            rank.unanswered = rank.unanswered + 1 if still and rank.asked and not awake else 0
+            rank.missed_probes = rank.missed_probes + 1 if still and rank.probed and not awake else 0
             waits = before is not None and after.cpu - before.cpu <= IDLE_CPU * seconds
-            stacks = _quiet_stacks(rank) if still and (waits or rank.unanswered >= UNANSWERED) else ""
-            rank.asked = still and ask_if_awake(rank.pid())
+            stacks = _quiet_stacks(rank) if still and (waits or rank.missed_probes >= MAX_MISSED_PROBES) else ""
+            rank.probed = still and probe_main_thread(rank.pid())
             if not stacks or stacks != rank.stacks:
                 rank.quiet_since, rank.quiet_cpu, rank.stacks = now, after.cpu, stacks
                 if stacks:  # in a thread: the file system of the logs may be what the ranks wait for
                     threading.Thread(target=_write, args=(rank.log, stacks), daemon=True).start()
 
 
-def limit_of(setting: float | str | None, steps: int, longest_pause: float) -> float:
+def hang_timeout(setting: float | str | None, steps: int, longest_pause: float) -> float:
     """Return the hang timeout of a rank after `steps` steps, in seconds. `setting`: `timeouts.hang`."""
     if isinstance(setting, float):
         return setting
-    pause = min(PAUSES * longest_pause, longest_pause + LONGER_SECONDS)
+    pause = min(PAUSE_FACTOR * longest_pause, longest_pause + MAX_MARGIN_SECONDS)
     return max(EARLY_SECONDS if steps < AUTO_STEPS else AUTO_SECONDS, pause)
 
 
@@ -211,7 +211,7 @@ def _report(worker: int, rank: Watched, seconds: float) -> RankIdle:
     place, waits = place_of(rank.stacks)
     # Distinguish training from an idle server, which takes no steps and blocks in no collective or DataLoader.
     trains = bool(steps.count or waits or "/torch/utils/data/" in stack)
-    busy = rank.used is not None and rank.used.cpu - rank.quiet_cpu > IDLE_CPU * seconds
+    busy = rank.usage is not None and rank.usage.cpu - rank.quiet_cpu > IDLE_CPU * seconds
     stack = stack[:STACK_LIMIT]
     return RankIdle(
         0.0, worker, rank.generation, seconds, place, waits, stack, steps.reached, steps.since, trains, busy
@@ -223,15 +223,15 @@ def _write(path: Path, text: str) -> None:
         path.write_text(text)
 
 
-def _used_by(pid: int) -> Used:
+def _usage_of(pid: int) -> Usage:
     """Return the usage of a process and its descendants, including reaped ones."""
     try:
         rank = psutil.Process(pid)
-        family = [rank, *rank.children(recursive=True)]
+        tree = [rank, *rank.children(recursive=True)]
     except psutil.Error:  # it has ended
-        return Used()
+        return Usage()
     cpu, children_cpu, transferred = 0.0, 0.0, 0
-    for member in family:
+    for member in tree:
         # AttributeError: psutil has no `io_counters` on a kernel without I/O accounting.
         with contextlib.suppress(psutil.Error, AttributeError):
             times = member.cpu_times()
@@ -240,7 +240,7 @@ def _used_by(pid: int) -> Used:
             children_cpu += 0.0 if member is rank else seconds
             io = member.io_counters()
             transferred += io.read_chars + io.write_chars + io.read_bytes + io.write_bytes  # bytes: mapped files too
-    return Used(cpu, children_cpu, transferred)
+    return Usage(cpu, children_cpu, transferred)
 
 
 def _quiet_stacks(rank: Watched) -> str:

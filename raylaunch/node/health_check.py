@@ -24,7 +24,7 @@ CHECK_SECONDS = 60.0
 LINE_BYTES = 1000
 
 #: The exit codes of a check that can't run on the node: a module is missing, or a shell doesn't find the command.
-NO_ANSWER = frozenset({os.EX_UNAVAILABLE, 126, 127})
+CANNOT_RUN_CODES = frozenset({os.EX_UNAVAILABLE, 126, 127})
 
 #: Calls the pickled function. Until it prints `_BEGINS`, a failure is one of Python or of the pickle, not of the node.
 #: The function may return a tensor or a NumPy value instead of a bool.
@@ -95,7 +95,7 @@ def run_check(
     code = process.returncode
     how = f"killed by {signal_name(-code)}" if code < 0 else f"exit code {code}"
     why = ": ".join([how, *lines])
-    if code in NO_ANSWER or (function and not begun.is_set()):
+    if code in CANNOT_RUN_CODES or (function and not begun.is_set()):
         raise OSError(f"it can't run there: {why}")
     return why
 

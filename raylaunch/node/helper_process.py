@@ -21,7 +21,9 @@ from raylaunch.protocol.linux import set_title, start_time
 
 #: A helper's bootstrap code. The package's folder is on sys.path only for this import, so that a forkserver's
 #: ranks get the sys.path of a fresh interpreter.
-_BEGIN = "import sys; sys.path.insert(0, {path!r}); from raylaunch.node import {name}; del sys.path[0]; {name}.main()"
+_BOOTSTRAP = (
+    "import sys; sys.path.insert(0, {path!r}); from raylaunch.node import {name}; del sys.path[0]; {name}.main()"
+)
 
 
 class HelperError(RaylaunchError):
@@ -36,11 +38,11 @@ def start_helper(
     Raises `HelperError`, OSError.
     """
     os.makedirs(directory, mode=0o700, exist_ok=True)
-    begin = _BEGIN.format(path=str(Path(__file__).parents[2]), name=name)
+    bootstrap = _BOOTSTRAP.format(path=str(Path(__file__).parents[2]), name=name)
     log_path(directory, name).unlink(missing_ok=True)  # an earlier helper may still write to it
     with log_path(directory, name).open("xb") as log:
         starter = subprocess.Popen(
-            [sys.executable, *options, "-c", begin],
+            [sys.executable, *options, "-c", bootstrap],
             bufsize=0,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -53,14 +55,14 @@ def start_helper(
     assert starter.stdout is not None
     with contextlib.suppress(BrokenPipeError):  # it has already ended
         starter.stdin.write(pickle.dumps((f"{os.path.basename(directory)} {name}", settings)))
-    with starter.stdout as told:
-        words = told.readline().split()
+    with starter.stdout as pipe:
+        fields = pipe.readline().split()
     code = starter.wait()
-    if code or not words:
+    if code or not fields:
         starter.stdin.close()
         how = f"killed by {signal_name(-code)}" if code < 0 else f"exit code {code}" if code else "its fork has ended"
         raise HelperError(f"the {name} process can't start: {how}\n{printed(directory, name)}")
-    pid, started = words
+    pid, started = fields
     return Process(int(pid), int(started)), starter.stdin
 
 

@@ -11,7 +11,7 @@ from raylaunch.node.rank_output import Followers, Output, Source
 #: Poll interval for new output, in seconds. Not all file systems support inotify. torchrun polls too, every 0.1 s.
 POLL_INTERVAL = 0.05
 #: Timeout for the final read, after all ranks have ended, in seconds.
-LAST_SECONDS = 10.0
+FINAL_READ_TIMEOUT = 10.0
 
 
 class OutputReader:
@@ -48,7 +48,7 @@ class OutputReader:
             ended = self._is_over  # before the files are read for the last time
             read = functools.partial(self._followers.read, ended=ended)
             reading = asyncio.get_running_loop().run_in_executor(self._thread, read)
-            while not (await asyncio.wait({reading}, timeout=LAST_SECONDS))[0]:
+            while not (await asyncio.wait({reading}, timeout=FINAL_READ_TIMEOUT))[0]:
                 if self._is_over:
                     return None
             output = reading.result()

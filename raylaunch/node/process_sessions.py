@@ -36,9 +36,9 @@ class RankSession:
 class RankSessions:
     """The sessions on this node. One that survives SIGKILL for `kill_timeout` seconds is abandoned."""
 
-    def __init__(self, stop_seconds: float, patience: float) -> None:
+    def __init__(self, stop_seconds: float, kill_timeout: float) -> None:
         self._stop_seconds = stop_seconds
-        self._patience = patience
+        self._kill_timeout = kill_timeout
         self._sessions: dict[int, RankSession] = {}
         self._next_search: asyncio.Task[dict[int, list[Process]]] | None = None
 
@@ -69,17 +69,19 @@ class RankSessions:
 
     async def _end(self, session: RankSession) -> int:
         try:
-            await self._end_process(session.leader, session, patience=0.0)
+            await self._end_process(session.leader, session, kill_timeout=0.0)
             while others := await self._members(session):
-                if not all(await asyncio.gather(*(self._end_process(one, session, self._patience) for one in others))):
+                if not all(
+                    await asyncio.gather(*(self._end_process(one, session, self._kill_timeout) for one in others))
+                ):
                     break
             # The leader looks like a zombie before its last thread has ended.
-            return 0 if await self._end_process(session.leader, session, self._patience) else session.leader.pid
+            return 0 if await self._end_process(session.leader, session, self._kill_timeout) else session.leader.pid
         finally:
             del self._sessions[session.leader.pid]
 
-    async def _end_process(self, process: Process, session: RankSession, patience: float) -> bool:
-        """Return whether the process has ended, at the latest `patience` seconds after the deadline."""
+    async def _end_process(self, process: Process, session: RankSession, kill_timeout: float) -> bool:
+        """Return whether the process has exited within `kill_timeout` seconds of the deadline."""
         with Watch(process) as watch:
             if time.monotonic() < session.deadline:
                 watch.kill(signal.SIGTERM)
@@ -88,7 +90,7 @@ class RankSessions:
                 late = time.monotonic() - session.deadline
                 if late >= 0:
                     watch.kill()
-                if late >= patience:
+                if late >= kill_timeout:
                     return False
                 await asyncio.sleep(END_POLL_INTERVAL)
         return True

@@ -246,7 +246,7 @@ def workers_in(directory: str) -> list[Process]:
     return [Process(int(found[1]), int(found[2])) for name in names if (found := _EXIT_RECORD.fullmatch(name))]
 
 
-def sign_in(directory: str) -> None:
+def register_process(directory: str) -> None:
     """Create an empty exit record, so that `workers_in` finds this process."""
     own = Process(os.getpid(), start_time(os.getpid()) or 0)
     Path(directory).mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -41,11 +41,11 @@ class RankRequests:
         self._coordinator = coordinator
         self._lease = config.spec.timeouts.lease
         self._emit = emit
-        self._answers: dict[str, Callable[[Any], Awaitable[bool]]] = {
+        self._handlers: dict[str, Callable[[Any], Awaitable[bool]]] = {
             IS_CURRENT: self._is_current,
             HEARTBEAT: heartbeat,
-            REQUEST: lambda about: self._forward(CountersRaised(0.0, *about)),
-            PROGRESS: lambda about: self._forward(Progress(*about)),
+            REQUEST: lambda payload: self._forward(CountersRaised(0.0, *payload)),
+            PROGRESS: lambda payload: self._forward(Progress(*payload)),
             NOTICE: lambda text: self._forward(UserMessage(text)),
         }
         self._listener = _listen(config.directory)
@@ -65,9 +65,9 @@ class RankRequests:
         with contextlib.suppress(OSError, KeyError, ValueError):  # a rank may die in the middle of a request
             if is_own_user(writer.get_extra_info("socket")):
                 while line := (await reader.readline()).decode():
-                    question, _, about = line.partition(" ")
-                    yes = await self._answers[question](json.loads(about))
-                    writer.write(b"yes\n" if yes else b"no\n")
+                    kind, _, payload = line.partition(" ")
+                    reply = await self._handlers[kind](json.loads(payload))
+                    writer.write(b"yes\n" if reply else b"no\n")
                     await writer.drain()
         writer.close()
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from raylaunch.coordinator.commands import Process
 from raylaunch.node.helper_process import detach, report_started, start_helper
 from raylaunch.node.processes import Watch, end_process, strays, wait_for_end, workers_in
-from raylaunch.protocol.exit_record import forget_exit_record
+from raylaunch.protocol.exit_record import remove_exit_record
 
 if TYPE_CHECKING:
     from raylaunch.protocol.config import WorkerConfig
@@ -53,7 +53,7 @@ def reap(token: str, directory: str, raylet: Process) -> None:
                 if ended:
                     end_process(process, END_SECONDS)
             for worker in gone:
-                forget_exit_record(directory, worker)
+                remove_exit_record(directory, worker)
                 watches.pop(worker).close()
             if not watches:
                 break

@@ -10,7 +10,7 @@ import re
 import time
 from pathlib import Path
 
-from raylaunch.protocol.control_page import AWAKE_SIGNAL, STACKS_SIGNAL
+from raylaunch.protocol.control_page import PROBE_SIGNAL, STACKS_SIGNAL
 from raylaunch.protocol.linux import STATE, stat_fields
 
 #: How long a rank may take to write its stacks, in seconds.
@@ -30,7 +30,7 @@ def read_stacks(pid: int, path: Path) -> str:
         fields = stat_fields(pid)
         if fields and fields[STATE] == b"T":
             return "a stopped process (SIGSTOP)"
-        if not fields or not _takes(pid, STACKS_SIGNAL):
+        if not fields or not _handles(pid, STACKS_SIGNAL):
             return ""
         if fields[STATE] == b"D":
             return "a system call that doesn't return, as when a file system doesn't answer"
@@ -45,20 +45,20 @@ def read_stacks(pid: int, path: Path) -> str:
     return text or "an unknown place: it could not write its stacks"
 
 
-def ask_if_awake(pid: int) -> bool:
+def probe_main_thread(pid: int) -> bool:
     """Signal the main thread to set `ControlPage.awake` when it next runs Python code. Return whether that was done.
 
     Call this after `read_stacks`: if two signals are pending, Linux delivers one to another thread.
     """
     try:
-        if takes := _takes(pid, AWAKE_SIGNAL):
-            os.kill(pid, AWAKE_SIGNAL)
+        if handles := _handles(pid, PROBE_SIGNAL):
+            os.kill(pid, PROBE_SIGNAL)
     except OSError:  # it has ended
         return False
-    return takes
+    return handles
 
 
-def _takes(pid: int, signal: int) -> bool:
+def _handles(pid: int, signal: int) -> bool:
     """Return whether it is safe to send a signal: the process has a handler for it, and isn't being traced."""
     status = Path(f"/proc/{pid}/status").read_text()
     caught = re.search(r"SigCgt:\s+(\w+)", status)

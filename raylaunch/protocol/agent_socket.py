@@ -28,7 +28,7 @@ def agent_connection(directory: str, seconds: float | None) -> Iterator[Callable
     """
     import socket  # keeps `import raylaunch` fast
 
-    with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answers:
+    with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as replies:
         connection.settimeout(seconds)
         folder = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
@@ -36,18 +36,18 @@ def agent_connection(directory: str, seconds: float | None) -> Iterator[Callable
         finally:
             os.close(folder)
 
-        def ask(question: str) -> bool:
-            connection.sendall(f"{question}\n".encode())
-            return answers.readline() == b"yes\n"
+        def ask(request: str) -> bool:
+            connection.sendall(f"{request}\n".encode())
+            return replies.readline() == b"yes\n"
 
         yield ask
 
 
-def ask_agent(directory: str, question: str, seconds: float | None) -> bool:
+def ask_agent(directory: str, request: str, seconds: float | None) -> bool:
     """Send a request to the node's agent. Return its reply, or False on an error or after `seconds`.
 
     None: no timeout. 0: send the request without waiting for the reply.
     """
     with contextlib.suppress(OSError), agent_connection(directory, seconds) as ask:
-        return ask(question)
+        return ask(request)
     return False

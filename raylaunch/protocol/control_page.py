@@ -32,7 +32,7 @@ REASON_BYTES = 200
 #: On this signal, a rank appends its stacks to `stacks_path`.
 STACKS_SIGNAL = signal.SIGRTMIN + 9
 #: Probes the main thread: its handler runs only when the thread executes Python code, not while it is blocked in C.
-AWAKE_SIGNAL = STACKS_SIGNAL + 1
+PROBE_SIGNAL = STACKS_SIGNAL + 1
 #: The suffix of a trace that is being written.
 UNFINISHED = ".part"
 
@@ -159,8 +159,8 @@ def _write(path: Path, offset: int, data: bytes) -> None:
         os.close(opened)
 
 
-def was_awake(path: Path) -> bool:
-    """Return whether a rank's main thread has answered `AWAKE_SIGNAL` since the last call."""
+def probe_answered(path: Path) -> bool:
+    """Return whether a rank's main thread has answered `PROBE_SIGNAL` since the last call."""
     try:
         answered = ControlPage.from_buffer_copy(path.read_bytes()).awake
         _write(path, ControlPage.awake.offset, bytes(ControlPage.awake.size))
@@ -179,7 +179,7 @@ def request_trace(path: Path, seconds: float) -> None:
 
 
 @functools.cache
-def open_page(path: Path) -> ControlPage:
+def open_control_page(path: Path) -> ControlPage:
     """Map the file into memory, for as long as this process lives. Raises OSError.
 
     Not `mmap.mmap`, which holds a file descriptor: programs may expect low descriptors to be free, or close them all.
@@ -209,7 +209,7 @@ def stacks_path(exit_record: Path) -> Path:
     return exit_record.with_suffix(".stacks")
 
 
-def forget_progress(exit_record: Path) -> None:
+def remove_progress_files(exit_record: Path) -> None:
     """Remove the files of a worker that has ended."""
     steps = control_page_path(exit_record)
     # `raylaunch profile` may still read a finished trace.

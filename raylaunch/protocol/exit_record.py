@@ -41,15 +41,15 @@ def token_of(token: str, worker: Process) -> str:
     return f"{token}-{worker.pid}-{worker.started}"
 
 
-def note_session(exit_record: str) -> None:
+def record_session(exit_record: str) -> None:
     """Record in a worker's exit record that this process leads the session of the worker's rank."""
     with contextlib.suppress(OSError):  # the worker has ended, and this process is about to
         opened = os.open(exit_record, os.O_WRONLY | os.O_APPEND)
-        os.write(opened, _session_note())
+        os.write(opened, _session_line())
         os.close(opened)
 
 
-def _session_note() -> bytes:
+def _session_line() -> bytes:
     return f"raylaunch: session {os.getpid()} {start_time(os.getpid())}\n".encode()
 
 
@@ -63,12 +63,12 @@ class ExitRecord:
 
     def __init__(self, directory: str) -> None:
         self._pid = os.getpid()
-        self._leave = os._exit
+        self._os_exit = os._exit
         self.path = exit_record_path(directory, Process(self._pid, start_time(self._pid) or 0))
         # Kept open, because opening it at the end could fail: in a signal handler, or with no file descriptors left.
         self._file = self.path.open("ab", buffering=0)
         with contextlib.suppress(OSError):  # a full disk
-            self._file.write(_session_note())
+            self._file.write(_session_line())
         # Only the current thread, as in Ray: the frames of other threads would be read without the GIL.
         faulthandler.enable(self._file, all_threads=False)
         os.register_at_fork(after_in_child=self._in_child)
@@ -79,26 +79,26 @@ class ExitRecord:
         if os.getpid() == self._pid:
             with contextlib.suppress(OSError):  # a full disk must not prevent the exit
                 self._file.write(f"raylaunch: exit {status}: {reason}\n".encode())
-        self._leave(status)
+        self._os_exit(status)
 
-    def note_stderr(self) -> None:
+    def record_stderr(self) -> None:
         """Record which file stderr goes to now. It may have more about a crash."""
         with contextlib.suppress(OSError):
             self._file.write(f"raylaunch: stderr {os.readlink('/proc/self/fd/2')}\n".encode())
 
-    def leave_when_asked(self, what: Callable[[], Ending | None]) -> None:
-        """Start a thread that serves `request_exit`. `what` returns the error to record, or None."""
-        path = _asking_path(self.path)
+    def serve_exit_requests(self, pending_error: Callable[[], Ending | None]) -> None:
+        """Start a thread that serves `request_exit`. `pending_error` returns the error to record, or None."""
+        path = _fifo_path(self.path)
         os.mkfifo(path, 0o600)
-        asked = os.open(path, os.O_RDWR)  # also for writing, so that read() waits instead of returning end-of-file
+        fifo = os.open(path, os.O_RDWR)  # also for writing, so that read() waits instead of returning end-of-file
 
         def wait() -> None:
-            os.read(asked, 1)
+            os.read(fifo, 1)
             with contextlib.suppress(Exception):  # the process must exit, whatever happens here
-                ending = what()
+                ending = pending_error()
                 if ending is not None:
                     self._file.write(f"raylaunch: ending {json.dumps(asdict(ending))}\n".encode())
-                    self._leave(1)
+                    self._os_exit(1)
             self.exit(1, REPLACED)
 
         threading.Thread(target=wait, name="raylaunch-exit-record", daemon=True).start()
@@ -127,8 +127,8 @@ def read_exit_record(directory: str, process: Process) -> Ending | None:
     return Ending(EndKind.EXITED, exit_code=int(note[1]) & 0xFF, message=note[2]) if note else None
 
 
-def noted_stderr(directory: str, process: Process) -> str:
-    """Return the file that a process recorded for its stderr (`ExitRecord.note_stderr`), or ""."""
+def recorded_stderr(directory: str, process: Process) -> str:
+    """Return the file that a process recorded for its stderr (`ExitRecord.record_stderr`), or ""."""
     with contextlib.suppress(OSError):
         noted = re.search(r"raylaunch: stderr (.*)", exit_record_path(directory, process).read_text(errors="replace"))
         return noted[1] if noted else ""
@@ -147,25 +147,25 @@ def request_exit(directory: str, process: Process) -> bool:
     A stopped or busy process may not react.
     """
     try:
-        asking = os.open(_asking_path(exit_record_path(directory, process)), os.O_WRONLY | os.O_NONBLOCK)
+        fifo = os.open(_fifo_path(exit_record_path(directory, process)), os.O_WRONLY | os.O_NONBLOCK)
     except OSError:
         return False
     try:
-        return os.write(asking, b"?") == 1
+        return os.write(fifo, b"?") == 1
     except OSError:
         return False
     finally:
-        os.close(asking)
+        os.close(fifo)
 
 
-def forget_exit_record(directory: str, process: Process) -> None:
+def remove_exit_record(directory: str, process: Process) -> None:
     """Remove a process's exit record."""
     path = exit_record_path(directory, process)
-    for one in (path, _asking_path(path)):
+    for one in (path, _fifo_path(path)):
         one.unlink(missing_ok=True)
 
 
-def _asking_path(exit_record: Path) -> Path:
+def _fifo_path(exit_record: Path) -> Path:
     return exit_record.with_suffix(".ask")
 
 

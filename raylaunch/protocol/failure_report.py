@@ -49,10 +49,10 @@ def record(error: BaseException, path: str, *, skip_frames: int) -> None:
     """
     ending = ending_of(error, skip_frames=skip_frames)
     extra = {"py_callstack": ending.traceback, "timestamp": str(int(time.time())), "collateral": is_collateral(error)}
-    said = {"message": f"{ending.error_type}: {ending.message}", "extraInfo": extra}
+    entry = {"message": f"{ending.error_type}: {ending.message}", "extraInfo": extra}
     try:
         with open(path, "x", encoding="utf-8") as file:
-            json.dump({"message": said}, file)
+            json.dump({"message": entry}, file)
     except OSError:  # the file exists, or the disk is full: stderr has the exception too
         return
 
@@ -85,14 +85,14 @@ def watchdog_ending(ending: Ending, stderr: str) -> Ending | None:
 def _recorded(ending: Ending, error_file: str) -> Ending | None:
     """Read the error file of torch 2.13 or `record`: {"message": {"message": "Type: text", "extraInfo": {...}}}."""
     try:
-        said = json.loads(Path(error_file).read_bytes())["message"]
+        entry = json.loads(Path(error_file).read_bytes())["message"]
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    if isinstance(said, str):  # written by other code
-        return replace(ending, message=said)
-    if not isinstance(said, dict) or not isinstance(said.get("message"), str):
+    if isinstance(entry, str):  # written by other code
+        return replace(ending, message=entry)
+    if not isinstance(entry, dict) or not isinstance(entry.get("message"), str):
         return None
-    text, extra = said["message"], said.get("extraInfo")
+    text, extra = entry["message"], entry.get("extraInfo")
     extra = extra if isinstance(extra, dict) else {}
     kind = re.match(r"([\w.]+): ", text)
     return replace(

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raylaunch.protocol.agent_socket import PROGRESS, REQUEST, ask_agent
-from raylaunch.protocol.control_page import ControlPage, open_page
+from raylaunch.protocol.control_page import ControlPage, open_control_page
 
 if TYPE_CHECKING:
     from raylaunch.coordinator.machine import Decision
@@ -41,7 +41,7 @@ class RequestClient:
         self._progress_due = 0.0
         if path is not None:
             with contextlib.suppress(OSError):  # a full disk must not end the training: the rank follows its peers
-                self.page = open_page(path)
+                self.page = open_control_page(path)
 
     def request(self, generation: int, **counters: int) -> None:
         """Raise counters: at once in this process, and in the others through the coordinator."""

@@ -32,7 +32,7 @@ class ForkRequest:
     stderr: str
     fresh_interpreter: bool
     #: The worker's exit record, by which the rank's own processes are found (see `processes.strays`). "": none.
-    mark: str = ""
+    exit_record: str = ""
     #: The CPUs to which the rank is bound. Empty: all.
     cpus: tuple[int, ...] = ()
     #: What `ps` shows for the process. "": no change. A program or a fresh interpreter keeps its own command line.

@@ -55,7 +55,7 @@ class CommandStore(WorkerProcess):
             stdout=files.stdout,
             stderr=files.stderr,
             fresh_interpreter=command.fresh_interpreter,
-            mark=str(self._exit_record.path),
+            exit_record=str(self._exit_record.path),
             cpus=rank.cpus,
             title=rank_title(os.path.basename(command.target), env),
         )

@@ -27,13 +27,13 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from raylaunch.protocol.command import Entry
-from raylaunch.protocol.exit_record import note_session
+from raylaunch.protocol.exit_record import record_session
 from raylaunch.protocol.failure_report import record
 from raylaunch.protocol.linux import set_title
 from raylaunch.protocol.worker_calls import ForkRequest, own_process
 from raylaunch.rank.command_store import CommandStore
 from raylaunch.rank.function_rank import ForkedRank
-from raylaunch.rank.progress import high_descriptor, show_progress
+from raylaunch.rank.progress import high_descriptor, publish_progress
 from raylaunch.rank.train_function import ending_before_call
 from raylaunch.rank.worker_process import receive, send
 
@@ -49,51 +49,51 @@ def become(connection: socket.socket, preloaded_env: dict[str, str]) -> None:
     os.setsid()
     set_title("raylaunch spare")
     send(connection, own_process())
-    order: ForkRequest = receive(connection)
-    serves = order.entry is Entry.FUNCTION
+    request: ForkRequest = receive(connection)
+    serves = request.entry is Entry.FUNCTION
     if not serves:
         connection.close()
-    if order.mark:
-        note_session(order.mark)
-    if order.cpus:
-        os.sched_setaffinity(0, order.cpus)  # before there are threads, which inherit it
-    _redirect(order)
+    if request.exit_record:
+        record_session(request.exit_record)
+    if request.cpus:
+        os.sched_setaffinity(0, request.cpus)  # before there are threads, which inherit it
+    _redirect(request)
     _default_signals()
     os.environ.clear()
-    os.environ.update(order.env)
-    os.chdir(order.cwd)
-    if order.entry is Entry.PROGRAM:
-        _execute([order.target, *order.args])
-    if order.fresh_interpreter and serves:
+    os.environ.update(request.env)
+    os.chdir(request.cwd)
+    if request.entry is Entry.PROGRAM:
+        _execute([request.target, *request.args])
+    if request.fresh_interpreter and serves:
         connection.set_inheritable(True)
         _execute([sys.executable, "-u", "-c", _SERVE.format(str(Path(__file__).parents[2])), str(connection.fileno())])
-    if order.fresh_interpreter:
-        _execute([sys.executable, "-u", *_INTERPRETED[order.entry], order.target, *order.args])
+    if request.fresh_interpreter:
+        _execute([sys.executable, "-u", *_INTERPRETED[request.entry], request.target, *request.args])
     if serves:
         os.environ.update(preloaded_env)
-    if order.title:
-        set_title(order.title)
-    if order.mark:
-        _hold(order.mark)
-        show_progress(Path(order.mark))
+    if request.title:
+        set_title(request.title)
+    if request.exit_record:
+        _hold(request.exit_record)
+        publish_progress(Path(request.exit_record))
     if os.environ.get("PYTHONFAULTHANDLER"):  # Python reads it only when it starts
         faulthandler.enable()
     _reseed()
-    _tell_multiprocessing(order.cwd)
+    _set_multiprocessing_dir(request.cwd)
     importlib.invalidate_caches()
     main = sys.modules["__main__"] = types.ModuleType("__main__")
     vars(main).update(__builtins__=sys.modules["builtins"], __annotations__={})
-    sys.argv = [order.target, *order.args]
-    sys.orig_argv = [sys.executable, "-u", *(["-m"] if order.entry is Entry.MODULE else []), *sys.argv]
+    sys.argv = [request.target, *request.args]
+    sys.orig_argv = [sys.executable, "-u", *(["-m"] if request.entry is Entry.MODULE else []), *sys.argv]
     try:
         if serves:
             sys.argv = [sys.executable]
             serve(connection)
-        _RUN[order.entry](order.target, main)
+        _RUN[request.entry](request.target, main)
     except SystemExit:
         raise
     except BaseException as error:
-        if error_file := order.env.get("TORCHELASTIC_ERROR_FILE"):
+        if error_file := request.env.get("TORCHELASTIC_ERROR_FILE"):
             record(error, error_file, skip_frames=_our_frames(error.__traceback__))
         # The interpreter prints the exception by the command's own hook, if it has set one, and without our frames.
         sys.excepthook = _without_our_frames(sys.excepthook)
@@ -115,11 +115,11 @@ def serve(connection: socket.socket) -> NoReturn:
         send(connection, answer)
 
 
-def _redirect(order: ForkRequest) -> None:
+def _redirect(request: ForkRequest) -> None:
     for path, flags, number in (
         (os.devnull, os.O_RDONLY, 0),
-        (order.stdout, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 1),
-        (order.stderr, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 2),
+        (request.stdout, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 1),
+        (request.stderr, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 2),
     ):
         opened = os.open(path, flags, 0o644)
         os.dup2(opened, number)  # the forkserver runs with -u, so sys.stdout and sys.stderr have no buffers
@@ -144,9 +144,9 @@ def _execute(words: list[str]) -> NoReturn:
         os._exit(_NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE)
 
 
-def _hold(mark: str) -> None:
+def _hold(exit_record: str) -> None:
     with contextlib.suppress(OSError):  # the worker has ended, and this process is about to
-        high_descriptor(os.open(mark, os.O_RDONLY))
+        high_descriptor(os.open(exit_record, os.O_RDONLY))
 
 
 def _reseed() -> None:
@@ -158,7 +158,7 @@ def _reseed() -> None:
         sys.modules["torch"].default_generator.seed()
 
 
-def _tell_multiprocessing(cwd: str) -> None:
+def _set_multiprocessing_dir(cwd: str) -> None:
     process = sys.modules.get("multiprocessing.process")
     if process is not None:
         process.ORIGINAL_DIR = cwd  # type: ignore[attr-defined]  # set at import; spawned children start there

@@ -37,7 +37,7 @@ from raylaunch.protocol.pickled_call import NoRetry, function_name, load
 from raylaunch.protocol.worker_calls import RankSettings, cannot_send, unhealthy
 from raylaunch.rank import process_group
 from raylaunch.rank.preload import add_code_path, cannot_import, gc_paused, import_ddp_module
-from raylaunch.rank.progress import show_progress
+from raylaunch.rank.progress import publish_progress
 from raylaunch.rank.train_function import ending_before_call, run_function
 from raylaunch.rank.worker_process import WorkerProcess
 
@@ -55,7 +55,7 @@ class FunctionRank(WorkerProcess):
         super().__init__(number, config)
         self._pickler = pickler
         add_code_path(config.code_path)
-        self._exit_record.leave_when_asked(self._pending_error)
+        self._exit_record.serve_exit_requests(self._pending_error)
         self._call: Callable[[], Any] | None = None
         self._no_retry: NoRetry = ()
         self._value: Any = None
@@ -78,7 +78,7 @@ class FunctionRank(WorkerProcess):
             text, trace = cannot_import(self._config.preload, error), traceback.format_exc()
             return Ending(EndKind.CANNOT_WORK, message=text, traceback=trace, fatal=True)
         port = self._open_store()  # imports torch, if `preload` doesn't
-        show_progress(self._exit_record.path)
+        publish_progress(self._exit_record.path)
         process_group.after_each_step(self._keep_group)
         return port
 
@@ -90,7 +90,7 @@ class FunctionRank(WorkerProcess):
             self._redirect(files.stdout, files.stderr)
         except OSError as error:
             return unhealthy(config.host, no_logs(config.log_dir, error))
-        self._exit_record.note_stderr()
+        self._exit_record.record_stderr()
         if rank.cpus:
             os.sched_setaffinity(0, rank.cpus)
         enter_context(context_in(os.environ))

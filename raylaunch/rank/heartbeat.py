@@ -15,7 +15,7 @@ from raylaunch.protocol.agent_socket import HEARTBEAT, agent_connection
 from raylaunch.protocol.exit_record import ExitRecord
 
 #: The delay before reconnecting, in seconds.
-PAUSE_SECONDS = 0.5
+RECONNECT_DELAY = 0.5
 
 
 def start_heartbeat(worker: int, directory: str, lease: float, exit_record: ExitRecord) -> None:
@@ -24,15 +24,15 @@ def start_heartbeat(worker: int, directory: str, lease: float, exit_record: Exit
     def beat() -> None:
         answered_at = time.monotonic()
         while True:
-            over = time.monotonic() - answered_at > lease
+            expired = time.monotonic() - answered_at > lease
             with contextlib.suppress(OSError), agent_connection(directory, lease / 2) as ask:
                 while ask(f"{HEARTBEAT} {worker}"):
-                    answered_at, over = time.monotonic(), False
-            if over:  # after one more try: the process may have been stopped meanwhile
+                    answered_at, expired = time.monotonic(), False
+            if expired:  # after one more try: the process may have been stopped meanwhile
                 reason = f"its lease of {lease:g} s without contact to the coordinator is over"
                 with contextlib.suppress(OSError, ValueError):  # the disk is full, or stderr is closed
                     print(f"raylaunch: this worker ends itself: {reason}", file=sys.stderr, flush=True)  # noqa: T201
                 exit_record.exit(1, reason)
-            time.sleep(min(PAUSE_SECONDS, lease / 4))
+            time.sleep(min(RECONNECT_DELAY, lease / 4))
 
     threading.Thread(target=beat, name="raylaunch-heartbeat", daemon=True).start()

@@ -17,11 +17,11 @@ from pathlib import Path
 
 from raylaunch.context import step_loop
 from raylaunch.protocol.control_page import (
-    AWAKE_SIGNAL,
+    PROBE_SIGNAL,
     STACKS_SIGNAL,
     ControlPage,
     control_page_path,
-    open_page,
+    open_control_page,
     stacks_path,
     trace_path,
 )
@@ -30,7 +30,7 @@ from raylaunch.rank.profiler import TraceRecorder
 _HIGH_DESCRIPTOR = 100
 
 
-def show_progress(exit_record: Path) -> None:
+def publish_progress(exit_record: Path) -> None:
     """Let the agent read this process's steps and stacks, from files next to its worker's `exit_record`.
 
     Steps are counted by a hook of torch, if torch has been imported.
@@ -38,19 +38,19 @@ def show_progress(exit_record: Path) -> None:
     with contextlib.suppress(OSError):  # a rank can train without it, on a full disk for example
         opened = os.open(stacks_path(exit_record), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         faulthandler.register(STACKS_SIGNAL, high_descriptor(opened), all_threads=True)
-        _answer(open_page(control_page_path(exit_record)))
+        _install_probe_handler(open_control_page(control_page_path(exit_record)))
         if "torch" in sys.modules:
             _count_steps(control_page_path(exit_record))
 
 
-def _answer(page: ControlPage) -> None:
-    """Set `page.awake` at each `AWAKE_SIGNAL`.
+def _install_probe_handler(page: ControlPage) -> None:
+    """Set `page.awake` at each `PROBE_SIGNAL`.
 
     The handler writes its two arguments, a number and a frame, as a byte and a bool. It has no Python code, which
     torch.compile or a debugger might trace.
     """
-    signal.signal(AWAKE_SIGNAL, functools.partial(struct.Struct("B?").pack_into, page, ControlPage.awake.offset))
-    signal.siginterrupt(AWAKE_SIGNAL, False)  # SA_RESTART: don't interrupt system calls in C code
+    signal.signal(PROBE_SIGNAL, functools.partial(struct.Struct("B?").pack_into, page, ControlPage.awake.offset))
+    signal.siginterrupt(PROBE_SIGNAL, False)  # SA_RESTART: don't interrupt system calls in C code
 
 
 def _count_steps(path: Path) -> None:

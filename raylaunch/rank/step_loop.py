@@ -90,7 +90,7 @@ class StepLoop:
         return os.getpid() != self._pid
 
     @property
-    def is_ranks_own(self) -> bool:
+    def is_rank_process(self) -> bool:
         """Whether this process is the rank, and not a child process that the rank has started."""
         return not (self._is_child or self.is_inherited)
 

@@ -11,7 +11,7 @@ from raylaunch.coordinator.commands import Outcome
 from raylaunch.coordinator.phase import Phase
 from raylaunch.errors import Ending, EndKind
 
-FULL = Ending(EndKind.CANNOT_WORK, message="OSError: No space left on device", traceback="in sign_in")
+FULL = Ending(EndKind.CANNOT_WORK, message="OSError: No space left on device", traceback="in register_process")
 NO_MODULE = Ending(EndKind.CANNOT_WORK, error_type="ModuleNotFoundError", message="no module 'data'", fatal=True)
 
 

@@ -230,7 +230,7 @@ def test_a_failed_start_is_repeated():
 
 
 def test_workers_that_cannot_start_end_the_run():
-    full = Ending(EndKind.CANNOT_WORK, message="OSError: No space left on device", traceback="in sign_in")
+    full = Ending(EndKind.CANNOT_WORK, message="OSError: No space left on device", traceback="in register_process")
     story = Story(2, max_restarts=-1)
     story.place(1, "a", "b")
     story.start(1)

@@ -101,7 +101,7 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
         agent._deaths = deaths.Deaths("token", str(tmp_path), forkserver, (), agent._lost)
         agent._deaths.watch(1, known)
         assert end_process(known, 60)
-        agent._deaths._note(1)
+        agent._deaths._on_exit(1)
         agent._call_failed(1, WorkerGoneError())
         await agent._deaths._background.finish(60)
 
@@ -121,7 +121,7 @@ def test_the_death_of_a_reaped_process_has_a_cause(agent, python, tmp_path, monk
         watched.watch(1, Process(process.pid, start_time(process.pid)))
         process.kill()
         process.wait()
-        watched._note(1)
+        watched._on_exit(1)
         await watched._background.finish(60)
 
     asyncio.run(story())

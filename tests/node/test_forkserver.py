@@ -73,7 +73,7 @@ class Client:
 
     def start(self, order, generation=1):
         rank = self.worker._rank_process
-        self.worker._rank_order = replace(order, env={"TORCHELASTIC_ERROR_FILE": "", **order.env})
+        self.worker._rank_request = replace(order, env={"TORCHELASTIC_ERROR_FILE": "", **order.env})
         self.worker._session = self.node.do(self.node.sessions.add, rank, generation).result()
         self.ended = self.node.do(self.worker.run)
         return rank.pid
@@ -101,8 +101,8 @@ class Node:
         self.settings = config_for(self.directory, self.raylet.pid, **settings)
         self.forkserver, self.agent = start_forkserver(self.settings, {**os.environ, "RAYLAUNCH_RUN_ID": "test"})
         worker = Process(os.getpid(), start_time(os.getpid()))
-        self.mark = exit_record_path(str(self.directory), worker)
-        self.mark.touch()
+        self.exit_record = exit_record_path(str(self.directory), worker)
+        self.exit_record.touch()
         self.clients: list[Client] = []
         self.orders = 0
         self.sessions = RankSessions(self.settings.spec.timeouts.stop, 10.0)
@@ -138,7 +138,7 @@ class Node:
             stdout=str(out),
             stderr=str(err),
             fresh_interpreter=fresh,
-            mark=str(self.mark),
+            exit_record=str(self.exit_record),
         )
 
     def run(self, text, *args, **options):
@@ -514,10 +514,10 @@ def test_a_process_that_left_the_session_is_found(node, python):
         "from raylaunch.protocol.exit_record import ExitRecord; import sys\n"
         f"words = ExitRecord({str(node.directory)!r}); print(words.path, flush=True); input()"
     )
-    mark = worker.stdout.readline().strip()
+    exit_record = worker.stdout.readline().strip()
     order = node.order(CHILDREN, "leaves")
     client = node.client()
-    client.start(ForkRequest(**{**vars(order), "mark": mark}))
+    client.start(ForkRequest(**{**vars(order), "exit_record": exit_record}))
     eventually(lambda: "up" in Path(order.stdout).read_text(), "it is up", SECONDS)
     rank, left, _ = pids_of(order)
     owned = {process.pid: process for process, owner in strays("token", str(node.directory)) if owner.pid == worker.pid}

@@ -13,7 +13,7 @@ import pytest
 
 from raylaunch.context import step_loop
 from raylaunch.coordinator.events import Event, RankIdle, StepReached
-from raylaunch.node.hang_watch import HangWatch, Watched, limit_of
+from raylaunch.node.hang_watch import HangWatch, Watched, hang_timeout
 from raylaunch.node.stack_reader import place_of, read_stacks
 from raylaunch.protocol.control_page import control_page_path
 
@@ -79,8 +79,8 @@ def test_only_the_first_node_reports_each_step(tmp_path: Path):
     ids=["a first step with compilation", "the first steps", "short steps", "minutes of saving"],
 )
 def test_the_limit_follows_the_steps(steps, pause, limit):
-    assert limit_of("auto", steps, pause) == limit
-    assert limit_of(7.0, steps, pause) == 7
+    assert hang_timeout("auto", steps, pause) == limit
+    assert hang_timeout(7.0, steps, pause) == 7
 
 
 def test_a_launchers_next_run_has_new_limits(tmp_path: Path):
@@ -119,8 +119,8 @@ def test_a_rank_that_computes_is_active(tmp_path: Path):
             reports += [event] if isinstance(event, RankIdle) else []
         return reports
 
-    start = "import hashlib, pathlib, sys, time; from raylaunch.rank.progress import show_progress"
-    lines = [f"{start}\nshow_progress(pathlib.Path(sys.argv[1]))\n{program}" for program in PROGRAMS]
+    start = "import hashlib, pathlib, sys, time; from raylaunch.rank.progress import publish_progress"
+    lines = [f"{start}\npublish_progress(pathlib.Path(sys.argv[1]))\n{program}" for program in PROGRAMS]
     processes = [
         subprocess.Popen([sys.executable, "-c", line, str(tmp_path / f"{number}.txt")])
         for number, line in enumerate(lines)

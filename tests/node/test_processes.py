@@ -21,7 +21,7 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.processes import Watch, end_process, ended_within, ending_from_status, strays, workers_in
 from raylaunch.node.reaper import start_reaper
-from raylaunch.protocol.exit_record import REPLACED, forget_exit_record, read_exit_record, request_exit
+from raylaunch.protocol.exit_record import REPLACED, read_exit_record, remove_exit_record, request_exit
 from raylaunch.protocol.linux import is_own_user, start_time
 
 SLEEPER = "import signal; print('up', flush=True); signal.pause()"
@@ -209,7 +209,7 @@ def test_programs_and_forks_of_a_worker_are_found(worker, sleeper, tmp_path):
     assert workers_in(words) == [who]
     mine.kill()
     mine.wait()
-    forget_exit_record(words, who)
+    remove_exit_record(words, who)
     assert set(strays("run-1", words)) == {(child, who) for child in children}
     assert strays("run-2", str(tmp_path)) == []
 
@@ -402,7 +402,7 @@ def test_a_worker_asked_for_exit_record_ends(tmp_path, python, says, ending):
         "from raylaunch.errors import Ending, EndKind\n"
         "from raylaunch.protocol.exit_record import ExitRecord\n"
         f"import os; os.makedirs(sys.argv[1], exist_ok=True)\n"
-        f"ExitRecord(sys.argv[1]).leave_when_asked(lambda: {says})\n"
+        f"ExitRecord(sys.argv[1]).serve_exit_requests(lambda: {says})\n"
         "print('up', flush=True)\n"
         "threading.Event().wait()",
         str(tmp_path),
@@ -413,7 +413,7 @@ def test_a_worker_asked_for_exit_record_ends(tmp_path, python, says, ending):
     assert process.wait(10) == 1
     assert read_exit_record(str(tmp_path), who) == ending
     assert not request_exit(str(tmp_path), who)
-    forget_exit_record(str(tmp_path), who)
+    remove_exit_record(str(tmp_path), who)
     assert not list(tmp_path.iterdir())
 
 

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from raylaunch.protocol.control_page import open_page, request_trace, trace_path
+from raylaunch.protocol.control_page import open_control_page, request_trace, trace_path
 from raylaunch.rank.profiler import TraceRecorder
 
 
@@ -20,7 +20,7 @@ from raylaunch.rank.profiler import TraceRecorder
 def train(tmp_path: Path) -> Iterator[Callable[[], None]]:
     """Make a step; the recorder is called as in a rank."""
     path = tmp_path / "1-2.steps"
-    recorder = TraceRecorder(open_page(path), trace_path(path))
+    recorder = TraceRecorder(open_control_page(path), trace_path(path))
     hook = register_optimizer_step_post_hook(lambda *_: recorder.after_step())
     model = torch.nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -67,9 +67,9 @@ import sys, torch
 from pathlib import Path
 from raylaunch.rank.profiler import TraceRecorder
 from raylaunch.protocol.control_page import trace_path
-from raylaunch.protocol.control_page import open_page, request_trace
+from raylaunch.protocol.control_page import open_control_page, request_trace
 path = Path(sys.argv[1])
-recorder = TraceRecorder(open_page(path), trace_path(path))
+recorder = TraceRecorder(open_control_page(path), trace_path(path))
 request_trace(path, 1000)
 recorder.after_step()
 torch.ones(3) + 1
