@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import io
 import os
 import signal
@@ -31,6 +32,7 @@ class WorkerActor(FunctionRank):
     def __init__(self, number: int, config: WorkerConfig, log: str) -> None:
         self._actor_logs = os.dup(1), os.dup(2)
         self._redirect(log, log)
+        _unbuffer_output()
         environ = {**set_by_ray(os.environ), **config.worker_env()}
         for name in os.environ.keys() - environ.keys():
             del os.environ[name]
@@ -65,3 +67,14 @@ class WorkerActor(FunctionRank):
                 os.write(
                     log, os.fsencode(f"{ray_private.UNFORWARDED}raylaunch writes this worker's output to {path}\n")
                 )
+
+
+def _unbuffer_output() -> None:
+    """Do what `python -u` does, as under torchrun. A rank ends by SIGKILL, which loses what is still in a buffer."""
+    for name, number in (("stdout", 1), ("stderr", 2)):
+        raw = io.FileIO(number, "wb", closefd=False)
+        stream = io.TextIOWrapper(raw, encoding="utf-8", errors="backslashreplace", write_through=True)
+        setattr(sys, name, stream)
+        setattr(sys, f"__{name}__", stream)
+    libc = ctypes.CDLL(None)
+    libc.setbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None)

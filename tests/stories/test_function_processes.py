@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import enum
 import json
 import os
 import signal
+import sys
 import threading
 import zipfile
 
@@ -32,6 +34,8 @@ def test_a_rank_is_a_whole_process(one_node, start, capfdbinary):
         dist.barrier()  # a rank that leaves while another is still joining fails it
         print("python", dist.get_rank())
         os.system(f"echo shell {dist.get_rank()}")
+        ctypes.CDLL(None).puts(b"C")
+        sys.stdout.buffer.write(b"bytes\n")
         saving = threading.Thread(target=lambda: threading.main_thread().join() or os.system("echo saved"))
 
         @ray.remote(num_cpus=0)
@@ -70,7 +74,7 @@ def test_a_rank_is_a_whole_process(one_node, start, capfdbinary):
         assert values == [6, 2, 6, 22]
         assert title == f"ray::{run.id} rank {rank} of 2"  # what `ps` shows
         output = run.journal.parent / "generation_1" / str(rank) / "stdout.log"
-        assert output.read_text() == f"python {rank}\nshell {rank}\nsaved\n"
+        assert output.read_text() == f"python {rank}\nshell {rank}\nC\nbytes\nsaved\n"
     shown = capfdbinary.readouterr()
     assert b"python 0\nshell 0\n" in shown.out
     assert b"python 1" not in shown.out + shown.err
