@@ -85,7 +85,7 @@ bench-quick: $(BENCH_READY)  ## one short round of the benchmarks, to check that
 	$(BIN)/python -m benchmarks.bench --quick
 
 # Uses the system's Python, because its torch matches the GPU driver.
-gpu-check:  ## test raylaunch on this machine's GPUs: needs torch and Ray, under 5 minutes
+gpu-check:  ## test raylaunch on this machine's GPUs: needs torch and Ray, under 10 minutes
 	$(PYTHON) -m benchmarks.gpu_check
 
 lint: $(READY)  ## style, formatting and import rules

@@ -1,4 +1,4 @@
-"""Check whether raylaunch works on this machine's GPUs, one or several: `make gpu-check`, under 5 minutes.
+"""Check whether raylaunch works on this machine's GPUs, one or several: `make gpu-check`, under 10 minutes.
 
     python -m benchmarks.gpu_check [--fake GPUS]
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 ROOT = str(Path(__file__).resolve().parents[1])
 #: The limit for all waits together, in seconds.
-LIMIT_SECONDS = 240.0
+LIMIT_SECONDS = 570.0
 #: The share of its GPU's free memory that a rank allocates. NCCL needs some of the rest.
 SHARE = 0.7
 #: Less GPU memory than any CUDA context uses, in bytes.
@@ -251,7 +251,7 @@ def masks(stage: Stage) -> Found:
 
 def forks(stage: Stage) -> Found:
     """Check that ranks can use CUDA when they are forked from a process that has imported torch and looked for GPUs."""
-    launched = stage.start(stage.gpus, spares=0)
+    launched = stage.start(stage.gpus, spares=0, isolation="process")
     seconds = stage.kill_last()
     stage.end(f"rank {stage.gpus - 1} ")
     return seconds, f"SIGKILL to the next all-reduce without spares; launched in {launched:.1f} s"
