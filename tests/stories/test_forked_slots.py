@@ -33,6 +33,7 @@ def slow(tmp_path):
     (tmp_path / "lib").mkdir()
     (tmp_path / "lib" / "slow_to_import.py").write_text(SLOW)
     return {
+        "isolation": "process",
         "preload": ("slow_to_import",),
         "env": {"FOLDER": str(tmp_path), "PYTHONPATH": str(tmp_path / "lib")},
     }
@@ -78,7 +79,7 @@ def test_a_failure_during_imports_ends_at_once(one_node, start, tmp_path, slow):
 )
 def test_an_impossible_runtime_env_ends_the_run(one_node, start, tmp_path, working_dir, told):
     runtime_env = {"working_dir": working_dir.replace("HERE", str(tmp_path))}  # Ray takes a folder from ray.init only
-    error = start(os.getpid, runtime_env=runtime_env).error()
+    error = start(os.getpid, isolation="process", runtime_env=runtime_env).error()
     assert error.root_cause.ending.kind is EndKind.CANNOT_WORK
     assert told in str(error)
 
@@ -118,6 +119,7 @@ def test_stopped_helpers_are_replaced_after_a_lease(one_node, start, gate, whom)
     """A stopped forkserver starts no new ranks; a stopped agent reports nothing at all."""
     run = start(
         step_until,
+        isolation="process",
         args=(gate("enough"),),
         num_workers=2,
         timeouts=Timeouts(lease=2.0, stop=1.0),

@@ -32,7 +32,7 @@ def test_output_below_python_is_captured(one_node, start, capfdbinary):
 
     run = start(train, num_workers=2)
     for rank, title in enumerate(run.result()):
-        assert title == f"train rank {rank} of 2"
+        assert title == f"ray::{run.id} rank {rank} of 2"
     for rank in range(2):
         folder = run.journal.parent / "generation_1" / str(rank)
         assert (folder / "stdout.log").read_text() == f"python {rank}\ndescriptor {rank}\n"

@@ -96,9 +96,10 @@ def test_a_node_whose_helpers_fail_ends_the_run(one_node, start, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_import_that_crashes_the_forkserver_is_shown(one_node, start, tmp_path):
+@pytest.mark.parametrize("isolation", ["actor", "process"])
+def test_an_import_that_crashes_is_shown(one_node, start, tmp_path, isolation):
     (tmp_path / "crashes.py").write_text("import ctypes; ctypes.string_at(0)")
-    error = start(returns_one, preload=("crashes",), env={"PYTHONPATH": str(tmp_path)}).error()
+    error = start(returns_one, preload=("crashes",), isolation=isolation, env={"PYTHONPATH": str(tmp_path)}).error()
     assert "Segmentation fault" in str(error)
     assert "crashes.py" in str(error)
 
