@@ -162,6 +162,8 @@ class NodeAgent:
         left += await self._deaths.end_others(seconds)
         shutil.rmtree(self._directory, ignore_errors=True)
         self._output.end()
+        # If Ray ends this actor gracefully, asyncio would report each pending task on the driver's console.
+        loop.set_exception_handler(lambda *_: None)
         return left
 
     # -- commands ----------------------------------------------------------------------------------------------------
