@@ -108,7 +108,7 @@ def test_an_unpicklable_value_is_reported(one_node, start):
 
     with pytest.raises(ConfigError, match="ObjectRef"):
         raylaunch.run(print, args=(ray.put(1),), isolation="process")
-    with pytest.raises(ConfigError, match="isolation='thread'.*actor.*process"):
+    with pytest.raises(ConfigError, match=r"isolation='thread'.*actor.*process"):
         raylaunch.run(print, isolation="thread")
 
 
