@@ -53,7 +53,7 @@ def in_step(step: int, folder: str) -> None:
         file.write(f"{step}\n")
     if step == NOTICE_STEP and os.environ["PROOF_VICTIM"] == str(CHANGED):
         write(Path(folder, f"waits-{rank}"), "")
-        while not context._loop.newest():
+        while not context._loop.page.notice:
             time.sleep(0.01)
     if step != DEADLY_STEP or os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
         return
