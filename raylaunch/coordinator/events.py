@@ -192,6 +192,8 @@ class NoticeIgnored(Event):
     """A rank has received a notice, but its program has never polled for notices."""
 
     generation: int
+    #: `Notify.leaves` of that notice.
+    leaves: bool = True
 
 
 @dataclass

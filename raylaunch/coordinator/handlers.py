@@ -291,7 +291,8 @@ def notice_ignored(state: State, event: e.NoticeIgnored) -> None:
         return state.output.ignore("the generation has ended")
     first = state.generation.record_ignored_notice()
     if state.generation.leaving is not None:
-        return leaving.ignored(state)
+        # The answer to an earlier notice may arrive late, when the program has begun to poll.
+        return leaving.ignored(state) if event.leaves else None
     if first:
         state.log("the ranks save when they call `between_steps`, which they haven't done so far", Level.WARNING)
     return None

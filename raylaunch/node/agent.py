@@ -304,7 +304,7 @@ class NodeAgent:
         files = [self._deaths.exit_record(number) for number in command.workers]
         delivered = [write_notice(control_page_path(file), command) for file in files if file is not None]
         if command.number and not all(delivered):
-            self._emit(e.NoticeIgnored(0.0, command.generation))
+            self._emit(e.NoticeIgnored(0.0, command.generation, command.leaves))
 
     def _stop(self, command: do.StopWorkers, _: CommandBatch) -> None:
         for number in command.workers:

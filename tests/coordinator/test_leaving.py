@@ -49,6 +49,15 @@ def test_ranks_have_time_to_save():
     assert story.succeed().restarts == 0
 
 
+def test_a_late_answer_to_an_earlier_notice_costs_no_checkpoint():
+    """The request to save came before the program's first step."""
+    story = on_three_nodes(asks=True)
+    story.send(e.PreemptionAnnounced, "SIGUSR1")
+    story.send(e.StopRequested, "Ctrl-C")
+    story.send(e.NoticeIgnored, 1, False)
+    assert not story.new(c.StopWorkers)
+
+
 def test_slow_spares_can_not_delay_the_others():
     """Their imports take longer than the node has left."""
     story = on_three_nodes(asks=True, warm=False)
