@@ -163,7 +163,10 @@ def test_a_killed_rank_re_forms_and_finishes(one_node, start_command, script, tm
     assert (result.generation, result.restarts) == (2, 1)
     pid = pids[1] if whom == "the command" else members[1].process.pid
     assert f"pid {pid}) killed by SIGKILL" in result.recoveries[0].cause
-    assert logs(run, 2) == {rank: [f"rank {rank} of 2 in generation 2\ndone\n", ""] for rank in (0, 1)}
+    for rank in (0, 1):
+        stdout, stderr = logs(run, 2)[rank]
+        assert stdout.endswith(f"rank {rank} of 2 in generation 2\ndone\n")  # gloo of torch 2.9 prints a line before
+        assert not stderr
 
 
 @pytest.mark.slow
