@@ -54,7 +54,7 @@ examples: $(READY)  ## the small examples
 	$(BIN)/python examples/elastic_launcher.py --eager
 	$(BIN)/python examples/a_day.py
 
-test: $(READY)  ## all tests except the slow ones: 5 minutes on 2 cores
+test: $(READY)  ## all tests except the slow ones: about 10 minutes on 2 cores
 	$(BIN)/pytest -n 2 --dist loadfile -m "not slow and not proof and not hosts"
 
 test-slow: $(READY)  ## only the slow tests
