@@ -138,7 +138,7 @@ class WorkerLost(Event):
     ending: Ending
     #: Whether the process was still alive when the agent killed it. None: unknown.
     killed: bool | None = None
-    #: False: a call to the worker has failed, but its process may still be alive.
+    #: False: its process may still exist. A call to it has failed, or it has only begun to exit.
     certain: bool = True
 
 

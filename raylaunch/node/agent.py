@@ -88,7 +88,9 @@ class NodeAgent:
                 if reaper.exception() is not None:
                     shutil.rmtree(self._directory, ignore_errors=True)  # nothing else would remove it
         self._sessions = RankSessions(timeouts.stop, config.slot_seconds)
-        self._deaths = Deaths(config.token, self._directory, self._forkserver, self._sessions, self._lost)
+        self._deaths = Deaths(
+            config.token, self._directory, self._forkserver, self._sessions, self._lost, self._exiting
+        )
         self._relay = HeartbeatRelay(actor, config.coordinator_node, timeouts.unreachable, self._deaths.end_all)
         self._devices = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))
         self._earlier: asyncio.Task[None] | None = None
@@ -183,7 +185,7 @@ class NodeAgent:
             if self._config.calls_function:
                 worker = FunctionWorker(command.worker, self._config, self._forkserver, self._function_file)
             else:
-                worker = CommandWorker(command.worker, self._config, self._sessions)
+                worker = CommandWorker(command.worker, self._config, self._sessions, self._exiting)
         self._workers[command.worker] = worker
         self._background.start(self._prepare(command, worker, group))
 
@@ -328,6 +330,10 @@ class NodeAgent:
         if number in self._workers:
             self._workers.pop(number).close()
         self._emit(e.WorkerLost(0.0, number, ending, killed=killed))
+
+    def _exiting(self, number: int, ending: Ending) -> None:
+        """Report why a process is exiting by itself. Its end may come too late for the root cause analysis."""
+        self._emit(e.WorkerLost(0.0, number, ending, killed=False, certain=False))
 
     def _call_failed(self, number: int, error: Exception) -> None:
         """Handle a failed call to a worker. The failure may arrive before `Deaths` notices the exit."""

@@ -6,9 +6,11 @@ It has two forks. The worker's own process holds the store (`rank/command_store.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 import socket
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -16,6 +18,7 @@ import ray
 
 from raylaunch.coordinator.commands import Assignment, Process
 from raylaunch.errors import Ending, EndKind
+from raylaunch.node.background import Background
 from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.node.forkserver_supervisor import ForkserverError, Imports
 from raylaunch.node.process_sessions import RankSession, RankSessions
@@ -27,16 +30,24 @@ from raylaunch.protocol.worker_calls import ForkRequest
 
 
 class CommandWorker(ForkWorker):
-    """A store process and a rank process."""
+    """A store process and a rank process.
 
-    def __init__(self, worker: int, config: WorkerConfig, sessions: RankSessions) -> None:
+    `exiting(worker, ending)` is called if `stop` finds that the rank has failed, and `run` hasn't returned that yet.
+    """
+
+    def __init__(
+        self, worker: int, config: WorkerConfig, sessions: RankSessions, exiting: Callable[[int, Ending], None]
+    ) -> None:
         super().__init__(worker, config)
         self._sessions = sessions
+        self._exiting = exiting
         self._rank_client = ForkserverClient(config.directory)
         self._rank_process = Process(0, 0)
         self._session: RankSession | None = None
         self._rank_request: ForkRequest
         self._started = False
+        self._reported = False
+        self._background = Background()
 
     async def start(self) -> Process | Ending:
         """See `NodeWorker`."""
@@ -70,13 +81,14 @@ class CommandWorker(ForkWorker):
         if stuck := await self._sessions.end_older(self._session.generation):
             message = f"on {socket.gethostname()}: process {stuck}, an earlier rank, doesn't end after SIGKILL"
             return Ending(EndKind.CANNOT_WORK, message=message)
-        request, self._started = self._rank_request, True
-        self._rank_client.send(request)
+        self._started = True
+        self._rank_client.send(self._rank_request)
         status = await self._rank_client.ended
         if status is None:
             raise WorkerGoneError
-        ending = replace(ending_from_status(status), pid=self._rank_process.pid)
-        return await self._in_thread(explain_ending, ending, request.env["TORCHELASTIC_ERROR_FILE"], request.stderr)
+        ending = await self._explain(status)
+        self._reported = True
+        return ending
 
     def rank_pid(self) -> int:
         """See `NodeWorker`."""
@@ -87,7 +99,11 @@ class CommandWorker(ForkWorker):
         return await asyncio.to_thread(ray.put, (None,))
 
     def stop(self, seconds: float) -> None:
-        """See `NodeWorker`."""
+        """See `NodeWorker`. A rank that is already exiting is reported: it may be the root cause."""
+        if self._started and not self._reported:
+            with contextlib.suppress(OSError), Watch(self._rank_process) as watch:  # no file descriptors are left
+                if status := watch.exit_status():
+                    self._background.start(self._report_exiting(status))
         if self._session is not None:
             self._sessions.end(self._session, seconds)
 
@@ -100,6 +116,14 @@ class CommandWorker(ForkWorker):
         else:  # the connection keeps the session's id from being reused
             ending = self._sessions.end(self._session, self._config.spec.timeouts.stop)
             ending.add_done_callback(lambda _: self._rank_client.close())
+
+    async def _explain(self, status: int) -> Ending:
+        ending, request = replace(ending_from_status(status), pid=self._rank_process.pid), self._rank_request
+        return await self._in_thread(explain_ending, ending, request.env["TORCHELASTIC_ERROR_FILE"], request.stderr)
+
+    async def _report_exiting(self, status: int) -> None:
+        with contextlib.suppress(WorkerGoneError):  # the store process has ended first, which was reported
+            self._exiting(self._worker, await self._explain(status))
 
     def _end_if_spare(self, _: object) -> None:
         """Kill the store process if the rank process exits before it is promoted."""

@@ -1,6 +1,7 @@
 """Detects the exit of a worker's process, determines the cause, and kills the processes that it leaves behind.
 
-A pidfd signals the exit immediately. The cause comes from the exit record, or else from the exit status.
+A pidfd signals the end of the process. The cause comes from the exit record, or else from the exit status. Both exist
+from the beginning of the exit, which may take seconds (ADR 27).
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ class Deaths:
 
     `lost(worker, ending, killed)` is called when a process has ended.
     `killed`: the agent killed it on the coordinator's command.
+    `exiting(worker, ending)` is called before that if `kill` finds the process already exiting by itself.
     """
 
     def __init__(
@@ -61,12 +63,14 @@ class Deaths:
         forkserver: ForkserverSupervisor | None,
         sessions: RankSessions,
         lost: Callable[[int, Ending, bool], None],
+        exiting: Callable[[int, Ending], None],
     ) -> None:
         self._token = token
         self._directory = directory
         self._forkserver = forkserver
         self._sessions = sessions
         self._lost = lost
+        self._exiting = exiting
         self._watches: dict[int, Watch] = {}
         self._processes: dict[int, Process] = {}
         self._unreported: set[int] = set()
@@ -100,7 +104,7 @@ class Deaths:
             asyncio.get_running_loop().add_reader(watch.fileno(), self._on_exit, worker)
 
     async def kill(self, workers: Sequence[int], *, ask: bool) -> None:
-        """Send SIGKILL to workers. Workers that are already dying don't count as killed.
+        """Send SIGKILL to workers. Those that are already exiting are reported instead: one may be the root cause.
 
         `ask`: let each worker report its own error first, if it has one.
         """
@@ -109,7 +113,11 @@ class Deaths:
             await self._wait([w for w in asked if request_exit(self._directory, self._processes[w])])
         for worker in workers:
             watch = self._watches.get(worker)
-            if watch is not None and not watch.exiting():
+            if watch is None or worker in self._killed:
+                continue
+            if watch.exiting():
+                self._background.start(self._report_exiting(worker, self._processes[worker], watch.exit_status()))
+            else:
                 self._killed.add(worker)
                 watch.kill(signal.SIGKILL)
 
@@ -158,20 +166,31 @@ class Deaths:
             loop.remove_reader(watch.fileno())
         if not self._dead:
             self._background.start(self._clean_up())
-        self._dead[process] = loop.create_task(self._explain(worker, watch, process))
+        self._dead[process] = loop.create_task(self._report_lost(worker, process, watch.exit_status()))
+        watch.close()
 
-    async def _explain(self, worker: int, watch: Watch, process: Process) -> None:
+    async def _report_exiting(self, worker: int, process: Process, status: int | None) -> None:
+        ending = await self._explain(worker, process, status)
+        if ending is not None and ending.message != REPLACED and worker in self._unreported:
+            self._exiting(worker, ending)
+
+    async def _report_lost(self, worker: int, process: Process, status: int | None) -> None:
+        ending = await self._explain(worker, process, status) or NO_STATUS
+        self._unreported.discard(worker)
+        self._lost(worker, ending, worker in self._killed or ending.message == REPLACED)
+        self._killed.discard(worker)
+
+    async def _explain(self, worker: int, process: Process, status: int | None) -> Ending | None:
+        """Return why a process exits, or None if there is neither an exit record nor a wait status."""
         ending = read_exit_record(self._directory, process)
         if ending is not None:
             stderr, loop = recorded_stderr(self._directory, process), asyncio.get_running_loop()
             with contextlib.suppress(asyncio.TimeoutError):  # the file system of the logs hangs
                 reading = loop.run_in_executor(self._logs, watchdog_ending, ending, stderr)
                 ending = await asyncio.wait_for(reading, LOG_READ_TIMEOUT) or ending
-        status = watch.exit_status()
         if ending is None and self._forkserver is not None and not self._forkserver.lives():
             message = "its node's forkserver has ended"
             ending = Ending(EndKind.KILLED, message=message, traceback=self._forkserver.printed())
-        watch.close()
         if ending is None and status is not None:
             ending = ending_from_status(status)
             if ending.kind is not EndKind.SIGNALED:
@@ -180,10 +199,7 @@ class Deaths:
                 output = printed(self._directory, worker_log(worker))
                 message = f"its process exited unexpectedly with code {code}"
                 ending = Ending(EndKind.KILLED, message=message, traceback=output)
-        ending = ending or NO_STATUS
-        self._unreported.discard(worker)
-        self._lost(worker, ending, worker in self._killed or ending.message == REPLACED)
-        self._killed.discard(worker)
+        return ending
 
     async def _clean_up(self) -> None:
         """Kill the stray processes of dead workers. Workers that die together share one scan of /proc."""

@@ -81,7 +81,7 @@ class Watch:
         """Whether the process has ended or is ending: it is in its exit, or SIGKILL is pending.
 
         A large process closes its sockets, which its peers notice, up to 0.2 s before it has ended (busy machine, Linux
-        6.18).
+        6.18). Freeing GPU memory or pinned memory may take seconds.
         """
         fields = stat_fields(self._process.pid)
         if not self.alive() or not fields or int(fields[FLAGS]) & _PF_EXITING:
@@ -107,12 +107,16 @@ class Watch:
                 send_signal(self._fd, signal)
 
     def exit_status(self) -> int | None:
-        """Return the raw status, as os.wait does, or None if the process runs or Linux has forgotten it."""
-        if self._fd < 0 or self.alive():
+        """Return the wait status, as os.wait does, or None if the process runs or Linux has forgotten it.
+
+        /proc has the status from the beginning of the exit, so that of a failed process is known before it has ended.
+        """
+        if self._fd < 0 or not self.exiting():
             return None
-        fields = stat_fields(self._process.pid)
-        if fields and fields[STATE] in (b"Z", b"X") and int(fields[STARTED]) == self._process.started:
-            return int(fields[EXIT_CODE])
+        ended, fields = not self.alive(), stat_fields(self._process.pid)
+        if fields and int(fields[STARTED]) == self._process.started:
+            status = int(fields[EXIT_CODE])
+            return status if status or ended else None  # until then, 0 may mean that it isn't set yet
         return reaped_status(self._fd)
 
     def close(self) -> None:

@@ -65,7 +65,7 @@ class Client:
 
     def __init__(self, node, directory):
         config = replace(node.settings, directory=directory, command=RankCommand(Entry.PROGRAM, "true"))
-        self.node, self.worker = node, CommandWorker(len(node.clients), config, node.sessions)
+        self.node, self.worker = node, CommandWorker(len(node.clients), config, node.sessions, print)
         self.process = node.do(self.worker.start).result()
 
     def open_store(self):

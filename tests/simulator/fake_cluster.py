@@ -286,11 +286,20 @@ class FakeCluster:
         if not worker.alive:
             return
         worker.alive = False
-        self.clock.after(self.clock.any(0.005, 0.03), self._tell_of_death, worker, ending, worker.killed)
+        ours, ending = worker.killed and worker.exiting is None, worker.exiting or ending
+        self.clock.after(self.clock.any(0.005, 0.03), self._tell_of_death, worker, ending, ours)
         if worker.generation is not None:
             worker.generation.deaths += not worker.killed
             if worker.state != "returned":
                 self.break_up(worker.generation, worker, ending)
+
+    def die_slowly(self, worker: FakeWorker, ending: Ending, seconds: float) -> None:
+        """Close a rank's sockets now, and end its process later: it has much GPU memory to free."""
+        assert worker.generation is not None
+        worker.state, worker.exiting = "failed", ending
+        worker.generation.deaths += 1
+        self.break_up(worker.generation, worker, ending)
+        self.clock.after(seconds, self.die, worker, ending)
 
     def _tell_of_death(self, worker: FakeWorker, ending: Ending, ours: bool) -> None:
         """Report a death, with its real cause only if it came before our own kill."""
@@ -342,7 +351,9 @@ class FakeCluster:
                 continue
             worker.killed = True
             gone = Ending(EndKind.KILLED)
-            if worker.state == "queued":
+            if worker.exiting is not None and worker.alive:
+                self.say(worker, e.WorkerLost, worker.id, worker.exiting, False, False)
+            elif worker.state == "queued":
                 self._forget(worker)
                 self.clock.post(self.clock.any(0.002, 0.005), e.WorkerLost, worker.id, gone)
             elif not worker.alive:  # the death may be reported later

@@ -86,6 +86,14 @@ class FakeFaults:
         )
         return self._end(self._worker(fault, *_RANKED), endings[fault.target % 4])
 
+    def kill_slowly(self, fault: Fault) -> bool:
+        """Kill a rank whose process ends seconds after its peers have noticed."""
+        worker = self._worker(fault, "running")
+        if worker is None or worker.killed:
+            return False
+        self.cluster.die_slowly(worker, Ending(EndKind.SIGNALED, signal=9), fault.amount)
+        return True
+
     def kill_spare(self, fault: Fault) -> bool:
         """End a warm spare's process."""
         return self._end(self._worker(fault, "spare"), Ending(EndKind.KILLED))

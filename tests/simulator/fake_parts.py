@@ -94,6 +94,7 @@ class FakeWorker:
         "bundle",
         "checked",
         "cut",
+        "exiting",
         "frozen",
         "generation",
         "group",
@@ -120,6 +121,8 @@ class FakeWorker:
         self.hung = False
         self.cut = False
         self.killed = False
+        #: Why its process exits, if that takes long. Its sockets are already closed.
+        self.exiting: Ending | None = None
         self.stubborn = False
         self.generation: FakeGeneration | None = None
         #: What it sent while it could not be reached, and what it would have done while it was frozen.

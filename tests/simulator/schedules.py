@@ -75,7 +75,9 @@ KINDS: dict[str, Kind] = {
     "coordinator_dies": Kind(1, harm=0),
     "hang": Kind(1, 2, 6),
     "bad_node": Kind(1, 1, 8, harm=8),
-    "preempt": Kind(0, harm=0),  # `draw` adds it from a stream of its own
+    # `draw` adds these from a stream of its own.
+    "preempt": Kind(0, harm=0),
+    "kill_slowly": Kind(0, 1, 10),
 }
 #: The phases that a fault may wait for, with how often each is chosen.
 PHASES = {"RENDEZVOUS": 2, "PINGING": 3, "FORMING": 4, "RUNNING": 2, "SETTLING": 1, "STOPPING": 1}
@@ -119,12 +121,13 @@ def draw(seed: int) -> Schedule:
     nodes = _nodes(rng, spec)
     count = rng.choice((0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 14, 20))
     faults = sorted((_fault(rng) for _ in range(count)), key=lambda fault: fault.at)
-    preempted = [Fault(round(later.uniform(0, 30), 3), "preempt")] if later.random() < 0.2 else []
+    added = [Fault(round(later.uniform(0, 30), 3), "preempt")] if later.random() < 0.2 else []
+    added += [_fault(later, "kill_slowly")] if later.random() < 0.1 else []
     if rng.randrange(10) >= LAUNCHERS:
-        return Schedule(spec, nodes, (*faults, *preempted), asks=asks)
+        return Schedule(spec, nodes, (*faults, *added), asks=asks)
     faults = [replace(fault, phase="HELD") if rng.randrange(10) < BETWEEN_RUNS else fault for fault in faults]
     runs = tuple(_held_run(rng) for _ in range(rng.randint(1, 4)))
-    return Schedule(spec, nodes, (*faults, *preempted), runs, asks)
+    return Schedule(spec, nodes, (*faults, *added), runs, asks)
 
 
 def _nodes(rng: random.Random, spec: RunSpec) -> tuple[int, ...]:
@@ -174,8 +177,8 @@ def _held_run(rng: random.Random) -> HeldRun:
     return HeldRun(round(pause, 3), rng.choice((0, 1, 3, -1)))
 
 
-def _fault(rng: random.Random) -> Fault:
-    name = rng.choices(_NAMES, _WEIGHTS)[0]
+def _fault(rng: random.Random, name: str = "") -> Fault:
+    name = name or rng.choices(_NAMES, _WEIGHTS)[0]
     kind = KINDS[name]
     at = round(rng.choice((rng.uniform(0, 4), rng.uniform(2, 12), rng.uniform(2, 30))), 3)
     phase = rng.choices(list(PHASES), list(PHASES.values()))[0] if rng.random() < 0.4 else ""
