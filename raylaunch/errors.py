@@ -39,6 +39,10 @@ TRACEBACK_LIMIT = 20_000
 #: Maximum length of a message's first line within a sentence, in characters.
 LINE_LIMIT = 160
 
+#: NCCL's text for ncclSystemError, and the texts with which such an error says that a peer has ended.
+_SYSTEM_ERROR = re.compile("ncclSystemError|unhandled system error")
+_PEER_ENDED = re.compile("Connection (refused|reset|closed)|connection abort|Broken pipe")
+
 
 class EndKind(str, enum.Enum):
     """The ways in which a worker can end."""
@@ -80,6 +84,11 @@ class Ending:
         object.__setattr__(self, "message", _truncate(_encodable(self.message), MESSAGE_LIMIT))
         object.__setattr__(self, "traceback", _truncate(_encodable(self.traceback), TRACEBACK_LIMIT))
 
+    @property
+    def ambiguous(self) -> bool:
+        """Whether it is collateral but may be the node's own fault: an ncclSystemError, as from broken InfiniBand."""
+        return self.collateral and bool(_SYSTEM_ERROR.search(self.message)) and not _PEER_ENDED.search(self.message)
+
     def describe(self) -> str:
         """Return a clause such as `killed by SIGKILL` or `raised ValueError: no such column`."""
         if self.kind is EndKind.SIGNALED:
@@ -92,7 +101,7 @@ class Ending:
             if self.collateral:  # and end with general advice
                 first_line = first_line.split(". ", 1)[0]
             what = f"{self.error_type}: {first_line[:LINE_LIMIT]}" if first_line else self.error_type
-            return f"lost a peer ({what})" if self.collateral else f"raised {what}"
+            return f"lost a peer ({what})" if self.collateral and not self.ambiguous else f"raised {what}"
         elif self.kind is EndKind.CANNOT_WORK:
             return self.message
         elif self.kind is EndKind.KILLED and self.message.strip():

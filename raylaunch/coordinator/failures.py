@@ -66,8 +66,8 @@ def _ends_run(state: State, failure: Failure) -> bool:
 
 
 def _require_health_check(state: State, worker: Worker, ending: Ending) -> None:
-    """Require a health check in a failed rank's slot, unless the failure was collateral."""
-    if state.spec.health_check and not ending.collateral:
+    """Require a health check in a failed rank's slot, unless another rank has certainly caused the failure."""
+    if state.spec.health_check and (ending.ambiguous or not ending.collateral):
         worker.slot.needs_health_check = True
 
 

@@ -28,14 +28,16 @@ _STRENGTH = {
     EndKind.EXITED: 2,
     EndKind.UNRESPONSIVE: 2,
     EndKind.HUNG: 2,
-    EndKind.KILLED: 4,
-    EndKind.LEFT: 4,
+    EndKind.KILLED: 3,
+    EndKind.LEFT: 3,
     EndKind.TIMED_OUT: 5,
     EndKind.RETURNED: 6,
 }
 _COLLATERAL = 5
+#: An `Ending.ambiguous` is the cause only if no process has died and no rank has an error of its own.
+_AMBIGUOUS = 4
 #: SIGABRT may be a primary failure, but torch's NCCL watchdog (2.13) also aborts ranks that have lost a peer.
-_ABORTED = 4
+_ABORTED = 3
 #: A failure of at most this strength is primary: it can't be the consequence of another.
 _CAUSE = 2
 
@@ -43,7 +45,7 @@ _CAUSE = 2
 def strength(ending: Ending) -> int:
     """Return an ending's strength as a root cause. Lower numbers are stronger."""
     if ending.collateral:
-        return _COLLATERAL
+        return _AMBIGUOUS if ending.ambiguous else _COLLATERAL
     return _ABORTED if _aborted(ending) else _STRENGTH[ending.kind]
 
 
@@ -128,6 +130,9 @@ class Incident:
     def blamed_node(self) -> str:
         """Return the root cause's node, or "" if it is unknown or several nodes have primary failures."""
         _, cause = self.cause()
+        if cause.ending.ambiguous:  # on several nodes, or after a rank has returned, it says nothing about one node
+            elsewhere = any(one.ending.ambiguous and one.node != cause.node for one in self.failures.values())
+            return "" if elsewhere or self.returned else cause.node
         nodes = {failure.node for failure in self.failures.values() if is_cause(failure.ending)} | {cause.node}
         return cause.node if len(nodes) == 1 and strength(cause.ending) < _COLLATERAL else ""
 
@@ -146,7 +151,7 @@ class Incident:
             ranks = sorted(f.rank for f in self.failures.values() if f.node == failure.node and f.rank is not None)
             if ranks:
                 text = text.replace(" lost", f" lost with {ranges(ranks)}", 1)
-        elif strength(failure.ending) < _COLLATERAL:
+        elif strength(failure.ending) < _AMBIGUOUS:
             pass
         elif self.not_joined:
             text += f"; {ranges(self.not_joined)} had not joined by then"

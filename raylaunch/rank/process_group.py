@@ -128,7 +128,8 @@ def join(
         raise CannotJoinError(f"gloo finds no address for {reason}") from errors[0]
     if errors and is_collateral(errors[0]):
         first_line = str(errors[0]).partition("\n")[0]
-        raise _join_error(assignment, first_line) from errors[0]
+        detail = str(errors[0]).partition("\nLast error:\n")[2].partition("\n")[0]  # NCCL's reason
+        raise _join_error(assignment, f"{first_line}: {detail}" if detail else first_line) from errors[0]
     if errors:
         raise errors[0]
     _take_device(device)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from story_driver import CLOSED, RAISED, SIGKILL, Story
+from story_driver import CLOSED, RAISED, SIGABRT, SIGKILL, Story
 
 from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
@@ -194,6 +194,49 @@ def test_a_consequence_is_not_blamed():
         recover(story, after=2)
         story.mark()
     assert nodes(story) == ["a", "c"]
+
+
+def nccl_error(kind: str, last_error: str) -> Ending:
+    message = f"NCCL error in: NCCLUtils.cpp:77, NCCL version 2.27.5\n{kind}: ...\nLast error:\n{last_error}"
+    return Ending(EndKind.RAISED, error_type="torch.distributed.DistBackendError", message=message, collateral=True)
+
+
+BROKEN_INFINIBAND = nccl_error("ncclSystemError", "Call to ibv_create_qp failed with error No such device")
+REFUSED = nccl_error("ncclSystemError", "socketStartConnect: Connect to 10.0.0.2<4711> failed : Connection refused")
+REMOTE = nccl_error("ncclRemoteError", "NET/IB: Got completion from peer 10.0.0.2<4711> with status=12")
+
+
+@pytest.mark.parametrize(
+    ("endings", "left"),
+    [
+        pytest.param({0: REMOTE, 1: BROKEN_INFINIBAND, 2: REFUSED}, "ac", id="on one node"),
+        pytest.param({1: BROKEN_INFINIBAND, 2: BROKEN_INFINIBAND}, "abc", id="on several nodes"),
+        pytest.param({1: REFUSED}, "abc", id="about a peer"),
+        pytest.param({1: BROKEN_INFINIBAND, 2: SIGKILL}, "ab", id="before a peer's death"),
+        pytest.param({1: BROKEN_INFINIBAND, 2: SIGABRT}, "ab", id="before a peer's abort"),
+        pytest.param({2: None, 1: BROKEN_INFINIBAND}, "abc", id="after a peer has returned"),
+    ],
+)
+def test_a_system_error_of_nccl_counts_if_nothing_else_explains_it(endings: dict[int, Ending | None], left: str):
+    story = on_three_nodes()
+    for _ in range(2):
+        generation, workers = story.generation, [story.rank(rank) for rank in range(3)]
+        for rank, ending in endings.items():
+            if ending is None:
+                story.send(e.WorkerReturned, workers[rank], generation)
+            else:
+                story.send(e.WorkerFailed, workers[rank], generation, ending)
+        story.answer(*story.all(c.PingWorkers)[-1].workers)
+        recover(story, after=4)
+        story.warm()
+    assert "".join(nodes(story)) == left
+
+
+def test_a_system_error_of_nccl_asks_for_a_health_check():
+    story = on_three_nodes(health_check=["true"])
+    story.fail(1, BROKEN_INFINIBAND)
+    story.wait(1)
+    assert [start.node for start in story.new(c.StartWorker) if start.check] == ["b"]
 
 
 def test_a_fixed_run_moves_to_another_node():
