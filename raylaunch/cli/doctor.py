@@ -38,6 +38,8 @@ PEERS = 8
 TIMEOUTS = Timeouts(placement=15, start=90, process_group=30, hang=30, stop=1)
 #: The free memory, free disk and open files that a node should have: chosen values. Docker's /dev/shm has 64 MB.
 SHM_BYTES, DISK_BYTES, OPEN_FILES = 1 << 30, 5 << 30, 4096
+#: The memory that a worker must be able to lock for RDMA: a chosen value. Linux's default is 8 MiB, or 64 KiB.
+LOCKED_BYTES = 1 << 30
 #: The maximum number of nodes that one line names.
 MAX_NAMED_NODES = 3
 
@@ -178,11 +180,25 @@ def compare(facts: Sequence[NodeInfo], here: Mapping[str, str]) -> Iterator[Chec
         "run `ulimit -n 65536` before `ray start`",
     )
     yield check(
+        "locked memory",
+        _low_lock_limit,
+        "enough for RDMA" if any(one.locked_memory is not None for one in facts) else "no node has an RDMA device",
+        "run `ulimit -l unlimited` before `ray start`; in a container use --ulimit memlock=-1 or the capability"
+        " IPC_LOCK",
+    )
+    yield check(
         "log disk",
         lambda one: f"{_gigabytes(one.free_disk)} free for {one.log_root}" if one.free_disk < DISK_BYTES else "",
         f"at least {_gigabytes(min(one.free_disk for one in facts))} free",
         "free some space, or choose another disk with log_dir or --log-dir",
     )
+
+
+def _low_lock_limit(one: NodeInfo) -> str:
+    """Return the node's `ulimit -l` if it is too low for NCCL, which then fails in ibv_reg_mr, or ""."""
+    if one.locked_memory is None or one.locked_memory >= LOCKED_BYTES:
+        return ""
+    return f"at most {one.locked_memory // 1024:.0f} KiB"
 
 
 def missing_gpus(one: NodeInfo) -> str:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import glob
+import math
 import os
 import resource
 import shutil
@@ -10,6 +12,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 
 import ray
 
@@ -18,6 +21,7 @@ from raylaunch.protocol.versions import versions
 
 #: Timeouts for torch to count the GPUs, and for a TCP connection.
 TORCH_TIMEOUT, CONNECT_TIMEOUT = 35.0, 5.0
+_CAP_IPC_LOCK = 1 << 14  # linux/capability.h
 
 
 @dataclasses.dataclass(frozen=True)
@@ -34,6 +38,8 @@ class NodeInfo:
     free_disk: int
     log_root: str
     open_files: int
+    #: How many bytes a worker may lock for RDMA (`ulimit -l`); inf: any number. None: the node has no RDMA device.
+    locked_memory: float | None
 
 
 class NodeProbe:
@@ -57,6 +63,7 @@ class NodeProbe:
             free_disk=shutil.disk_usage(root).free,
             log_root=root,
             open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+            locked_memory=_lockable_memory() if glob.glob("/dev/infiniband/uverbs*") else None,
         )
 
     def listen(self) -> tuple[str, int]:
@@ -79,6 +86,13 @@ class NodeProbe:
     def remove_logs(self, run_id: str) -> None:
         """Remove the log folder of a test run."""
         shutil.rmtree(os.path.join(log_root(), run_id), ignore_errors=True)
+
+
+def _lockable_memory() -> float:
+    """Return how many bytes this process may lock. With CAP_IPC_LOCK, which Pods often have, no limit applies."""
+    limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
+    capabilities = int(Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0], 16)
+    return math.inf if limit == resource.RLIM_INFINITY or capabilities & _CAP_IPC_LOCK else limit
 
 
 def _torch_gpus() -> int | str:

@@ -132,6 +132,7 @@ class Bundle:
     placed: bool = False
     node: str = ""
     devices: tuple[str, ...] = ()
+    device_order: tuple[str, ...] = ()  # see `WorkerStarted.device_order`
     slots: list[Slot] = field(default_factory=list)
     state: BundleState = BundleState.PENDING
 
@@ -139,6 +140,12 @@ class Bundle:
     def key(self) -> BundleKey:
         """Identifies the bundle within the run."""
         return self.group.id, self.index
+
+    def device_key(self, device: str) -> tuple[int, str]:
+        """Return the sort key of a GPU of the bundle's node: its position in the node's mask, or else its index."""
+        if device in self.device_order:
+            return self.device_order.index(device), ""
+        return (int(device), "") if device.isdigit() else (1 << 30, device)
 
     @property
     def occupied(self) -> bool:

@@ -67,11 +67,13 @@ class WorkerStarted(Event):
     #: Start time of the process in clock ticks after boot. Pid and start time identify a process uniquely.
     pid_started: int
     versions: dict[str, str]
-    #: Indices of the GPUs that the worker's bundle has reserved. All slots of a bundle have the same list.
+    #: Indices or UUIDs of the GPUs that the worker's bundle has reserved. All slots of a bundle have the same list.
     devices: tuple[str, ...] = ()
     #: Those of `devices` that Ray has given to this worker's actor. Set only if the bundle has several slots with whole
     #: GPUs and `spares=0`: Ray then chooses for each new worker. Otherwise the slot's index determines its share.
     own_devices: tuple[str, ...] = ()
+    #: The node's GPUs in the order of the mask with which its Ray was started, or () if there was none.
+    device_order: tuple[str, ...] = ()
 
 
 @dataclass

@@ -90,7 +90,7 @@ def worker_started(state: State, event: e.WorkerStarted) -> None:
     bundle = worker.slot.bundle
     worker.node, worker.host = event.node, event.host
     worker.process = Process(event.pid, event.pid_started)
-    bundle.devices, worker.own_devices = event.devices, event.own_devices
+    bundle.devices, bundle.device_order, worker.own_devices = event.devices, event.device_order, event.own_devices
     if not bundle.placed or bundle.node != event.node:
         state.cluster.place(bundle, event.node)
     state.cluster.set_state(worker, WorkerState.WARMING)

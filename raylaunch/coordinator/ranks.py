@@ -12,7 +12,7 @@ The ranks of a node are contiguous and in GPU order. Nodes may have different nu
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from raylaunch.coordinator.cluster_state import Bundle, BundleKey, Node, Slot, Worker
 from raylaunch.coordinator.commands import Assignment, Process, Promote
@@ -95,12 +95,12 @@ def _fill_gaps(layout: Layout, sizes: dict[str, int]) -> list[str]:
 
 
 def _order_bundles(bundles: list[Bundle], before: list[BundleKey]) -> list[BundleKey]:
-    """Order a node's bundles by GPU index. On ties, known bundles keep their positions and new ones fill the gaps."""
-    devices, known = {bundle.key: bundle.devices for bundle in bundles}, set(before)
+    """Order a node's bundles by GPU. On ties, known bundles keep their positions and new ones fill the gaps."""
+    devices, known = {bundle.key: sorted(map(bundle.device_key, bundle.devices)) for bundle in bundles}, set(before)
     new = deque(key for key in devices if key not in known)
     keys = [key if key in devices else new.popleft() for key in before if key in devices or new] + list(new)
     if all(devices.values()):  # a bundle's devices are unknown until its first worker has started
-        keys.sort(key=lambda key: _indices(devices[key]))
+        keys.sort(key=lambda key: devices[key])
     return keys
 
 
@@ -112,7 +112,7 @@ def promotions(
     master, world_size = spares_by_node[0][0], sum(len(spares) for spares in spares_by_node)
     commands, rank = [], 0
     for node_rank, (bundles, spares) in enumerate(zip(nodes, spares_by_node, strict=True)):
-        devices = tuple(sorted({device for bundle in bundles for device in bundle.devices}, key=_index))
+        devices = tuple(sorted({device for bundle in bundles for device in bundle.devices}, key=bundles[0].device_key))
         first = Assignment(
             generation=generation,
             rank=rank,
@@ -142,12 +142,12 @@ def promotions(
 def _spares(bundle: Bundle) -> list[Worker]:
     """Return a bundle's spares in GPU order if Ray has chosen their GPUs, otherwise in slot order."""
     spares = [slot.spare for slot in bundle.slots if slot.spare is not None]
-    return sorted(spares, key=lambda spare: _indices(spare.own_devices))
+    return sorted(spares, key=lambda spare: sorted(map(bundle.device_key, spare.own_devices)))
 
 
 def _share(slot: Slot, gpus_per_worker: float) -> tuple[str, ...]:
     """Return the slot's share of its bundle's devices, or the one device that it shares with other slots."""
-    devices = slot.bundle.devices
+    devices = tuple(sorted(slot.bundle.devices, key=slot.bundle.device_key))  # Ray 2.60 returns them in any order
     if gpus_per_worker < 1:
         first = int(slot.index * gpus_per_worker)
         return devices[first : first + 1]
@@ -160,12 +160,3 @@ def _predecessors(spare: Worker) -> tuple[Process, ...]:
     bundle = spare.slot.bundle
     earlier = [old for slot in (bundle.slots if spare.own_devices else [spare.slot]) for old in slot.predecessors]
     return tuple([old.process for old in earlier if old.process and old.node == bundle.node])
-
-
-def _index(device: str) -> tuple[int, str]:
-    """Sort key of a device: by index, with UUIDs last."""
-    return (int(device), "") if device.isdigit() else (1 << 30, device)
-
-
-def _indices(devices: Iterable[str]) -> list[tuple[int, str]]:
-    return sorted(map(_index, devices))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -23,6 +24,7 @@ from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
 from raylaunch.driver import placement
 from raylaunch.driver.console import Console
+from raylaunch.driver.mask_warning import MaskWarning
 from raylaunch.driver.nodes import RETRY_SECONDS, Nodes
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.background import Background
@@ -62,6 +64,7 @@ class Executor:
         own_env = config.ray_options.get("runtime_env", {})
         self._variables = {**job_env.get("env_vars", {}), **(own_env.get("env_vars") or {})}
         self._on_progress = on_progress
+        self._mask_warning = MaskWarning(os.environ, config.home[0])
         self._nodes = Nodes(config, self._on_event, self._agent_lost, console)
         self.exception = self._nodes.exception
         self._groups: dict[int, asyncio.Future[PlacementGroup]] = {}
@@ -268,8 +271,10 @@ class Executor:
             return logger.warning("%s", event.text)
         if isinstance(event, Progress):
             return self._on_progress(event)
-        if isinstance(event, e.WorkerStarted) and self._config.actors:
-            ray_private.hidden_workers().append((event.host, event.pid))
+        if isinstance(event, e.WorkerStarted):
+            self._mask_warning.check(event)
+            if self._config.actors:
+                ray_private.hidden_workers().append((event.host, event.pid))
         if (
             isinstance(event, e.WorkerLost)
             and event.certain

@@ -22,6 +22,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil
 import ray
 
 from raylaunch.coordinator import commands as do
@@ -53,6 +54,7 @@ from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.control_page import control_page_path, write_notice
 from raylaunch.protocol.env import import_env
 from raylaunch.protocol.exit_record import REPLACED, token_of
+from raylaunch.protocol.gpu_masks import device_order, rocm_conflict
 from raylaunch.protocol.linux import start_time
 from raylaunch.protocol.messages import AgentReport, CommandBatch, UserMessage
 from raylaunch.protocol.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
@@ -93,6 +95,8 @@ class NodeAgent:
         )
         self._relay = HeartbeatRelay(actor, config.coordinator_node, timeouts.unreachable, self._deaths.end_all)
         self._devices = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))
+        #: For the node's GPU masks. In os.environ, Ray 2.55 empties the mask of an actor without GPUs.
+        self._initial_env = psutil.Process().environ()
         self._earlier: asyncio.Task[None] | None = None
         self._workers: dict[int, NodeWorker] = {}
         #: The generation and the pickled exception of each worker whose rank has failed.
@@ -206,7 +210,8 @@ class NodeAgent:
             while self._forkserver is not None and self._forkserver.warnings:
                 self._emit(UserMessage(f"on {socket.gethostname()}: {self._forkserver.warnings.pop(0)}"))
             where = self._node, self._host, process.pid, process.started
-            self._emit(e.WorkerStarted(0.0, number, *where, self._versions, devices, worker.own_devices))
+            gpus = devices, worker.own_devices, device_order(self._initial_env) if devices else ()
+            self._emit(e.WorkerStarted(0.0, number, *where, self._versions, *gpus))
             port, unhealthy = await asyncio.gather(worker.prepare(), self._why_unhealthy(command, process, devices))
         except Exception as error:
             return self._call_failed(number, error)
@@ -219,11 +224,13 @@ class NodeAgent:
     async def _why_unhealthy(
         self, command: do.StartWorker, process: do.Process, devices: tuple[str, ...]
     ) -> Ending | None:
-        """Return why this node must not be used: the user has excluded it, or its health check fails."""
+        """Return why this node must not be used: `exclude_nodes`, its GPU masks, or its health check."""
         config, where = self._config, f"node {short_id(self._node)} ({self._host})"
         name = excluded_as(config.spec.exclude_nodes, self._node, self._host, socket.gethostname())
         if name:  # it has joined after the run began
             return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=f"{where} is in exclude_nodes, as {name}")
+        if conflict := rocm_conflict(self._initial_env, devices):
+            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=f"{where} {conflict}", fatal=True)
         if not command.check or self._health_check is None:
             return None
         stuck = await self._free_slot(command.predecessors, f"the health check on {socket.gethostname()}")

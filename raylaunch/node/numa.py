@@ -6,7 +6,9 @@ may initialise. numactl is not needed.
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 import socket
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -67,9 +69,7 @@ def cpus_for(
         places = [nodes[rank * len(nodes) // local_world_size] for rank in range(local_world_size)]
         mine = local_rank
     else:  # all GPUs of the machine, so that "exclusive" also holds between runs
-        if not gpu.isdigit():
-            raise NoBinding(f"the index of GPU {gpu} is unknown")
-        places, mine = machine.nodes_of_gpus(), int(gpu)
+        places, mine = machine.nodes_of_gpus(), machine.index_of(gpu)
     if mine >= len(places):
         raise NoBinding(f"the NUMA node of GPU {gpu} is unknown")
     node = places[mine]
@@ -121,10 +121,24 @@ class _Machine:
         return self._numbers(f"devices/system/node/node{node}/cpulist") & self._allowed
 
     def nodes_of_gpus(self) -> list[int]:
-        """Return the NUMA node of each GPU, ordered by PCI address, as Ray 2.60 and NVML order them."""
-        addresses = sorted(os.listdir(self._gpus)) if self._gpus.is_dir() else []
-        found = [self._text(f"bus/pci/devices/{address.lower()}/numa_node") for address in addresses]
+        """Return the NUMA node of each GPU, by index."""
+        found = [self._text(f"bus/pci/devices/{address.lower()}/numa_node") for address in self._addresses()]
         return [max(0, int(text or 0)) for text in found]
+
+    def index_of(self, gpu: str) -> int:
+        """Return the index of a GPU that is given by its index, its UUID or, as CUDA allows, a prefix of that."""
+        if gpu.isdigit():
+            return int(gpu)
+        for index, address in enumerate(self._addresses()):
+            with contextlib.suppress(OSError):
+                information = (self._gpus / address / "information").read_text(errors="replace")
+                if re.search(rf"^GPU UUID:\s*{re.escape(gpu)}", information, re.MULTILINE):
+                    return index
+        raise NoBinding(f"the PCI address of GPU {gpu} is unknown")
+
+    def _addresses(self) -> list[str]:
+        """Return the GPUs' PCI addresses in ascending order, in which Ray 2.60 and NVML number them."""
+        return sorted(os.listdir(self._gpus)) if self._gpus.is_dir() else []
 
     def socket_of(self, cpu: int) -> int:
         return int(self._text(f"devices/system/cpu/cpu{cpu}/topology/physical_package_id") or 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import subprocess
 import sys
 from dataclasses import replace
@@ -13,12 +14,12 @@ from raylaunch.cli.doctor import compare
 from raylaunch.cli.node_probe import NodeInfo, _torch_gpus
 
 HERE = {"python": "3.11", "raylaunch": "1.0", "torch": "2.13.0", "ray": "2.60.0"}
-GOOD = NodeInfo("aaaaaaaa11", "10.0.0.1", HERE, 8, 8, 1 << 34, 1 << 40, "/tmp/ray/logs", 65536)
+GOOD = NodeInfo("aaaaaaaa11", "10.0.0.1", HERE, 8, 8, 1 << 34, 1 << 40, "/tmp/ray/logs", 65536, math.inf)
 
 
 def test_healthy_nodes_pass():
     built_for_cpus = replace(GOOD, node="bb", versions={**HERE, "torch": f"{HERE['torch']}+cpu"})
-    checks = list(compare([GOOD, built_for_cpus], HERE))
+    checks = list(compare([GOOD, built_for_cpus, replace(GOOD, node="cc", locked_memory=None)], HERE))
     assert all(check.ok and not check.remedy for check in checks)
 
 
@@ -30,6 +31,7 @@ def test_healthy_nodes_pass():
         ("GPUs", {"torch_gpus": "torch can't be imported"}, "can't be imported"),
         ("/dev/shm", {"free_shm": 64 << 20}, "0.1 GiB"),
         ("open files", {"open_files": 1024}, "1024"),
+        ("locked memory", {"locked_memory": 8 << 20}, "8192 KiB"),
         ("log disk", {"free_disk": 0}, "/tmp/ray/logs"),
     ],
 )
@@ -47,6 +49,18 @@ def test_a_bad_node_is_named(name, change, found):
 def test_a_python_that_says_nothing_is_reported(monkeypatch):
     monkeypatch.setattr(sys, "executable", "false")
     assert "exit code 1" in _torch_gpus()
+
+
+def test_the_limit_on_locked_memory_is_read(python):
+    program = """
+import os, resource
+from raylaunch.cli.node_probe import _lockable_memory
+resource.setrlimit(resource.RLIMIT_MEMLOCK, (4096, 4096))
+if os.getuid() == 0:
+    os.setuid(65534)  # drops CAP_IPC_LOCK
+print(_lockable_memory())
+"""
+    assert python(program).communicate()[0] == "4096\n"
 
 
 def test_a_failed_check_is_in_the_exit_code(monkeypatch, capsys):

@@ -100,3 +100,16 @@ def test_ranks_follow_the_gpus_that_ray_gave_their_actors():
     for rank, worker in enumerate((3, 4)):
         assert story.rank(rank) == worker
         assert {process.pid for process in story.assignment(rank).predecessors} == {1001, 1002}
+
+
+@pytest.mark.parametrize("mask", [("GPU-f1", "GPU-0a", "GPU-9c", "GPU-3e"), ("3", "0", "2", "1")])
+@pytest.mark.parametrize("unit", [1, 4])
+def test_local_ranks_follow_the_order_of_the_nodes_mask(mask: tuple[str, ...], unit: int):
+    story = Story(4, workers_per_node=unit if unit > 1 else None, use_gpu=True)
+    story.place(1, *"a" * (4 // unit))
+    for worker, gpu in enumerate(sorted(mask), 1):
+        devices = tuple(sorted(mask)) if unit > 1 else (gpu,)
+        story.send(e.WorkerStarted, worker, "a", "host", 1000 + worker, 7, {}, devices, (), mask)
+    story.get_ready(1, 2, 3, 4)
+    for rank in range(4):
+        assert (story.assignment(rank).devices, story.assignment(rank).own_devices) == (mask, (rank,))

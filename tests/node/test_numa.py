@@ -42,7 +42,8 @@ def machine(tmp_path):
         write(folder / "cache/index3/level", 3)
         write(folder / "cache/index3/shared_cpu_list", f"{first}-{first + 1},{first + 16}-{first + 17}")
     for bus, node in GPUS.items():
-        (tmp_path / f"proc/driver/nvidia/gpus/0000:{bus}:00.0").mkdir(parents=True)
+        information = f"Model: \t\t NVIDIA H100\nIRQ:   \t\t 18\nGPU UUID: \t GPU-{bus.lower()}8932f9-37a1-c2b5"
+        write(tmp_path / f"proc/driver/nvidia/gpus/0000:{bus}:00.0/information", information)
         write(tmp_path / f"sys/bus/pci/devices/0000:{bus.lower()}:00.0/numa_node", node)
     return tmp_path
 
@@ -77,6 +78,12 @@ def test_a_rank_is_bound_near_its_gpu(machine, mode, gpu, wanted):
     assert cpus(machine, mode, gpu) == wanted
 
 
+def test_a_uuid_is_bound_like_its_index(machine):
+    for index, bus in enumerate(sorted(GPUS)):
+        for uuid in (f"GPU-{bus.lower()}8932f9-37a1-c2b5", f"GPU-{bus.lower()}89"):
+            assert cpus(machine, "exclusive", uuid) == cpus(machine, "exclusive", index)
+
+
 def test_on_cpus_ranks_are_split_evenly(machine):
     found = [cpus(machine, "node", rank=rank, ranks=8) for rank in range(8)]
     assert [one[0] for one in found] == [0, 0, 4, 4, 8, 8, 12, 12]
@@ -93,6 +100,7 @@ def test_only_allowed_cpus_are_used(machine):
     ("arguments", "why"),
     [
         ({"mode": "node", "gpu": 9}, "GPU 9"),
+        ({"mode": "node", "gpu": "MIG-5c89"}, "GPU MIG-5c89"),
         ({"mode": "node", "gpu": 0, "allowed": [9]}, "no CPU ... node 0"),
         ({"mode": "exclusive", "gpu": 0, "allowed": [0, 16]}, "1 cores for 3 workers"),
     ],
