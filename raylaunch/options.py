@@ -293,6 +293,11 @@ class SharedOptions:
         _optional(_must("map label names to values, all strings", _are_labels)),
         "Ray labels that the nodes must have.",
     )
+    topology_label: str | None = option(
+        None,
+        _optional(_must("be the name of a node label, as 'ray.io/gpu-domain'", lambda name: _are_strings([name]))),
+        "a Ray label that names each node's rack or NVLink domain; nodes with the same value get neighbouring ranks.",
+    )
     exclude_nodes: Sequence[str] = option(
         (),
         _strings("['10.0.0.7', 'gpu-12']"),

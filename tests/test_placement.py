@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from types import SimpleNamespace
 
 import pytest
@@ -16,6 +17,7 @@ from raylaunch.coordinator.events import Growth
 from raylaunch.driver import placement
 from raylaunch.driver.executor import Executor
 from raylaunch.driver.placement import _fits, _growth_of, node_condition, survey
+from raylaunch.errors import ConfigError
 from raylaunch.node.background import Background
 from raylaunch.options import count_fitting, excluded_as
 
@@ -125,6 +127,27 @@ def test_the_nodes_that_a_run_needs(options, needed):
     assert placement.needed_nodes(make_spec(**options), nodes) == set(needed)
 
 
+@pytest.mark.parametrize(
+    ("gpus", "labels", "growth", "refused"),
+    [
+        pytest.param(8, {"rack": "1"}, Growth.NONE, False, id="one node has it"),
+        pytest.param(8, {"racks": "1"}, Growth.MANAGED, True, id="misspelt"),
+        pytest.param(0, {}, Growth.MANAGED, False, id="an autoscaler has yet to add the nodes"),
+        pytest.param(0, {}, Growth.NONE, True, id="no node will join"),
+    ],
+)
+def test_a_topology_label_that_no_node_has_is_refused(monkeypatch, gpus, labels, growth, refused):
+    nodes = [
+        {"NodeID": "head", "Alive": True, "Resources": {"CPU": 8}, "Labels": {}},
+        {"NodeID": "dead", "Alive": False, "Resources": {}, "Labels": {"rack": "1"}},
+        {"NodeID": "a", "Alive": True, "Resources": {"CPU": 8, "GPU": gpus}, "Labels": labels},
+    ]
+    monkeypatch.setattr(placement, "_ask", lambda _: nodes)
+    monkeypatch.setattr(placement, "_growth_of", lambda _: growth)
+    with pytest.raises(ConfigError, match="topology_label='rack'") if refused else contextlib.nullcontext():
+        placement.check_topology_label(make_spec(num_workers=8, use_gpu=True, topology_label="rack"))
+
+
 def test_a_cluster_with_node_groups_is_managed():
     assert _growth_of([{"Labels": {}}, {"Labels": {"ray.io/node-group": "workers"}}]) is Growth.MANAGED
 
@@ -143,7 +166,7 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
     monkeypatch.setattr(placement, "create_group", lambda *_: SimpleNamespace(ready=ready))
     monkeypatch.setattr(placement, "placement_group_table", table)
     executor = object.__new__(Executor)
-    executor._spec, executor.run, executor._post = None, None, events.append
+    executor._spec, executor.run, executor._post = make_spec(), None, events.append
     executor._background, executor._groups, executor._placed, executor._workers = Background(), {}, {}, {}
     executor._ever_used, executor._awaited = set(), set()
     executor._nodes = SimpleNamespace(send=lambda *order: orders.append(order))

@@ -145,6 +145,13 @@ class WorkerLost(Event):
 
 
 @dataclass
+class DomainsFound(Event):
+    """The value of `topology_label` on each of these nodes; "": a node lacks it. Precedes other events about them."""
+
+    domains: dict[str, str]
+
+
+@dataclass
 class NodeLost(Event):
     """Ray has declared a node dead."""
 
@@ -311,6 +318,7 @@ EVENTS: dict[str, type[Event]] = {
         ResultCollected,
         WorkerFailed,
         WorkerLost,
+        DomainsFound,
         NodeLost,
         NodeUnreachable,
         NodeDraining,

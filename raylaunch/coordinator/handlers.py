@@ -204,6 +204,11 @@ def worker_lost(state: State, event: e.WorkerLost) -> None:
         state.cluster.set_state(worker, WorkerState.GONE)
 
 
+def domains_found(state: State, event: e.DomainsFound) -> None:
+    state.rank_order.record_domains(event.domains)
+    state.output.skip_transitions()
+
+
 def node_lost(state: State, event: e.NodeLost) -> None:
     node = state.cluster.nodes.get(event.node)
     state.cluster.dead.add(event.node)

@@ -163,6 +163,7 @@ HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
     e.ResultCollected: handlers.result_collected,
     e.WorkerFailed: handlers.worker_failed,
     e.WorkerLost: handlers.worker_lost,
+    e.DomainsFound: handlers.domains_found,
     e.NodeLost: handlers.node_lost,
     e.NodeUnreachable: handlers.node_unreachable,
     e.NodeDraining: handlers.node_draining,

@@ -7,12 +7,16 @@ The ranks of a node are contiguous and in GPU order. Nodes may have different nu
 - At another world size, surviving nodes keep their relative order, and new nodes follow in the order of first use.
 - A run that grows back to its largest size restores the ranks that it had at that size, unless this would reorder the
   surviving nodes or move rank 0, which may have the newest checkpoint on its node's disk.
+
+With `topology_label`, the nodes of one domain, such as a rack, are contiguous too. This takes precedence: a new node
+joins its domain, even if that shifts the ranks of others. Surviving nodes still keep their relative order, and rank 0
+stays. Nodes without the label form one domain.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from raylaunch.coordinator.cluster_state import Bundle, BundleKey, Node, Slot, Worker
 from raylaunch.coordinator.commands import Assignment, Process, Promote
@@ -30,6 +34,12 @@ class RankOrder:
         self._largest: Layout = {}
         #: Each bundle's position in the live generation, or its predicted position in the next one.
         self._positions: dict[tuple[str, BundleKey], int] = {}
+        #: Each node's value of `topology_label`. Empty without that option.
+        self._domains: dict[str, str] = {}
+
+    def record_domains(self, domains: Mapping[str, str]) -> None:
+        """Record the domains of these nodes."""
+        self._domains.update(domains)
 
     def assign(self, bundles: Sequence[Bundle], nodes: dict[str, Node]) -> list[list[Bundle]]:
         """Return the bundles of a new generation, grouped by node and in rank order."""
@@ -43,7 +53,7 @@ class RankOrder:
         by_node: dict[str, list[Bundle]] = defaultdict(list)
         for bundle in sorted(bundles, key=lambda bundle: (nodes[bundle.node].order, bundle.key)):
             by_node[bundle.node].append(bundle)
-        order = self._order_nodes({node: len(local) for node, local in by_node.items()})
+        order = self._group_by_domain(self._order_nodes({node: len(local) for node, local in by_node.items()}))
         layout = {node: _order_bundles(by_node[node], self._last.get(node, [])) for node in order}
         places = [(node, key) for node, keys in layout.items() for key in keys]
         self._positions = {place: position for position, place in enumerate(places)}
@@ -58,39 +68,57 @@ class RankOrder:
         """Return the nodes in rank order. `sizes` has each node's number of bundles, in the order of first use."""
         size = sum(sizes.values())
         if size == _size(self._last):
-            return _fill_gaps(self._last, sizes)
+            return _fill_gaps(self._last, sizes, self._domains)
         survivors = [node for node in self._last if node in sizes]
         if size == _size(self._largest):
-            restored, first = _fill_gaps(self._largest, sizes), next(iter(self._last))
+            restored, first = _fill_gaps(self._largest, sizes, self._domains), next(iter(self._last))
             moves_rank_0 = first in sizes and restored[0] != first
             if not moves_rank_0 and [node for node in restored if node in self._last] == survivors:
                 return restored
         return survivors + [node for node in sizes if node not in self._last]
+
+    def _group_by_domain(self, order: list[str]) -> list[str]:
+        """Make each domain contiguous, at the position of its first surviving node, or else of its first node."""
+        positions: dict[str | None, int] = {}
+        for position, node in sorted(enumerate(order), key=lambda pair: pair[1] not in self._last):
+            positions.setdefault(self._domains.get(node), position)
+        return sorted(order, key=lambda node: positions[self._domains.get(node)])
 
 
 def _size(layout: Layout) -> int:
     return sum(len(keys) for keys in layout.values())
 
 
-def _fill_gaps(layout: Layout, sizes: dict[str, int]) -> list[str]:
+def _replace_departed(layout: Layout, sizes: dict[str, int], domains: Mapping[str, str]) -> Layout:
+    """Return the layout with each departed node replaced by a new one of its size and domain, if there is one."""
+    new: dict[tuple[str | None, int], deque[str]] = defaultdict(deque)
+    for node, size in sizes.items():
+        if node not in layout:
+            new[domains.get(node), size].append(node)
+    replaced = {}
+    for node, keys in layout.items():
+        candidates = new[domains.get(node), len(keys)]
+        replaced[candidates.popleft() if candidates and node not in sizes else node] = keys
+    return replaced
+
+
+def _fill_gaps(layout: Layout, sizes: dict[str, int], domains: Mapping[str, str]) -> list[str]:
     """Order the nodes in `sizes` so that those in `layout` keep their positions, as far as the new ones fit between."""
+    layout = _replace_departed(layout, sizes, domains)
+    layout = _replace_departed(layout, sizes, {})  # the rest, from any domain
     new: dict[int, deque[str]] = defaultdict(deque)
     for node, size in sizes.items():
         if node not in layout:
             new[size].append(node)
-    places = [
-        (new[len(keys)].popleft() if node not in sizes and new[len(keys)] else node, len(keys))
-        for node, keys in layout.items()
-    ]
     order, gap = [], 0
-    for node, size in places:
+    for node, keys in layout.items():
         if node in sizes:
             while fitting := max((other for other in new if other <= gap and new[other]), default=0):
                 order.append(new[fitting].popleft())
                 gap -= fitting
             order.append(node)
             gap -= sizes[node]
-        gap += size
+        gap += len(keys)
     return order + [node for rest in new.values() for node in rest]
 
 

@@ -26,7 +26,7 @@ from raylaunch.driver import placement
 from raylaunch.driver.console import Console
 from raylaunch.driver.mask_warning import MaskWarning
 from raylaunch.driver.nodes import RETRY_SECONDS, Nodes
-from raylaunch.errors import Ending, EndKind
+from raylaunch.errors import Ending, EndKind, short_id
 from raylaunch.node.background import Background
 from raylaunch.node.ray_errors import RefusedError, ending_from, is_loss
 from raylaunch.protocol.config import RunConfig, WorkerConfig
@@ -75,6 +75,8 @@ class Executor:
         #: Nodes that have had bundles of the run, and nodes whose agents were started before their first bundle.
         self._ever_used: set[str] = set()
         self._awaited: set[str] = set()
+        #: Each node's value of `topology_label`, as last read from Ray.
+        self._domains: dict[str, str] = {}
         #: The node of each living worker.
         self._workers: dict[int, str] = {}
         #: Workers that start when Ray has placed their bundle again.
@@ -210,11 +212,24 @@ class Executor:
         while "" in nodes:  # a bundle that was lost again meanwhile has no node
             await group.ready()
             nodes = await asyncio.get_running_loop().run_in_executor(None, placement.nodes_of, group)
+        if self._spec.topology_label is not None:
+            await self._report_domains(self._spec.topology_label, nodes)
         if number in self._groups:
             self._placed[number] = nodes
             self._ever_used.update(nodes)
             self._awaited.difference_update(nodes)
         return nodes
+
+    async def _report_domains(self, label: str, nodes: Sequence[str]) -> None:
+        """Post the domains of the nodes that the run uses for the first time."""
+        if not self._domains.keys() >= set(nodes):
+            self._domains |= await asyncio.get_running_loop().run_in_executor(None, placement.label_values, label)
+        new = {node: self._domains.get(node, "") for node in nodes if node not in self._ever_used}
+        if new:
+            self._post(e.DomainsFound(time.monotonic(), new))
+        if missing := [short_id(node) for node, domain in new.items() if not domain]:
+            which = f"node {missing[0]}" + (f" and {len(missing) - 1} more" if len(missing) > 1 else "")
+            logger.warning("topology_label: %s is missing on %s; such nodes count as one domain", label, which)
 
     def _release_bundles(self, command: do.ReleaseBundles) -> None:
         for number in command.groups:

@@ -6,6 +6,7 @@ doesn't notify about dead or draining nodes and other jobs' groups, so the drive
 
 from __future__ import annotations
 
+import difflib
 import re
 import time
 from collections import Counter
@@ -21,7 +22,7 @@ from raylaunch.coordinator.actor import actor_name, group_name
 from raylaunch.coordinator.commands import RequestBundles
 from raylaunch.coordinator.events import Growth
 from raylaunch.coordinator.reachability import connect
-from raylaunch.errors import short_id
+from raylaunch.errors import ConfigError, short_id
 from raylaunch.options import RunSpec, count_fitting, describe_resources, excluded_as
 
 #: The names of runs' placement groups: see `group_name`.
@@ -75,6 +76,28 @@ def unknown_names(names: Sequence[str]) -> list[str]:
     return [name for name in names if not any(_excluded([name], node) for node in nodes)]
 
 
+def check_topology_label(spec: RunSpec) -> None:
+    """Raise `ConfigError` if no node has `topology_label`, unless the run's nodes have yet to join the cluster."""
+    if spec.topology_label is None:
+        return
+    nodes = [node for node in _ask(ray.nodes) if node["Alive"]]
+    names = sorted({name for node in nodes for name in node["Labels"]})
+    too_small = sum(_room(spec, nodes).values()) < spec.bounds.min_units
+    if spec.topology_label in names or (too_small and _growth_of(nodes) is not Growth.NONE):
+        return
+    near = difflib.get_close_matches(spec.topology_label, names, n=1, cutoff=0.8)
+    hint = f"did you mean {near[0]!r}?" if near else f"their labels are {', '.join(names)}."
+    raise ConfigError(
+        f"topology_label={spec.topology_label!r}: no node of the cluster has this label; {hint} To set it, use"
+        f" `ray start --labels={spec.topology_label}=VALUE`"
+    )
+
+
+def label_values(label: str) -> dict[str, str]:
+    """Return the value of a label on each node, or "" where it is missing."""
+    return {node["NodeID"]: node["Labels"].get(label, "") for node in _ask(ray.nodes)}
+
+
 def node_condition(own: str | None, only: Sequence[str], avoid: Sequence[str]) -> str | None:
     """Return the label condition for the nodes that a group may use; None: all. `own`: the user's condition.
 
@@ -101,18 +124,23 @@ def needed_nodes(spec: RunSpec, nodes: Sequence[Mapping[str, Any]]) -> frozenset
 
     The size is the maximum, or the minimum if the run doesn't grow or must keep no idle processes (`spares=0`).
     """
-    most = 1 if spec.placement_strategy == "STRICT_SPREAD" else spec.bounds.max_units
-    room = {
-        node["NodeID"]: fitting
-        for node in nodes
-        if (fitting := min(most, count_fitting(spec.bundle_resources, node["Resources"])))
-        and all(_matches(node["Labels"].get(key), wanted) for key, wanted in (spec.label_selector or {}).items())
-    }
+    room = _room(spec, nodes)
     total = sum(room.values())
     if total < spec.bounds.min_units or (spec.placement_strategy == "STRICT_PACK" and len(room) > 1):
         return frozenset()
     size = spec.bounds.max_units if spec.grow and spec.spares else spec.bounds.min_units
     return frozenset(node for node, fitting in room.items() if total - fitting < size)
+
+
+def _room(spec: RunSpec, nodes: Sequence[Mapping[str, Any]]) -> dict[str, int]:
+    """Return how many of the run's bundles each suitable node could hold if it were idle."""
+    most = 1 if spec.placement_strategy == "STRICT_SPREAD" else spec.bounds.max_units
+    return {
+        node["NodeID"]: fitting
+        for node in nodes
+        if (fitting := min(most, count_fitting(spec.bundle_resources, node["Resources"])))
+        and all(_matches(node["Labels"].get(key), wanted) for key, wanted in (spec.label_selector or {}).items())
+    }
 
 
 def _matches(label: str | None, condition: str) -> bool:

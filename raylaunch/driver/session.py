@@ -108,6 +108,7 @@ class Session:
         check_with_ray(options)
         connect()
         self._spec = spec = replace(options.spec(name), versions=versions())
+        placement.check_topology_label(spec)
         for node in placement.unknown_names(spec.exclude_nodes):
             logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
         with contextlib.ExitStack() as on_error:

@@ -61,8 +61,9 @@ class ElasticLauncher(RankInfo):
         on_interrupt: what Ctrl-C on the driver does: 'stop', or 'save_then_stop', which requests a checkpoint first.
         save_timeout: how long that checkpoint may take, in seconds.
         eager_mode: call the function in this process, as rank 0 of 1, without Ray. For debugging.
-        run_options: further arguments of `raylaunch.run`, by name: resources_per_worker, label_selector, exclude_nodes,
-            no_progress, health_check, grow, spares, timeouts, preload, env, copy_env, runtime_env, no_retry.
+        run_options: further arguments of `raylaunch.run`, by name: resources_per_worker, label_selector,
+            topology_label, exclude_nodes, no_progress, health_check, grow, spares, timeouts, preload, env, copy_env,
+            runtime_env, no_retry.
     """
 
     _params: Params

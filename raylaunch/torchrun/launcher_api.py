@@ -59,6 +59,7 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
         use_gpu: reserve one GPU for each worker; None: if the cluster has GPUs.
         resources_per_worker: what each worker reserves, by Ray's names; default: one CPU, and one GPU with `use_gpu`.
         label_selector: use only nodes with these Ray labels.
+        topology_label: a Ray label; nodes with the same value get neighbouring ranks.
         runtime_env: Ray's runtime environment, for the workers' code and packages.
         spares: warm processes in reserve on each node. "auto": one for each worker.
         preload: modules that each node imports in advance.
@@ -77,6 +78,7 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
     runtime_env: Mapping[str, Any] | None = None
     spares: int | str = "auto"
     preload: Sequence[str] = ("torch",)
+    topology_label: str | None = None
 
 
 class elastic_launch:  # noqa: N801 - torch's name
@@ -189,6 +191,7 @@ def plan_of(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
         ),
         virtual_local_rank=option("virtual_local_rank"),
         label_selector=option("label_selector"),
+        topology_label=option("topology_label"),
         spares=option("spares"),
         preload=tuple(option("preload")),
         runtime_env=option("runtime_env"),

@@ -242,6 +242,12 @@ RAY = (
     ),
     Option(("--label-selector",), "use only nodes with these labels: LABEL=VALUE,... or JSON", None, metavar="LABELS"),
     Option(
+        ("--topology-label",),
+        "a node label, such as ray.io/gpu-domain: nodes with the same value get neighbouring ranks",
+        None,
+        metavar="LABEL",
+    ),
+    Option(
         ("--exclude-node",),
         "a node that is never used: its id, address or hostname; may be given several times",
         [],

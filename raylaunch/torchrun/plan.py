@@ -41,6 +41,7 @@ class Plan:
     virtual_local_rank: bool = False
     placement_strategy: str = "PACK"
     label_selector: Mapping[str, str] | None = None
+    topology_label: str | None = None
     exclude_nodes: tuple[str, ...] = ()
     no_progress: int | None = 5
     health_check: tuple[str, ...] | None = None
@@ -72,6 +73,7 @@ class Plan:
             resources_per_worker=resources,
             placement_strategy=self.placement_strategy,
             label_selector=self.label_selector,
+            topology_label=self.topology_label,
             exclude_nodes=self.exclude_nodes,
             no_progress=self.no_progress,
             health_check=self.health_check,
@@ -146,6 +148,7 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan
         virtual_local_rank=args.virtual_local_rank,
         placement_strategy=args.placement_strategy or "PACK",
         label_selector=values.labels("--label-selector", args.label_selector),
+        topology_label=args.topology_label,
         exclude_nodes=tuple(args.exclude_node),
         no_progress=args.no_progress or None,
         health_check=values.words("--health-check", args.health_check),

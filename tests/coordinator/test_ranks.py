@@ -37,6 +37,32 @@ def test_nodes_keep_their_ranks(generations: str):
         assert "".join(bundle.node for bundles in assigned for bundle in bundles) == expected
 
 
+@pytest.mark.parametrize(
+    "generations",
+    [
+        pytest.param("a1 a3 b2 b4", id="the first generation"),
+        pytest.param("a1 a2 b3 b4, a1 a6 b3 b5", id="replacements in the same racks keep all ranks"),
+        pytest.param("a1 a2 b3 b4 c5, a1 b3 b4 c6 c5", id="a replacement in another rack"),
+        pytest.param("a1 a2 b3 b4, a1 b5 b3 b4", id="or at the border of its own"),
+        pytest.param("a1 a2 a3 b4, a1 a3 c5 b4", id="a new rack splits no other"),
+        pytest.param("a1 a2 b3, a2 b4 b3", id="rank 0 is replaced in another rack"),
+        pytest.param("a1 b2, a1 a4 b2 c3", id="growth"),
+        pytest.param("a1 a2 b3 b4, a1 b4, a1 a6 b5 b4", id="growth back to the largest size"),
+        pytest.param("a1 a2 b3, a2 b3, a2 a4 b3", id="growth doesn't move rank 0"),
+        pytest.param("a1 a3 2 4", id="nodes without the label"),
+    ],
+)
+def test_the_nodes_of_a_rack_have_neighbouring_ranks(generations: str):
+    """Each node is named after its rack, and numbered in the order of first use."""
+    cluster, order = ClusterState(unit=1), RankOrder()
+    for expected in map(str.split, generations.split(",")):
+        order.record_domains({node: node[:-1] for node in expected})
+        group = cluster.add_group(len(expected), minimum=True)
+        for bundle, node in zip(group.bundles, sorted(expected, key=lambda node: node[-1]), strict=True):
+            cluster.place(bundle, node)
+        assert [bundle.node for (bundle,) in order.assign(group.bundles, cluster.nodes)] == expected
+
+
 def test_a_new_bundle_takes_the_rank_of_a_released_one_on_its_node():
     cluster, order = ClusterState(unit=1), RankOrder()
     first, released, last, new = bundles = cluster.add_group(4, minimum=True).bundles

@@ -6,6 +6,7 @@ new is placed. Other jobs' groups compete for the same slots.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable
 
 from raylaunch.coordinator import events as e
@@ -34,6 +35,9 @@ class FakePlacement:
         """Add a node."""
         name = f"node{len(self.nodes)}"
         self.nodes[name] = FakeNode(name, f"10.0.0.{len(self.nodes)}", list(range(slots)))
+        if self.spec.topology_label:  # not from the random stream: all recorded schedules would change
+            rack = ("", "a", "b")[zlib.crc32(f"{name} {slots} {self.spec.timeouts}".encode()) % 3]
+            self.clock.post_once(0.0, e.DomainsFound, {name: rack})
         self.change()
 
     def change(self) -> None:

@@ -123,6 +123,7 @@ def draw(seed: int) -> Schedule:
     faults = sorted((_fault(rng) for _ in range(count)), key=lambda fault: fault.at)
     added = [Fault(round(later.uniform(0, 30), 3), "preempt")] if later.random() < 0.2 else []
     added += [_fault(later, "kill_slowly")] if later.random() < 0.1 else []
+    spec = replace(spec, topology_label="rack" if later.random() < 0.4 else None)
     if rng.randrange(10) >= LAUNCHERS:
         return Schedule(spec, nodes, (*faults, *added), asks=asks)
     faults = [replace(fault, phase="HELD") if rng.randrange(10) < BETWEEN_RUNS else fault for fault in faults]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
+from itertools import groupby
 
 from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
@@ -59,6 +60,8 @@ class Witness:
     groups: dict[int, int] = field(default_factory=dict)
     all_groups: set[int] = field(default_factory=set)
     dead_nodes: set[str] = field(default_factory=set)
+    #: Each node's value of `topology_label`.
+    domains: dict[str, str] = field(default_factory=dict)
     #: The newest generation: rank -> worker.
     members: dict[int, int] = field(default_factory=dict)
     generation: int = 0
@@ -197,8 +200,8 @@ class Witness:
             self.spec, self.held = event.spec, True
         elif isinstance(event, e.RunRequested):
             self._begin_run(event.spec)
-        elif isinstance(event, e.BundlesLost):
-            pass  # the machine releases it by itself
+        elif isinstance(event, e.DomainsFound):
+            self.domains.update(event.domains)
         elif isinstance(event, e.NodeLost):
             self.dead_nodes.add(event.node)
         elif isinstance(event, e.NodeDraining):
@@ -386,6 +389,8 @@ class Witness:
             assert found == expected, f"rank {a.rank}: local rank, local size, node rank, nodes {found}, not {expected}"
             local_ranks[node] += 1
             last_node = node
+        domains = [domain for domain, _ in groupby(map(self.domains.get, nodes))]
+        assert len(domains) == len(set(domains)), f"the ranks of a domain are not contiguous: {domains}"
         self._see_stable_ranks([self.workers[worker].node for worker, _ in promoted])
         self._see_devices(promoted)
         self._see_predecessors(promoted)
@@ -398,8 +403,8 @@ class Witness:
         old, new = Counter(before), Counter(now)
         survivors = [node for node in old if node in new]
         assert survivors == [node for node in new if node in old], f"nodes were reordered: {before} to {now}"
-        replaced = sorted(old.values()) == sorted(new.values()) and all(old[node] == new[node] for node in survivors)
-        if replaced:
+        kinds = [Counter((self.domains.get(node), size) for node, size in sizes.items()) for sizes in (old, new)]
+        if kinds[0] == kinds[1] and all(old[node] == new[node] for node in survivors):  # replaced by their like
             moved = [node for node in survivors if before.index(node) != now.index(node)]
             assert not moved, f"nodes {moved} have other ranks at the same world size: {before} to {now}"
 

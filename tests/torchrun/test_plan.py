@@ -204,12 +204,13 @@ def test_ray_options_are_read(tmp_path):
     asked = planned(
         "--address 10.0.0.1:6379 --label-selector zone=a,gpu=h100 --spares 2 --preload torch,transformers"
         f" --runtime-env {tmp_path / 'env.yaml'} --rdzv-id job-7 --max-restarts 3 --virtual-local-rank --env PATH,HOME"
-        " train.py",
+        " --topology-label rack train.py",
         PATH="/bin",
         HOME="/home/me",
     )
     assert asked.address == "10.0.0.1:6379"
     assert asked.label_selector == {"zone": "a", "gpu": "h100"}
+    assert asked.provisional_options().topology_label == "rack"
     assert asked.spares == 2
     assert asked.preload == ("torch", "transformers")
     assert asked.runtime_env == {"env_vars": {"A": "1"}}
