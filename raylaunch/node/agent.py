@@ -91,7 +91,7 @@ class NodeAgent:
                     shutil.rmtree(self._directory, ignore_errors=True)  # nothing else would remove it
         self._sessions = RankSessions(timeouts.stop, config.slot_seconds)
         self._deaths = Deaths(
-            config.token, self._directory, self._forkserver, self._sessions, self._lost, self._exiting
+            config.token, self._directory, self._forkserver, self._sessions, self._lost, exiting=self._exiting
         )
         self._relay = HeartbeatRelay(actor, config.coordinator_node, timeouts.unreachable, self._deaths.end_all)
         self._devices = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))

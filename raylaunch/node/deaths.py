@@ -63,6 +63,7 @@ class Deaths:
         forkserver: ForkserverSupervisor | None,
         sessions: RankSessions,
         lost: Callable[[int, Ending, bool], None],
+        *,
         exiting: Callable[[int, Ending], None],
     ) -> None:
         self._token = token

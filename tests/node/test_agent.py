@@ -80,7 +80,7 @@ def test_deaths_at_once_need_one_search(tmp_path, monkeypatch):
             SimpleNamespace(lives=lambda: True),
             (),
             lambda worker, *_: lost.append(worker),
-            print,
+            exiting=print,
         )
         for worker in range(5):
             watched.watch(worker, Process(2**22 + 1 + worker, 1))  # no pid is that high: it has ended
@@ -99,7 +99,7 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
     async def story() -> None:
         agent._workers, agent._hangs = {1: SimpleNamespace(close=list)}, SimpleNamespace(forget=str)
         forkserver = SimpleNamespace(lives=lambda: True)
-        agent._deaths = deaths.Deaths("token", str(tmp_path), forkserver, (), agent._lost, agent._exiting)
+        agent._deaths = deaths.Deaths("token", str(tmp_path), forkserver, (), agent._lost, exiting=agent._exiting)
         agent._deaths.watch(1, known)
         assert end_process(known, 60)
         agent._deaths._on_exit(1)
@@ -118,7 +118,9 @@ def test_the_death_of_a_reaped_process_has_a_cause(agent, python, tmp_path, monk
     process, endings = python("input()"), []
 
     async def story() -> None:
-        watched = deaths.Deaths("token", str(tmp_path), None, (), lambda _, ending, __: endings.append(ending), print)
+        watched = deaths.Deaths(
+            "token", str(tmp_path), None, (), lambda _, ending, __: endings.append(ending), exiting=print
+        )
         watched.watch(1, Process(process.pid, start_time(process.pid)))
         process.kill()
         process.wait()

@@ -53,7 +53,7 @@ def exit_held(thread: int) -> Iterator[None]:
 @pytest.mark.parametrize(
     ("number", "cause"), [(signal.SIGKILL, "killed by SIGKILL"), (signal.SIGHUP, "exited with code 7")]
 )
-def test_a_rank_that_is_still_exiting_is_the_cause(one_node, start, start_command, tmp_path, kind, number, cause):
+def test_a_rank_that_is_still_exiting_is_the_cause(one_node, start, start_command, tmp_path, *, kind, number, cause):
     ids, script = tmp_path / "ids", tmp_path / "train.py"
     program = f"IDS = {str(ids)!r}{PROGRAM}"
     if kind == "script":
