@@ -26,7 +26,7 @@ import ray
 from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
 from raylaunch.driver import executor, nodes, placement
-from raylaunch.driver.run import Run
+from raylaunch.driver.run_handle import RunHandle
 from raylaunch.driver.serialization import pack
 from raylaunch.driver.session import Session
 from raylaunch.errors import Ending, EndKind
@@ -273,7 +273,7 @@ def measure(count: int) -> dict[str, float]:
 
     figures: dict[str, float] = {"nodes": count}
     before = cpu_seconds()
-    run: Run = session.request(pack(RunOptions(nothing), "actor"), "scale", max_restarts=-1)
+    run: RunHandle = session.request(pack(RunOptions(nothing), "actor"), "scale", max_restarts=-1)
     simulation.wait(1, ranks, 0)
     figures["launch_cpu_s"] = cpu_seconds() - before
     settle(1)

@@ -19,7 +19,7 @@ from raylaunch.result import RunResult
 if TYPE_CHECKING:
     from concurrent import futures
 
-    from raylaunch.driver.run import Run
+    from raylaunch.driver.run_handle import RunHandle
     from raylaunch.driver.session import Session
 
 P = ParamSpec("P")
@@ -112,7 +112,7 @@ class Launcher:
         self._session: Session | None = None
         self._left = False
         self._numbers = itertools.count(1)
-        self._requested: set[Run] = set()
+        self._requested: set[RunHandle] = set()
 
     @_method_takes(RunOptions)
     def run(self, call: RunOptions) -> RunResult:
@@ -138,7 +138,7 @@ class Launcher:
         run, _ = self._request(call)
         return run.future
 
-    def _request(self, call: RunOptions) -> tuple[Run, Session]:
+    def _request(self, call: RunOptions) -> tuple[RunHandle, Session]:
         from raylaunch.driver.serialization import pack
 
         session = self._session

@@ -46,7 +46,7 @@ _STAGES = {
 
 
 @dataclass
-class Generation:
+class GenerationRecord:
     """One generation, from the beginning of its rendezvous."""
 
     number: int
@@ -127,7 +127,7 @@ class History:
         self.path = path
         self.header = header
         self.runs: list[RunRecord] = []
-        self.generations: list[Generation] = []
+        self.generations: list[GenerationRecord] = []
         self.failures: list[FailureRecord] = []
         self.exclusions: list[Exclusion] = []
         #: The steps that were reported, with their times. Not all of them.
@@ -208,7 +208,7 @@ class History:
             failed = state.run.incidents.newest is not None and state.run.incidents.newest.generation == number - 1
             if self.generations and leaving and not failed and decision.before is not Phase.HELD:
                 self.generations[-1].planned = leaving
-            self.generations.append(Generation(number, self.ended, self.ended))
+            self.generations.append(GenerationRecord(number, self.ended, self.ended))
             self._repeated_before = state.run.progress.steps.repeated
         generation = self.generations[-1]
         for command in decision.commands:

@@ -17,7 +17,7 @@ from typing import Any
 
 import jinja2
 
-from raylaunch.cli.history import FailureRecord, Generation, History, NodeRecord, RunRecord, Stage
+from raylaunch.cli.history import FailureRecord, GenerationRecord, History, NodeRecord, RunRecord, Stage
 from raylaunch.cli.timeline import Timeline
 from raylaunch.coordinator.commands import Outcome
 from raylaunch.coordinator.costs import duration
@@ -250,7 +250,7 @@ def _log_ends(history: History, failure: FailureRecord, ask_cluster: bool) -> It
 
 
 def _planned(history: History) -> list[Row]:
-    alike: dict[str, list[Generation]] = defaultdict(list)
+    alike: dict[str, list[GenerationRecord]] = defaultdict(list)
     for one in history.generations:
         if one.planned:
             alike[_pattern(one.planned)].append(one)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from raylaunch.cli.history import Generation, History, Stage
+from raylaunch.cli.history import GenerationRecord, History, Stage
 from raylaunch.coordinator.costs import duration
 
 #: Bars narrower than this share of the width, in percent, are merged with their neighbours.
@@ -38,8 +38,8 @@ class Block:
     #: Training, or the stage that took longest before it.
     stage: Stage
     world_size: int
-    first: Generation
-    last: Generation
+    first: GenerationRecord
+    last: GenerationRecord
 
     @property
     def narrow(self) -> bool:
@@ -99,7 +99,7 @@ def _ranks(count: int) -> str:
     return f"{count} rank{'s'[: count != 1]}"
 
 
-def _bars(generation: Generation, x: Callable[[float], float]) -> Iterator[Block]:
+def _bars(generation: GenerationRecord, x: Callable[[float], float]) -> Iterator[Block]:
     """Return what happened before a generation trained, and its training."""
     until = generation.formed or generation.ended
     if x(until) - x(generation.began) >= NARROW / 4:

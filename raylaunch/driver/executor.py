@@ -31,7 +31,7 @@ from raylaunch.node.background import Background
 from raylaunch.node.ray_errors import RefusedError, ending_from, is_loss
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.env import without_values
-from raylaunch.protocol.messages import AgentEvent, Progress, UserMessage
+from raylaunch.protocol.messages import AgentEvent, ProgressUpdate, UserMessage
 from raylaunch.protocol.paths import log_root, rank_folder
 
 logger = logging.getLogger("raylaunch")
@@ -54,7 +54,7 @@ class Executor:
         config: WorkerConfig,
         post: Callable[[e.Event], None],
         console: Console,
-        on_progress: Callable[[Progress], None],
+        on_progress: Callable[[ProgressUpdate], None],
     ) -> None:
         self._spec = config.spec
         self._config = config
@@ -284,7 +284,7 @@ class Executor:
     def _on_event(self, event: AgentEvent) -> None:
         if isinstance(event, UserMessage):
             return logger.warning("%s", event.text)
-        if isinstance(event, Progress):
+        if isinstance(event, ProgressUpdate):
             return self._on_progress(event)
         if isinstance(event, e.WorkerStarted):
             self._mask_warning.check(event)

@@ -32,12 +32,12 @@ from raylaunch.driver.console import Console
 from raylaunch.driver.coordinator_link import CoordinatorLink
 from raylaunch.driver.executor import Executor
 from raylaunch.driver.nodes import EXCEPTION_SECONDS
-from raylaunch.driver.run import Run
+from raylaunch.driver.run_handle import RunHandle
 from raylaunch.driver.status_publisher import StatusPublisher
 from raylaunch.errors import ConfigError, EndKind, InternalError, LauncherClosedError
 from raylaunch.node.background import Background
 from raylaunch.protocol.config import WorkerConfig
-from raylaunch.protocol.messages import Progress
+from raylaunch.protocol.messages import ProgressUpdate
 
 logger = logging.getLogger("raylaunch")
 
@@ -91,10 +91,10 @@ class DriverLoop:
         self._background = Background()
         self._deliveries = Background()
         self._shortage = ""
-        self._run: Run | None = None  # the current run
-        self._stopping: Run | None = None  # the last run that was asked to stop
-        self._delivering: set[Run] = set()
-        self._queue: deque[Run] = deque()
+        self._run: RunHandle | None = None  # the current run
+        self._stopping: RunHandle | None = None  # the last run that was asked to stop
+        self._delivering: set[RunHandle] = set()
+        self._queue: deque[RunHandle] = deque()
         self._released = False  # no further run starts
         self._phase = Phase.NEW
         self._error: BaseException | None = None
@@ -116,13 +116,13 @@ class DriverLoop:
             self.abandon()
             raise
 
-    def request(self, run: Run) -> None:
+    def request(self, run: RunHandle) -> None:
         """Queue a run. Its future gets the result."""
         self._queue.append(run)
         if not self._soon(self._next_run):
             self._fail_all()
 
-    def stop(self, run: Run, reason: str) -> None:
+    def stop(self, run: RunHandle, reason: str) -> None:
         """Stop a run gracefully. A second call ends it at once."""
         self._soon(self._post_stop, run, reason)
 
@@ -165,16 +165,16 @@ class DriverLoop:
                 run.client.post = functools.partial(self._soon, self._post_counters, run)
                 self._post_counters(run, run.client.page.counters())  # requests that were made before the launch
 
-    def _post_stop(self, run: Run, reason: str) -> None:
+    def _post_stop(self, run: RunHandle, reason: str) -> None:
         if run is self._run:  # otherwise it has ended, and the next run must not be stopped
             self._executor.at_once, self._stopping = self._stopping is run, run
             self.post(e.StopRequested(time.monotonic(), reason))
 
-    def _post_counters(self, run: Run, counters: dict[str, int]) -> None:
+    def _post_counters(self, run: RunHandle, counters: dict[str, int]) -> None:
         if run is self._run and counters:
             self.post(e.CountersRaised(time.monotonic(), counters))
 
-    def _on_progress(self, progress: Progress) -> None:
+    def _on_progress(self, progress: ProgressUpdate) -> None:
         if self._run is not None:
             self._run.client.progress = progress.iteration, progress.total, progress.generation
 
@@ -206,7 +206,7 @@ class DriverLoop:
         logger.info("`raylaunch report %s` shows more", short_name(self._journal.path))
         self._next_run()
 
-    async def _deliver(self, run: Run, finish: do.Finish, values: list[Any], shortage: str) -> None:
+    async def _deliver(self, run: RunHandle, finish: do.Finish, values: list[Any], shortage: str) -> None:
         exception = None
         if finish.root_cause is not None and finish.root_cause.ending.kind is not EndKind.NODE_LOST:
             exception = await self._executor.exception(finish.root_cause.node, finish.culprit)

@@ -31,7 +31,7 @@ from raylaunch.driver import placement
 from raylaunch.driver.admission import admitted
 from raylaunch.driver.console_logging import announce, flush_messages
 from raylaunch.driver.loop import DriverLoop
-from raylaunch.driver.run import Run
+from raylaunch.driver.run_handle import RunHandle
 from raylaunch.driver.serialization import pack
 from raylaunch.driver.signals import preemption_noticed, requests_counted
 from raylaunch.errors import ConfigError
@@ -130,18 +130,18 @@ class Session:
 
     def request(
         self, packed: PickledCall | None, run_id: str, max_restarts: int, client: RequestClient | None = None
-    ) -> Run:
+    ) -> RunHandle:
         """Queue a run of a function, or with None of the session's command. Runs are carried out in this order."""
         if not ray.is_initialized():  # otherwise ray.put would start a new Ray session (2.60)
             raise ConfigError("ray.shutdown() was called while the launcher was open, which ended its workers")
         spec = replace(self._spec, run_id=plain(run_id), max_restarts=plain(max_restarts))
         function = None if packed is None else ray.put(packed)
         config = RunConfig(spec.run_id, function, spec.max_restarts)
-        run = Run(spec, config, self._journal, client or RequestClient())
+        run = RunHandle(spec, config, self._journal, client or RequestClient())
         self._loop.request(run)
         return run
 
-    def result(self, run: Run, before_stop: Callable[[], None] | None = None) -> RunResult:
+    def result(self, run: RunHandle, before_stop: Callable[[], None] | None = None) -> RunResult:
         """Wait for a run's result. On Ctrl-C or SIGTERM (which Ray turns into SystemExit), stop the run first.
 
         `before_stop` is called before the run is stopped; it must not block for long.
@@ -157,7 +157,7 @@ class Session:
                     self._stop(run, interrupt)
                 raise
 
-    def _stop(self, run: Run, interrupt: BaseException) -> None:
+    def _stop(self, run: RunHandle, interrupt: BaseException) -> None:
         """Stop a run: give its ranks `timeouts.stop` seconds, or end them at once after a second interrupt."""
         if run.future.cancel():  # it hadn't begun
             return
@@ -239,7 +239,7 @@ def _why_fresh_interpreter(options: Options, command: RankCommand) -> str:
     return ""
 
 
-def _ends(run: Run, seconds: float) -> bool:
+def _ends(run: RunHandle, seconds: float) -> bool:
     """Wait up to `seconds` for a run's end, and return whether it has ended."""
     return bool(futures.wait([run.future], seconds).done)
 

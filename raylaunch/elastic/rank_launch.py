@@ -22,7 +22,7 @@ from raylaunch.protocol.request_client import RequestClient, wait_until
 from raylaunch.torchrun.rendezvous_options import run_id_for
 
 if TYPE_CHECKING:
-    from raylaunch.driver.run import Run
+    from raylaunch.driver.run_handle import RunHandle
 
 logger = logging.getLogger("raylaunch")
 
@@ -115,7 +115,7 @@ def options_of(params: Params, resolved: NodeDevices, backend: str | None) -> Op
     )
 
 
-def _save_first(params: Params, client: RequestClient, run: Run) -> None:
+def _save_first(params: Params, client: RequestClient, run: RunHandle) -> None:
     """Request a checkpoint before an interrupted launch is stopped, if `on_interrupt` says so.
 
     The wait ends after `save_timeout` seconds, or at the next interrupt.

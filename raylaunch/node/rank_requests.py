@@ -21,7 +21,7 @@ from raylaunch.node.background import Background
 from raylaunch.protocol.agent_socket import AGENT_SOCKET, HEARTBEAT, IS_CURRENT, NOTICE, PROGRESS, REQUEST
 from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.linux import is_own_user
-from raylaunch.protocol.messages import AgentEvent, Progress, UserMessage
+from raylaunch.protocol.messages import AgentEvent, ProgressUpdate, UserMessage
 
 #: Retry interval for calls to a coordinator that is restarting, in seconds.
 RETRY_SECONDS = 0.2
@@ -45,7 +45,7 @@ class RankRequests:
             IS_CURRENT: self._is_current,
             HEARTBEAT: heartbeat,
             REQUEST: lambda payload: self._forward(CountersRaised(0.0, *payload)),
-            PROGRESS: lambda payload: self._forward(Progress(*payload)),
+            PROGRESS: lambda payload: self._forward(ProgressUpdate(*payload)),
             NOTICE: lambda text: self._forward(UserMessage(text)),
         }
         self._listener = _listen(config.directory)

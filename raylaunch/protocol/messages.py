@@ -33,7 +33,7 @@ class UserMessage:
 
 
 @dataclass(frozen=True)
-class Progress:
+class ProgressUpdate:
     """Rank 0's progress, for ElasticLauncher's progress bar. Too frequent for the journal, so not an event."""
 
     iteration: int
@@ -42,7 +42,7 @@ class Progress:
 
 
 #: What an agent reports. The driver sets the events' times, since the nodes' clocks differ.
-AgentEvent = Event | UserMessage | Progress
+AgentEvent = Event | UserMessage | ProgressUpdate
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from raylaunch.coordinator.events import CountersRaised
 from raylaunch.elastic import Events
 from raylaunch.node.rank_requests import RankRequests
 from raylaunch.protocol.control_page import write_notice
-from raylaunch.protocol.messages import Progress
+from raylaunch.protocol.messages import ProgressUpdate
 from raylaunch.protocol.request_client import RequestClient
 
 
@@ -74,7 +74,7 @@ def test_a_rank_sends_each_request_once_and_little_progress(page: Path):
         requests._listener.close()
 
     asyncio.run(agent())
-    assert emitted[-2:] == [Progress(999, 1000, 3), CountersRaised(0.0, {"stop": 1}, 3)]
+    assert emitted[-2:] == [ProgressUpdate(999, 1000, 3), CountersRaised(0.0, {"stop": 1}, 3)]
     assert len(emitted) < 100
 
 

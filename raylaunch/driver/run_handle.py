@@ -19,7 +19,7 @@ from raylaunch.result import RunResult
 
 
 @dataclass(frozen=True, eq=False)
-class Run:
+class RunHandle:
     """One run, from its request until its future has a result or an error."""
 
     spec: RunSpec
