@@ -241,7 +241,6 @@ class Nodes:
         except asyncio.TimeoutError:
             if await self._is_reachable(link.node):
                 logger.warning("the agent on node %s doesn't answer; starting another", short_id(link.node))
-                ray.kill(link.actor)
                 self._lose(link, AGENT_LOST)
 
     async def _is_reachable(self, node: str) -> bool:
@@ -259,6 +258,7 @@ class Nodes:
     def _lose(self, link: NodeLink, ending: Ending) -> None:
         if self._is_open(link):
             del self._links[link.node]
+            ray.kill(link.actor)  # it may still run, and with it its workers
             if link.output is not None:
                 link.output.cancel()
             self._lost(link.node, ending)

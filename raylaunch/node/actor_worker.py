@@ -19,7 +19,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from raylaunch.coordinator.commands import Assignment, Process, StartWorker
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.forkserver_client import WorkerGoneError
-from raylaunch.node.helper_process import log_path
+from raylaunch.node.helper_process import log_path, printed
 from raylaunch.node.processes import Watch
 from raylaunch.node.ray_errors import ending_from, is_loss
 from raylaunch.node.worker import NodeWorker
@@ -38,14 +38,19 @@ class ActorWorker(NodeWorker):
         self._command = command
         self._group = group
         self._actor: Any = None
-        self._ended: asyncio.Future[tuple[Ending, bytes | None]] | None = None
 
     async def start(self) -> Process | Ending:
         """See `NodeWorker`."""
         self._actor = await self._in_thread(self._create)  # Ray 2.60 blocks on the GCS for a named actor
         if self._closed:
             self.close()
-        self._process, devices = await self._actor.identify.remote()
+        try:
+            self._process, devices = await self._actor.identify.remote()
+        except ray.exceptions.RayActorError as error:
+            if ending_from(error).kind is not EndKind.KILLED:
+                raise
+            output = printed(self._directory, self._log) or str(error)
+            return Ending(EndKind.KILLED, message="its actor ended while it started", traceback=output)
         if self._config.spec.bounds.unit > 1 and self._config.spec.gpus_per_worker >= 1:
             self.own_devices = devices
         return self._process
@@ -68,12 +73,6 @@ class ActorWorker(NodeWorker):
         failed: Ending | None = await joined
         return failed
 
-    async def run(self) -> Ending:
-        """See `NodeWorker`."""
-        assert self._ended is not None, "it has joined"
-        ending, self.exception = await self._ended
-        return ending
-
     async def result(self) -> Any:
         """See `NodeWorker`."""
         problem, value = self._actor.collect.options(num_returns=2).remote()
@@ -87,9 +86,17 @@ class ActorWorker(NodeWorker):
         return value
 
     def close(self) -> None:
-        """See `NodeWorker`. An actor that is still starting has no known pid, so Ray has to kill it."""
+        """See `NodeWorker`. Ray kills an actor that isn't a rank yet, because the agent may not watch its process."""
         super().close()
-        if self._actor is not None and not self._process.pid:
+        if self._ended is None:
+            self.kill_actor()
+
+    def kill_actor(self) -> None:
+        """Have Ray kill the actor. Ray 2.60 frees its resources after 5 s, even if its process doesn't end.
+
+        Ray also kills its children, including those that would free shared memory, so ranks get a signal first.
+        """
+        if self._actor is not None:
             ray.kill(self._actor)
 
     def _create(self) -> Any:

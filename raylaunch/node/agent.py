@@ -16,6 +16,7 @@ import shutil
 import socket
 import threading
 import time
+import traceback
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -63,6 +64,8 @@ from raylaunch.protocol.worker_calls import own_process
 
 #: Warn the user after a rank has waited this many seconds for its slot's previous process to exit.
 NOTICE_SECONDS = 5.0
+#: An actor that outlives SIGKILL by this many seconds is given up, so that its successor gets its resources.
+GIVE_UP_SECONDS = 5.0
 
 
 class NodeAgent:
@@ -177,7 +180,11 @@ class NodeAgent:
     def _execute(self, batch: CommandBatch, run: RunConfig | None) -> None:
         self._run = run or self._run
         for command in batch.commands:
-            self._handlers[type(command)](command, batch)
+            try:
+                self._handlers[type(command)](command, batch)
+            except Exception:  # the batch counts as applied, and a later command may have to kill ranks
+                failed = f"the agent on {socket.gethostname()} can't carry out {type(command).__name__}"
+                self._emit(UserMessage(f"{failed}:\n{traceback.format_exc()}"))
 
     def _start(self, command: do.StartWorker, batch: CommandBatch) -> None:
         worker: NodeWorker
@@ -321,13 +328,21 @@ class NodeAgent:
                 self._workers[number].stop(command.seconds)
 
     def _kill(self, command: do.KillWorkers, _: CommandBatch) -> None:
+        self._background.start(self._end_processes(command))
         for number in command.workers:
             if number in self._workers and number not in self._deaths:  # its process may not have started yet
                 self._workers[number].close()
             elif number in self._workers and not self._config.calls_function:
                 # Terminate the command now, without waiting for its store process to exit.
                 self._workers[number].stop(self._config.spec.timeouts.stop)
-        self._background.start(self._deaths.kill(command.workers, ask=command.collect_errors))
+
+    async def _end_processes(self, command: do.KillWorkers) -> None:
+        """Kill the workers' processes. Ray keeps the resources of an actor that is stuck in the kernel (state D)."""
+        await self._deaths.kill(command.workers, ask=command.collect_errors)
+        await asyncio.sleep(GIVE_UP_SECONDS)
+        for number in command.workers:
+            if isinstance(worker := self._workers.get(number), ActorWorker):
+                worker.kill_actor()
 
     # -- events ------------------------------------------------------------------------------------------------------
 

@@ -92,11 +92,8 @@ class Deaths:
         return None if process is None else exit_record_path(self._directory, process)
 
     def watch(self, worker: int, process: Process) -> None:
-        """Watch a worker's process. Does nothing if the agent is out of file descriptors."""
-        try:
-            watch = Watch(process)
-        except OSError:
-            return
+        """Watch a worker's process. Raises OSError if the agent is out of file descriptors."""
+        watch = Watch(process)
         self._watches[worker], self._processes[worker] = watch, process
         self._unreported.add(worker)
         if watch.fileno() < 0:

@@ -49,7 +49,6 @@ class FunctionWorker(ForkWorker):
         super().__init__(worker, config)
         self._forkserver = forkserver
         self._file = file
-        self._ended: asyncio.Future[tuple[Ending, bytes | None]] | None = None
 
     async def start(self) -> Process | Ending:
         """See `NodeWorker`. If the fork dies at once, a preloaded module may not support forks."""
@@ -84,12 +83,6 @@ class FunctionWorker(ForkWorker):
         self._ended = self._client.call("run")
         failed: Ending | None = await joined
         return failed
-
-    async def run(self) -> Ending:
-        """See `NodeWorker`."""
-        assert self._ended is not None, "it has joined"
-        ending, self.exception = await self._ended
-        return ending
 
     async def result(self) -> Any:
         """See `NodeWorker`."""

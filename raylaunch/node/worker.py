@@ -37,6 +37,8 @@ class NodeWorker(abc.ABC):
         self.exception: bytes | None = None
         #: The GPUs that Ray has chosen for it among those of its bundle. Empty: the coordinator chooses.
         self.own_devices: tuple[str, ...] = ()
+        #: The reply to a function's `run` call, which `join` sends: how the rank ended, and its pickled exception.
+        self._ended: asyncio.Future[tuple[Ending, bytes | None]] | None = None
         self._closed = False
         self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
 
@@ -56,9 +58,11 @@ class NodeWorker(abc.ABC):
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """Turn it into a rank that has joined its process group. Returns why that failed, or None."""
 
-    @abc.abstractmethod
     async def run(self) -> Ending:
         """Wait until the rank's function or command has ended. Returns how it ended."""
+        assert self._ended is not None, "it has joined"
+        ending, self.exception = await self._ended
+        return ending
 
     def rank_pid(self) -> int:
         """Return the pid of the rank's process, or 0 if it hasn't started."""

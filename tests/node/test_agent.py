@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raylaunch.coordinator.commands import Assignment, Process, Promote
+from raylaunch.coordinator.commands import Assignment, KillWorkers, Process, Promote, StopWorkers
 from raylaunch.errors import EndKind
 from raylaunch.node import agent as module
 from raylaunch.node import deaths
@@ -18,6 +18,7 @@ from raylaunch.node.background import Background
 from raylaunch.node.forkserver_client import WorkerGoneError
 from raylaunch.node.processes import end_process
 from raylaunch.protocol.linux import start_time
+from raylaunch.protocol.messages import CommandBatch
 
 
 class NoDeaths(dict):
@@ -53,6 +54,17 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
     asyncio.run(story())
     assert not caplog.records
     assert not agent.emitted
+
+
+def test_a_failed_command_does_not_skip_the_others(agent):
+    def stop(*_):
+        raise OSError("Too many open files")
+
+    killed, kill = [], KillWorkers((1,), False)
+    agent._run, agent._handlers = None, {StopWorkers: stop, KillWorkers: lambda command, _: killed.append(command)}
+    agent._execute(CommandBatch(1, (StopWorkers((1,), 10.0), kill), {}), None)
+    assert killed == [kill]
+    assert "Too many open files" in agent.emitted[0].text
 
 
 def test_a_hung_earlier_process_is_named(agent, monkeypatch):

@@ -84,7 +84,8 @@ def test_an_impossible_runtime_env_ends_the_run(one_node, start, tmp_path, worki
     assert told in str(error)
 
 
-def test_a_leaving_fork_does_not_end_its_rank(one_node, tmp_path):
+@pytest.mark.parametrize("isolation", ["actor", "process"])
+def test_a_leaving_fork_does_not_end_its_rank(one_node, tmp_path, isolation):
     def forks():
         if not os.fork():
             raise ValueError("the fork's own")
@@ -99,7 +100,7 @@ def test_a_leaving_fork_does_not_end_its_rank(one_node, tmp_path):
         del os.environ["CUDA_VISIBLE_DEVICES"]
         return raylaunch.get_context().world_size
 
-    with raylaunch.Launcher(num_workers=2, log_dir=str(tmp_path)) as launcher:
+    with raylaunch.Launcher(num_workers=2, isolation=isolation, log_dir=str(tmp_path)) as launcher:
         for train_fn, told in ((forks, "exited with code 5"), (closes_stderr, "raised ValueError: mine")):
             with pytest.raises(raylaunch.RunFailedError) as failed:
                 launcher.run(train_fn, max_restarts=0)
@@ -135,6 +136,7 @@ def test_stopped_helpers_are_replaced_after_a_lease(one_node, start, gate, whom)
     assert cause[whom] in recovery.cause
 
 
+@pytest.mark.parametrize("isolation", ["actor", "process"])
 @pytest.mark.parametrize(
     ("more", "seen"),
     [
@@ -142,9 +144,10 @@ def test_stopped_helpers_are_replaced_after_a_lease(one_node, start, gate, whom)
         ({"virtual_local_rank": True}, [("cuda:0", "0"), ("cuda:0", "1")]),
     ],
 )
-def test_functions_in_processes_see_their_gpus(gpu_node, tmp_path, more, seen):
+def test_functions_see_their_gpus(gpu_node, tmp_path, isolation, more, seen):
     def devices():
         return raylaunch.get_context().device, os.environ["CUDA_VISIBLE_DEVICES"]
 
-    result = raylaunch.run(devices, num_workers=2, use_gpu=True, backend="gloo", log_dir=tmp_path, **more)
+    options = {"use_gpu": True, "backend": "gloo", "isolation": isolation, **more}
+    result = raylaunch.run(devices, num_workers=2, log_dir=tmp_path, **options)
     assert list(result) == seen

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import subprocess
 import sys
 import time
 import zipfile
+from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
 import ray
 import torch.distributed as dist
-from harness import eventually, nothing_is_left
+from harness import eventually, nothing_is_left, runs
 
 import raylaunch
+from raylaunch.driver.nodes import Nodes
 from raylaunch.protocol.paths import log_root
 
 
@@ -145,6 +149,96 @@ def test_ray_kill_is_a_failure_like_any_other(one_node, start):
     result = start(train, num_workers=2).result()
     assert result.restarts == 1
     assert result.recoveries[0].cause.startswith("rank 1")
+
+
+@pytest.mark.matrix
+def test_a_ranks_shared_memory_is_freed(one_node, start):
+    """The resource tracker frees it after the rank's end. The other child is only known by its process group."""
+
+    def train():
+        return SharedMemory(create=True, size=4096).name, subprocess.Popen(["/bin/sleep", "1000"], env={}).pid
+
+    ((name, child),) = start(train).result()
+    segment = Path("/dev/shm", name)
+    try:
+        eventually(lambda: not segment.exists(), "the segment is unlinked", 20)
+    finally:
+        segment.unlink(missing_ok=True)
+    eventually(lambda: not runs(child), "the child has ended")
+
+
+@pytest.mark.slow
+def test_a_rank_that_outlives_sigkill_is_replaced(one_node, start):
+    """Its actor has all resources of the bundle. A tracer holds it in its exit, as a driver in the kernel might."""
+    ptrace_seize, ptrace_o_traceexit = 0x4206, 0x40
+
+    def train():
+        if raylaunch.get_context().generation == 1:
+            signal.pause()
+
+    run = start(train, num_workers=2)
+    stuck = run.running(1).members[0].process.pid
+    program = f"""
+import ctypes, sys
+print(ctypes.CDLL(None).ptrace({ptrace_seize}, {stuck}, 0, {ptrace_o_traceexit}), flush=True)
+sys.stdin.read()
+"""
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tracer:
+        is_traced = tracer.stdout.readline() == b"0\n"
+        one_node.kill_worker(run, 1)
+        run.wait_for_event("WorkerReturned")
+        if not is_traced:
+            pytest.skip("ptrace is not permitted")
+        assert runs(stuck)
+    assert run.result().restarts == 1
+
+
+#: A worker_process_setup_hook for agents or worker actors, in which raylaunch's own code fails.
+FAULTS = {
+    "its actor ended while it started": """
+from raylaunch.rank import worker_actor
+worker_actor._unbuffer_output = lambda: os._exit(1)
+""",
+    "Too many open files": """
+from raylaunch.node import deaths
+def watch(process):
+    raise OSError(24, os.strerror(24))
+deaths.Watch = watch
+""",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reason", FAULTS)
+def test_an_actor_that_cannot_start_is_explained(one_node, start, tmp_path, reason):
+    """A failed start frees the bundle for the next attempt."""
+    (tmp_path / "fault.py").write_text(f"import os\n{FAULTS[reason]}\ndef hook(): pass")
+    runtime_env = {"env_vars": {"PYTHONPATH": str(tmp_path)}, "worker_process_setup_hook": "fault.hook"}
+    assert reason in start(os.getpid, runtime_env=runtime_env).error().message
+
+
+@pytest.mark.slow
+def test_an_agent_that_cannot_report_is_killed(one_node):
+    @ray.remote(num_cpus=0)
+    class Agent:
+        async def next_report(self, *_):
+            raise MemoryError
+
+        async def pid(self):
+            return os.getpid()
+
+    agent = Agent.remote()
+    pid = ray.get(agent.pid.remote())
+
+    async def story() -> None:
+        lost = asyncio.Event()
+        nodes = Nodes(SimpleNamespace(), print, lambda *_: lost.set(), None)
+        nodes._start_agent = lambda *_: agent
+        nodes.send("node", (), {}, None)
+        await lost.wait()
+
+    asyncio.run(story())
+    eventually(lambda: not runs(pid), "the agent has ended", 20)
 
 
 @pytest.mark.slow
