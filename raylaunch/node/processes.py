@@ -229,7 +229,7 @@ def _sessions_of(directory: str, worker: Process) -> list[Process]:
 
 
 def _in_session(pid: int, sessions: Mapping[Process, Process]) -> Process | None:
-    """Return the worker whose rank leads the session or process group of `pid`, or None."""
+    """Return the worker whose rank has the session or process group of `pid`, or None."""
     fields = stat_fields(pid)
     for leader, worker in sessions.items() if fields and fields[STATE] not in (b"Z", b"X") else ():
         # As long as either has processes, Linux gives its leader's pid to no new process.

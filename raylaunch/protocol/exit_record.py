@@ -41,16 +41,16 @@ def token_of(token: str, worker: Process) -> str:
     return f"{token}-{worker.pid}-{worker.started}"
 
 
-def record_session(exit_record: str) -> None:
-    """Record in a worker's exit record that this process leads the session of the worker's rank."""
+def record_session(exit_record: str | Path, leader: Process) -> None:
+    """Record in a worker's exit record which process leads the session, or the process group, of its rank."""
     with contextlib.suppress(OSError):  # the worker has ended, and this process is about to
         opened = os.open(exit_record, os.O_WRONLY | os.O_APPEND)
-        os.write(opened, _session_line())
+        os.write(opened, _session_line(leader))
         os.close(opened)
 
 
-def _session_line() -> bytes:
-    return f"raylaunch: session {os.getpid()} {start_time(os.getpid())}\n".encode()
+def _session_line(leader: Process) -> bytes:
+    return f"raylaunch: session {leader.pid} {leader.started}\n".encode()
 
 
 class ExitRecord:
@@ -64,11 +64,12 @@ class ExitRecord:
     def __init__(self, directory: str) -> None:
         self._pid = os.getpid()
         self._os_exit = os._exit
-        self.path = exit_record_path(directory, Process(self._pid, start_time(self._pid) or 0))
+        own = Process(self._pid, start_time(self._pid) or 0)
+        self.path = exit_record_path(directory, own)
         # Kept open, because opening it at the end could fail: in a signal handler, or with no file descriptors left.
         self._file = self.path.open("ab", buffering=0)
         with contextlib.suppress(OSError):  # a full disk
-            self._file.write(_session_line())
+            self._file.write(_session_line(own))
         # Only the current thread, as in Ray: the frames of other threads would be read without the GIL.
         faulthandler.enable(self._file, all_threads=False)
         os.register_at_fork(after_in_child=self._in_child)

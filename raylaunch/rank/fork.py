@@ -54,7 +54,7 @@ def become(connection: socket.socket, preloaded_env: dict[str, str]) -> None:
     if not serves:
         connection.close()
     if request.exit_record:
-        record_session(request.exit_record)
+        record_session(request.exit_record, own_process())
     if request.cpus:
         os.sched_setaffinity(0, request.cpus)  # before there are threads, which inherit it
     _redirect(request)

@@ -21,6 +21,8 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending
 from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.env import set_by_ray
+from raylaunch.protocol.exit_record import record_session
+from raylaunch.protocol.linux import start_time
 from raylaunch.protocol.pickled_call import PickledCall, PickledValue
 from raylaunch.protocol.worker_calls import RankSettings, own_process
 from raylaunch.rank.function_rank import FunctionRank
@@ -41,9 +43,10 @@ class WorkerActor(FunctionRank):
         # Ray 2.60 blocks SIGINT, and its handler of SIGTERM aborts the process after 3 s, perhaps during a checkpoint.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        os.setpgid(0, 0)  # as Ray 2.60 does, but not 2.55: signals for the driver's process group must not arrive here
+        leader = _enter_new_process_group()
         atexit.unregister(ray.shutdown)  # `finish` runs the exit handlers, and still needs Ray to return
         super().__init__(number, config, ray.cloudpickle)
+        record_session(self._exit_record.path, leader)
 
     def identify(self) -> tuple[Process, tuple[str, ...]]:
         """Return this process, and the GPUs that Ray has assigned to it."""
@@ -67,6 +70,22 @@ class WorkerActor(FunctionRank):
                 os.write(
                     log, os.fsencode(f"{ray_private.UNFORWARDED}raylaunch writes this worker's output to {path}\n")
                 )
+
+
+def _enter_new_process_group() -> Process:
+    """Move this process into a new process group whose id isn't its pid. Returns the group's leader, which has ended.
+
+    Ray 2.55 starts a worker in the raylet's group, which may be the driver's, and get its Ctrl-C. Ray 2.60 starts it
+    as a group leader, and kills that group with it. That includes multiprocessing's resource tracker, which must
+    outlive the rank to free its shared memory. The agent kills the new group instead, and spares the tracker.
+    """
+    pid = os.posix_spawn(sys.executable, [sys.executable, "-Sc", "import time; time.sleep(5)"], {}, setpgroup=0)
+    leader = Process(pid, start_time(pid) or 0)
+    os.setpgid(0, pid)
+    os.kill(pid, signal.SIGKILL)
+    with contextlib.suppress(ChildProcessError):  # Ray's subreaper option makes workers ignore SIGCHLD
+        os.waitpid(pid, 0)
+    return leader
 
 
 def _unbuffer_output() -> None:
