@@ -57,7 +57,7 @@ def set_clocks_in_worker() -> None:
     from raylaunch.rank import function_rank, process_group
 
     clock(env, "rank_env", before="message arrived")
-    clock(function_rank, "read_function", after="function unpacked")
+    clock(function_rank, "load", after="function unpacked")
     clock(process_group, "join", after="process group formed")
 
 

@@ -75,9 +75,9 @@ class WorkerActor(FunctionRank):
 def _enter_new_process_group() -> Process:
     """Move this process into a new process group whose id isn't its pid. Returns the group's leader, which has ended.
 
-    Ray 2.55 starts a worker in the raylet's group, which may be the driver's, and get its Ctrl-C. Ray 2.60 starts it
-    as a group leader, and kills that group with it. That includes multiprocessing's resource tracker, which must
-    outlive the rank to free its shared memory. The agent kills the new group instead, and spares the tracker.
+    Ray 2.55 starts a worker in the raylet's group, which may get the driver's Ctrl-C. Ray 2.60 starts it as a group
+    leader, and sends SIGKILL to that group 0.2 s after giving the worker up. That may be too soon for multiprocessing's
+    resource tracker, which frees the rank's shared memory. The agent ends the new group, and spares the tracker.
     """
     pid = os.posix_spawn(sys.executable, [sys.executable, "-Sc", "import time; time.sleep(5)"], {}, setpgroup=0)
     leader = Process(pid, start_time(pid) or 0)

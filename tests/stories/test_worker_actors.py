@@ -152,10 +152,12 @@ def test_ray_kill_is_a_failure_like_any_other(one_node, start):
 
 
 @pytest.mark.matrix
-def test_a_ranks_shared_memory_is_freed(one_node, start):
-    """The resource tracker frees it after the rank's end. The other child is only known by its process group."""
+def test_a_ranks_shared_memory_is_freed(one_node, start, tmp_path):
+    """Also if the resource tracker is slow, as on a busy node. The other child is only known by its process group."""
+    (tmp_path / "sitecustomize.py").write_text("import time; time.sleep(3)")
 
     def train():
+        os.environ["PYTHONPATH"] = str(tmp_path)
         return SharedMemory(create=True, size=4096).name, subprocess.Popen(["/bin/sleep", "1000"], env={}).pid
 
     ((name, child),) = start(train).result()
