@@ -195,16 +195,13 @@ sys.stdin.read()
     assert run.result().restarts == 1
 
 
-#: A worker_process_setup_hook for agents or worker actors, in which raylaunch's own code fails.
+#: By the reason that the error must give: a sitecustomize.py that breaks the actor's constructor, or the agent's pidfd.
 FAULTS = {
-    "its actor ended while it started": """
-from raylaunch.rank import worker_actor
-worker_actor._unbuffer_output = lambda: os._exit(1)
-""",
+    "its actor ended while it started": "import os; os.setpgid = lambda *_: os._exit(1)",
     "Too many open files": """
 from raylaunch.node import deaths
 def watch(process):
-    raise OSError(24, os.strerror(24))
+    raise OSError(24, "Too many open files")
 deaths.Watch = watch
 """,
 }
@@ -214,8 +211,8 @@ deaths.Watch = watch
 @pytest.mark.parametrize("reason", FAULTS)
 def test_an_actor_that_cannot_start_is_explained(one_node, start, tmp_path, reason):
     """A failed start frees the bundle for the next attempt."""
-    (tmp_path / "fault.py").write_text(f"import os\n{FAULTS[reason]}\ndef hook(): pass")
-    runtime_env = {"env_vars": {"PYTHONPATH": str(tmp_path)}, "worker_process_setup_hook": "fault.hook"}
+    (tmp_path / "sitecustomize.py").write_text(FAULTS[reason])
+    runtime_env = {"env_vars": {"PYTHONPATH": str(tmp_path)}}
     assert reason in start(os.getpid, runtime_env=runtime_env).error().message
 
 
