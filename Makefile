@@ -10,8 +10,10 @@ READY := $(VENV)/.ready
 BENCH_READY := $(VENV)/.ready-bench
 PROOFS_READY := $(VENV)/.ready-proofs
 DOCS_READY := $(VENV)/.ready-docs
+CUDA_VENV := .venv-cuda
+CUDA_READY := $(CUDA_VENV)/.ready
 
-.PHONY: help demo examples test test-slow test-all test-hosts core soak proofs matrix bench bench-quick gpu-check lint types docs diagram recording clean
+.PHONY: help demo examples test test-slow test-all test-hosts test-cuda core soak proofs matrix bench bench-quick gpu-check lint types docs diagram recording clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 12
@@ -37,6 +39,13 @@ $(DOCS_READY): $(READY)
 	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[docs]"
 	@touch $@
 
+# torch's CUDA build, about 6 GB, in an environment of its own. The extra pins its release, instead of constraints.txt.
+$(CUDA_READY): pyproject.toml constraints.txt
+	$(PYTHON) -m venv $(CUDA_VENV)
+	grep -v '^torch==' constraints.txt > $(CUDA_VENV)/constraints.txt
+	$(CUDA_VENV)/bin/pip install -q --disable-pip-version-check -c $(CUDA_VENV)/constraints.txt -e ".[test,test-cuda]"
+	@touch $@
+
 demo: $(READY)  ## training on two local nodes; a worker and a node are killed, and a node is added
 	$(BIN)/python examples/demo.py
 
@@ -60,11 +69,14 @@ test: $(READY)  ## all tests except the slow ones: about 10 minutes on 2 cores
 test-slow: $(READY)  ## only the slow tests
 	$(BIN)/pytest -m slow
 
-test-all: $(READY)  ## all tests except the proofs and those on several hosts
+test-all: $(READY)  ## all tests except the proofs, and those on several hosts or on simulated GPUs
 	$(BIN)/pytest
 
 test-hosts: $(READY)  ## tests on several hosts, simulated by network namespaces: needs root, under 6 minutes
 	$(BIN)/pytest -m hosts
+
+test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and 6 GB of disk, under 15 minutes
+	$(CUDA_VENV)/bin/pytest tests/cuda
 
 core: $(READY)  ## only the coordinator's tests: without Ray and torch, in seconds
 	$(BIN)/pytest tests/coordinator -m "not slow"
@@ -106,6 +118,6 @@ diagram: $(READY)  ## redraw the diagram in docs/state-machine.md
 recording: $(READY)  ## kill a rank, and redraw the terminal in the README
 	$(BIN)/python docs/record.py
 
-clean:  ## remove the virtual environment, caches and build outputs
-	rm -rf $(VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache build dist
+clean:  ## remove the virtual environments, caches and build outputs
+	rm -rf $(VENV) $(CUDA_VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache build dist
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -224,9 +224,10 @@ class LocalCluster:
         cpus, gpus = self.cpus if cpus is None else cpus, self.gpus if gpus is None else gpus
         _check_count("cpus", cpus, 0)
         _check_count("gpus", gpus, 0)
-        fake = {"env_vars": {FAKE_GPUS: "1"}} if gpus > len(glob.glob("/dev/nvidia[0-9]*")) else {}
+        if gpus > len(glob.glob("/dev/nvidia[0-9]*")):
+            options["env_vars"] = {FAKE_GPUS: "1", **options.get("env_vars", {})}
         with ray_private.no_address_file(), sigterm_untouched(), environment({MARK: self._mark, RAY_ADDRESS: None}):
-            node = self._cluster.add_node(num_cpus=cpus, num_gpus=gpus, **fake, **options)
+            node = self._cluster.add_node(num_cpus=cpus, num_gpus=gpus, **options)
         self.nodes.append(node)
         self._changed = True
         return node

@@ -1,0 +1,84 @@
+"""The fixtures of the tests on simulated GPUs. `make test-cuda` runs them, with torch's CUDA build.
+
+All tests share one cluster. Its first node is the driver's, and has no GPU. Kernels and collectives compute nothing, so
+only values that are copied to a GPU are defined: `torch.tensor([1.5], device="cuda")`, but not `torch.ones`.
+"""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from command_lines import PRELUDE, CommandLine
+from harness import Run, eventually, nothing_is_left
+from simulated_gpus import add_gpu_node, build, missing_tool
+
+from raylaunch.testing import LocalCluster
+
+#: The nodes with GPUs, by name, and the machine's indices of their GPUs.
+NODES = {"four": (0, 1, 2, 3), "three": (4, 5, 6), "two": (8, 9)}
+
+
+@pytest.fixture(scope="session")
+def cluster():
+    """The cluster. Tests use it through `nodes`, `start` and `script`."""
+    with LocalCluster(nodes=1, cpus=0, fast_health_checks=False) as cluster:  # spinning ranks delay health checks
+        yield cluster
+
+
+@pytest.fixture(scope="session")
+def _gpu_nodes(cluster, tmp_path_factory):
+    if problem := missing_tool():
+        pytest.exit(problem, returncode=1)
+    libraries = tmp_path_factory.mktemp("gpus")
+    build(libraries)
+    return {name: add_gpu_node(cluster, libraries, name, gpus) for name, gpus in NODES.items()}
+
+
+@pytest.fixture
+def nodes(_gpu_nodes):
+    """The `GpuNode`s by name. Afterwards they are repaired."""
+    yield _gpu_nodes
+    for node in _gpu_nodes.values():
+        node.repair()
+
+
+@pytest.fixture
+def start(cluster, nodes, tmp_path):
+    """Start `raylaunch.run` in the background, on the nodes named in `on`: with GPUs, without spares and restarts."""
+    runs = []
+
+    def start(train_fn, *, on=("four",), **options):
+        defaults = {"use_gpu": True, "spares": 0, "max_restarts": 0, "log_dir": tmp_path / "runs"}
+        runs.append(Run(cluster, train_fn, {**defaults, "label_selector": _selector(on), **options}))
+        return runs[-1]
+
+    yield start
+    if not all(run.done() for run in runs):  # the test has failed, and its ranks may spin forever
+        cluster.disconnect()
+        cluster.connect()
+    eventually(lambda: all(run.done() for run in runs), "the runs are over")
+    nothing_is_left(tmp_path / "runs")
+
+
+@pytest.fixture
+def script(cluster, nodes, tmp_path):
+    """Start `raylaunch run OPTIONS train.py` on the nodes named in `on`. The script begins with `PRELUDE`."""
+    lines = []
+
+    def start(options, text, *, on=("four",)):
+        (tmp_path / "train.py").write_text(PRELUDE + text)
+        line = ["--use-gpu", "--spares=0", f"--log-dir={tmp_path / 'runs'}", *options.split()]
+        lines.append(
+            CommandLine(cluster, tmp_path, [*line, f"--label-selector={json.dumps(_selector(on))}", "train.py"])
+        )
+        return lines[-1]
+
+    yield start
+    for line in lines:
+        line.end()
+    nothing_is_left(tmp_path / "runs")
+
+
+def _selector(names):
+    return {"name": f"in({','.join(names)})"}

@@ -1,0 +1,51 @@
+// Simulated GPUs for torch's real CUDA build. ../simulated_gpus.py compiles three libraries:
+//
+//   libnvidia-ml.so.1   nvml.c              NVML, with which torch and Ray count GPUs
+//   libcuda.so.1        driver.c            the driver: CUDA_VISIBLE_DEVICES, contexts, forks
+//   libpreload.so       runtime.c, nccl.c   replaces the calls of libcudart and libnccl by LD_PRELOAD
+//
+// The real libcudart can't run on driver.c, because it needs undocumented tables (cuGetExportTable).
+//
+// A call that isn't replaced goes to the real library, and usually fails or crashes. To support another operation of
+// torch, add the calls that it makes: `nm -D -u` on libc10_cuda.so and libtorch_cuda.so lists the candidates.
+#pragma once
+
+#include <stdbool.h>
+#include <stdio.h>
+#include <stdlib.h>
+
+// The GPUs of the simulated machine. Each Ray node gets some of them by its CUDA_VISIBLE_DEVICES.
+#define GPU_COUNT 10
+#define GPU_NAME "NVIDIA H100 80GB HBM3"
+#define CUDA_DRIVER_VERSION 13000
+#define UUID_SIZE 41
+
+// Writes a GPU's UUID. As on a real machine, the UUIDs don't sort in the order of the GPUs.
+static inline void format_uuid(int gpu, char uuid[UUID_SIZE]) {
+    snprintf(uuid, UUID_SIZE, "GPU-%08x-0000-0000-0000-%012x", 0xaaaa00ffu - gpu, (unsigned)gpu);
+}
+
+// Returns the error code that a test has injected for this call on this node, or 0.
+static inline int injected_error(const char *call) {
+    char path[4096];
+    int code = 0;
+    snprintf(path, sizeof path, "%s/%s", getenv("SIMULATED_GPU_FAULTS"), call);
+    FILE *file = fopen(path, "re");
+    if (file == NULL) return 0;
+    if (fscanf(file, "%d", &code) != 1) code = 0;
+    fclose(file);
+    return code;
+}
+
+// driver.c: the machine's index of a device, whose number is an index into CUDA_VISIBLE_DEVICES.
+int physical_gpu(int device);
+
+// A position in the work that a process has enqueued. All streams are one, and only collectives take time.
+typedef struct {
+    struct ncclComm *comm;  // NULL: before the first collective
+    long collectives;       // how many have been enqueued on `comm`
+} Position;
+
+// nccl.c: the position after everything that this process has enqueued, and whether the GPU has reached a position.
+Position current_position(void);
+bool is_reached(Position position);
