@@ -98,8 +98,7 @@ class NodeAgent:
         )
         self._relay = HeartbeatRelay(actor, config.coordinator_node, timeouts.unreachable, self._deaths.end_all)
         self._devices = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))
-        #: For the node's GPU masks. In os.environ, Ray 2.55 empties the mask of an actor without GPUs.
-        self._initial_env = psutil.Process().environ()
+        self._initial_env = _initial_env()
         self._earlier: asyncio.Task[None] | None = None
         self._workers: dict[int, NodeWorker] = {}
         #: The generation and the pickled exception of each worker whose rank has failed.
@@ -408,6 +407,14 @@ def _for_this_node(config: WorkerConfig, node: str, token: str) -> WorkerConfig:
         host=ray.util.get_node_ip_address(),
         raylet=do.Process(os.getppid(), start_time(os.getppid()) or 0),
     )
+
+
+def _initial_env() -> dict[str, str]:
+    """Return the environment with the node's GPU masks. Ray 2.55 empties them in an actor that has no GPUs."""
+    try:
+        return dict(psutil.Process().environ())
+    except psutil.AccessDenied:  # the process isn't dumpable, as when its Python has file capabilities
+        return dict(os.environ)
 
 
 def _start_forkserver(config: WorkerConfig) -> ForkserverSupervisor:
