@@ -56,7 +56,7 @@ class EndKind(str, enum.Enum):
     LEFT = "left"  # train_fn destroyed the process group and continued
     NODE_LOST = "node_lost"  # its whole node was lost
     UNRESPONSIVE = "unresponsive"  # its process runs, but sent no heartbeat for `timeouts.unresponsive`
-    HUNG = "hung"  # alive, but neither this rank nor any other has made progress for `timeouts.hang`
+    HUNG = "hung"  # alive, but neither this rank nor any other has made progress: see docs/hangs.md
     TIMED_OUT = "timed_out"  # a phase took longer than its timeout
     CANNOT_WORK = "cannot_work"  # a restart can't help: wrong versions, a function that doesn't load
 

@@ -85,8 +85,8 @@ class Timeouts:
     unreachable: float = 9.0
     #: A worker that sends no heartbeat for this long has failed.
     unresponsive: float = 300.0
-    #: A generation in which no rank makes progress for this long has failed. "auto": 60, or five times the longest
-    #: pause between two steps. None: never.
+    #: A generation in which all ranks are idle for this long has failed. "auto": it is reported after 60, or five times
+    #: the longest pause between two steps, and ended only with proof or after torch's timeout. None: no detection.
     hang: float | str | None = "auto"
     #: The minimum age of a generation before it is restarted to grow.
     min_generation_age: float = 10.0

@@ -51,8 +51,8 @@ def trace_here(worker: Process, seconds: float) -> tuple[bytes, str]:
     rank = ranks_here({0: worker}).get(0)
     if rank is None:
         return b"", "its process has ended"
-    pid, stacks = rank
-    steps = control_page_path(stacks)
+    pid, exit_record = rank
+    steps = control_page_path(exit_record)
     path = trace_path(steps)
     error = path.with_suffix(".error")
     for old in (path, error):  # left by a request that timed out

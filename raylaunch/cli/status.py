@@ -88,7 +88,7 @@ def _state(status: RunStatus, now: float) -> str:
         return f"its driver has died; its last report was {duration(now - status.written)} ago"
     if status.state in ENDED:
         return f"{status.state.value} after {duration(status.costs.seconds)}, {duration(now - status.written)} ago"
-    return f"{status.state.value}, begun {duration(now - status.started)} ago"
+    return f"{status.state.value}{', but may hang' if status.hang else ''}, begun {duration(now - status.started)} ago"
 
 
 def _step(status: RunStatus) -> str:
@@ -119,6 +119,8 @@ def last_event(status: RunStatus, now: float) -> str:
         return NO_RUN
     if status.state is Activity.DIED:
         return f"the driver has died; its last report was {duration(now - status.written)} ago"
+    if status.hang:
+        return f"may hang: {status.hang}"
     if status.cause and (not status.messages or status.messages[-1].time <= status.formed):
         return f"re-formed {duration(now - status.formed)} ago: {status.cause}"
     if not status.messages:

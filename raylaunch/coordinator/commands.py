@@ -168,7 +168,8 @@ class StopWorkers(Command):
 class KillWorkers(Command):
     """Kill workers asynchronously. Response: one `WorkerLost` for each, once it has exited.
 
-    With `collect_errors`, each worker first gets a grace period to report its own error, which may be the root cause.
+    With `collect_errors`, each worker first gets a grace period to report its own error, which may be the root cause,
+    and each rank that is in no collective is reported by `RankAbsent`.
     """
 
     workers: tuple[int, ...]
@@ -177,7 +178,7 @@ class KillWorkers(Command):
 
 @dataclass(frozen=True)
 class KeepStacks(Command):
-    """Write the stacks of a generation's ranks to its log folder, before its workers are killed."""
+    """Write the stacks of a generation's ranks to its log folder. Precedes any command that kills them."""
 
     generation: int
     text: str

@@ -239,20 +239,31 @@ class HeartbeatMissed(Event):
     silent: float
 
 
+@dataclass(frozen=True)
+class Collective:
+    """A collective that a rank has enqueued, and that isn't complete."""
+
+    #: The same on all ranks of the process group.
+    group: str
+    #: Its sequence number in that group. None for send and recv, in which not all ranks take part.
+    sequence: int | None
+    operation: str
+
+
 @dataclass
 class RankIdle(Event):
-    """A rank has shown no activity for `seconds`: no step, no CPU time, no I/O, and an unchanged stack.
+    """A rank has shown no activity for `seconds`: no step, no collective, no I/O, and an unchanged stack.
 
-    A `busy` rank has used CPU time, but has stayed in one C function.
+    It has used no CPU time either, unless it has an incomplete collective. Reported repeatedly.
     """
 
     worker: int
     generation: int
     seconds: float
-    #: Its current function and line, such as `load (data.py:12)`.
+    #: Its current function or collective, and its line, such as `load (data.py:12)`.
     place: str
-    #: Whether it is blocked in a collective.
-    waits: bool
+    #: The first incomplete collective of each of its process groups.
+    collectives: tuple[Collective, ...] = ()
     #: The stack of its main thread.
     stack: str = ""
     #: The last step that its program has reported (-1: none), and how many steps it has made since.
@@ -260,8 +271,26 @@ class RankIdle(Event):
     since: int = 0
     #: Whether it is known to train. A rank that has made no step may be a server that waits for requests.
     trains: bool = True
-    #: Whether it uses CPU time. It may be computing, or spinning on its GPU while it waits for other ranks.
-    busy: bool = False
+    #: Whether a signal has stopped it, and no debugger is attached.
+    stopped: bool = False
+    #: The longest timeout of its process groups, in seconds. None: unknown.
+    timeout: float | None = None
+
+    @property
+    def waits(self) -> bool:
+        """Whether it waits for other ranks."""
+        return bool(self.collectives)
+
+
+@dataclass
+class RankAbsent(Event):
+    """A rank was in no collective, and had seen none fail, when its generation ended for a peer's error."""
+
+    worker: int
+    generation: int
+    #: As in `RankIdle`.
+    place: str
+    stack: str = ""
 
 
 @dataclass
@@ -330,6 +359,7 @@ EVENTS: dict[str, type[Event]] = {
         HeartbeatMissed,
         RankIdle,
         RankActive,
+        RankAbsent,
         StepReached,
         StopRequested,
         ReleaseRequested,

@@ -111,6 +111,14 @@ def charge(state: State, incident: root_cause.Incident, worker: Worker) -> bool:
     return True
 
 
+def may_restart(state: State) -> bool:
+    """Return whether a failure of the live generation would be followed by a restart."""
+    progress, allowed = state.run.progress, state.spec.no_progress
+    failed = progress.failures_without_progress + (progress.advanced_at <= state.generation.promoted_at)
+    stuck = allowed is not None and progress.highest_step >= 0 and failed >= allowed
+    return not stuck and not 0 <= state.spec.max_restarts <= state.run.restarts.used
+
+
 def _max_restarts_reason(state: State) -> str:
     allowed, progress = state.spec.max_restarts, state.run.progress
     if allowed == 0:

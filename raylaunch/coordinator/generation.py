@@ -157,6 +157,8 @@ class Generation:
     ignores_notices: bool = False
     #: The newest report of each idle rank, by worker id.
     idle: dict[int, RankIdle] = field(default_factory=dict)
+    #: Where the ranks are, while a hang is reported; otherwise "".
+    hang: str = ""
     _warnings: set[str] = field(default_factory=set)
 
     @property
@@ -187,10 +189,16 @@ class Generation:
     def record_active(self, worker: int) -> None:
         """Record that a rank is no longer idle."""
         self.idle.pop(worker, None)
+        self.hang = ""
+
+    def record_hang(self, description: str) -> None:
+        """Record that the generation is reported as hung."""
+        self.hang = description
 
     def record_returned(self) -> None:
         """Discard the idle reports: the ranks may have been waiting for the one that has returned."""
         self.idle.clear()
+        self.hang = ""
 
     def record_ignored_notice(self) -> bool:
         """Record that the program ignores notices, and return whether that is new."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raylaunch.coordinator import events as e
-from raylaunch.coordinator import exclusion, failures, formation, hangs, leaving, scaling, starts
+from raylaunch.coordinator import exclusion, failures, formation, leaving, scaling, starts
 from raylaunch.coordinator.cluster_state import MEMBER_STATES, Bundle, Worker, WorkerState
 from raylaunch.coordinator.commands import CollectResult, Level, Outcome, Process
 from raylaunch.coordinator.phase import Phase
@@ -335,19 +335,6 @@ def heartbeat_missed(state: State, event: e.HeartbeatMissed) -> None:
         # Imports may hold the GIL for a long time, so a warming spare gets the longer timeout.
         starts.spare_failed(state, worker, Ending(EndKind.UNRESPONSIVE))
     return None
-
-
-def rank_idle(state: State, event: e.RankIdle) -> None:
-    worker = _member(state, event.worker, event.generation, WorkerState.RUNNING)
-    if worker is not None:
-        state.generation.record_idle(event)
-        hangs.end_if_hung(state)
-
-
-def rank_active(state: State, event: e.RankActive) -> None:
-    worker = _member(state, event.worker, event.generation, WorkerState.RUNNING)
-    if worker is not None:
-        state.generation.record_active(worker.id)
 
 
 def step_reached(state: State, event: e.StepReached) -> None:

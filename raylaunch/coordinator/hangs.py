@@ -1,15 +1,15 @@
-"""Decides whether a generation hangs, and which rank is the cause.
+"""Decides whether a generation hangs, which rank is the cause, and whether to end the generation (ADR 25).
 
 The node agents report idle ranks periodically (`node/hang_watch.py`). An idle rank may be waiting for an active one, so
-a generation hangs only if all ranks that haven't returned are idle. At least one of them must be known to train:
-servers are idle between requests.
+a generation hangs only if all ranks that haven't returned are idle.
 
-On GPUs, a rank that waits for its peers usually spins. From outside it looks like a rank that computes in a long C
-call, which its idle peers may legitimately wait for. So busy ranks count as waiting only if some idle ranks are outside
-a collective, which makes those the cause, and the busy ranks outnumber them.
+With `timeouts.hang="auto"` that is only a suspicion: a rank in a client's back-off looks like one that sleeps forever.
+The hang is reported. The generation is ended only if a restart is left, and
 
-A second hang at the same step is reported but not restarted: either a restart doesn't help, or the ranks are waiting
-for something slow.
+- there is proof: a rank is stopped, or ranks are in different operations at one sequence number of a group; or
+- the timeout of the process groups has passed, and no generation was ended for that at the same step before.
+
+With a number of seconds, the user has asked to end every generation that hangs for that long.
 """
 
 from __future__ import annotations
@@ -19,49 +19,136 @@ from collections import defaultdict
 from raylaunch.coordinator import failures
 from raylaunch.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.coordinator.commands import KeepStacks, Level
+from raylaunch.coordinator.events import RankAbsent, RankActive, RankIdle
 from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.root_cause import ranges
 from raylaunch.coordinator.state import State
 from raylaunch.errors import Ending, EndKind
 
-#: With `timeouts.hang="auto"`, the timeout while any rank is busy. The first checkpoint may take minutes.
-BUSY_SECONDS = 300.0
+#: A message names at most this many places. `stacks.txt` has all.
+MAX_PLACES = 6
 
 
-def end_if_hung(state: State) -> None:
-    """End the live generation if it hangs."""
+def rank_idle(state: State, event: RankIdle) -> None:
+    """Record an idle rank, and report or end the generation if it hangs."""
+    worker = state.cluster.workers.get(event.worker)
+    if worker is None or worker.state is not WorkerState.RUNNING or event.generation != state.generation.number:
+        return state.output.ignore("it has already ended")
+    state.generation.record_idle(event)
     if state.phase is not Phase.RUNNING or state.generation.exiting:
-        return
+        return None
     idle = state.generation.idle
-    running = [worker for worker in state.members() if worker.state is WorkerState.RUNNING]
-    if not running or any(worker.id not in idle for worker in running):
+    running = [member for member in state.members() if member.state is WorkerState.RUNNING]
+    if all(member.id in idle for member in running):
+        _judge(state, Hang({member: idle[member.id] for member in running}))
+    return None
+
+
+def rank_active(state: State, event: RankActive) -> None:
+    """Record that a rank is no longer idle."""
+    if event.generation != state.generation.number or event.worker not in state.generation.idle:
+        return state.output.ignore("it has already ended, or the event is repeated")
+    if state.generation.hang:
+        state.log(f"rank {state.cluster.workers[event.worker].rank} is active again: the run doesn't hang")
+    return state.generation.record_active(event.worker)
+
+
+def rank_absent(state: State, event: RankAbsent) -> None:
+    """Record a rank that was in no collective when its peers failed. If they timed out, it is the cause."""
+    incident = next((one for one in state.run.incidents.open if event.worker in one.members), None)
+    if incident is None or incident.generation != event.generation:
+        return state.output.ignore("the cause is settled")
+    message = f"in {event.place}, until torch's timeout ended the ranks that waited for it"
+    incident.record_absent(event.worker, Ending(EndKind.HUNG, message=message, traceback=event.stack))
+    return state.output.skip_transitions()
+
+
+class Hang:
+    """The reports of a generation whose running ranks are all idle."""
+
+    def __init__(self, reports: dict[Worker, RankIdle]) -> None:
+        self._reports = reports
+        self.seconds = min(report.seconds for report in reports.values())
+        #: Whether any rank is known to train. Servers are idle between requests.
+        self.trains = any(report.trains or report.stopped for report in reports.values())
+        self.position = max((report.step, report.since) for report in reports.values())
+        self.timeout = max((report.timeout for report in reports.values() if report.timeout), default=None)
+        #: Why the ranks can never continue, or "".
+        self.proof, self.suspects = self._prove()
+        places: dict[tuple[str, bool], list[Worker]] = defaultdict(list)
+        for worker, report in reports.items():
+            places[report.place, report.waits].append(worker)
+        if not self.suspects:
+            # Ranks that aren't in a collective hold up the others. Among them, or else among all, the fewest.
+            least = min((waits, len(workers)) for (_, waits), workers in places.items())
+            self.suspects = [one for (_, waits), some in places.items() if (waits, len(some)) == least for one in some]
+        self._places = sorted(places.values(), key=lambda workers: self.suspects[0] not in workers)
+
+    def _prove(self) -> tuple[str, list[Worker]]:
+        if stopped := [worker for worker, report in self._reports.items() if report.stopped]:
+            return "a stopped rank doesn't continue by itself", stopped
+        calls: dict[tuple[str, int], dict[str, list[Worker]]] = defaultdict(lambda: defaultdict(list))
+        for worker, report in self._reports.items():
+            for collective in report.collectives:
+                if collective.sequence is not None:
+                    calls[collective.group, collective.sequence][collective.operation].append(worker)
+        for (_, sequence), operations in calls.items():
+            if len(operations) > 1:
+                fewest = min(map(len, operations.values()))
+                called = " and ".join(f"{name} on {_ranks(workers)}" for name, workers in operations.items())
+                suspects = [worker for workers in operations.values() if len(workers) == fewest for worker in workers]
+                return f"collective {sequence} of their group is {called}", suspects
+        return "", []
+
+    def describe(self) -> str:
+        """Return where the ranks are, the cause first."""
+        where = []
+        for workers in self._places[:MAX_PLACES]:
+            report = self._reports[workers[0]]
+            where.append(f"{_ranks(workers)} {'waiting in' if report.waits else 'in'} {report.place}")
+        where += ["..."] if len(self._places) > MAX_PLACES else []
+        return f"nothing has moved for {self.seconds:.0f} s: {'; '.join(filter(None, [*where, self.proof]))}"
+
+    def stacks(self) -> str:
+        """Return the stack of one rank for each place."""
+        reports = [(workers, self._reports[workers[0]]) for workers in self._places]
+        return "\n\n".join(f"{_ranks(workers)}:\n{report.stack or report.place}" for workers, report in reports)
+
+
+def _judge(state: State, hang: Hang) -> None:
+    automatic = state.spec.timeouts.hang == "auto"
+    if automatic and not hang.trains:
         return
-    reports = [idle[worker.id] for worker in running]
-    if not any(report.trains for report in reports):
+    if automatic and (why := _why_not_ended(state, hang)):
+        if not state.generation.hang:
+            state.log(f"the run may hang: {hang.describe()}. {why}", Level.WARNING)
+            state.output.add(KeepStacks(state.generation.number, hang.stacks()))
+        state.generation.record_hang(hang.describe())
         return
-    busy = sum(report.busy for report in reports)
-    if busy and not 0 < sum(not report.waits and not report.busy for report in reports) < busy:
-        return
-    if busy and state.spec.timeouts.hang == "auto" and min(report.seconds for report in reports) < BUSY_SECONDS:
-        return  # the agents report again
-    places: dict[tuple[str, bool], list[Worker]] = defaultdict(list)
-    for worker, report in zip(running, reports, strict=True):
-        places[report.place, report.waits or report.busy].append(worker)
-    # The cause is a rank that isn't waiting for its peers. If all are waiting, blame the smallest set of ranks.
-    cause = min(places, key=lambda place: (place[1], len(places[place])))
-    culprit = places[cause][0]
-    found = sorted(places, key=lambda place: place != cause)
-    where = [f"{_ranks(places[place])} {'in' if not place[1] else 'waiting in'} {place[0]}" for place in found]
-    message = f"nothing has moved for {idle[culprit.id].seconds:.0f} s: {'; '.join(where)}"
-    step = max((report.step, report.since) for report in reports)
-    if step in state.run.hangs.positions:
-        if state.generation.first_warning("hang"):
-            state.log(f"{message}. Not restarting: the last restart at this step didn't help", Level.WARNING)
-        return
-    state.run.hangs.add(step, state.generation.number)
-    stacks = "\n\n".join([f"{_ranks(places[place])}:\n{idle[places[place][0].id].stack}" for place in found])
-    state.output.add(KeepStacks(state.generation.number, stacks))
-    failures.fail(state, culprit, Ending(EndKind.HUNG, message=message, traceback=stacks))
+    if not hang.proof:
+        state.run.hangs.add(hang.position, state.generation.number)
+    state.output.add(KeepStacks(state.generation.number, hang.stacks()))
+    ending, cause = Ending(EndKind.HUNG, message=hang.describe(), traceback=hang.stacks()), hang.suspects[0]
+    failures.fail(state, cause, ending)
+    # No node is blamed for an incident with primary failures on several nodes.
+    if elsewhere := next((worker for worker in hang.suspects if worker.node != cause.node), None):
+        failures.record_late_failure(state, elsewhere.id, ending)
+
+
+def _why_not_ended(state: State, hang: Hang) -> str:
+    """Return why a hung generation is only reported, or "" if it is to be ended."""
+    if not failures.may_restart(state):
+        return "It isn't ended, because no restart is left"
+    if hang.proof:
+        return ""
+    if hang.position in state.run.hangs.positions:
+        return "It isn't ended, because the last restart at this step didn't help"
+    advice = "To end hangs sooner, set Timeouts(hang=SECONDS) or --hang-timeout"
+    if hang.timeout is None:
+        return f"It isn't ended, because no timeout of a process group is known. {advice}"
+    if hang.seconds < hang.timeout:
+        return f"It may only be waiting, so it is restarted after its process group's {hang.timeout:g} s. {advice}"
+    return ""
 
 
 def _ranks(workers: list[Worker]) -> str:

@@ -26,7 +26,7 @@ from itertools import pairwise
 from typing import Any
 
 from raylaunch.coordinator import events as e
-from raylaunch.coordinator import handlers, requests, transitions
+from raylaunch.coordinator import handlers, hangs, requests, transitions
 from raylaunch.coordinator.commands import Command, WakeAt
 from raylaunch.coordinator.output import Output
 from raylaunch.coordinator.phase import Phase
@@ -173,8 +173,9 @@ HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
     e.OthersWaiting: handlers.others_waiting,
     e.ClusterMeasured: handlers.cluster_measured,
     e.HeartbeatMissed: handlers.heartbeat_missed,
-    e.RankIdle: handlers.rank_idle,
-    e.RankActive: handlers.rank_active,
+    e.RankIdle: hangs.rank_idle,
+    e.RankActive: hangs.rank_active,
+    e.RankAbsent: hangs.rank_absent,
     e.StepReached: handlers.step_reached,
     e.StopRequested: handlers.stop_requested,
     e.ReleaseRequested: handlers.release_requested,

@@ -3,6 +3,8 @@
 When a process dies, its peers fail too, and these collateral failures may be reported first. So failures are ranked by
 kind, then by arrival: a primary failure, such as a signal, a user's exception or a lost node, outranks "connection
 closed by peer". The next generation forms without waiting for the result.
+
+If a collective has timed out and there is no primary failure, the cause is the rank that was in no collective.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from dataclasses import dataclass, field, replace
 
 from raylaunch.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.errors import SIGABRT, Ending, EndKind, Failure
+from raylaunch.protocol.collateral import is_timeout_text
 
 #: How long to wait for a stronger cause after a primary failure, in seconds. Ray reports an out-of-memory kill 10 to
 #: 30 ms after the process has died.
@@ -73,6 +76,8 @@ class Incident:
     #: The ranks of the generations that ended, by worker id.
     members: dict[int, EndedRank] = field(default_factory=dict)
     lost_nodes: set[str] = field(default_factory=set)
+    #: The ranks that were in no collective when the generation ended, by worker id.
+    absent: dict[int, Failure] = field(default_factory=dict)
     #: Ranks that had returned before the first failure.
     returned: tuple[int, ...] = ()
     #: Other ranks that had not joined the group before it.
@@ -110,6 +115,11 @@ class Incident:
         for member in members:
             self.members[member.id] = EndedRank(member, member.node, member.state, now)
 
+    def record_absent(self, worker: int, ending: Ending) -> None:
+        """Record that a rank was in no collective."""
+        rank = self.members[worker]
+        self.absent[worker] = rank.worker.failure(ending, rank.state, rank.at)
+
     def close_window(self, now: float) -> None:
         """Let the incident settle now, without waiting for further failures."""
         self.settle_at = now
@@ -125,15 +135,23 @@ class Incident:
         found = self.failures
         if self.lost_nodes:
             found = {worker: _with_node_loss(failure, self.lost_nodes) for worker, failure in found.items()}
-        return min(found.items(), key=lambda candidate: self._strength(candidate[1]))
+        strongest = min(found.items(), key=lambda candidate: self._strength(candidate[1]))
+        if self.absent and self._strength(strongest[1]) > _CAUSE and self._has_timed_out():
+            return min(self.absent.items(), key=lambda candidate: candidate[1].rank or 0)
+        return strongest
+
+    def _has_timed_out(self) -> bool:
+        return any(is_timeout_text(failure.ending.message) for failure in self.failures.values())
 
     def blamed_node(self) -> str:
         """Return the root cause's node, or "" if it is unknown or several nodes have primary failures."""
-        _, cause = self.cause()
+        worker, cause = self.cause()
         if cause.ending.ambiguous:  # on several nodes, or after a rank has returned, it says nothing about one node
             elsewhere = any(one.ending.ambiguous and one.node != cause.node for one in self.failures.values())
             return "" if elsewhere or self.returned else cause.node
         nodes = {failure.node for failure in self.failures.values() if is_cause(failure.ending)} | {cause.node}
+        if cause is self.absent.get(worker):
+            nodes |= {failure.node for failure in self.absent.values()}
         return cause.node if len(nodes) == 1 and strength(cause.ending) < _COLLATERAL else ""
 
     def _strength(self, failure: Failure) -> int:

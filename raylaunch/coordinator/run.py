@@ -91,7 +91,7 @@ class Restarts:
 
 @dataclass(slots=True, eq=False)
 class HangHistory:
-    """The steps at which hung generations were restarted since the last progress."""
+    """The steps at which generations were restarted without proof of a hang, since the last progress."""
 
     #: Each position is the last reported step and the number of steps counted after it.
     positions: set[tuple[int, int]] = field(default_factory=set)

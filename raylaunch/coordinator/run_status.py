@@ -52,7 +52,7 @@ class IdleRanks:
 
     ranks: tuple[int, ...]
     place: str
-    #: Whether they are blocked in a collective.
+    #: Whether they wait for a collective.
     waits: bool
     #: The longest idle time among them.
     seconds: float
@@ -104,13 +104,15 @@ class RunStatus:
     #: The average throughput of the newest generation; 0: unknown.
     steps_per_second: float
     costs: Costs
-    #: Ranks that have been idle for a minute or more while others are active.
+    #: Ranks that have been idle for a minute or more.
     idle: tuple[IdleRanks, ...]
     #: The newest messages for the user, oldest first.
     messages: tuple[StatusMessage, ...]
     nodes: tuple[NodeRanks, ...]
     #: When the run was requested.
     started: float
+    #: Where the ranks are if all are idle, so that the run may hang; otherwise "".
+    hang: str = ""
     # The driver fills in the rest.
     #: When this status was written.
     written: float = 0.0
@@ -152,6 +154,7 @@ def status_of(state: State, epoch: float) -> RunStatus:
         messages=tuple([StatusMessage(at + epoch, text) for at, text in state.run.messages]),
         nodes=_nodes(state),
         started=state.run.requested_at + epoch,
+        hang=state.generation.hang,
     )
 
 

@@ -181,7 +181,7 @@ class Executor:
             with contextlib.suppress(OSError):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_text(command.text, encoding="utf-8")
-                logger.warning("the ranks hang: their stacks are in %s", path)
+                logger.warning("the stacks of the ranks are in %s", path)
 
         thread = threading.Thread(target=write, name="raylaunch-stacks", daemon=True)
         thread.start()

@@ -19,6 +19,7 @@ GAUGES = {
     "raylaunch_world_size": ("Ranks that train or form a group", ""),
     "raylaunch_max_workers": ("The largest number of ranks that the run may have", ""),
     "raylaunch_idle_ranks": ("Ranks in which nothing has moved for a minute or more", ""),
+    "raylaunch_hung": ("1 while all ranks are idle, so that the run may hang; otherwise 0", ""),
     "raylaunch_generation": ("Number of the newest group", ""),
     "raylaunch_recoveries": ("Failures after which the run has gone on", ""),
     "raylaunch_restarts_left": ("Restarts that are still allowed without progress", ""),
@@ -50,6 +51,7 @@ def _values(status: RunStatus) -> Iterator[tuple[str, str, float]]:
     yield "raylaunch_world_size", "", 0 if status.state in ENDED else status.ranks
     yield "raylaunch_max_workers", "", status.max_ranks
     yield "raylaunch_idle_ranks", "", sum(len(one.ranks) for one in status.idle)
+    yield "raylaunch_hung", "", bool(status.hang)
     yield "raylaunch_generation", "", status.generation
     yield "raylaunch_recoveries", "", status.costs.recoveries
     if status.max_restarts >= 0:

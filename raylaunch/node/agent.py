@@ -327,19 +327,34 @@ class NodeAgent:
                 self._workers[number].stop(command.seconds)
 
     def _kill(self, command: do.KillWorkers, _: CommandBatch) -> None:
-        self._background.start(self._end_processes(command))
+        errors, at_once = command.collect_errors, []
         for number in command.workers:
+            if self._hangs.needs_inspection(number, peer_failed=errors):
+                self._background.start(self._inspect_and_kill(number, collect_errors=errors))
+            else:
+                at_once.append(number)
+        self._kill_now(at_once, collect_errors=errors)
+
+    async def _inspect_and_kill(self, number: int, *, collect_errors: bool) -> None:
+        try:
+            await self._hangs.inspect_before_kill(number, peer_failed=collect_errors)
+        finally:
+            self._kill_now([number], collect_errors=collect_errors)
+
+    def _kill_now(self, workers: list[int], *, collect_errors: bool) -> None:
+        for number in workers:
             if number in self._workers and number not in self._deaths:  # its process may not have started yet
                 self._workers[number].close()
             elif number in self._workers and not self._config.calls_function:
                 # Terminate the command now, without waiting for its store process to exit.
                 self._workers[number].stop(self._config.spec.timeouts.stop)
+        self._background.start(self._end_processes(workers, collect_errors=collect_errors))
 
-    async def _end_processes(self, command: do.KillWorkers) -> None:
+    async def _end_processes(self, workers: list[int], *, collect_errors: bool) -> None:
         """Kill the workers' processes. Ray keeps the resources of an actor that is stuck in the kernel (state D)."""
-        await self._deaths.kill(command.workers, ask=command.collect_errors)
+        await self._deaths.kill(workers, ask=collect_errors)
         await asyncio.sleep(GIVE_UP_SECONDS)
-        for number in command.workers:
+        for number in workers:
             if isinstance(worker := self._workers.get(number), ActorWorker):
                 worker.kill_actor()
 
@@ -379,7 +394,7 @@ class NodeAgent:
         if exit_record is not None:
             log = Path(self._rank_folder(assignment, run), "stacks.txt")
             pid, node_rank = self._workers[number].rank_pid, assignment.node_rank
-            rank = Watched(assignment.generation, pid, exit_record, log, node_rank, run.run_id)
+            rank = Watched(assignment.generation, pid, exit_record, log, node_rank, run.run_id, assignment.master_port)
             self._hangs.watch(number, rank)
 
     def _rank_folder(self, assignment: do.Assignment, run: RunConfig) -> str:

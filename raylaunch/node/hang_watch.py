@@ -1,10 +1,9 @@
 """Monitors the progress of a node's ranks to detect hangs. Runs in the node's agent.
 
-A rank is idle if, for the whole hang timeout, it and its children take no step, use no CPU time and do no I/O, and its
-stack doesn't change. Evaluation, compilation, checkpointing and slow data loading therefore aren't idle. An idle rank
-may just be waiting for a peer, so the coordinator decides from the reports of all ranks (`coordinator/hangs.py`).
-
-A rank that waits for its GPU usually uses CPU time, but its main thread runs no Python code. It is reported as busy.
+A rank is idle if, for the whole hang timeout, it makes no step, begins and completes no collective, and stays at one
+line, and if it and its children use no CPU time and do no I/O. A rank with an incomplete collective may use CPU time:
+that is how it waits for its GPU. An idle rank may just be waiting for a peer, so the coordinator decides from the
+reports of all ranks (`coordinator/hangs.py`).
 """
 
 from __future__ import annotations
@@ -12,22 +11,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import re
 import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
-import psutil
-
-from raylaunch.coordinator.events import Event, RankActive, RankIdle, StepReached
-from raylaunch.node.stack_reader import main_thread, place_of, probe_main_thread, read_stacks
-from raylaunch.protocol.control_page import RankSteps, control_page_path, probe_answered, read_steps, stacks_path
+from raylaunch.coordinator.commands import Process
+from raylaunch.coordinator.events import Event, RankAbsent, RankActive, RankIdle, StepReached
+from raylaunch.node.activity import Usage, tcp_connections, usage_of
+from raylaunch.node.processes import Watch
+from raylaunch.protocol.control_page import STACKS_SIGNAL, RankSteps, control_page_path, read_steps
+from raylaunch.protocol.inspection import Inspection, inspect_rank
+from raylaunch.protocol.linux import start_time
 
 logger = logging.getLogger("raylaunch")
 
+#: The longest interval between two polls, in seconds.
+POLL_INTERVAL = 10.0
 #: With `timeouts.hang="auto"`, the timeout is this multiple of the run's longest step interval on this node.
 PAUSE_FACTOR = 5.0
 #: It exceeds that interval by at most this many seconds, so that one long outage doesn't mask later hangs.
@@ -37,33 +38,16 @@ AUTO_SECONDS = 60.0
 #: The minimum timeout during a rank's first `AUTO_STEPS` steps, in seconds.
 EARLY_SECONDS, AUTO_STEPS = 600.0, 20
 #: An idle process may use this share of a core, and this many bytes per second: Ray's threads and heartbeats do.
-IDLE_CPU, IDLE_BYTES = 0.05, 50_000
+IDLE_CPU, IDLE_BYTES = 0.05, 5_000
 #: All ranks take the same steps, so only the first node reports every new step. The others report after this many
 #: seconds, and when a rank ends. Otherwise a month on 64 nodes would add 2 GB of steps to the journal.
 OTHERS_REPORT_SECONDS = 600.0
-#: After this many missed probes, assume that the main thread is blocked in C. Until then, stacks are read only from
-#: ranks that use no CPU time: faulthandler reads them without the GIL, which is unsafe while Python code runs.
-MAX_MISSED_PROBES = 3
 #: The minimum window over which `IDLE_CPU` and `IDLE_BYTES` are measured, in seconds.
 MIN_WINDOW_SECONDS = 1.0
 #: Maximum length of the stack in a report, in characters.
 STACK_LIMIT = 2000
-#: A main thread with one of these frames waits on purpose: for a debugger, for Ray, or in a pause of `ElasticLauncher`.
-_PACKAGE = re.escape(str(Path(__file__).parents[1]))
-_ON_PURPOSE = re.compile(
-    rf'[/_r][pb]db\.py"|/pydevd|/ray/_private/worker\.py", line \d+ in (get|wait)'
-    rf'|{_PACKAGE}/protocol/request_client\.py", .* in wait_until'
-)
-
-
-class Usage(NamedTuple):
-    """The cumulative resource usage of a process and its children."""
-
-    cpu: float = 0.0
-    #: The CPU seconds of its children alone.
-    children_cpu: float = 0.0
-    #: Bytes read and written.
-    transferred: int = 0
+#: How long a rank may take to raise the error of a collective that has failed, or to write its stacks, in seconds.
+REACTION_SECONDS = 0.1
 
 
 @dataclass
@@ -78,18 +62,16 @@ class Watched:
     log: Path
     node_rank: int = 0
     run_id: str = ""
+    #: The port of the group's store.
+    store_port: int = 0
     #: The rank's usage at the last poll. None: it had taken a step since the poll before.
     usage: Usage | None = None
     polled_at: float = 0.0
-    quiet_since: float = 0.0
-    #: Its CPU time at `quiet_since`, in seconds.
-    quiet_cpu: float = 0.0
-    #: Whether its main thread was probed at the last poll, and the number of consecutive probes that it has missed.
-    probed: bool = False
-    missed_probes: int = 0
-    stacks: str = ""
-    #: When the rank was last reported as idle; 0: it is active.
-    reported_at: float = 0.0
+    #: What the last poll has found, and for how many seconds that hasn't changed. None: the rank is active.
+    inspection: Inspection | None = None
+    idle_seconds: float = 0.0
+    #: `idle_seconds` at the last report; 0: it isn't reported as idle.
+    reported: float = 0.0
 
 
 class HangWatch:
@@ -97,6 +79,7 @@ class HangWatch:
 
     def __init__(self, limit: float | str | None, emit: Callable[[Event], None]) -> None:
         self._limit = limit
+        self._interval = min(POLL_INTERVAL, limit / 8) if isinstance(limit, float) else POLL_INTERVAL
         self._emit = emit
         self._ranks: dict[int, Watched] = {}
         #: The run, and the longest pause between two steps of its ranks.
@@ -129,6 +112,30 @@ class HangWatch:
         self._report_step()
         return steps
 
+    def needs_inspection(self, worker: int, *, peer_failed: bool) -> bool:
+        """Return whether `inspect_before_kill` can learn anything about this worker."""
+        rank = self._ranks.get(worker)
+        return rank is not None and (peer_failed or _holds_gil(rank))
+
+    async def inspect_before_kill(self, worker: int, *, peer_failed: bool) -> None:
+        """Report a rank whose peers may have timed out waiting for it. Let one that holds the GIL write its stacks."""
+        rank = self._ranks.get(worker)
+        if rank is None:
+            return
+        dump = _holds_gil(rank)
+        if peer_failed and await self._find_absent(rank):
+            await asyncio.sleep(REACTION_SECONDS)
+            if found := await self._find_absent(rank):
+                self._emit(RankAbsent(0.0, worker, rank.generation, found.place, found.stack[:STACK_LIMIT]))
+        if dump:
+            with Watch(Process(rank.pid(), start_time(rank.pid()) or 0)) as watch:
+                watch.kill(STACKS_SIGNAL)
+            await asyncio.sleep(REACTION_SECONDS)
+
+    async def _find_absent(self, rank: Watched) -> Inspection | None:
+        found = await asyncio.to_thread(inspect_rank, rank.pid(), rank.exit_record)
+        return None if found is None or found.collectives or found.lost_peer else found
+
     def limit(self, rank: Watched) -> float:
         """Return this rank's hang timeout, in seconds."""
         return hang_timeout(self._limit, read_steps(control_page_path(rank.exit_record)).count, self._longest_pause)
@@ -146,9 +153,8 @@ class HangWatch:
             self._emit(StepReached(0.0, steps.reached, self._generation, steps.total, steps.first, steps.seconds))
 
     async def _poll_loop(self) -> None:
-        period = min(10.0, self._limit / 8) if isinstance(self._limit, float) else 10.0
         while True:
-            await asyncio.sleep(period)
+            await asyncio.sleep(self._interval)
             try:
                 await asyncio.get_running_loop().run_in_executor(None, self._poll, dict(self._ranks))
             except Exception:  # no file descriptors, for example
@@ -158,44 +164,77 @@ class HangWatch:
             if first or time.monotonic() >= self._reported_at + OTHERS_REPORT_SECONDS:
                 self._report_step()
             for worker, rank in self._ranks.items():
-                now = time.monotonic()
-                limit = self.limit(rank)
-                if not rank.stacks or now < rank.quiet_since + limit:
-                    if rank.reported_at:
-                        rank.reported_at = 0.0
-                        self._emit(RankActive(0.0, worker, rank.generation))
-                elif now >= rank.reported_at + limit:
-                    rank.reported_at = now
-                    self._emit(_report(worker, rank, now - rank.quiet_since))
+                self._report(worker, rank)
+
+    def _report(self, worker: int, rank: Watched) -> None:
+        """Report an idle rank after each hang timeout, and when the timeout of its process group has passed."""
+        found, seconds = rank.inspection, rank.idle_seconds
+        if found is None or seconds < rank.reported:
+            if rank.reported:
+                rank.reported = 0.0
+                self._emit(RankActive(0.0, worker, rank.generation))
+        elif seconds >= rank.reported + self.limit(rank) or 0 < rank.reported < (found.timeout or 0) <= seconds:
+            rank.reported = seconds
+            steps = read_steps(control_page_path(rank.exit_record))
+            report = RankIdle(
+                0.0,
+                worker,
+                rank.generation,
+                seconds,
+                found.place,
+                found.collectives,
+                stack=found.stack[:STACK_LIMIT],
+                step=steps.reached,
+                since=steps.since,
+                trains=bool(steps.count or found.collectives or found.trains),
+                stopped=found.stopped,
+                timeout=found.timeout,
+            )
+            self._emit(report)
+            # In a thread: the file system of the logs may be what the ranks wait for.
+            threading.Thread(target=_write, args=(rank.log, found.threads or found.place), daemon=True).start()
 
     def _poll(self, ranks: dict[int, Watched]) -> None:
-        """Sample the ranks' steps, usage and stacks. Blocks."""
-        paused = []
+        """Sample the ranks' steps, and the usage and the stacks of those that have made none. Blocks."""
+        stalled = []
         for rank in ranks.values():
             steps, now = read_steps(control_page_path(rank.exit_record)), time.monotonic()
             self._record_step(rank, steps)
-            if steps.last_at < rank.polled_at and self._limit is not None:
-                paused.append(rank)
-            else:
-                rank.usage, rank.stacks, rank.polled_at = None, "", now
-        for rank in paused:
-            before, now = rank.usage, time.monotonic()
-            rank.usage = after = _usage_of(rank.pid())
-            seconds, rank.polled_at = max(MIN_WINDOW_SECONDS, now - rank.polled_at), now
-            awake = probe_answered(control_page_path(rank.exit_record))
-            still = (
-                before is not None
-                and after.transferred - before.transferred <= IDLE_BYTES * seconds
-                and after.children_cpu - before.children_cpu <= IDLE_CPU * seconds
-            )
-            rank.missed_probes = rank.missed_probes + 1 if still and rank.probed and not awake else 0
-            waits = before is not None and after.cpu - before.cpu <= IDLE_CPU * seconds
-            stacks = _quiet_stacks(rank) if still and (waits or rank.missed_probes >= MAX_MISSED_PROBES) else ""
-            rank.probed = still and probe_main_thread(rank.pid())
-            if not stacks or stacks != rank.stacks:
-                rank.quiet_since, rank.quiet_cpu, rank.stacks = now, after.cpu, stacks
-                if stacks:  # in a thread: the file system of the logs may be what the ranks wait for
-                    threading.Thread(target=_write, args=(rank.log, stacks), daemon=True).start()
+            if steps.last_at >= rank.polled_at or self._limit is None:
+                rank.usage, rank.inspection, rank.idle_seconds, rank.polled_at = None, None, 0.0, now
+            elif rank.usage is None or now >= rank.polled_at + MIN_WINDOW_SECONDS:
+                stalled.append(rank)
+        # All samples first: an inspection may take a second, and connections come and go.
+        connections, now = tcp_connections() if stalled else {}, time.monotonic()
+        for rank, after in [(rank, usage_of(rank.pid(), connections, rank.store_port)) for rank in stalled]:
+            before, seconds = rank.usage, now - rank.polled_at
+            rank.usage, rank.polled_at = after, now
+            found = None if before is None else _inspect_if_idle(rank, before, after, seconds)
+            unchanged = found and rank.inspection and _position(found) == _position(rank.inspection)
+            # A longer gap between polls means that the whole node was suspended.
+            rank.idle_seconds = rank.idle_seconds + min(seconds, 3 * POLL_INTERVAL) if unchanged else 0.0
+            rank.inspection = found
+
+
+def _inspect_if_idle(rank: Watched, before: Usage, after: Usage, seconds: float) -> Inspection | None:
+    """Return where a rank is, or None if it has been active between two samples."""
+    if after.transferred_since(before) > IDLE_BYTES * seconds or after.connected_since(before):
+        return None
+    if after.children_cpu - before.children_cpu > IDLE_CPU * seconds:
+        return None
+    found = inspect_rank(rank.pid(), rank.exit_record)
+    if found is None or found.paused or (after.cpu - before.cpu > IDLE_CPU * seconds and not found.collectives):
+        return None
+    return found
+
+
+def _position(found: Inspection) -> tuple[str, str, str]:
+    return found.place, found.stack, found.counters
+
+
+def _holds_gil(rank: Watched) -> bool:
+    """Return whether a rank that is reported as idle doesn't answer, although it isn't stopped."""
+    return bool(rank.reported and rank.inspection and not (rank.inspection.stack or rank.inspection.stopped))
 
 
 def hang_timeout(setting: float | str | None, steps: int, longest_pause: float) -> float:
@@ -206,44 +245,6 @@ def hang_timeout(setting: float | str | None, steps: int, longest_pause: float) 
     return max(EARLY_SECONDS if steps < AUTO_STEPS else AUTO_SECONDS, pause)
 
 
-def _report(worker: int, rank: Watched, seconds: float) -> RankIdle:
-    steps, stack = read_steps(control_page_path(rank.exit_record)), main_thread(rank.stacks)
-    place, waits = place_of(rank.stacks)
-    # Distinguish training from an idle server, which takes no steps and blocks in no collective or DataLoader.
-    trains = bool(steps.count or waits or "/torch/utils/data/" in stack)
-    busy = rank.usage is not None and rank.usage.cpu - rank.quiet_cpu > IDLE_CPU * seconds
-    stack = stack[:STACK_LIMIT]
-    return RankIdle(
-        0.0, worker, rank.generation, seconds, place, waits, stack, steps.reached, steps.since, trains, busy
-    )
-
-
 def _write(path: Path, text: str) -> None:
     with contextlib.suppress(OSError):  # the disk may be full
         path.write_text(text)
-
-
-def _usage_of(pid: int) -> Usage:
-    """Return the usage of a process and its descendants, including reaped ones."""
-    try:
-        rank = psutil.Process(pid)
-        tree = [rank, *rank.children(recursive=True)]
-    except psutil.Error:  # it has ended
-        return Usage()
-    cpu, children_cpu, transferred = 0.0, 0.0, 0
-    for member in tree:
-        # AttributeError: psutil has no `io_counters` on a kernel without I/O accounting.
-        with contextlib.suppress(psutil.Error, AttributeError):
-            times = member.cpu_times()
-            seconds = times.user + times.system + times.children_user + times.children_system
-            cpu += seconds
-            children_cpu += 0.0 if member is rank else seconds
-            io = member.io_counters()
-            transferred += io.read_chars + io.write_chars + io.read_bytes + io.write_bytes  # bytes: mapped files too
-    return Usage(cpu, children_cpu, transferred)
-
-
-def _quiet_stacks(rank: Watched) -> str:
-    """Return the stacks of a rank's threads, or the reason why there are none. "": it counts as active."""
-    stacks = read_stacks(rank.pid(), stacks_path(rank.exit_record))
-    return "" if _ON_PURPOSE.search(main_thread(stacks)) else stacks

@@ -18,7 +18,7 @@ import psutil
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, EndKind
-from raylaunch.protocol.exit_record import exit_record_path
+from raylaunch.protocol.exit_record import exit_record_path, recorded_sessions
 from raylaunch.protocol.linux import (
     EXIT_CODE,
     FLAGS,
@@ -183,7 +183,7 @@ def strays(token: str, directory: str) -> list[tuple[Process, Process]]:
     and killing them would leak it in /dev/shm.
     """
     found = []
-    sessions = {session: worker for worker in workers_in(directory) for session in _sessions_of(directory, worker)}
+    sessions = {session: worker for worker in workers_in(directory) for session in recorded_sessions(directory, worker)}
     for pid in psutil.pids():
         started = start_time(pid)
         worker = _started_by(pid, token) or _forked_from(pid, directory) or _in_session(pid, sessions)
@@ -217,15 +217,6 @@ def _forked_from(pid: int, directory: str) -> Process | None:
         if folder == directory and found:
             return Process(int(found[1]), int(found[2]))
     return None
-
-
-def _sessions_of(directory: str, worker: Process) -> list[Process]:
-    """Return the leaders of the sessions that are noted in a worker's exit record."""
-    try:
-        text = exit_record_path(directory, worker).read_text(errors="replace")
-    except OSError:
-        return []
-    return [Process(int(pid), int(started)) for pid, started in re.findall(r"raylaunch: session (\d+) (\d+)", text)]
 
 
 def _in_session(pid: int, sessions: Mapping[Process, Process]) -> Process | None:

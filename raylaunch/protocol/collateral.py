@@ -20,6 +20,8 @@ _GLOO_COLLATERAL = (
 #: Errors of torch's own types that a lost peer can't cause: two ranks on one GPU, a CUDA error of this rank, or an
 #: address that this process can't use.
 _OWN_FAULT = ("ncclInvalidUsage", "ncclInvalidArgument", "ncclUnhandledCudaError", "CUDA error: ", "failed to listen")
+#: What gloo and NCCL say when a collective has timed out (torch 2.9 to 2.16).
+_TIMED_OUT = ("Timed out waiting", "Watchdog caught collective operation timeout", "operation timed out")
 #: How many exceptions of a chain `is_collateral` checks.
 _CHAIN_LIMIT = 32
 
@@ -55,6 +57,11 @@ def is_collateral_text(text: str) -> bool:
     if re.match(r"(torch\.distributed\.)?Dist\w*Error:", text):
         return not any(words in text for words in _OWN_FAULT)
     return text.startswith("RuntimeError:") and "/gloo/" in text and any(words in text for words in _GLOO_COLLATERAL)
+
+
+def is_timeout_text(message: str) -> bool:
+    """Whether an error's message says that a collective has timed out."""
+    return any(words in message for words in _TIMED_OUT)
 
 
 def _follows_a_peer(error: BaseException) -> bool:

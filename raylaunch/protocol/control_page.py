@@ -29,10 +29,8 @@ COUNTERS = ("pause", "save", "saved", "stop", "paused", "debugged")
 AGREED_COUNTERS = struct.Struct("4Q")
 #: Maximum length of a notice's reason, in bytes.
 REASON_BYTES = 200
-#: On this signal, a rank appends its stacks to `stacks_path`.
+#: On this signal, faulthandler writes a rank's stacks to its stderr. It may crash a rank that runs Python code.
 STACKS_SIGNAL = signal.SIGRTMIN + 9
-#: Probes the main thread: its handler runs only when the thread executes Python code, not while it is blocked in C.
-PROBE_SIGNAL = STACKS_SIGNAL + 1
 #: The suffix of a trace that is being written.
 UNFINISHED = ".part"
 
@@ -74,7 +72,6 @@ class ControlPage(ctypes.Structure):
         ("reported", ctypes.c_uint64),  # `count` at the last report
         ("asks", ctypes.c_uint64),  # whether the program polls for notices
         ("left", ctypes.c_uint64),
-        ("awake", ctypes.c_uint64),  # not 0: the main thread has run Python code since the agent set this to 0
         ("profile", ctypes.c_double),  # the duration of the requested trace; set by `raylaunch profile`
         # the notice, written by the agent
         *[(name, ctypes.c_uint64) for name in COUNTERS],
@@ -159,16 +156,6 @@ def _write(path: Path, offset: int, data: bytes) -> None:
         os.close(opened)
 
 
-def probe_answered(path: Path) -> bool:
-    """Return whether a rank's main thread has answered `PROBE_SIGNAL` since the last call."""
-    try:
-        answered = ControlPage.from_buffer_copy(path.read_bytes()).awake
-        _write(path, ControlPage.awake.offset, bytes(ControlPage.awake.size))
-    except (OSError, ValueError):  # there is no file, or it is still empty
-        return True
-    return bool(answered)
-
-
 def request_trace(path: Path, seconds: float) -> None:
     """Ask a rank to record a trace of this length; 0: withdraw the request. Raises OSError."""
     opened = os.open(path, os.O_RDWR)
@@ -204,16 +191,16 @@ def control_page_path(exit_record: Path) -> Path:
     return exit_record.with_suffix(".steps")
 
 
-def stacks_path(exit_record: Path) -> Path:
-    """Return the file to which a rank appends its stacks."""
-    return exit_record.with_suffix(".stacks")
+def inspector_path(exit_record: Path) -> Path:
+    """Return the path of the socket on which a rank says where it is."""
+    return exit_record.with_suffix(".inspector")
 
 
 def remove_progress_files(exit_record: Path) -> None:
     """Remove the files of a worker that has ended."""
     steps = control_page_path(exit_record)
     # `raylaunch profile` may still read a finished trace.
-    for path in (stacks_path(exit_record), steps, steps.with_suffix(UNFINISHED)):
+    for path in (inspector_path(exit_record), steps, steps.with_suffix(UNFINISHED)):
         path.unlink(missing_ok=True)
 
 

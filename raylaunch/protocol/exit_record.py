@@ -136,6 +136,15 @@ def recorded_stderr(directory: str, process: Process) -> str:
     return ""
 
 
+def recorded_sessions(directory: str, worker: Process) -> list[Process]:
+    """Return the leaders of the sessions that are noted in a worker's exit record. The last one is its rank."""
+    try:
+        text = exit_record_path(directory, worker).read_text(errors="replace")
+    except OSError:
+        return []
+    return [Process(int(pid), int(started)) for pid, started in re.findall(r"raylaunch: session (\d+) (\d+)", text)]
+
+
 def write_exit_record(directory: str, process: Process, reason: str) -> None:
     """Record why a process is about to be killed."""
     with exit_record_path(directory, process).open("ab") as file:

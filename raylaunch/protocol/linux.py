@@ -15,6 +15,7 @@ import os
 import socket
 import struct
 from collections.abc import Iterator
+from pathlib import Path
 
 from setproctitle import setproctitle
 
@@ -24,6 +25,7 @@ _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 _MFD_CLOEXEC, _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 1, 0xC040FF0B, 1 << 3
 #: `struct pidfd_info`: its mask and its exit code.
 _PIDFD_INFO = struct.Struct("Q52xi")
+_HIGH_DESCRIPTOR = 100
 _libc = ctypes.CDLL(None, use_errno=True)
 _syscall = _libc.syscall
 _syscall.restype = ctypes.c_long
@@ -100,6 +102,23 @@ def open_files(pid: int) -> Iterator[str]:
         for descriptor in os.listdir(f"/proc/{pid}/fd"):
             with contextlib.suppress(OSError):  # it was closed
                 yield os.readlink(f"/proc/{pid}/fd/{descriptor}")
+
+
+def high_descriptor(opened: int) -> int:
+    """Move an open file to a high descriptor: programs may expect low numbers to be free."""
+    high = fcntl.fcntl(opened, fcntl.F_DUPFD_CLOEXEC, _HIGH_DESCRIPTOR)
+    os.close(opened)
+    return high
+
+
+@contextlib.contextmanager
+def short_path(path: Path) -> Iterator[str]:
+    """Yield an equivalent of `path` that fits into the 107 bytes of a Unix socket's address. Raises OSError."""
+    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        yield f"/proc/self/fd/{folder}/{path.name}"
+    finally:
+        os.close(folder)
 
 
 def set_title(title: str) -> None:

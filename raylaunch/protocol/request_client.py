@@ -82,7 +82,7 @@ class RequestClient:
 def wait_until(condition: Callable[[], bool], timeout: float = math.inf) -> bool:
     """Poll `condition` for at most `timeout` seconds, and return its last value.
 
-    The hang detection knows this function by name: a rank that waits here is idle on purpose.
+    A rank that waits here does so on purpose, so it doesn't count as idle (`rank/inspector.py`).
     """
     deadline = time.monotonic() + timeout
     while not (holds := condition()) and time.monotonic() < deadline:

@@ -29,11 +29,11 @@ from typing import Any, NoReturn
 from raylaunch.protocol.command import Entry
 from raylaunch.protocol.exit_record import record_session
 from raylaunch.protocol.failure_report import record
-from raylaunch.protocol.linux import set_title
+from raylaunch.protocol.linux import high_descriptor, set_title
 from raylaunch.protocol.worker_calls import ForkRequest, own_process
 from raylaunch.rank.command_store import CommandStore
 from raylaunch.rank.function_rank import ForkedRank
-from raylaunch.rank.progress import high_descriptor, publish_progress
+from raylaunch.rank.progress import publish_progress
 from raylaunch.rank.train_function import ending_before_call
 from raylaunch.rank.worker_process import receive, send
 

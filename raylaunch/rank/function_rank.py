@@ -37,7 +37,7 @@ from raylaunch.protocol.pickled_call import NoRetry, function_name, load
 from raylaunch.protocol.worker_calls import RankSettings, cannot_send, unhealthy
 from raylaunch.rank import process_group
 from raylaunch.rank.preload import add_code_path, cannot_import, gc_paused, import_ddp_module
-from raylaunch.rank.progress import publish_progress
+from raylaunch.rank.progress import after_each_step, publish_progress
 from raylaunch.rank.train_function import ending_before_call, run_function
 from raylaunch.rank.worker_process import WorkerProcess
 
@@ -79,7 +79,7 @@ class FunctionRank(WorkerProcess):
             return Ending(EndKind.CANNOT_WORK, message=text, traceback=trace, fatal=True)
         port = self._open_store()  # imports torch, if `preload` doesn't
         publish_progress(self._exit_record.path)
-        process_group.after_each_step(self._keep_group)
+        after_each_step(self._keep_group)
         return port
 
     def _join(self, rank: RankSettings, pickled: IO[bytes], references: Sequence[Any] = ()) -> Ending | None:

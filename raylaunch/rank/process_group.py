@@ -12,7 +12,6 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from raylaunch.coordinator.commands import Assignment
@@ -138,14 +137,6 @@ def join(
 def current() -> Any:
     """Return the default process group, or None."""
     return sys.modules["torch.distributed"].group.WORLD if is_joined() else None
-
-
-def after_each_step(call: Callable[[], None]) -> None:
-    """Call this function after each step of an optimizer, if torch is imported."""
-    if "torch" in sys.modules:
-        from torch.optim.optimizer import register_optimizer_step_post_hook
-
-        register_optimizer_step_post_hook(lambda *_: call())
 
 
 def is_joined() -> bool:

@@ -19,6 +19,8 @@ from raylaunch.protocol.request_client import RequestClient, wait_until
 
 #: Timeout of the all-reduce, in seconds. It is long because peers may be saving; a dead peer fails it at once.
 AGREEMENT_TIMEOUT = 86_400.0
+#: The description of its process group, by which the flight recorder's entries are told from the program's.
+AGREEMENT_GROUP = "between_steps"
 
 
 class Agreement:
@@ -68,7 +70,8 @@ class Agreement:
             self._has_group = True
             # Not torch's world size: a launch in eager mode may run in a rank whose peers don't take part.
             if int(os.environ.get("WORLD_SIZE", "1")) > 1:
-                self._group = dist.new_group(backend="gloo", timeout=dt.timedelta(seconds=AGREEMENT_TIMEOUT))
+                timeout = dt.timedelta(seconds=AGREEMENT_TIMEOUT)
+                self._group = dist.new_group(backend="gloo", timeout=timeout, group_desc=AGREEMENT_GROUP)
         return self._group
 
 

@@ -270,7 +270,8 @@ RAY = (
     ),
     Option(
         ("--hang-timeout",),
-        "end a generation in which nothing has moved for this many seconds; auto: 60 or more; 0: never",
+        "end a generation in which nothing has moved for this many seconds; auto: report it after 60 or more, and"
+        " end it with proof or after torch's timeout; 0: no detection",
         "auto",
         metavar="SECONDS",
     ),

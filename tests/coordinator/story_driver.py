@@ -59,10 +59,10 @@ class Story:
 
     # -- events ------------------------------------------------------------------------------------------------------
 
-    def send(self, event: type[e.Event], *args: Any, after: float = 0.0) -> Decision:
+    def send(self, event: type[e.Event], *args: Any, after: float = 0.0, **fields: Any) -> Decision:
         """Send one event, `after` seconds after the one before."""
         self.now += after
-        fact = event(self.now, *args)
+        fact = event(self.now, *args, **fields)
         decision = self.coordinator.handle(fact)
         self.decisions.append(decision)
         for command in decision.commands:

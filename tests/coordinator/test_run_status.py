@@ -27,9 +27,10 @@ def large_run() -> Story:
     story.start()
     story.join()
     story.send(e.StepReached, 41_250, story.generation, 100_000, 39_900, 600.0, after=600)
+    waits = (e.Collective("0", 7, "all_reduce"),)
     for rank in range(512):
         if rank != 100:
-            story.send(e.RankIdle, story.rank(rank), story.generation, 70.0, "all_reduce (train.py:118)", True)
+            story.send(e.RankIdle, story.rank(rank), story.generation, 70.0, "all_reduce (train.py:118)", waits)
     return story
 
 

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
+import socket
 import subprocess
 import sys
+from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,8 +18,9 @@ import pytest
 from raylaunch.context import step_loop
 from raylaunch.coordinator.events import Event, RankIdle, StepReached
 from raylaunch.node.hang_watch import HangWatch, Watched, hang_timeout
-from raylaunch.node.stack_reader import place_of, read_stacks
 from raylaunch.protocol.control_page import control_page_path
+from raylaunch.protocol.inspection import inspect_rank
+from raylaunch.rank.inspector import Frame, place_of
 
 
 def test_each_generation_reports_its_steps(tmp_path: Path):
@@ -97,62 +102,130 @@ def test_a_launchers_next_run_has_new_limits(tmp_path: Path):
     assert asyncio.run(train()) == [600, 1500, 600]
 
 
-#: What ranks do: sleep, wait in one C function that uses a core, or compute.
-PROGRAMS = (
-    "time.sleep(1000)",
-    "hashlib.pbkdf2_hmac('sha256', b'', b'', 2**31 - 1)",
-    "while True: hashlib.pbkdf2_hmac('sha256', b'', b'', 1000)",
-)
+#: What each rank does, and whether it is idle. `peer` is a TCP connection whose other end reads or writes 20 kB/s.
+PROGRAMS = {
+    "time.sleep(1000)": True,
+    "while True: time.sleep(0.05)": True,
+    "ctypes.PyDLL(None).sleep(1000)": True,
+    "peer('mute').recv(1)": True,
+    "hashlib.pbkdf2_hmac('sha256', b'', b'', 2**31 - 1)": False,
+    "peer('reads').sendall(bytes(10**8))": False,
+    "peer('writes').recv(10**8, socket.MSG_WAITALL)": False,
+    "os.wait() if os.fork() else peer('writes').recv(10**8, socket.MSG_WAITALL)": False,
+    "while True:\n with peer('mute') as short: short.send(b'PUT'); time.sleep(0.3)": False,
+    "pdb.set_trace()\npass": False,
+}
+START = """
+import ctypes, hashlib, os, pathlib, pdb, socket, subprocess, sys, time
+from raylaunch.rank.progress import publish_progress
+publish_progress(pathlib.Path(sys.argv[1]))
+def peer(kind):
+    connection = socket.socket()
+    connection.connect(("127.0.0.1", int(sys.argv[2])))
+    connection.send(kind[0].encode())
+    return connection
+print(flush=True)
+"""
 
 
-def test_a_rank_that_computes_is_active(tmp_path: Path):
-    """Its stack stays the same, as that of a rank that waits for its GPU. But it also runs Python code."""
+async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    kind = await reader.read(1)
+    with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
+        while kind == b"w" or await reader.read(1000):
+            writer.write(bytes(1000 * (kind == b"w")))
+            await writer.drain()
+            await asyncio.sleep(0.05)
 
-    async def watch_them() -> list[RankIdle]:
-        said: asyncio.Queue[Event] = asyncio.Queue()
-        watch = HangWatch(2.0, said.put_nowait)
-        for number, process in enumerate(processes):
-            watch.watch(number, Watched(1, lambda pid=process.pid: pid, tmp_path / f"{number}.txt", tmp_path / "log"))
-        reports: list[RankIdle] = []
-        while {report.worker for report in reports} < {0, 1}:
-            event = await said.get()
-            reports += [event] if isinstance(event, RankIdle) else []
-        return reports
 
-    start = "import hashlib, pathlib, sys, time; from raylaunch.rank.progress import publish_progress"
-    lines = [f"{start}\npublish_progress(pathlib.Path(sys.argv[1]))\n{program}" for program in PROGRAMS]
-    processes = [
-        subprocess.Popen([sys.executable, "-c", line, str(tmp_path / f"{number}.txt")])
-        for number, line in enumerate(lines)
-    ]
-    try:
-        reports = asyncio.run(watch_them())
-    finally:
-        for process in processes:
-            process.kill()
-            process.wait()
-    assert {(report.worker, report.busy) for report in reports} == {(0, False), (1, True)}
+def test_ranks_that_compute_send_or_receive_are_not_idle(tmp_path: Path, stack: contextlib.ExitStack):
+    async def idle_programs() -> set[str]:
+        listener = socket.socket()
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2000)  # so that a sender advances in small steps
+        listener.bind(("127.0.0.1", 0))
+        events: asyncio.Queue[Event] = asyncio.Queue()
+        watch, programs = HangWatch(2.0, events.put_nowait), list(PROGRAMS)
+        with contextlib.closing(await asyncio.start_server(serve, sock=listener, limit=1000)):
+            for number, program in enumerate(programs):
+                path = tmp_path / f"{number}.txt"
+                pid = rank(stack, program, path, listener.getsockname()[1]).pid
+                watch.watch(number, Watched(1, lambda pid=pid: pid, path, tmp_path / "log"))
+            reports: Counter[str] = Counter()
+            while any(reports[program] < 2 for program, idle in PROGRAMS.items() if idle):
+                event = await events.get()
+                reports[programs[event.worker]] += isinstance(event, RankIdle)
+        return set(+reports)
+
+    assert asyncio.run(idle_programs()) == {program for program, idle in PROGRAMS.items() if idle}
+
+
+@pytest.fixture
+def stack() -> Iterator[contextlib.ExitStack]:
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+def rank(stack: contextlib.ExitStack, program: str, exit_record: Path, port: int = 0) -> subprocess.Popen[bytes]:
+    """Start a program that has an inspector."""
+    script = exit_record.with_suffix(".py")
+    script.write_text(START + program)
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    process = stack.enter_context(subprocess.Popen([sys.executable, script, exit_record, str(port)], **pipes))
+    stack.callback(process.kill)
+    process.stdout.readline()
+    return process
+
+
+BUSY = """
+import threading
+sys.setswitchinterval(0.0002)
+def descend(depth):
+    return eval(compile("descend(depth - 1)", "made.py", "eval")) if depth else [[] for _ in range(50)]
+def churn():
+    while True:
+        thread = threading.Thread(target=descend, args=(20,))
+        thread.start()
+        descend(30)
+        thread.join()
+for _ in range(2):
+    threading.Thread(target=churn, daemon=True).start()
+def wait():
+    input()
+wait()
+os._exit(7)
+"""
+
+
+def test_inspections_do_not_hurt_a_rank_with_busy_threads(tmp_path: Path, stack: contextlib.ExitStack):
+    """Its threads begin, end, and free their code. faulthandler reads their frames without the GIL, and crashes."""
+    process = rank(stack, BUSY, tmp_path / "1.txt")
+    found = [inspect_rank(process.pid, tmp_path / "1.txt") for _ in range(2000)]
+    assert any(one.place.startswith("wait (1.py:") and "made.py" in one.threads for one in found)
+    process.communicate(b"\n")
+    assert process.returncode == 7
+
+
+def test_a_rank_that_holds_the_gil_writes_its_stacks_before_it_is_killed(tmp_path: Path, stack: contextlib.ExitStack):
+    process = rank(stack, "def hold(): ctypes.PyDLL(None).sleep(1000)\nhold()", tmp_path / "1.txt")
+
+    async def hang() -> RankIdle:
+        events: asyncio.Queue[RankIdle] = asyncio.Queue()
+        watch = HangWatch(0.1, events.put_nowait)
+        watch.watch(1, Watched(1, lambda: process.pid, tmp_path / "1.txt", tmp_path / "log"))
+        report = await events.get()
+        await watch.inspect_before_kill(1, peer_failed=False)
+        return report
+
+    assert "GIL" in asyncio.run(hang()).place
+    assert any(b"in hold" in line for line in process.stderr)
 
 
 def test_a_place_is_in_the_users_code():
-    waits = """Thread 0x1 (most recent call first):
-  File "/x/lib/python3.11/threading.py", line 1 in wait
-
-Current thread 0x2 (most recent call first):
-  File "/x/site-packages/torch/distributed/distributed_c10d.py", line 7 in all_reduce
-  File "/home/me/raylaunch/train.py", line 40 in train
-"""
-    assert place_of(waits) == ("all_reduce (train.py:40)", True)
-    saves = """Current thread 0x2 (most recent call first):
-  File "/home/me/train.py", line 12 in save
-  File "/x/site-packages/raylaunch/rank/step_loop.py", line 140 in between
-  File "/x/site-packages/raylaunch/context.py", line 107 in between_steps
-  File "/home/me/train.py", line 40 in train
-"""
-    assert place_of(saves) == ("save (train.py:12)", False)
-    agrees = saves.replace("/home/me/train.py", "/x/lib/python3.11/os.py", 1)
-    assert place_of(agrees) == ("between_steps (train.py:40)", True)
-    assert place_of("a stopped process (SIGSTOP)") == ("a stopped process (SIGSTOP)", False)
+    frames = [
+        Frame("/x/site-packages/torch/distributed/distributed_c10d.py", 7, "wait", "torch"),
+        Frame("/home/me/raylaunch/train.py", 40, "train", "train"),
+        Frame("/home/me/main.py", 3, "<module>", "__main__"),
+    ]
+    assert [place_of(frames, one) for one in ("", "all_reduce")] == ["train (train.py:40)", "all_reduce (train.py:40)"]
 
 
 def test_a_stopped_process_needs_no_handler(python, tmp_path):
@@ -160,4 +233,4 @@ def test_a_stopped_process_needs_no_handler(python, tmp_path):
     process = python("input()")
     os.kill(process.pid, signal.SIGSTOP)
     os.waitpid(process.pid, os.WUNTRACED)
-    assert "SIGSTOP" in read_stacks(process.pid, tmp_path / "stacks")
+    assert inspect_rank(process.pid, tmp_path / "1.txt").stopped

@@ -160,9 +160,9 @@ class FakeFaults:
     def _report_idle(self, worker: FakeWorker, cause: FakeWorker, limit: float, step: int) -> None:
         if worker.state == "running" and worker.generation is not None and cause.hung:
             place = "load (data.py:12)" if worker is cause else "all_reduce (train.py:40)"
-            waits, generation = worker is not cause, worker.generation.number
-            busy = waits and worker.id % 2 == 0  # on a GPU
-            self.cluster.say(worker, e.RankIdle, worker.id, generation, limit, place, waits, "", step, 0, True, busy)
+            collectives = () if worker is cause else (e.Collective("0", step, "all_reduce"),)
+            idle = worker.id, worker.generation.number, limit, place, collectives
+            self.cluster.say(worker, e.RankIdle, *idle, "", step, 0, True, False, limit)  # torch's timeout has passed
             self.cluster.act(worker, limit, self._report_idle, cause, limit, step)
 
     def stubborn(self, _: Fault) -> bool:

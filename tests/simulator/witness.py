@@ -169,10 +169,10 @@ class Witness:
             assert self.furthest < decision.generation, "a run that makes progress ends for its budget"
 
     def _watch_silence(self, event: e.Event, decision: Decision) -> None:
-        """Check that no two generations are ended for silence at the same step."""
+        """Check that no two generations are ended for silence at the same step, without proof and unasked."""
         if isinstance(event, e.RankIdle) and event.generation == self.generation:
             self.idle_at[event.worker] = event.step, event.since
-            if decision.before is not decision.after:
+            if decision.before is not decision.after and not event.stopped and self.spec.timeouts.hang == "auto":
                 step = max(self.idle_at[worker] for worker in self.members.values() if worker in self.idle_at)
                 assert step not in self.hung_at, f"two generations were ended for silence at step {step}"
                 self.hung_at.add(step)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,7 @@ import troubles
 
 import raylaunch
 from raylaunch import Timeouts
+from raylaunch.errors import EndKind
 
 #: What the log says about each trouble besides "rank 1".
 TROUBLES = {
@@ -21,7 +24,7 @@ TROUBLES = {
     "stop": "SIGSTOP",
     "lock": "load_batch (troubles.py:",
     "skip": "barrier (troubles.py:",
-    "steps": "between_steps (troubles.py:",
+    "steps": "load_batch (troubles.py:",
     "files": "file system",
 }
 PROGRAM = str(Path(troubles.__file__))
@@ -43,9 +46,9 @@ def test_hanging_ranks_are_found_and_named(one_node, start, tmp_path, hangs):
     for generation, (hang, recovery) in enumerate(zip(hangs, result.recoveries, strict=True), 1):
         assert TROUBLES[hang] in recovery.cause
         assert hang == "files" or "rank 1 " in recovery.cause
-        assert hang in ("spin", "steps", "files") or "waiting in all_reduce (troubles.py:" in recovery.cause
+        assert hang == "files" or "waiting in all_reduce (troubles.py:" in recovery.cause
         stacks = run.journal.with_name(f"generation_{generation}") / "stacks.txt"
-        assert "all_reduce" in stacks.read_text() or hang in ("spin", "steps", "files")
+        assert "all_reduce" in stacks.read_text() or hang in ("spin", "files")
 
 
 @pytest.mark.slow
@@ -57,6 +60,75 @@ def test_hanging_scripts_are_found_and_named(one_node, command, tmp_path):
     causes = [line for line in run.stderr.splitlines() if "nothing has moved" in line]
     assert len(causes) == len(TROUBLES), run.stderr
     assert all(words in cause for words, cause in zip(TROUBLES.values(), causes, strict=True)), run.stderr
+
+
+def test_after_torchs_timeout_the_cause_is_the_rank_that_was_waited_for(one_node, start):
+    run = start(troubles.time_out, kwargs={"computes": True}, num_workers=3, max_restarts=0, isolation="process")
+    with pytest.raises(raylaunch.RunFailedError) as failed:
+        run.result()
+    cause = failed.value.root_cause
+    assert (cause.rank, cause.ending.kind) == (2, EndKind.HUNG)
+    assert "spin (troubles.py:" in cause.ending.message
+
+
+def test_a_script_names_the_rank_that_was_waited_for(one_node, command):
+    run = command(f"LOGS --num-workers=3 --max-restarts=0 {PROGRAM} timeout")
+    assert run.exit_code() != 0
+    assert re.search(r"rank 2 .* hung .*time_out \(troubles.py:", run.stderr), run.stderr
+
+
+def steps_and_compiles() -> tuple[int, int]:
+    """Return how many frames Dynamo sees in a compiled optimizer step, with raylaunch's hooks and without them."""
+    import torch
+    from torch._dynamo.utils import counters
+    from torch.optim.optimizer import _global_optimizer_post_hooks
+
+    def frames() -> int:
+        torch.compiler.reset()
+        counters.clear()
+        weight = torch.nn.Parameter(torch.ones(1))
+        weight.grad = torch.ones(1)
+        optimizer = torch.optim.SGD([weight])
+        step = torch.compile(lambda: optimizer.step(), backend="eager")
+        for _ in range(3):
+            step()
+        return counters["frames"]["total"]
+
+    with_hooks = frames()
+    assert _global_optimizer_post_hooks
+    _global_optimizer_post_hooks.clear()
+    return with_hooks, frames()
+
+
+def test_the_optimizer_hooks_are_invisible_to_the_compiler(one_node, start):
+    [(with_hooks, without)] = start(steps_and_compiles, isolation="process").result()
+    assert with_hooks == without > 0
+
+
+@pytest.mark.slow
+def test_by_default_a_hang_is_reported_and_ended_only_with_proof(one_node, start, gate):
+    def train(path: Path) -> int:
+        import torch
+        import torch.distributed as dist
+
+        context = raylaunch.get_context()
+        for step in range(25):
+            dist.all_reduce(torch.ones(1))
+            context.progress(step)
+        if context.generation == 1:
+            while context.rank == 1 and not path.exists():
+                time.sleep(1)
+            dist.all_reduce(torch.ones(1))
+            dist.barrier() if context.rank == 1 else dist.all_reduce(torch.ones(1))
+        return context.generation
+
+    run = start(train, args=(gate("go"),), num_workers=2, max_restarts=1, isolation="process")
+    run.running()
+    stacks = run.journal.with_name("generation_1") / "stacks.txt"
+    run.wait_until(stacks.exists, "the hang is reported", seconds=180)
+    gate("go").touch()
+    (recovery,) = run.result(900).recoveries
+    assert "barrier on rank 1" in recovery.cause
 
 
 @pytest.mark.slow

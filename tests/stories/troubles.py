@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import hashlib
 import os
 import pdb  # noqa: T100 - a rank in a debugger is one of the stories
@@ -45,6 +46,7 @@ def load_batch(trouble: str, context: raylaunch.Context, folder: Path) -> None:
     elif trouble == "steps" and context.rank != 1:
         context.between_steps(1)
     elif trouble == "spin" and context.rank != 1:
+        dist.all_reduce(torch.ones(1), async_op=True)
         spin()
     elif context.rank != 1:
         return
@@ -64,6 +66,17 @@ def spin() -> None:
     """Use a core in one C function for ever, without the GIL, like a rank that waits for its GPU."""
     while True:
         hashlib.pbkdf2_hmac("sha256", b"", b"", 2**31 - 1)
+
+
+def time_out(*, computes: bool = False) -> int:
+    """In the first generation, let the others wait for the last rank, until torch's timeout."""
+    context = raylaunch.get_context()
+    dist.barrier()
+    group = dist.new_group(timeout=dt.timedelta(seconds=3))
+    if (context.generation, context.rank) == (1, context.world_size - 1):
+        spin() if computes else time.sleep(1000)
+    dist.all_reduce(torch.ones(1), group=group)
+    return context.generation
 
 
 def wait_in_the_kernel(fifo: Path) -> None:
@@ -123,5 +136,8 @@ def debug(_: Path) -> None:
 
 if __name__ == "__main__":
     dist.init_process_group("gloo")
-    train(sys.argv[1], sys.argv[2:]) if sys.argv[2:] else work(sys.argv[1])
+    if sys.argv[1] == "timeout":
+        time_out()
+    else:
+        train(sys.argv[1], sys.argv[2:]) if sys.argv[2:] else work(sys.argv[1])
     dist.destroy_process_group()

@@ -1,0 +1,154 @@
+"""The thread that tells the node's agent and `raylaunch stacks` where this rank is (`protocol/inspection.py`).
+
+It sleeps in `accept` unless it is asked, and takes no lock that the program uses, except the GIL.
+"""
+
+from __future__ import annotations
+
+import _thread
+import atexit
+import contextlib
+import gc
+import json
+import os
+import re
+import select
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import asdict
+from pathlib import Path
+from traceback import walk_stack
+from typing import NamedTuple
+
+from raylaunch.protocol.collateral import is_collateral
+from raylaunch.protocol.inspection import ANSWER_TIMEOUT, Inspection
+from raylaunch.protocol.linux import high_descriptor, short_path
+from raylaunch.protocol.request_client import wait_until
+from raylaunch.rank.flight_recorder import FlightRecorder
+
+#: Files that aren't the user's own.
+_LIBRARY = re.compile(rf"/(site|dist)-packages/|/lib/python3|^{re.escape(str(Path(__file__).parents[1]))}/|^<")
+#: The modules in which a thread waits at a debugger's prompt: pdb and its relatives, debugpy and PyCharm.
+_DEBUGGER = re.compile(r"(bdb|pdb)$|.*pydevd")
+_TRAINING = ("torch.distributed.", "torch.utils.data.")
+
+
+class Frame(NamedTuple):
+    """A frame of a stack. Unlike a frame object, it keeps none of the program's variables alive."""
+
+    file: str
+    line: int
+    function: str
+    module: str
+
+
+def start_inspector(path: Path) -> None:
+    """Answer requests on a Unix socket at `path`, until the interpreter shuts down. Raises OSError."""
+    with socket.socket(socket.AF_UNIX) as opened, short_path(path) as address:
+        opened.bind(address)
+        opened.listen()
+        listener = socket.socket(fileno=high_descriptor(opened.detach()))
+    # Without the file, a rank that doesn't answer while Python shuts down isn't taken for one that holds the GIL.
+    atexit.register(_remove, path, os.getpid())
+    # The thread inherits this mask, so it never takes a signal that the program waits for.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        _thread.start_new_thread(_serve, (listener,))  # unlike a `Thread`, programs that join all threads don't see it
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _remove(path: Path, pid: int) -> None:
+    if os.getpid() == pid:
+        with contextlib.suppress(OSError):
+            path.unlink()
+
+
+def _serve(listener: socket.socket) -> None:
+    recorder, inode = FlightRecorder(), _inode(listener)
+    while _inode(listener) == inode:  # the program may close all descriptors, and reuse this number
+        try:
+            connection, _ = listener.accept()
+        except OSError:  # no descriptor is left
+            time.sleep(ANSWER_TIMEOUT)
+            continue
+        with connection, contextlib.suppress(Exception):  # the client gets no answer, and the program goes on
+            connection.settimeout(ANSWER_TIMEOUT)
+            if not _is_closed(connection):
+                connection.sendall(f"{json.dumps(asdict(_inspect(recorder)))}\n".encode(), socket.MSG_NOSIGNAL)
+    listener.detach()
+
+
+def _inode(listener: socket.socket) -> int | None:
+    try:
+        return os.fstat(listener.fileno()).st_ino
+    except OSError:
+        return None
+
+
+def _is_closed(connection: socket.socket) -> bool:
+    """Return whether the client has given up, because another thread held the GIL for too long."""
+    poll = select.poll()
+    poll.register(connection, select.POLLIN)
+    return bool(poll.poll(0))
+
+
+def _inspect(recorder: FlightRecorder) -> Inspection:
+    record, main = recorder.read(), threading.main_thread().ident or 0
+    with _no_collection():
+        stacks = {
+            thread: [
+                Frame(one.f_code.co_filename, line or 0, one.f_code.co_name, str(one.f_globals.get("__name__")))
+                for one, line in walk_stack(frame)
+            ]
+            for thread, frame in sys._current_frames().items()  # noqa: SLF001 - documented
+        }
+        handled = sys._current_exceptions().get(main)  # noqa: SLF001 - documented
+    del stacks[_thread.get_ident()]
+    error = handled[1] if isinstance(handled, tuple) else handled  # a tuple of three before Python 3.12
+    frames = stacks.pop(main, [])
+    names = {thread.ident: thread.name for thread in threading.enumerate()}
+    stack = _format("MainThread", frames)
+    others = [_format(names.get(thread, f"{thread:#x}"), some) for thread, some in stacks.items()]
+    waiting = wait_until.__module__, wait_until.__name__
+    return Inspection(
+        place=place_of(frames, record.collectives[0].operation if record.collectives else ""),
+        stack=stack,
+        threads="\n\n".join([stack, *others]),
+        collectives=record.collectives,
+        counters=record.counters,
+        timeout=record.timeout,
+        trains=any(frame.module.startswith(_TRAINING) for frame in frames),
+        paused=any(_DEBUGGER.match(one.module) or (one.module, one.function) == waiting for one in frames),
+        lost_peer=any(one is not None and is_collateral(one) for one in (error, getattr(sys, "last_value", None))),
+    )
+
+
+@contextlib.contextmanager
+def _no_collection() -> Iterator[None]:
+    """Pause the garbage collector where it can deadlock `sys._current_frames` (CPython's issue 106883)."""
+    paused = (3, 11) <= sys.version_info < (3, 11, 9) and gc.isenabled()
+    if paused:
+        gc.disable()
+    try:
+        yield
+    finally:
+        if paused:
+            gc.enable()
+
+
+def _format(thread: str, frames: list[Frame]) -> str:
+    lines = [f'  File "{frame.file}", line {frame.line} in {frame.function}' for frame in frames]
+    return "\n".join([f"Thread {thread} (most recent call first):", *lines])
+
+
+def place_of(frames: list[Frame], operation: str) -> str:
+    """Return the innermost line of the user's code, after its function or the collective that the rank waits for."""
+    if not frames:
+        return "the end of the program"
+    frame = next((one for one in frames if not _LIBRARY.search(one.file)), frames[0])
+    return f"{operation or frame.function} ({os.path.basename(frame.file)}:{frame.line})"

@@ -1,0 +1,42 @@
+"""The calls of torch's private API, for what has no public equivalent.
+
+A new release of torch may break any of them. That costs one feature, and the run goes on. `tests/test_torch_private.py`
+tests each function, and `make matrix` runs it with the oldest and the newest supported release. Nothing here imports
+torch.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import sys
+from collections.abc import Callable
+from typing import Any
+
+#: Either variable sets the number of entries in the flight recorder.
+_BUFFER_SIZE = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
+
+
+def enable_flight_recorder() -> None:
+    """Turn the flight recorder on as torch 2.13 does by default, unless the user has set its size. In 2.9 it is off."""
+    if sys.modules["torch"].__version__ < "2.13" and not any(name in os.environ for name in _BUFFER_SIZE):
+        os.environ[_BUFFER_SIZE[0]] = "2000"
+
+
+def dump_flight_recorders(*, entries: bool) -> list[dict[str, Any]]:
+    """Return the dump of each backend's flight recorder. Raises any exception if torch's private API has changed.
+
+    A dump has "pg_status", with the last enqueued and completed collective of each group, and "pg_config". With
+    `entries` it also lists the last collectives; that takes tens of milliseconds, and queries the CUDA events of
+    incomplete ones.
+    """
+    c10d = sys.modules.get("torch._C._distributed_c10d")
+    if c10d is None:
+        return []
+    dumps: list[Callable[..., bytes]] = [c10d._dump_fr_trace_json]
+    if hasattr(c10d, "_dump_nccl_trace_json"):
+        dumps.append(c10d._dump_nccl_trace_json)
+    if hasattr(c10d, "_reset_fr_trace"):  # torch 2.16 has a recorder for each backend, and a new one for NCCL
+        dumps += [functools.partial(c10d._dump_fr_trace_json, backend=name) for name in ("nccl", "nccl2")]
+    return [json.loads(dump(includeCollectives=entries, onlyActive=False)) for dump in dumps]

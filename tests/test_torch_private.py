@@ -1,0 +1,64 @@
+"""What raylaunch reads from torch's flight recorder, with two real ranks. `make matrix` runs this for each torch."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+PROGRAM = """
+import dataclasses, datetime, json, sys
+import torch, torch.distributed as dist
+from raylaunch import torch_private
+from raylaunch.rank.flight_recorder import FlightRecorder
+from raylaunch.rank.step_loop import AGREEMENT_GROUP
+
+def show():
+    recorder.read()
+    print(json.dumps(dataclasses.asdict(recorder.read())), flush=True)
+    input()
+
+rank, recorder, one = int(sys.argv[1]), FlightRecorder(), torch.ones(1)
+torch_private.enable_flight_recorder()
+dist.init_process_group("gloo", f"file://{sys.argv[2]}", datetime.timedelta(seconds=777), 2, rank)
+ours = dist.new_group(timeout=datetime.timedelta(days=1), group_desc=AGREEMENT_GROUP)
+dist.all_reduce(one)
+dist.all_reduce(one, group=ours)
+if rank == 0:
+    works = dist.all_reduce(torch.ones(1), group=ours, async_op=True), dist.all_reduce(one, async_op=True)
+show()
+if rank == 1:
+    work = dist.broadcast(one, 0, async_op=True)
+show()
+"""
+
+
+def test_the_flight_recorder_says_who_waits_for_what(tmp_path: Path):
+    ranks = [
+        subprocess.Popen(
+            [sys.executable, "-c", PROGRAM, str(rank), str(tmp_path / "store")],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            bufsize=1,
+        )
+        for rank in range(2)
+    ]
+
+    def record(rank: int) -> dict:
+        return json.loads(next(line for line in ranks[rank].stdout if line.startswith("{")))  # torch 2.9 has a banner
+
+    try:
+        waits, absent = record(0), record(1)
+        ranks[1].stdin.write("\n")
+        mismatched = record(1)
+    finally:
+        for rank in ranks:
+            with rank:
+                rank.kill()
+    assert [one["operation"] for one in waits["collectives"]] == ["all_reduce", "between_steps"]
+    assert absent["collectives"] == []
+    assert waits["timeout"] == absent["timeout"] == 777
+    assert mismatched["collectives"] == [{**waits["collectives"][0], "operation": "broadcast"}]
+    assert mismatched["counters"] != absent["counters"]
