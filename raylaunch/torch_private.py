@@ -24,6 +24,32 @@ def enable_flight_recorder() -> None:
         os.environ[_BUFFER_SIZE[0]] = "2000"
 
 
+def hidden_from_dynamo(call: Callable[[], None]) -> Callable[..., None]:
+    """Return a hook that calls `call`, and causes no graph break, guard or frame in torch.compile.
+
+    Dynamo traces the hook as doing nothing. It usually leaves the code around an optimizer's hooks uncompiled, since
+    that has no tensor operations, so the hook still runs. `torch.compiler.disable` would break the graph, and import
+    Dynamo into programs that don't need it.
+    """
+    is_compiling = sys.modules["torch"].compiler.is_compiling
+
+    def constant() -> None:
+        if not is_compiling():  # Dynamo calls it once, instead of tracing it
+            call()
+
+    def hook(*_: object) -> None:
+        constant()
+
+    try:
+        frames = sys.modules["torch._C._dynamo.eval_frame"]
+        skip = frames._FrameAction.SKIP
+        frames.set_code_exec_strategy(hook.__code__, frames._FrameExecStrategy(skip, skip))  # also for its callees
+    except (KeyError, AttributeError, TypeError):  # compiled steps aren't counted then
+        return lambda *_: None if is_compiling() else call()
+    vars(constant)["_dynamo_marked_constant"] = True  # as `torch.compiler.assume_constant_result` does
+    return hook
+
+
 def dump_flight_recorders(*, entries: bool) -> list[dict[str, Any]]:
     """Return the dump of each backend's flight recorder. Raises any exception if torch's private API has changed.
 

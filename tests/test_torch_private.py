@@ -1,4 +1,4 @@
-"""What raylaunch reads from torch's flight recorder, with two real ranks. `make matrix` runs this for each torch."""
+"""The uses of torch's private API. `make matrix` runs these tests for each torch."""
 
 from __future__ import annotations
 
@@ -6,6 +6,10 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.matrix
 
 PROGRAM = """
 import dataclasses, datetime, json, sys
@@ -62,3 +66,34 @@ def test_the_flight_recorder_says_who_waits_for_what(tmp_path: Path):
     assert waits["timeout"] == absent["timeout"] == 777
     assert mismatched["collectives"] == [{**waits["collectives"][0], "operation": "broadcast"}]
     assert mismatched["counters"] != absent["counters"]
+
+
+COMPILES = """
+import os, torch
+from torch._dynamo.utils import counters
+from raylaunch.rank.progress import after_each_step
+
+steps = []
+if os.fork():
+    os.wait()
+    after_each_step(lambda: steps.append(None))
+weight = torch.nn.Parameter(torch.ones(1))
+weight.grad = torch.ones(1)
+optimizer = torch.optim.AdamW([weight])
+
+@torch.compile(backend="eager")
+def step():
+    optimizer.step()
+
+for _ in range(5):
+    step()
+print(counters["frames"]["total"], sum(counters["graph_break"].values()), len(steps), flush=True)
+os._exit(0)
+"""
+
+
+def test_an_optimizer_hook_is_invisible_to_the_compiler_and_still_runs():
+    output = subprocess.run([sys.executable, "-c", COMPILES], stdout=subprocess.PIPE, text=True, check=True).stdout
+    (*without, _), (*with_hook, steps) = (map(int, line.split()) for line in output.splitlines())
+    assert with_hook == without > [0, 0]
+    assert steps in (5, 6)  # torch 2.9 also calls it while it compiles

@@ -53,7 +53,7 @@ class Usage:
         return any(total > 1 and inode not in before.connections for inode, total in self.connections.items())  # 1: SYN
 
 
-def usage_of(pid: int, connections: Mapping[int, Connection], store_port: int) -> Usage:
+def usage_of(pid: int, store_port: int) -> Usage:
     """Return the usage of a process and its descendants, including reaped ones.
 
     Traffic at `store_port` doesn't count: NCCL's monitor thread in every rank polls the store, also during a hang.
@@ -63,12 +63,8 @@ def usage_of(pid: int, connections: Mapping[int, Connection], store_port: int) -
         tree = [rank, *rank.children(recursive=True)]
     except psutil.Error:  # it has ended
         return Usage()
-    cpu, children_cpu, transferred, own = 0.0, 0.0, 0, {}
+    cpu, children_cpu, transferred = 0.0, 0.0, 0
     for member in tree:
-        for path in open_files(member.pid):
-            inode = int(path[8:-1]) if path.startswith("socket:[") else 0
-            if inode in connections and connections[inode].port != store_port:
-                own[inode] = connections[inode].transferred
         # AttributeError: psutil has no `io_counters` on a kernel without I/O accounting.
         with contextlib.suppress(psutil.Error, AttributeError):
             times = member.cpu_times()
@@ -77,6 +73,12 @@ def usage_of(pid: int, connections: Mapping[int, Connection], store_port: int) -
             children_cpu += 0.0 if member is rank else times.user + times.system
             io = member.io_counters()
             transferred += io.read_chars + io.write_chars + io.read_bytes + io.write_bytes  # bytes: mapped files too
+    files = {path for member in tree for path in open_files(member.pid)}
+    own = {
+        inode: connection.transferred
+        for inode, connection in tcp_connections().items()
+        if f"socket:[{inode}]" in files and connection.port != store_port
+    }
     return Usage(cpu, children_cpu, transferred, own)
 
 

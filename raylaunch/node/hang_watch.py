@@ -19,7 +19,7 @@ from pathlib import Path
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.coordinator.events import Event, RankAbsent, RankActive, RankIdle, StepReached
-from raylaunch.node.activity import Usage, tcp_connections, usage_of
+from raylaunch.node.activity import Usage, usage_of
 from raylaunch.node.processes import Watch
 from raylaunch.protocol.control_page import STACKS_SIGNAL, RankSteps, control_page_path, read_steps
 from raylaunch.protocol.inspection import Inspection, inspect_rank
@@ -196,20 +196,17 @@ class HangWatch:
 
     def _poll(self, ranks: dict[int, Watched]) -> None:
         """Sample the ranks' steps, and the usage and the stacks of those that have made none. Blocks."""
-        stalled = []
         for rank in ranks.values():
             steps, now = read_steps(control_page_path(rank.exit_record)), time.monotonic()
             self._record_step(rank, steps)
             if steps.last_at >= rank.polled_at or self._limit is None:
                 rank.usage, rank.inspection, rank.idle_seconds, rank.polled_at = None, None, 0.0, now
-            elif rank.usage is None or now >= rank.polled_at + MIN_WINDOW_SECONDS:
-                stalled.append(rank)
-        # All samples first: an inspection may take a second, and connections come and go.
-        connections, now = tcp_connections() if stalled else {}, time.monotonic()
-        for rank, after in [(rank, usage_of(rank.pid(), connections, rank.store_port)) for rank in stalled]:
+                continue
             before, seconds = rank.usage, now - rank.polled_at
-            rank.usage, rank.polled_at = after, now
-            found = None if before is None else _inspect_if_idle(rank, before, after, seconds)
+            if before is not None and seconds < MIN_WINDOW_SECONDS:
+                continue
+            rank.usage, rank.polled_at = usage_of(rank.pid(), rank.store_port), now
+            found = None if before is None else _inspect_if_idle(rank, before, rank.usage, seconds)
             unchanged = found and rank.inspection and _position(found) == _position(rank.inspection)
             # A longer gap between polls means that the whole node was suspended.
             rank.idle_seconds = rank.idle_seconds + min(seconds, 3 * POLL_INTERVAL) if unchanged else 0.0

@@ -35,12 +35,7 @@ def _count_steps(path: Path) -> None:
 
 
 def after_each_step(call: Callable[[], None]) -> None:
-    """Call a function after each step of a torch optimizer, unless torch.compile has compiled that step."""
-    from torch.compiler import is_compiling
+    """Call a function after each step of a torch optimizer. torch.compile sees nothing of it."""
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
-    def hook(*_: object) -> None:
-        if not is_compiling():  # Dynamo traces the hooks, and would break the graph at anything more
-            call()
-
-    register_optimizer_step_post_hook(hook)
+    register_optimizer_step_post_hook(torch_private.hidden_from_dynamo(call))

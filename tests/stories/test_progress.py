@@ -31,15 +31,12 @@ PROGRAM = str(Path(troubles.__file__))
 
 
 @pytest.mark.parametrize(
-    "hangs",
-    [
-        ["sleep", "spin"],
-        pytest.param(list(TROUBLES), marks=pytest.mark.slow),
-    ],
+    ("hangs", "isolation"),
+    [(["sleep", "spin"], "process"), pytest.param(list(TROUBLES), "actor", marks=pytest.mark.slow)],
     ids=["some", "all"],
 )
-def test_hanging_ranks_are_found_and_named(one_node, start, tmp_path, hangs):
-    options = {"timeouts": Timeouts(hang=3), "max_restarts": 1}
+def test_hanging_ranks_are_found_and_named(one_node, start, tmp_path, hangs, isolation):
+    options = {"timeouts": Timeouts(hang=3), "max_restarts": 1, "isolation": isolation}
     run = start(troubles.train, args=(str(tmp_path), hangs), num_workers=3, **options)
     result = run.result(60 + 60 * len(hangs))  # torch imports much at the first step
     assert list(result) == [len(hangs) + 1] * 3
@@ -75,34 +72,6 @@ def test_a_script_names_the_rank_that_was_waited_for(one_node, command):
     run = command(f"LOGS --num-workers=3 --max-restarts=0 {PROGRAM} timeout")
     assert run.exit_code() != 0
     assert re.search(r"rank 2 .* hung .*time_out \(troubles.py:", run.stderr), run.stderr
-
-
-def steps_and_compiles() -> tuple[int, int]:
-    """Return how many frames Dynamo sees in a compiled optimizer step, with raylaunch's hooks and without them."""
-    import torch
-    from torch._dynamo.utils import counters
-    from torch.optim.optimizer import _global_optimizer_post_hooks
-
-    def frames() -> int:
-        torch.compiler.reset()
-        counters.clear()
-        weight = torch.nn.Parameter(torch.ones(1))
-        weight.grad = torch.ones(1)
-        optimizer = torch.optim.SGD([weight])
-        step = torch.compile(lambda: optimizer.step(), backend="eager")
-        for _ in range(3):
-            step()
-        return counters["frames"]["total"]
-
-    with_hooks = frames()
-    assert _global_optimizer_post_hooks
-    _global_optimizer_post_hooks.clear()
-    return with_hooks, frames()
-
-
-def test_the_optimizer_hooks_are_invisible_to_the_compiler(one_node, start):
-    [(with_hooks, without)] = start(steps_and_compiles, isolation="process").result()
-    assert with_hooks == without > 0
 
 
 @pytest.mark.slow
