@@ -115,7 +115,11 @@ class HangWatch:
     def needs_inspection(self, worker: int, *, peer_failed: bool) -> bool:
         """Return whether `inspect_before_kill` can learn anything about this worker."""
         rank = self._ranks.get(worker)
-        return rank is not None and (peer_failed or _holds_gil(rank))
+        if rank is None or not (peer_failed or _holds_gil(rank)):
+            return False
+        with contextlib.suppress(OSError), _watch(rank) as watch:  # no file descriptors are left
+            return not watch.exiting()  # it can't answer, and may take seconds to end
+        return False
 
     async def inspect_before_kill(self, worker: int, *, peer_failed: bool) -> None:
         """Report a rank whose peers may have timed out waiting for it. Let one that holds the GIL write its stacks."""
@@ -128,7 +132,7 @@ class HangWatch:
             if found := await self._find_absent(rank):
                 self._emit(RankAbsent(0.0, worker, rank.generation, found.place, found.stack[:STACK_LIMIT]))
         if dump:
-            with Watch(Process(rank.pid(), start_time(rank.pid()) or 0)) as watch:
+            with _watch(rank) as watch:
                 watch.kill(STACKS_SIGNAL)
             await asyncio.sleep(REACTION_SECONDS)
 
@@ -223,6 +227,10 @@ def _inspect_if_idle(rank: Watched, before: Usage, after: Usage, seconds: float)
     if found is None or found.paused or (after.cpu - before.cpu > IDLE_CPU * seconds and not found.collectives):
         return None
     return found
+
+
+def _watch(rank: Watched) -> Watch:
+    return Watch(Process(rank.pid(), start_time(rank.pid()) or 0))
 
 
 def _position(found: Inspection) -> tuple[str, str, str]:

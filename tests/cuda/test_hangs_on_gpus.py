@@ -1,0 +1,80 @@
+"""Hang detection on GPUs, where ranks wait by spinning, and backward runs in another thread."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+import raylaunch
+from raylaunch import Timeouts
+from raylaunch.errors import EndKind
+
+
+def last_rank_sleeps():
+    """Rank 0 spins for its GPU, and the other ranks run ahead into `between_steps`."""
+    import torch
+    import torch.distributed as dist
+
+    context = raylaunch.get_context()
+    one = torch.tensor([1.0], device="cuda")
+    for step in range(8):
+        if step == 3 and context.rank == context.world_size - 1:
+            time.sleep(1000)
+        context.between_steps(step)
+        dist.all_reduce(one)
+        if context.rank == 0:
+            one.item()
+
+
+@pytest.mark.parametrize(("ranks", "isolation"), [(2, "actor"), (4, "process")])
+def test_the_rank_that_spinning_ranks_wait_for_is_named(start, ranks, isolation):
+    run = start(last_rank_sleeps, num_workers=ranks, isolation=isolation, timeouts=Timeouts(hang=3))
+    with pytest.raises(raylaunch.RunFailedError) as failed:
+        run.result()
+    assert (failed.value.root_cause.rank, failed.value.root_cause.ending.kind) == (ranks - 1, EndKind.HUNG)
+
+
+def test_a_script_names_the_rank_and_the_collective(script):
+    text = """
+import torch, torch.distributed as dist
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("nccl")
+one = torch.tensor([1.0], device="cuda")
+for step in range(3):
+    if step == 2 and dist.get_rank() == 0:
+        time.sleep(1000)
+    dist.all_reduce(one)
+    one.item()
+"""
+    line = script("--num-workers=2 --max-restarts=0 --hang-timeout=3", text)
+    assert line.exit_code() != 0
+    assert "rank 0 in <module> (train.py:" in line.stderr
+    assert "rank 1 waiting in all_reduce (train.py:" in line.stderr
+
+
+def long_backward():
+    """Like torch.compile, this works in autograd's thread for the device, while the main thread waits in C."""
+    import sympy
+    import torch
+
+    class Slow(torch.autograd.Function):
+        @staticmethod
+        def forward(_, x):
+            return x.view_as(x)
+
+        @staticmethod
+        def backward(_, gradient):
+            (a, b), until, n = sympy.symbols("a b"), time.monotonic() + 12, 0
+            while time.monotonic() < until:
+                n += 1
+                sympy.simplify((a + n) ** 2 / (a * b + n * b))
+            return gradient
+
+    one = torch.tensor([1.0], device="cuda", requires_grad=True)
+    Slow.apply(one).backward(one.detach())
+    return "finished"
+
+
+def test_a_long_backward_is_left_alone(start):
+    assert list(start(long_backward, isolation="process", timeouts=Timeouts(hang=2)).result()) == ["finished"]
