@@ -75,6 +75,7 @@ def add_gpu_node(cluster: LocalCluster, libraries: Path, name: str, gpus: tuple[
         "CUDA_VISIBLE_DEVICES": ",".join(map(str, gpus)),
         "SIMULATED_GPU_FAULTS": str(faults),
         "SIMULATED_GPU_COMMUNICATORS": str(communicators),
+        "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100",  # by default, the watchdog waits a minute before it aborts
         FAKE_GPUS: "",  # with LocalCluster's fake GPUs, ranks would skip the CUDA code
     }
     with environment({"LD_PRELOAD": env["LD_PRELOAD"]}):  # otherwise Ray 2.60 replaces it by its jemalloc

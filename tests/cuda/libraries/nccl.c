@@ -120,7 +120,7 @@ ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t *error) {
 }
 
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
-    comm->aborted = true;
+    if (comm != NULL) comm->aborted = true;  // torch's watchdog aborts twice, the second time with NULL
     return ncclSuccess;
 }
 
