@@ -17,11 +17,19 @@ _GLOO_COLLATERAL = (
     "connectFullMesh failed",
     "Timed out waiting",
 )
-#: Errors of torch's own types that a lost peer can't cause: two ranks on one GPU, a CUDA error of this rank, or an
-#: address that this process can't use.
-_OWN_FAULT = ("ncclInvalidUsage", "ncclInvalidArgument", "ncclUnhandledCudaError", "CUDA error: ", "failed to listen")
 #: What gloo and NCCL say when a collective has timed out (torch 2.9 to 2.16).
-_TIMED_OUT = ("Timed out waiting", "Watchdog caught collective operation timeout", "operation timed out")
+_NCCL_TIMED_OUT = ("Watchdog caught collective operation timeout", "operation timed out", "detected operation timeout")
+_TIMED_OUT = ("Timed out waiting", *_NCCL_TIMED_OUT)
+#: Messages of the NCCL backend of torch 2.16, which raises RuntimeErrors instead of DistBackendErrors.
+_NCCL_RUNTIME_ERROR = ("NCCL Last Error: ", "NCCL operation timed out", "NCCL communicator was aborted after")
+#: Errors of the backends that a lost peer can't cause. torch 2.16 passes on NCCL's text instead of the error's name.
+_OWN_FAULTS = {
+    "invalid use of NCCL": ("ncclInvalidUsage", "invalid usage (run with"),  # such as two ranks on one GPU
+    "invalid argument of NCCL": ("ncclInvalidArgument", "invalid argument (run with"),
+    "CUDA error in NCCL": ("ncclUnhandledCudaError", "unhandled cuda error"),
+    "CUDA error": ("CUDA error: ",),
+    "unusable address": ("failed to listen",),
+}
 #: How many exceptions of a chain `is_collateral` checks.
 _CHAIN_LIMIT = 32
 
@@ -55,8 +63,8 @@ def is_collateral_text(text: str) -> bool:
     torch's `@record` (2.13) writes the type without its module.
     """
     if re.match(r"(torch\.distributed\.)?Dist\w*Error:", text):
-        return not any(words in text for words in _OWN_FAULT)
-    return text.startswith("RuntimeError:") and "/gloo/" in text and any(words in text for words in _GLOO_COLLATERAL)
+        return not _is_own_fault(text)
+    return text.startswith("RuntimeError:") and _is_collateral_runtime_error(text)
 
 
 def is_timeout_text(message: str) -> bool:
@@ -76,6 +84,14 @@ def _follows_a_peer(error: BaseException) -> bool:
         text = str(error)
     except Exception:  # an argument's __str__ raises: not an error of torch
         return False
-    if isinstance(error, dist_error):
-        return not any(words in text for words in _OWN_FAULT)
+    return not _is_own_fault(text) if isinstance(error, dist_error) else _is_collateral_runtime_error(text)
+
+
+def _is_collateral_runtime_error(text: str) -> bool:
+    if any(words in text for words in _NCCL_RUNTIME_ERROR):
+        return not _is_own_fault(text)
     return "/gloo/" in text and any(words in text for words in _GLOO_COLLATERAL)
+
+
+def _is_own_fault(text: str) -> bool:
+    return any(words in text for texts in _OWN_FAULTS.values() for words in texts)

@@ -26,10 +26,11 @@ _PREFIX = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
 #: The first line of an exception group's traceback, and the margin of its lines (Python 3.11).
 _GROUP = re.compile(r"^ *\+ Exception Group Traceback \(most recent call last\):$", re.MULTILINE)
 _GROUP_MARGIN = re.compile(r"^ *[|+] ", re.MULTILINE)
-#: The last message of torch's NCCL watchdog (2.13). A C++ stack follows.
-_WATCHDOG = re.compile(
-    r"watchdog thread terminated with exception: (.+?)(?=\nException raised from|\n\n|\Z)", re.DOTALL
-)
+#: The last message of torch's NCCL watchdog: its fixed text, and the pattern of the rest, whose group is the reason.
+_WATCHDOG = {
+    "watchdog thread terminated with exception: ": r"(?s:(.+?))(?=\nException raised from|\n\n|\Z)",  # torch 2.13
+    "Aborting process on rank ": r"\d+ due to (.+(?:\nNCCL Last Error: .*)?)",  # torch 2.16
+}
 #: How much of stderr to search for it, in bytes. The stacks of all signal handlers come after it.
 _WATCHDOG_LIMIT = 200_000
 #: Tracebacks that don't end the process: in `__del__`, exit handlers, threads, and child processes of multiprocessing.
@@ -72,9 +73,10 @@ def watchdog_ending(ending: Ending, stderr: str) -> Ending | None:
     try:
         with open(stderr, "rb") as file:
             file.seek(max(0, os.fstat(file.fileno()).st_size - _WATCHDOG_LIMIT))
-            found = _WATCHDOG.findall(file.read().decode(errors="replace"))
+            text = file.read().decode(errors="replace")
     except OSError:
         return None
+    found = [reason for start, rest in _WATCHDOG.items() for reason in re.findall(start + rest, text)]
     if not found:
         return None
     error_type = "torch.distributed.DistBackendError"

@@ -12,6 +12,7 @@ import pytest
 
 from raylaunch.errors import Ending, EndKind
 from raylaunch.protocol import failure_report
+from raylaunch.protocol.collateral import is_collateral
 from raylaunch.protocol.failure_report import explain_ending
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
@@ -153,6 +154,34 @@ def test_the_reason_of_torchs_watchdog_is_found(told, reason, collateral):
     ending = told(Ending(EndKind.SIGNALED, signal=6), printed=f"[rank0]:[E1218 20:27:21 x.cpp:1] {said}{stack}{thrown}")
     assert ending.message == f"torch's watchdog: {reason}"
     assert ending.collateral is collateral
+
+
+@pytest.mark.parametrize(
+    ("reason", "collateral"),
+    [
+        ("timeout - timeout watchdog detected operation timeout", True),
+        ("error - nccl hit async error: remote process exited or there was a network error", True),
+        ("error - nccl hit async error: unhandled cuda error (run with NCCL_DEBUG=INFO for details)", False),
+        ("error - NCCL Async Error: invalid usage (run with NCCL_DEBUG=WARN for details) \nNCCL Last Error: x", False),
+    ],
+)
+def test_the_reason_of_the_watchdog_of_torch_2_16_is_found(told, reason, collateral):
+    said = f"[rank1]:[E1226 x.cpp:1] [TC][rank=1][name=0] Aborting process on rank 1 due to {reason}"
+    ending = told(Ending(EndKind.SIGNALED, signal=6), printed=f"{said}\nFatal Python error: Aborted\n")
+    assert (ending.message, ending.collateral) == (f"torch's watchdog: {reason}", collateral)
+
+
+@pytest.mark.parametrize(
+    ("message", "collateral"),
+    [
+        ("NCCL operation timed out", True),
+        ("NCCL Async Error: remote process exited or there was a network error \nNCCL Last Error: ", True),
+        ("NCCL AllReduce failed: invalid usage (run with NCCL_DEBUG=WARN for details) \nNCCL Last Error: ", False),
+    ],
+)
+def test_torch_2_16_raises_runtime_errors_for_nccl(told, message, collateral):
+    printed = f'Traceback (most recent call last):\n  File "a.py", line 1\nRuntimeError: {message}\n'
+    assert told(printed=printed).collateral is is_collateral(RuntimeError(message)) is collateral
 
 
 @pytest.mark.parametrize("rubbish", ["", "{", "[]", '{"message": 5}', '{"message": {}}', '"text"', "{}"])

@@ -1,0 +1,50 @@
+"""raylaunch recognises errors of torch by their texts, which a new release may change."""
+
+from __future__ import annotations
+
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+import torch
+
+from raylaunch.protocol import collateral, failure_report
+from raylaunch.rank import process_group
+
+#: The texts that raylaunch knows for each kind of error. Each release of torch must have one of them.
+KINDS = {
+    "NCCL's watchdog": tuple(failure_report._WATCHDOG),
+    "NCCL's timeout": collateral._NCCL_TIMED_OUT,
+    "gloo's source files": ("/gloo/",),
+    "gloo's lost peer": collateral._GLOO_COLLATERAL,
+    "gloo's interface": (process_group._NO_ADDRESS,),
+    **collateral._OWN_FAULTS,
+}
+LIB = Path(torch.__file__).with_name("lib")
+LIBRARIES = [LIB / "libc10_cuda.so", LIB / "libtorch_cpu.so", LIB / "libtorch_cuda.so"]
+if torch.__version__ >= "2.16":  # its NCCL backend passes on NCCL's own texts
+    KINDS["NCCL's RuntimeErrors"] = collateral._NCCL_RUNTIME_ERROR
+    LIBRARIES.append(LIB.parents[1] / "nvidia/nccl/lib/libnccl.so.2")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_torch_contains_a_known_text(kind):
+    assert subprocess.run(["grep", "-qF", "\n".join(KINDS[kind]), *LIBRARIES]).returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("code", "name", "is_collateral"),
+    [(1, "ncclUnhandledCudaError", False), (6, "ncclRemoteError", True)],
+)
+def test_the_watchdogs_reason_is_reported(start, nodes, code, name, is_collateral):
+    def train():
+        one = torch.tensor([1.0], device="cuda")
+        torch.distributed.all_reduce(one)
+        nodes["four"].inject("ncclCommGetAsyncError", code)
+        torch.distributed.all_reduce(one)
+        time.sleep(1000)
+
+    ending = start(train, isolation="process").error().root_cause.ending
+    assert name in ending.message
+    assert ending.collateral is is_collateral
