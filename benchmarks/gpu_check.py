@@ -14,7 +14,9 @@ import argparse
 import json
 import os
 import platform
+import re
 import shutil
+import subprocess
 import sys
 import tempfile
 import time
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
 ROOT = str(Path(__file__).resolve().parents[1])
 #: The limit for all waits together, in seconds.
 LIMIT_SECONDS = 570.0
+#: The limit for a run that ends by itself, so that a deadlock leaves time for the other checks.
+CALL_SECONDS = 120.0
 #: The share of its GPU's free memory that a rank allocates. NCCL needs some of the rest.
 SHARE = 0.7
 #: Less GPU memory than any CUDA context uses, in bytes.
@@ -41,6 +45,17 @@ CONTEXT_BYTES = 64 << 20
 HUNG_CYCLES = 10**11
 #: A module that looks for GPUs when it is imported, as many do. Every worker preloads it, before it has a GPU.
 ASKS = "import torch\nfound = torch.cuda.is_available()\n"
+#: A script for `raylaunch run`. Its argument is the backend.
+SCRIPT = """
+import os, sys, torch, torch.distributed as dist
+from benchmarks.gpu_check import train_step
+device = f"cuda:{os.environ['LOCAL_RANK']}" if sys.argv[1] == "nccl" else "cpu"
+if device != "cpu":
+    torch.cuda.set_device(device)
+dist.init_process_group(sys.argv[1])
+train_step(device != "cpu")
+dist.destroy_process_group()
+"""
 
 
 # -- the ranks -------------------------------------------------------------------------------------------------------
@@ -91,11 +106,37 @@ def work(folder: str, real: bool) -> dict[str, Any]:
                     torch.cuda.synchronize(device)
                 else:
                     time.sleep(1000)
+            if order == "sleep" and context.rank == context.world_size - 1:
+                time.sleep(1000)
             if order.startswith("free"):
                 now = torch.cuda.mem_get_info(device)[0] if real else 0
                 note(folder, f"{context.generation}-{order}-{context.rank}", now)
         obeyed = int(known.item())
         time.sleep(0.02)
+
+
+def train_step(real: bool) -> Any:
+    """Do a forward and a backward pass with DDP. Returns the gradient, on the rank's device."""
+    import torch
+    import torch.distributed as dist
+
+    device = "cuda" if real else "cpu"
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=False, device=device))
+    model(torch.tensor([2.0 * dist.get_rank()], device=device)).sum().backward()
+    gradient = model.module.weight.grad
+    assert abs(gradient.item() - (dist.get_world_size() - 1)) < 0.01, f"a wrong mean of the gradients: {gradient}"
+    return gradient
+
+
+def barrier_first(real: bool) -> None:
+    """Call a barrier, for which torch has no tensor to choose a device by, and then an all-reduce."""
+    import torch
+    import torch.distributed as dist
+
+    dist.barrier()
+    one = torch.ones(1, device="cuda" if real else "cpu")
+    dist.all_reduce(one)
+    one.item()
 
 
 def note(folder: str, name: str, what: Any) -> None:
@@ -124,6 +165,29 @@ class Stage:
     notes: str = ""
     generation: int = 0
 
+    @property
+    def backend(self) -> str:
+        return "nccl" if self.real else "gloo"
+
+    def call(self, function: Callable[[bool], Any], ranks: int, **options: Any) -> tuple[float, list[Any]]:
+        """Run a function to its end. Returns the time in seconds, and the ranks' results."""
+        began = time.monotonic()
+        options = {"spares": 0, "max_restarts": 0, "isolation": "process", "log_dir": self.folder, **options}
+        run = self.cluster.start_run(
+            function, args=(self.real,), num_workers=ranks, use_gpu=True, backend=self.backend, **options
+        )
+        values = list(run.result(min(CALL_SECONDS, self.left())))
+        return time.monotonic() - began, values
+
+    def add_node(self, gpus: slice, **options: Any) -> Any:
+        """Add a node with some of the machine's GPUs. The first node has them too."""
+        from raylaunch.testing.surroundings import environment
+
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES") or ",".join(map(str, range(self.gpus)))
+        chosen = visible.split(",")[gpus]
+        with environment({"CUDA_VISIBLE_DEVICES": ",".join(chosen)}):
+            return self.cluster.add_node(cpus=2 * len(chosen), gpus=len(chosen), **options)
+
     def start(self, ranks: int | tuple[int, int], *, env: dict[str, str] | None = None, **options: Any) -> float:
         """Start a run. Returns the time until all ranks had done an all-reduce, in seconds."""
         self.notes, self.generation = tempfile.mkdtemp(dir=self.folder), 0
@@ -134,7 +198,7 @@ class Stage:
             args=(self.notes, self.real),
             num_workers=ranks,
             use_gpu=True,
-            backend="nccl" if self.real else "gloo",
+            backend=self.backend,
             preload=("torch", "asks_for_gpus"),
             env={"PYTHONPATH": os.pathsep.join((ROOT, self.folder)), **(env or {})},
             log_dir=self.folder,
@@ -180,7 +244,7 @@ class Stage:
     def end(self, *causes: str) -> list[dict[str, Any]]:
         """End the run, and return the ranks' results.
 
-        The run must have had one failure for each of `causes`. Each is a part of the failure's recorded cause.
+        The run must have had one failure for each of `causes`. Each is a pattern for the failure's recorded cause.
         """
         assert self.run is not None
         if causes:
@@ -191,7 +255,7 @@ class Stage:
         assert result.restarts == len(told) == len(causes), (
             f"{len(causes)} failures, but {result.restarts} restarts: {told}"
         )
-        assert all(words in cause for words, cause in zip(causes, told, strict=True)), f"wrong causes: {told}"
+        assert all(map(re.search, causes, told)), f"wrong causes: {told}"
         return list(result)
 
     def left(self) -> float:
@@ -257,15 +321,53 @@ def forks(stage: Stage) -> Found:
     return seconds, f"SIGKILL to the next all-reduce without spares; launched in {launched:.1f} s"
 
 
+def backward(stage: Stage) -> Found:
+    """Check DDP's gradient, and that it arrives on the driver's CPU."""
+    seconds, gradients = stage.call(train_step, stage.gpus)
+    assert {one.device.type for one in gradients} == {"cpu"}, f"not on the CPU: {gradients}"
+    return seconds, "a run with one step of DDP; its tensors arrive on the CPU"
+
+
+def script(stage: Stage) -> Found:
+    """Run the same step in a script."""
+    path = Path(stage.folder, "train.py")
+    path.write_text(SCRIPT)
+    options = ["--use-gpu", f"--nproc-per-node={stage.gpus}", "--spares=0", f"--log-dir={stage.folder}"]
+    line = [sys.executable, "-m", "raylaunch", "run", *options, str(path), stage.backend]
+    began = time.monotonic()
+    done = subprocess.run(line, capture_output=True, text=True, timeout=min(CALL_SECONDS, stage.left()), check=False)
+    assert done.returncode == 0, done.stderr[-1000:]
+    return time.monotonic() - began, "`raylaunch run` with one step of DDP"
+
+
+def barrier(stage: Stage) -> Found:
+    """Begin with a barrier: if there are enough GPUs, on nodes with 3 and 2, where torch guesses wrong devices."""
+    if stage.gpus < 5:
+        return stage.call(barrier_first, stage.gpus)[0], "a run that begins with a barrier, on one node"
+    labels = {"check": "barrier"}
+    nodes = [stage.add_node(gpus, labels=labels) for gpus in (slice(0, 3), slice(3, 5))]
+    try:
+        seconds, _ = stage.call(barrier_first, 5, label_selector=labels)
+    finally:
+        stage.cluster.kill_nodes(nodes)
+    return seconds, "a run that begins with a barrier, on nodes with 3 and 2 GPUs"
+
+
+def sleeping_rank(stage: Stage) -> Found:
+    """Check that a rank that sleeps is named as hung, while the others wait for their GPUs."""
+    stage.start(stage.gpus, spares=0, isolation="process", timeouts=raylaunch.Timeouts(hang=5))
+    at = time.monotonic()
+    stage.order("sleep")
+    seconds = stage.next_group(stage.gpus) - at
+    stage.end(rf"^rank {stage.gpus - 1} \(.*?\) hung")
+    return seconds, "a rank's sleep to the next all-reduce, with `Timeouts(hang=5)`"
+
+
 def lost_node(stage: Stage) -> Found:
     """Kill a node whose ranks use sockets. torch's watchdog then ends the survivor, which must not count as a cause."""
     if stage.gpus < 2:
         raise SkippedError("needs 2 GPUs")
-    from raylaunch.testing.surroundings import environment
-
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES") or ",".join(map(str, range(stage.gpus)))
-    with environment({"CUDA_VISIBLE_DEVICES": visible.split(",")[-1]}):
-        node = stage.cluster.add_node(cpus=2, gpus=1)
+    node = stage.add_node(slice(-1, None))
     sockets = {"NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1", "NCCL_IB_DISABLE": "1"}
     stage.start((1, 2), workers_per_node=1, spares=1, grow=False, env=sockets)
     stage.wait_for_spares(2)
@@ -281,6 +383,10 @@ CHECKS: tuple[dict[str, Callable[[Stage], Found]], ...] = (
     {"group on all GPUs": group, "spares without CUDA context": spares, "killed rank": killed, "hung kernel": hung},
     {"device masks": masks},
     {"fork safety": forks},
+    {"backward": backward},
+    {"script": script},
+    {"barrier": barrier},
+    {"sleeping rank": sleeping_rank},
     {"lost node": lost_node},
 )
 

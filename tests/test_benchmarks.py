@@ -56,7 +56,7 @@ def test_every_sample_has_its_row() -> None:
 
 @pytest.mark.slow  # it imports torch
 def test_the_gpu_check_reports_a_missing_gpu() -> None:
-    """With simulated GPUs, .ci/run tests all of it."""
+    """With fake GPUs, .ci/run tests all of it."""
     line = [sys.executable, "-m", "benchmarks.gpu_check"]
     environ = {**os.environ, "CUDA_VISIBLE_DEVICES": ""}
     done = subprocess.run(line, env=environ, capture_output=True, text=True, check=False)
