@@ -14,7 +14,7 @@ class RunResult(Sequence[Any]):
     """The result of a run: a sequence of train_fn's return values by rank, with information about the run.
 
     Attributes:
-        values: the return values, by rank.
+        values: the return values, by rank. Their tensors are on the CPU.
         run_id: the run's id.
         world_size: the number of workers in the last generation.
         generation: the number of the last generation; 1 if the group was never re-formed. In a launcher the numbers

@@ -26,12 +26,13 @@ from raylaunch.coordinator.handlers import version_mismatch
 from raylaunch.driver.status_publisher import forget
 from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, short_id
 from raylaunch.options import Timeouts
+from raylaunch.protocol import cuda_driver
 from raylaunch.protocol.versions import versions
 
 #: Timeout for all checks together, in seconds. On a healthy cluster they take about 15.
 TOTAL_TIMEOUT = 300.0
 #: Timeout for a node's answer. Ray starts a process there, which may import torch.
-NODE_TIMEOUT = TORCH_TIMEOUT + 10
+NODE_TIMEOUT = TORCH_TIMEOUT + cuda_driver.PROBE_TIMEOUT + 10
 #: The number of other nodes to which each node connects.
 PEERS = 8
 #: The timeouts of a test run.
@@ -117,7 +118,7 @@ def _run_checks() -> Iterator[Check]:
     gpus = sum(counts[node] for node in facts)
     if gpus:
         used = gpus - sum(int(free.get("GPU", 0)) for free in ray_private.free_resources().values())
-        if any(map(missing_gpus, facts.values())):
+        if any(one.cuda_error or missing_gpus(one) for one in facts.values()):
             yield Check("NCCL", None, "torch can't use all GPUs")
         elif used > 0:
             yield Check("NCCL", None, f"{used} of {gpus} GPUs are in use", "try again when they are free")
@@ -167,6 +168,13 @@ def compare(facts: Sequence[NodeInfo], here: Mapping[str, str]) -> Iterator[Chec
         f"{total}, which torch sees too" if total else "none",
         "look at `nvidia-smi` there, and whether torch was built for this version of CUDA",
     )
+    if total:
+        yield check(
+            "CUDA",
+            lambda one: cuda_driver.describe(one.cuda_error) if one.cuda_error else "",
+            "cuInit reports no error",
+            "; ".join(dict.fromkeys(cuda_driver.remedy(one.cuda_error) for one in facts if one.cuda_error)),
+        )
     yield check(
         "/dev/shm",  # noqa: S108 - its name
         lambda one: f"{_gigabytes(one.free_shm)} free" if one.free_shm < SHM_BYTES else "",

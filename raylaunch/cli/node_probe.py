@@ -16,6 +16,7 @@ from pathlib import Path
 
 import ray
 
+from raylaunch.protocol import cuda_driver
 from raylaunch.protocol.paths import log_root
 from raylaunch.protocol.versions import versions
 
@@ -40,6 +41,8 @@ class NodeInfo:
     open_files: int
     #: How many bytes a worker may lock for RDMA (`ulimit -l`); inf: any number. None: the node has no RDMA device.
     locked_memory: float | None
+    #: The error code of `cuInit`, or 0.
+    cuda_error: int = 0
 
 
 class NodeProbe:
@@ -59,6 +62,7 @@ class NodeProbe:
             versions=versions(),
             ray_gpus=ray_gpus,
             torch_gpus=_torch_gpus() if ray_gpus else 0,
+            cuda_error=cuda_driver.probe(_with_all_gpus()) if ray_gpus else 0,
             free_shm=shutil.disk_usage(shm).free if os.path.isdir(shm) else 0,
             free_disk=shutil.disk_usage(root).free,
             log_root=root,
@@ -95,10 +99,14 @@ def _lockable_memory() -> float:
     return math.inf if limit == resource.RLIM_INFINITY or capabilities & _CAP_IPC_LOCK else limit
 
 
+def _with_all_gpus() -> dict[str, str]:
+    """Return the environment without the mask with which Ray hides the GPUs from processes that reserve none."""
+    return {name: value for name, value in os.environ.items() if name != "CUDA_VISIBLE_DEVICES"}
+
+
 def _torch_gpus() -> int | str:
     """Return how many GPUs torch sees on this node, or why it can't count them."""
-    # Ray hides the GPUs from processes that reserve none.
-    environ = {name: value for name, value in os.environ.items() if name != "CUDA_VISIBLE_DEVICES"}
+    environ = _with_all_gpus()
     line = [sys.executable, "-c", "import torch; print(torch.cuda.device_count())"]
     try:
         done = subprocess.run(line, env=environ, capture_output=True, text=True, timeout=TORCH_TIMEOUT, check=True)

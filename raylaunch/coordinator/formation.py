@@ -210,6 +210,8 @@ def _too_small(state: State) -> str:
     bounds = state.spec.bounds
     where = f" ({bounds.unit} on each node)" if bounds.unit > 1 else ""
     cluster = "the cluster without exclude_nodes" if state.spec.exclude_nodes else "the cluster"
+    if state.cluster.unhealthy:
+        cluster = "the cluster without its unhealthy nodes"
     return (
         f"{cluster} is too small for {bounds.min_workers} workers{where} with"
         f" {describe_resources(state.spec.resources_per_worker)} each, even when nothing else runs there: ask for fewer"

@@ -14,6 +14,7 @@ from raylaunch.distutils.environment import os_environ_get_or_throw
 from raylaunch.distutils.group import get_world_size, initialized
 from raylaunch.distutils.place import from_environment, from_slurm
 from raylaunch.errors import ConfigError
+from raylaunch.rank.process_group import bind_device
 
 
 def setup(config: Any) -> None:
@@ -46,6 +47,7 @@ def setup(config: Any) -> None:
         world_size=place.world_size,
         timeout=timedelta(minutes=parsed.timeout),
     )
+    bind_device(os.environ[CURRENT_DEVICE_STR])
 
 
 def cleanup() -> None:

@@ -26,7 +26,7 @@ from raylaunch.driver import placement
 from raylaunch.driver.console import Console
 from raylaunch.driver.mask_warning import MaskWarning
 from raylaunch.driver.nodes import RETRY_SECONDS, Nodes
-from raylaunch.errors import Ending, EndKind, short_id
+from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.node.background import Background
 from raylaunch.node.ray_errors import RefusedError, ending_from, is_loss
 from raylaunch.protocol.config import RunConfig, WorkerConfig
@@ -77,6 +77,8 @@ class Executor:
         self._awaited: set[str] = set()
         #: Each node's value of `topology_label`, as last read from Ray.
         self._domains: dict[str, str] = {}
+        #: Nodes that have reported themselves unhealthy. They don't count towards the cluster's size.
+        self.unhealthy: frozenset[str] = frozenset()
         #: The node of each living worker.
         self._workers: dict[int, str] = {}
         #: Workers that start when Ray has placed their bundle again.
@@ -298,8 +300,14 @@ class Executor:
             self._leave_unused()
         if isinstance(event, (e.WorkerLost, e.WorkerFailed)) and event.ending.kind is EndKind.CANNOT_WORK:
             event = replace(event, ending=self._without_secrets(event.ending))
+        if isinstance(event, e.WorkerFailed) and not event.generation and event.worker in self._workers:
+            self._record_unhealthy(self._workers[event.worker], event.ending)
         event.at = time.monotonic()
         return self._post(event)
+
+    def _record_unhealthy(self, node: str, ending: Ending) -> None:
+        if ending.error_type == UNHEALTHY and not ending.fatal:
+            self.unhealthy |= {node}
 
     def _agent_lost(self, node: str, ending: Ending) -> None:
         """Report the workers of a lost agent as lost. The next agent there waits until their processes have ended."""

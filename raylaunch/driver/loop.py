@@ -367,7 +367,7 @@ class DriverLoop:
         while ray.is_initialized():
             began = time.monotonic()
             try:
-                seen = await self._loop.run_in_executor(None, placement.survey, self._spec)
+                seen = await self._loop.run_in_executor(None, placement.survey, self._spec, self._executor.unhealthy)
             except Exception as error:  # Ray's GCS is being restarted
                 logger.debug("can't read the state of the cluster: %r", error)
                 await asyncio.sleep(SURVEY_SECONDS)

@@ -173,11 +173,11 @@ class Survey:
     needed: frozenset[str]
 
 
-def survey(spec: RunSpec) -> Survey:
+def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
     """Read the state of the cluster. Blocks for some milliseconds, or until Ray's GCS answers."""
     nodes = _ask(ray.nodes)
     living = [node for node in nodes if node["Alive"]]
-    usable = [node for node in living if not _excluded(spec.exclude_nodes, node)]
+    usable = [node for node in living if node["NodeID"] not in unhealthy and not _excluded(spec.exclude_nodes, node)]
     groups = _ask(placement_group_table).values()
     pending = [info for info in groups if info["state"] in ("PENDING", "RESCHEDULING")]
     own, minimum = f"raylaunch:{spec.run_id}:", group_name(spec.run_id, 0, minimum=True)[:-1]

@@ -55,6 +55,7 @@ def run_eagerly(
                 import torch.distributed as dist
 
                 dist.init_process_group(launcher.dist_backend, init_method="env://")
+                process_group.bind_device(device)
             try:
                 return function(*args, **kwargs)
             finally:

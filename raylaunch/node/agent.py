@@ -51,9 +51,10 @@ from raylaunch.node.ray_errors import ending_from
 from raylaunch.node.reaper import start_reaper
 from raylaunch.node.worker import NodeWorker
 from raylaunch.options import excluded_as
+from raylaunch.protocol import cuda_driver
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.control_page import control_page_path, write_notice
-from raylaunch.protocol.env import import_env
+from raylaunch.protocol.env import FAKE_GPUS, import_env
 from raylaunch.protocol.exit_record import REPLACED, token_of
 from raylaunch.protocol.gpu_masks import device_order, rocm_conflict
 from raylaunch.protocol.linux import start_time
@@ -100,6 +101,7 @@ class NodeAgent:
         self._devices = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))
         self._initial_env = _initial_env()
         self._earlier: asyncio.Task[None] | None = None
+        self._cuda_probe: asyncio.Future[int] | None = None
         self._workers: dict[int, NodeWorker] = {}
         #: The generation and the pickled exception of each worker whose rank has failed.
         self._failed: dict[int, tuple[int, bytes | None]] = {}
@@ -230,13 +232,16 @@ class NodeAgent:
     async def _why_unhealthy(
         self, command: do.StartWorker, process: do.Process, devices: tuple[str, ...]
     ) -> Ending | None:
-        """Return why this node must not be used: `exclude_nodes`, its GPU masks, or its health check."""
+        """Return why this node must not be used: `exclude_nodes`, its GPU masks, CUDA, or its health check."""
         config, where = self._config, f"node {short_id(self._node)} ({self._host})"
         name = excluded_as(config.spec.exclude_nodes, self._node, self._host, socket.gethostname())
         if name:  # it has joined after the run began
             return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=f"{where} is in exclude_nodes, as {name}")
         if conflict := rocm_conflict(self._initial_env, devices):
             return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=f"{where} {conflict}", fatal=True)
+        if error := await self._cuda_error(devices):
+            message = f"on {where}, {cuda_driver.describe(error)}; {cuda_driver.remedy(error)}"
+            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message)
         if not command.check or self._health_check is None:
             return None
         stuck = await self._free_slot(command.predecessors, f"the health check on {socket.gethostname()}")
@@ -252,6 +257,15 @@ class NodeAgent:
             return None
         message = f"{where} has failed its health check: {bad}"
         return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message) if bad else None
+
+    async def _cuda_error(self, devices: tuple[str, ...]) -> int:
+        """Return the error of `cuInit` on this node, or 0. It is probed once, so that no recovery waits for it."""
+        if not devices or os.environ.get(FAKE_GPUS):
+            return 0
+        if self._cuda_probe is None:
+            environ = {**self._config.process_env(), "CUDA_VISIBLE_DEVICES": ",".join(devices)}
+            self._cuda_probe = asyncio.get_running_loop().run_in_executor(None, cuda_driver.probe, environ)
+        return await asyncio.shield(self._cuda_probe)
 
     def _ping(self, command: do.PingWorkers, _: CommandBatch) -> None:
         for number in command.workers:

@@ -34,6 +34,7 @@ from raylaunch.node.forkserver_supervisor import SOCKET, UNFORKABLE_FILE, ExitSt
 from raylaunch.node.helper_process import detach, report_started
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, register_process
+from raylaunch.protocol import cuda_driver
 from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.linux import is_own_user, start_time
 from raylaunch.protocol.worker_calls import frame
@@ -207,7 +208,7 @@ def _send(connection: socket.socket, answer: Any) -> None:
 
 def _problem_in_forks() -> str:
     """Return why forks of this process can't use what it has imported, or ''."""
-    if "torch" in sys.modules and sys.modules["torch"].cuda.is_initialized():
+    if cuda_driver.device_count() or ("torch" in sys.modules and sys.modules["torch"].cuda.is_initialized()):
         return "initialises CUDA"
     return "starts threads" if threading.active_count() > 1 else ""
 

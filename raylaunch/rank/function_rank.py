@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import importlib
 import json
 import os
@@ -35,7 +36,7 @@ from raylaunch.protocol.linux import open_memory_file, set_title
 from raylaunch.protocol.paths import no_logs
 from raylaunch.protocol.pickled_call import NoRetry, function_name, load
 from raylaunch.protocol.worker_calls import RankSettings, cannot_send, unhealthy
-from raylaunch.rank import process_group
+from raylaunch.rank import cpu_pickler, process_group
 from raylaunch.rank.preload import add_code_path, cannot_import, gc_paused, import_ddp_module
 from raylaunch.rank.progress import after_each_step, publish_progress
 from raylaunch.rank.train_function import ending_before_call, run_function
@@ -114,7 +115,8 @@ class FunctionRank(WorkerProcess):
             return Ending(EndKind.KILLED, message="it did not join the process group"), None
         rank = os.getpid()
         self._training = True
-        ending, self._value, pickled = run_function(self._call, no_retry=self._no_retry, dumps=self._pickler.dumps)
+        dumps = functools.partial(cpu_pickler.dumps, self._pickler)
+        ending, self._value, pickled = run_function(self._call, no_retry=self._no_retry, dumps=dumps)
         self._training = False
         if ending.traceback:
             _print(ending.traceback)
@@ -130,7 +132,7 @@ class FunctionRank(WorkerProcess):
         threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
         notice.cancel()
         try:
-            self._pickler.dump(self._value, file)
+            cpu_pickler.dump(self._pickler, self._value, file)
             file.flush()
         except Exception as error:  # a pickler may raise anything
             return cannot_send(error)

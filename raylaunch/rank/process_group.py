@@ -6,7 +6,6 @@ A spare calls `open_store`; a rank calls `join` and later `leave`. torch is impo
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import socket
 import sys
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylaunch.coordinator.commands import Assignment
 from raylaunch.errors import RaylaunchError
+from raylaunch.protocol import cuda_driver
 from raylaunch.protocol.collateral import JoinError, is_collateral
 from raylaunch.protocol.env import FAKE_GPUS, visible_devices
 
@@ -30,8 +30,8 @@ class CannotJoinError(RaylaunchError):
     """This rank can't join a process group on this node. A restart would not help."""
 
 
-class DeviceHangsError(RaylaunchError):
-    """This rank's GPU doesn't answer. Another node may work."""
+class DeviceError(RaylaunchError):
+    """CUDA fails or hangs when it starts on this node. Another node may work."""
 
 
 def open_store(host: str, port: int = 0) -> tuple[TCPStore, int]:
@@ -108,6 +108,8 @@ def join(
                 tried_device.set()
             if backend is not None:
                 dist.init_process_group(backend, init_method="env://")
+                if len(assignment.own_devices) == 1:  # a rank with several GPUs may use any of them
+                    bind_device(device)
         except BaseException as error:
             errors.append(error)
 
@@ -115,7 +117,7 @@ def join(
     until = time.monotonic() + timeout
     thread.start()
     if not tried_device.wait(timeout / 2):
-        raise DeviceHangsError(
+        raise DeviceError(
             f"{device} on {socket.gethostname()} doesn't answer: CUDA has not started after {timeout / 2:g} s. Reset"
             " the GPU, or restart the node"
         )
@@ -132,6 +134,24 @@ def join(
     if errors:
         raise errors[0]
     _take_device(device)
+
+
+def bind_device(device: str) -> None:
+    """Bind the default group's NCCL backend to the rank's device, if torch would guess another one.
+
+    For a barrier that is the first collective, torch up to 2.14 guesses `rank % device_count`. That is wrong on nodes
+    with different numbers of ranks, and the next collective deadlocks. ADR 26 says why `device_id` isn't the remedy.
+    """
+    import torch
+    import torch.distributed as dist
+
+    if device == "cpu" or "cuda:nccl" not in dist.get_backend_config():
+        return
+    own, group = torch.device(device), dist.group.WORLD
+    # torch 2.16 binds the group itself.
+    if group.bound_device_id is None and own.index != dist.get_rank() % torch.cuda.device_count():
+        with contextlib.suppress(AttributeError):
+            group._get_backend(own).bound_device_id = own  # noqa: SLF001
 
 
 def current() -> Any:
@@ -165,9 +185,8 @@ def leave(seconds: float = 10.0) -> None:
 def _take_device(device: str) -> None:
     if device == "cpu" or os.environ.get(FAKE_GPUS):
         return
-    with contextlib.suppress(OSError):  # there is no NVIDIA driver
-        # torch (2.13) holds the GIL while CUDA starts. If the driver hung there, no thread could report it.
-        ctypes.CDLL("libcuda.so.1").cuInit(0)
+    # torch (2.13) holds the GIL while CUDA starts. If the driver hung there, no thread could report it.
+    error = cuda_driver.initialise()
     import torch
 
     if not torch.backends.cuda.is_built():
@@ -175,18 +194,20 @@ def _take_device(device: str) -> None:
             f"use_gpu=True, but torch {torch.__version__} was built without CUDA on {socket.gethostname()}: install a"
             f" build with CUDA there, or leave use_gpu out"
         )
+    if error and torch.version.cuda:
+        raise DeviceError(f"on {socket.gethostname()}, {cuda_driver.describe(error)}; {cuda_driver.remedy(error)}")
     if not torch.cuda.is_available():
         raise RaylaunchError(
             f"use_gpu=True, but torch sees no GPU here: is torch {torch.__version__} built for this node's driver? "
             f"CUDA_VISIBLE_DEVICES={os.environ.get('CUDA_VISIBLE_DEVICES')!r}"
         )
-    torch.cuda.set_device(device)  # initialises CUDA
     mask = os.environ.get("CUDA_VISIBLE_DEVICES", "")
-    if torch.cuda.device_count() > len(mask.split(",")):
+    if cuda_driver.device_count() > len(mask.split(",")):  # torch's count is NVML's, which follows the new mask
         raise CannotJoinError(
             f"CUDA shows more GPUs on {socket.gethostname()} than this run's, which are {mask}: a module in preload has"
             f" initialised CUDA before the rank had its GPUs. Remove that module from preload"
         )
+    torch.cuda.set_device(device)  # creates the context
 
 
 def _join_error(assignment: Assignment, reason: str) -> JoinError:

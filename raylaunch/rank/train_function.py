@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 from raylaunch.protocol.collateral import is_collateral
 from raylaunch.protocol.pickled_call import Dumps, NoRetry, PayloadError
-from raylaunch.rank.process_group import CannotJoinError, DeviceHangsError
+from raylaunch.rank.process_group import CannotJoinError, DeviceError
 
 #: The longest pickled exception that is sent to the driver, in bytes. An exception may refer to a whole model.
 EXCEPTION_LIMIT = 10_000_000
@@ -55,9 +55,9 @@ def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dump
 def ending_before_call(error: BaseException) -> Ending:
     """Return the `Ending` of a rank that could not load its function or join the process group."""
     ending = ending_of(error, collateral=is_collateral(error))
-    if not isinstance(error, (PayloadError, CannotJoinError, DeviceHangsError)):
+    if not isinstance(error, (PayloadError, CannotJoinError, DeviceError)):
         return ending
-    fatal = not isinstance(error, DeviceHangsError)
+    fatal = not isinstance(error, DeviceError)
     return Ending(EndKind.CANNOT_WORK, None, None, UNHEALTHY, ending.message, ending.traceback, fatal=fatal)
 
 

@@ -29,6 +29,7 @@ def test_healthy_nodes_pass():
         ("versions", {"versions": {**HERE, "torch": "2.12.0"}}, "torch 2.12.0"),
         ("GPUs", {"torch_gpus": 0}, "torch sees 0"),
         ("GPUs", {"torch_gpus": "torch can't be imported"}, "can't be imported"),
+        ("CUDA", {"cuda_error": 12345}, "12345"),
         ("/dev/shm", {"free_shm": 64 << 20}, "0.1 GiB"),
         ("open files", {"open_files": 1024}, "1024"),
         ("locked memory", {"locked_memory": 8 << 20}, "8192 KiB"),

@@ -286,10 +286,6 @@ def own_faults(gang: Gang) -> dict[str, Any]:
     result["no_cuda"] = join_outcome(join_on_gpu)
     torch.backends.cuda.is_built = lambda: True
     result["no_gpu"] = join_outcome(join_on_gpu)
-    # CUDA was initialised when all eight GPUs of the node were visible
-    torch.cuda.is_available, torch.cuda.device_count, torch.cuda.set_device = lambda: True, lambda: 8, lambda _: None
-    os.environ["CUDA_VISIBLE_DEVICES"] = "2,3"
-    result["no_mask"] = join_outcome(join_on_gpu)
     gang.enter(assignment, backend=None)
     result["left_alone"] = not dist.is_initialized()
     backend_error = dist.DistBackendError

@@ -76,7 +76,7 @@ def test_joining_is_bounded_and_says_where_it_failed(play, scenario):
 def test_a_hanging_gpu_is_named_in_time(play):
     """That is before its peers give up."""
     (result,) = play("hanging_gpu")
-    assert result["type"] == "DeviceHangsError"
+    assert result["type"] == "DeviceError"
     assert not result["collateral"]
     assert 1 <= result["seconds"] < 2
     assert socket.gethostname() in result["text"]
@@ -85,7 +85,7 @@ def test_a_hanging_gpu_is_named_in_time(play):
 def test_own_errors_are_raised_unchanged(play):
     (result,) = play("own_faults")
     assert re.search("use_gpu=True.*no GPU", result["no_gpu"]["text"])
-    assert result["no_cuda"]["type"] == result["no_mask"]["type"] == result["no_mpi"]["type"] == "CannotJoinError"
+    assert result["no_cuda"]["type"] == result["no_mpi"]["type"] == "CannotJoinError"
     assert not result["no_gpu"]["collateral"]
     assert result["left_alone"]
     assert result["remote"]

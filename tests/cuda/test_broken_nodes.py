@@ -1,0 +1,63 @@
+"""A node on which CUDA can't start, because its fabric manager is down. NVML still lists its GPUs."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from command_lines import said
+from harness import LONGEST, cli
+from simulated_gpus import gpu_in_use
+
+import raylaunch
+
+SYSTEM_NOT_READY = 802
+
+
+@pytest.fixture
+def broken(nodes):
+    """The node with two GPUs."""
+    nodes["two"].inject("cuInit", SYSTEM_NOT_READY)
+    return nodes["two"]
+
+
+def test_the_doctor_names_the_error(cluster, nodes, broken):
+    doctor = cli(cluster, "doctor", "--json")
+    output, _ = doctor.communicate(timeout=LONGEST)
+    assert doctor.returncode == 1
+    checks = {check["name"]: check for check in map(json.loads, output.splitlines())}
+    assert checks["CUDA"]["ok"] is False
+    assert [node for node in nodes.values() if node.id[:8] in checks["CUDA"]["found"]] == [broken]
+    assert "802" in checks["CUDA"]["found"]
+    assert "fabric manager" in checks["CUDA"]["remedy"]
+    assert checks["NCCL"]["ok"] is None
+
+
+def test_a_function_runs_on_other_nodes(start, nodes, broken):
+    run = start(gpu_in_use, on=["two", "three"], num_workers=2, placement_strategy="SPREAD")
+    assert set(run.result()) < set(nodes["three"].gpus)
+    assert "802" in run.events("WorkerFailed")[0]["ending"]["message"]
+
+
+def test_a_script_runs_on_other_nodes(script, nodes, broken):
+    text = "import torch\nsay('gpu', torch.cuda.get_device_properties(0).pci_bus_id)"
+    run = script("--nnodes=1:2 --nproc-per-node=1 --max-restarts=0", text, on=["two", "three"])
+    assert run.exit_code() == 0, run.stderr
+    assert said(run, "gpu") in nodes["three"].gpus
+    assert "802" in run.stderr
+
+
+def test_a_run_that_needs_the_node_fails_before_its_placement_timeout(start, nodes, broken):
+    error = start(gpu_in_use, on=nodes, num_workers=8, isolation="process").error()
+    assert isinstance(error, raylaunch.PlacementTimeout)
+    assert all(words in error.message for words in (broken.id[:8], "802", "fabric manager"))
+
+
+def test_a_node_that_breaks_during_a_run_is_named(start, nodes):
+    def train():
+        nodes["two"].inject("cuInit", SYSTEM_NOT_READY)
+        raise RuntimeError("CUDA error: unspecified launch failure")
+
+    error = start(train, on=["two"], max_restarts=1, isolation="process").error()
+    assert error.root_cause.generation == 2
+    assert all(words in error.message for words in ("802", "fabric manager"))
