@@ -1,12 +1,13 @@
 """The calls of torch's private API, for what has no public equivalent.
 
 A new release of torch may break any of them. That costs one feature, and the run goes on. `tests/test_torch_private.py`
-tests each function, and `make matrix` runs it with the oldest and the newest supported release. Nothing here imports
-torch.
+tests each function, and `make matrix` runs it with the oldest and the newest supported release. Only `bind_backend`
+needs CUDA: `make test-cuda` tests it. Nothing here imports torch.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import os
@@ -66,3 +67,9 @@ def dump_flight_recorders(*, entries: bool) -> list[dict[str, Any]]:
     if hasattr(c10d, "_reset_fr_trace"):  # torch 2.16 has a recorder for each backend, and a new one for NCCL
         dumps += [functools.partial(c10d._dump_fr_trace_json, backend=name) for name in ("nccl", "nccl2")]
     return [json.loads(dump(includeCollectives=entries, onlyActive=False)) for dump in dumps]
+
+
+def bind_backend(group: Any, device: Any) -> None:
+    """Bind a group's NCCL backend to a device, as `device_id` does, but without initialising NCCL eagerly."""
+    with contextlib.suppress(AttributeError):
+        group._get_backend(device).bound_device_id = device

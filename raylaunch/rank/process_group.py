@@ -13,6 +13,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any
 
+from raylaunch import torch_private
 from raylaunch.coordinator.commands import Assignment
 from raylaunch.errors import RaylaunchError
 from raylaunch.protocol import cuda_driver
@@ -150,8 +151,7 @@ def bind_device(device: str) -> None:
     own, group = torch.device(device), dist.group.WORLD
     # torch 2.16 binds the group itself.
     if group.bound_device_id is None and own.index != dist.get_rank() % torch.cuda.device_count():
-        with contextlib.suppress(AttributeError):
-            group._get_backend(own).bound_device_id = own  # noqa: SLF001
+        torch_private.bind_backend(group, own)
 
 
 def current() -> Any:
