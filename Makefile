@@ -90,7 +90,7 @@ proofs: $(PROOFS_READY)  ## training with Accelerate, Trainer, Lightning, DeepSp
 matrix:  ## the demo and some tests on every supported Python, torch and Ray: under an hour, downloads gigabytes
 	$(PYTHON) -m tests.matrix
 
-bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and bare actors: about 50 minutes on 2 idle cores
+bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and bare actors: 50 to 80 minutes on 2 idle cores
 	$(BIN)/python -m benchmarks.bench --write
 
 bench-quick: $(BENCH_READY)  ## one short round of the benchmarks, to check that they work
