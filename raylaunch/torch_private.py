@@ -51,15 +51,27 @@ def hidden_from_dynamo(call: Callable[[], None]) -> Callable[..., None]:
     return hook
 
 
+def group_timeouts() -> list[tuple[str, float]]:
+    """Return the description and the timeout, in seconds, of each backend of this process's groups."""
+    c10d = sys.modules.get("torch.distributed.distributed_c10d")
+    found = []
+    with contextlib.suppress(AttributeError):  # torch.distributed isn't imported
+        for group in list(c10d._world.pg_map):  # type: ignore[union-attr]
+            for device in group._device_types:
+                with contextlib.suppress(AttributeError, RuntimeError):  # a backend without options, such as MPI
+                    found.append((group.group_desc, group._get_backend(device).options._timeout.total_seconds()))
+    return found
+
+
 def dump_flight_recorders(*, entries: bool) -> list[dict[str, Any]]:
-    """Return the dump of each backend's flight recorder. Raises any exception if torch's private API has changed.
+    """Return the dump of each backend's flight recorder, unless it is off. Raises anything if torch's API has changed.
 
     A dump has "pg_status", with the last enqueued and completed collective of each group, and "pg_config". With
     `entries` it also lists the last collectives; that takes tens of milliseconds, and queries the CUDA events of
     incomplete ones.
     """
     c10d = sys.modules.get("torch._C._distributed_c10d")
-    if c10d is None:
+    if c10d is None or next(filter(None, map(os.environ.get, _BUFFER_SIZE)), "") == "0":
         return []
     dumps: list[Callable[..., bytes]] = [c10d._dump_fr_trace_json]
     if hasattr(c10d, "_dump_nccl_trace_json"):

@@ -15,18 +15,19 @@ PROGRAM = """
 import dataclasses, datetime, json, sys
 import torch, torch.distributed as dist
 from raylaunch import torch_private
-from raylaunch.rank.flight_recorder import FlightRecorder
+from raylaunch.rank.flight_recorder import FlightRecorder, longest_timeout
 from raylaunch.rank.step_loop import AGREEMENT_GROUP
 
 def show():
     recorder.read()
-    print(json.dumps(dataclasses.asdict(recorder.read())), flush=True)
+    print(json.dumps({**dataclasses.asdict(recorder.read()), "timeout": longest_timeout()}), flush=True)
     input()
 
 rank, recorder, one = int(sys.argv[1]), FlightRecorder(), torch.ones(1)
 torch_private.enable_flight_recorder()
 dist.init_process_group("gloo", f"file://{sys.argv[2]}", datetime.timedelta(seconds=777), 2, rank)
 ours = dist.new_group(timeout=datetime.timedelta(days=1), group_desc=AGREEMENT_GROUP)
+unused = dist.new_group(timeout=datetime.timedelta(seconds=888))
 dist.all_reduce(one)
 dist.all_reduce(one, group=ours)
 if rank == 0:
@@ -63,7 +64,7 @@ def test_the_flight_recorder_says_who_waits_for_what(tmp_path: Path):
                 rank.kill()
     assert [one["operation"] for one in waits["collectives"]] == ["all_reduce", "between_steps"]
     assert absent["collectives"] == []
-    assert waits["timeout"] == absent["timeout"] == 777
+    assert waits["timeout"] == absent["timeout"] == 888
     assert mismatched["collectives"] == [{**waits["collectives"][0], "operation": "broadcast"}]
     assert mismatched["counters"] != absent["counters"]
 

@@ -71,18 +71,21 @@ class Hang:
         self.seconds = min(report.seconds for report in reports.values())
         #: Whether any rank is known to train. Servers are idle between requests.
         self.trains = any(report.trains or report.stopped for report in reports.values())
-        self.position = max((report.step, report.since) for report in reports.values())
         self.timeout = max((report.timeout for report in reports.values() if report.timeout), default=None)
         #: Why the ranks can never continue, or "".
         self.proof, self.suspects = self._prove()
         places: dict[tuple[str, bool], list[Worker]] = defaultdict(list)
         for worker, report in reports.items():
             places[report.place, report.waits].append(worker)
-        if not self.suspects:
-            # Ranks that aren't in a collective hold up the others. Among them, or else among all, the fewest.
-            least = min((waits, len(workers)) for (_, waits), workers in places.items())
-            self.suspects = [one for (_, waits), some in places.items() if (waits, len(some)) == least for one in some]
-        self._places = sorted(places.values(), key=lambda workers: self.suspects[0] not in workers)
+        # Ranks that aren't in a collective hold up the others.
+        self.suspects = self.suspects or [one for one, report in reports.items() if not report.waits] or list(reports)
+        suspects = set(self.suspects)
+        # The place with the fewest suspects is named as the cause.
+        self._places = sorted(places.values(), key=lambda workers: (suspects.isdisjoint(workers), len(workers)))
+        self.cause = next(worker for worker in self._places[0] if worker in suspects)
+        #: What identifies the step. A program that reports none counts from 0 again after it has resumed.
+        step, since = max((report.step, report.since) for report in reports.values())
+        self.positions = {f"{step}+{since}"} | ({reports[self.cause].place} if step < 0 else set())
 
     def _prove(self) -> tuple[str, list[Worker]]:
         if stopped := [worker for worker, report in self._reports.items() if report.stopped]:
@@ -126,9 +129,9 @@ def _judge(state: State, hang: Hang) -> None:
         state.generation.record_hang(hang.describe())
         return
     if not hang.proof:
-        state.run.hangs.add(hang.position, state.generation.number)
+        state.run.hangs.add(hang.positions, state.generation.number)
     state.output.add(KeepStacks(state.generation.number, hang.stacks()))
-    ending, cause = Ending(EndKind.HUNG, message=hang.describe(), traceback=hang.stacks()), hang.suspects[0]
+    ending, cause = Ending(EndKind.HUNG, message=hang.describe(), traceback=hang.stacks()), hang.cause
     failures.fail(state, cause, ending)
     # No node is blamed for an incident with primary failures on several nodes.
     if elsewhere := next((worker for worker in hang.suspects if worker.node != cause.node), None):
@@ -141,7 +144,7 @@ def _why_not_ended(state: State, hang: Hang) -> str:
         return "It isn't ended, because no restart is left"
     if hang.proof:
         return ""
-    if hang.position in state.run.hangs.positions:
+    if hang.positions & state.run.hangs.positions:
         return "It isn't ended, because the last restart at this step didn't help"
     advice = "To end hangs sooner, set Timeouts(hang=SECONDS) or --hang-timeout"
     if hang.timeout is None:

@@ -93,13 +93,13 @@ class Restarts:
 class HangHistory:
     """The steps at which generations were restarted without proof of a hang, since the last progress."""
 
-    #: Each position is the last reported step and the number of steps counted after it.
-    positions: set[tuple[int, int]] = field(default_factory=set)
+    #: See `Hang.positions`.
+    positions: set[str] = field(default_factory=set)
     _last_generation: int = 0
 
-    def add(self, position: tuple[int, int], generation: int) -> None:
+    def add(self, positions: set[str], generation: int) -> None:
         """Record that a generation is restarted because it hangs at this position."""
-        self.positions.add(position)
+        self.positions |= positions
         self._last_generation = generation
 
     def record_progress(self, generation: int) -> None:

@@ -74,12 +74,11 @@ def usage_of(pid: int, store_port: int) -> Usage:
             io = member.io_counters()
             transferred += io.read_chars + io.write_chars + io.read_bytes + io.write_bytes  # bytes: mapped files too
     files = {path for member in tree for path in open_files(member.pid)}
-    own = {
-        inode: connection.transferred
-        for inode, connection in tcp_connections().items()
-        if f"socket:[{inode}]" in files and connection.port != store_port
-    }
-    return Usage(cpu, children_cpu, transferred, own)
+    own = {inode: connection for inode, connection in tcp_connections().items() if f"socket:[{inode}]" in files}
+    # The store's server uses libuv, which calls `read` and `write`.
+    transferred -= sum(connection.transferred for connection in own.values() if connection.port == store_port)
+    others = {inode: connection.transferred for inode, connection in own.items() if connection.port != store_port}
+    return Usage(cpu, children_cpu, transferred, others)
 
 
 def tcp_connections() -> dict[int, Connection]:

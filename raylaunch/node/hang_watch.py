@@ -138,7 +138,7 @@ class HangWatch:
 
     async def _find_absent(self, rank: Watched) -> Inspection | None:
         found = await asyncio.to_thread(inspect_rank, rank.pid(), rank.exit_record)
-        return None if found is None or found.collectives or found.lost_peer else found
+        return found if found is not None and found.absent else None
 
     def limit(self, rank: Watched) -> float:
         """Return this rank's hang timeout, in seconds."""
@@ -224,9 +224,12 @@ def _inspect_if_idle(rank: Watched, before: Usage, after: Usage, seconds: float)
     if after.children_cpu - before.children_cpu > IDLE_CPU * seconds:
         return None
     found = inspect_rank(rank.pid(), rank.exit_record)
-    if found is None or found.paused or (after.cpu - before.cpu > IDLE_CPU * seconds and not found.collectives):
+    if found is None or found.paused:
         return None
-    return found
+    if after.cpu - before.cpu <= IDLE_CPU * seconds:
+        return found
+    # It spins for its GPU, unless a thread computes meanwhile, as autograd's does while the main thread is in backward.
+    return found if found.collectives and (rank.inspection or found).threads == found.threads else None
 
 
 def _watch(rank: Watched) -> Watch:

@@ -31,7 +31,7 @@ class Inspection:
     threads: str = ""
     #: The first incomplete collective of each of its process groups.
     collectives: tuple[Collective, ...] = ()
-    #: The flight recorder's counters. They change when a collective is enqueued or completed.
+    #: The flight recorder's counters. They change when a collective is enqueued or completed. "": it is off.
     counters: str = ""
     #: The longest timeout of its process groups, in seconds. None: unknown.
     timeout: float | None = None
@@ -41,8 +41,8 @@ class Inspection:
     paused: bool = False
     #: Whether a signal has stopped it, and no debugger is attached.
     stopped: bool = False
-    #: Whether it is handling the error of a collective, or exits because of one.
-    lost_peer: bool = False
+    #: Whether it is outside of all communication, as far as that is known, and neither failing nor exiting.
+    absent: bool = True
 
 
 def inspect_rank(pid: int, exit_record: Path) -> Inspection | None:

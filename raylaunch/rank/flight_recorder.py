@@ -26,7 +26,6 @@ class Record:
 
     counters: str = ""
     collectives: tuple[Collective, ...] = ()
-    timeout: float | None = None
 
 
 class FlightRecorder:
@@ -54,24 +53,23 @@ class FlightRecorder:
             if _counters(torch_private.dump_flight_recorders(entries=False)) != counters:
                 return Record(counters)
         if self._record is None:
-            self._record = record_of(torch_private.dump_flight_recorders(entries=True))
+            self._record = _record_of(torch_private.dump_flight_recorders(entries=True))
         return self._record
 
 
-def record_of(dumps: list[dict[str, Any]]) -> Record:
+def longest_timeout() -> float | None:
+    """Return the longest timeout of the program's process groups, in seconds, or None if there is none."""
+    return max((seconds for name, seconds in torch_private.group_timeouts() if name != AGREEMENT_GROUP), default=None)
+
+
+def _record_of(dumps: list[dict[str, Any]]) -> Record:
     """Return the record of dumps with entries. The program's own collectives precede that of `between_steps`."""
     first: dict[str, Collective] = {}
     for dump in dumps:
         for collective in _incomplete(dump):
             first.setdefault(collective.group, collective)
-    timeouts = {
-        (number, entry["pg_id"]): entry["timeout_ms"] / 1000  # the newest: programs change it after their first step
-        for number, dump in enumerate(dumps)
-        for entry in dump.get("entries", ())
-        if not _is_agreement(entry)
-    }
     collectives = sorted(first.values(), key=lambda one: one.operation == AGREEMENT_GROUP)
-    return Record(_counters(dumps), tuple(collectives), max(timeouts.values(), default=None))
+    return Record(_counters(dumps), tuple(collectives))
 
 
 def _incomplete(dump: dict[str, Any]) -> Iterator[Collective]:
@@ -99,4 +97,4 @@ def _is_behind(status: dict[str, str]) -> bool:
 
 
 def _counters(dumps: list[dict[str, Any]]) -> str:
-    return json.dumps([dump["pg_status"] for dump in dumps])
+    return json.dumps([dump["pg_status"] for dump in dumps]) if dumps else ""

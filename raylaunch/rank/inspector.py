@@ -1,6 +1,6 @@
 """The thread that tells the node's agent and `raylaunch stacks` where this rank is (`protocol/inspection.py`).
 
-It sleeps in `accept` unless it is asked, and takes no lock that the program uses, except the GIL.
+It sleeps in `accept` unless it is asked. It then takes the GIL, and briefly the flight recorder's mutex.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raylaunch.protocol.collateral import is_collateral
 from raylaunch.protocol.inspection import ANSWER_TIMEOUT, Inspection
 from raylaunch.protocol.linux import high_descriptor, short_path
 from raylaunch.protocol.request_client import wait_until
-from raylaunch.rank.flight_recorder import FlightRecorder
+from raylaunch.rank.flight_recorder import FlightRecorder, longest_timeout
 
 #: Files that aren't the user's own.
 _LIBRARY = re.compile(rf"/(site|dist)-packages/|/lib/python3|^{re.escape(str(Path(__file__).parents[1]))}/|^<")
@@ -52,23 +52,28 @@ def start_inspector(path: Path) -> None:
         opened.bind(address)
         opened.listen()
         listener = socket.socket(fileno=high_descriptor(opened.detach()))
-    # Without the file, a rank that doesn't answer while Python shuts down isn't taken for one that holds the GIL.
-    atexit.register(_remove, path, os.getpid())
+    inspecting = threading.Lock()
+    atexit.register(_stop, path, os.getpid(), inspecting)
     # The thread inherits this mask, so it never takes a signal that the program waits for.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
-        _thread.start_new_thread(_serve, (listener,))  # unlike a `Thread`, programs that join all threads don't see it
+        _thread.start_new_thread(_serve, (listener, inspecting))  # not a `Thread`: programs may join all of those
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _remove(path: Path, pid: int) -> None:
+def _stop(path: Path, pid: int, inspecting: threading.Lock) -> None:
+    """Stop answering before Python shuts down, which aborts the process if this thread is inside torch's C++.
+
+    Without the socket's file, clients know that the rank is exiting, and doesn't hold the GIL.
+    """
     if os.getpid() == pid:
         with contextlib.suppress(OSError):
             path.unlink()
+        inspecting.acquire(timeout=ANSWER_TIMEOUT)
 
 
-def _serve(listener: socket.socket) -> None:
+def _serve(listener: socket.socket, inspecting: threading.Lock) -> None:
     recorder, inode = FlightRecorder(), _inode(listener)
     while _inode(listener) == inode:  # the program may close all descriptors, and reuse this number
         try:
@@ -76,7 +81,7 @@ def _serve(listener: socket.socket) -> None:
         except OSError:  # no descriptor is left
             time.sleep(ANSWER_TIMEOUT)
             continue
-        with connection, contextlib.suppress(Exception):  # the client gets no answer, and the program goes on
+        with connection, inspecting, contextlib.suppress(Exception):  # the client gets no answer then
             connection.settimeout(ANSWER_TIMEOUT)
             if not _is_closed(connection):
                 connection.sendall(f"{json.dumps(asdict(_inspect(recorder)))}\n".encode(), socket.MSG_NOSIGNAL)
@@ -115,16 +120,21 @@ def _inspect(recorder: FlightRecorder) -> Inspection:
     stack = _format("MainThread", frames)
     others = [_format(names.get(thread, f"{thread:#x}"), some) for thread, some in stacks.items()]
     waiting = wait_until.__module__, wait_until.__name__
+    # The recorder misses gloo's send and recv, and takes a collective that has failed for complete (torch 2.13).
+    communicates = any(frame.module == "torch.distributed.distributed_c10d" for frame in frames[:1])
+    failed = not threading.main_thread().is_alive() or any(
+        one is not None and is_collateral(one) for one in (error, getattr(sys, "last_value", None))
+    )
     return Inspection(
         place=place_of(frames, record.collectives[0].operation if record.collectives else ""),
         stack=stack,
         threads="\n\n".join([stack, *others]),
         collectives=record.collectives,
         counters=record.counters,
-        timeout=record.timeout,
+        timeout=longest_timeout(),
         trains=any(frame.module.startswith(_TRAINING) for frame in frames),
         paused=any(_DEBUGGER.match(one.module) or (one.module, one.function) == waiting for one in frames),
-        lost_peer=any(one is not None and is_collateral(one) for one in (error, getattr(sys, "last_value", None))),
+        absent=bool(record.counters) and not (record.collectives or communicates or failed),
     )
 
 

@@ -152,10 +152,20 @@ def test_idle_servers_do_not_hang():
     assert (story.generation, reported(story)) == (1, "")
 
 
-def test_no_node_is_blamed_if_all_wait_alike():
-    story = Story(2, timeouts=ASKED).run("a", "b").warm()
-    for rank in range(2):
-        waits(story, rank)
+def test_without_reported_steps_the_same_line_is_the_same_step():
+    """The optimizer's steps are counted from where the program has resumed."""
+    story = Story(1).run("a").warm()
+    idle(story, 0, 1800.0, since=1050)
+    recover(story)
+    idle(story, 0, 1800.0, since=50)
+    assert (story.generation, story.phase) == (2, Phase.RUNNING)
+
+
+@pytest.mark.parametrize("collectives", [(), (e.Collective("0", 7, "all_reduce"),)], ids=["for files", "for peers"])
+def test_no_node_is_blamed_if_all_wait(collectives):
+    story = Story(3, timeouts=ASKED).run("a", "b", "c").warm()
+    for rank in range(3):
+        idle(story, rank, place=LOAD if rank else "save (train.py:9)", collectives=collectives)
     assert (story.generation, blamed(story)) == (2, [])
 
 

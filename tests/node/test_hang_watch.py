@@ -17,6 +17,7 @@ import pytest
 
 from raylaunch.context import step_loop
 from raylaunch.coordinator.events import Event, RankIdle, StepReached
+from raylaunch.node.activity import Usage, usage_of
 from raylaunch.node.hang_watch import HangWatch, Watched, hang_timeout
 from raylaunch.protocol.control_page import control_page_path
 from raylaunch.protocol.inspection import inspect_rank
@@ -156,6 +157,27 @@ def test_ranks_that_compute_send_or_receive_are_not_idle(tmp_path: Path, stack: 
         return set(+reports)
 
     assert asyncio.run(idle_programs()) == {program for program, idle in PROGRAMS.items() if idle}
+
+
+def test_polls_of_the_store_are_no_activity():
+    """NCCL's monitor threads poll it during a hang, and with thousands of ranks that is much traffic for rank 0."""
+    with socket.create_server(("127.0.0.1", 0)) as store, socket.create_connection(store.getsockname()) as client:
+        serve = "import os, sys\nwhile data := os.read(0, 10**5): print(len(data), flush=True)"
+        with store.accept()[0] as accepted:
+            server = subprocess.Popen([sys.executable, "-c", serve], stdin=accepted, stdout=subprocess.PIPE)
+
+        def poll(size: int) -> list[Usage]:
+            client.sendall(bytes(size))
+            while size:
+                size -= int(server.stdout.readline())
+            return [usage_of(server.pid, port) for port in (store.getsockname()[1], 0)]
+
+        with server:
+            pairs = list(zip(poll(1), poll(50_000), strict=True))
+            server.kill()
+    as_store, otherwise = (after.transferred_since(before) for before, after in pairs)
+    assert as_store < 1000
+    assert otherwise > 50_000
 
 
 @pytest.fixture

@@ -71,7 +71,6 @@ def spin() -> None:
 def time_out(*, computes: bool = False) -> int:
     """In the first generation, let the others wait for the last rank, until torch's timeout."""
     context = raylaunch.get_context()
-    dist.barrier()
     group = dist.new_group(timeout=dt.timedelta(seconds=3))
     if (context.generation, context.rank) == (1, context.world_size - 1):
         spin() if computes else time.sleep(1000)
