@@ -17,7 +17,7 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.coordinator.root_cause import ranges
 from raylaunch.protocol.exit_record import exit_record_path, recorded_sessions
 from raylaunch.protocol.inspection import Inspection, inspect_rank
-from raylaunch.protocol.linux import open_files
+from raylaunch.protocol.linux import open_files, start_time
 
 #: Timeout for a node's answer. Ray may have to start a process there.
 NODE_TIMEOUT = 30.0
@@ -74,5 +74,8 @@ def ranks_here(workers: dict[int, Process]) -> dict[int, tuple[int, Path]]:
     for rank, worker in workers.items():
         for path in map(Path, open_files(worker.pid)):
             if path == exit_record_path(str(path.parent), worker):
-                found[rank] = [worker, *recorded_sessions(str(path.parent), worker)][-1].pid, path
+                # A script's rank is another process, which leads the last session.
+                leaders = recorded_sessions(str(path.parent), worker)
+                alive = [one for one in leaders if start_time(one.pid) == one.started]
+                found[rank] = [worker, *alive][-1].pid, path
     return found

@@ -14,13 +14,16 @@ from dataclasses import dataclass, field, replace
 
 from raylaunch.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.errors import SIGABRT, Ending, EndKind, Failure
-from raylaunch.protocol.collateral import is_timeout_text
 
 #: How long to wait for a stronger cause after a primary failure, in seconds. Ray reports an out-of-memory kill 10 to
 #: 30 ms after the process has died.
 WINDOW = 0.3
 #: The window while all known failures may be collateral. Ray 2.60 takes 1.3 to 1.9 s to report a lost node.
 LONGEST_WINDOW = 3.0
+
+#: What NCCL and gloo say when a collective has timed out (torch 2.9 to 2.16).
+_NCCL_TIMED_OUT = ("Watchdog caught collective operation timeout", "operation timed out", "detected operation timeout")
+_TIMED_OUT = ("Timed out waiting", *_NCCL_TIMED_OUT)
 
 _STRENGTH = {
     EndKind.CANNOT_WORK: 0,
@@ -141,7 +144,7 @@ class Incident:
         return strongest
 
     def _has_timed_out(self) -> bool:
-        return any(is_timeout_text(failure.ending.message) for failure in self.failures.values())
+        return any(words in failure.ending.message for failure in self.failures.values() for words in _TIMED_OUT)
 
     def blamed_node(self) -> str:
         """Return the root cause's node, or "" if it is unknown or several nodes have primary failures."""

@@ -17,9 +17,6 @@ _GLOO_COLLATERAL = (
     "connectFullMesh failed",
     "Timed out waiting",
 )
-#: What gloo and NCCL say when a collective has timed out (torch 2.9 to 2.16).
-_NCCL_TIMED_OUT = ("Watchdog caught collective operation timeout", "operation timed out", "detected operation timeout")
-_TIMED_OUT = ("Timed out waiting", *_NCCL_TIMED_OUT)
 #: Messages of the NCCL backend of torch 2.16, which raises RuntimeErrors instead of DistBackendErrors.
 _NCCL_RUNTIME_ERROR = ("NCCL Last Error: ", "NCCL operation timed out", "NCCL communicator was aborted after")
 #: Errors of the backends that a lost peer can't cause. torch 2.16 passes on NCCL's text instead of the error's name.
@@ -65,11 +62,6 @@ def is_collateral_text(text: str) -> bool:
     if re.match(r"(torch\.distributed\.)?Dist\w*Error:", text):
         return not _is_own_fault(text)
     return text.startswith("RuntimeError:") and _is_collateral_runtime_error(text)
-
-
-def is_timeout_text(message: str) -> bool:
-    """Whether an error's message says that a collective has timed out."""
-    return any(words in message for words in _TIMED_OUT)
 
 
 def _follows_a_peer(error: BaseException) -> bool:

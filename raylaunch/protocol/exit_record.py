@@ -137,7 +137,7 @@ def recorded_stderr(directory: str, process: Process) -> str:
 
 
 def recorded_sessions(directory: str, worker: Process) -> list[Process]:
-    """Return the leaders of the sessions that are noted in a worker's exit record. The last one is its rank."""
+    """Return the leaders of the sessions that are noted in a worker's exit record."""
     try:
         text = exit_record_path(directory, worker).read_text(errors="replace")
     except OSError:

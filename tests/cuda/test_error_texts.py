@@ -9,13 +9,14 @@ from pathlib import Path
 import pytest
 import torch
 
+from raylaunch.coordinator import root_cause
 from raylaunch.protocol import collateral, failure_report
 from raylaunch.rank import process_group
 
 #: The texts that raylaunch knows for each kind of error. Each release of torch must have one of them.
 KINDS = {
     "NCCL's watchdog": tuple(failure_report._WATCHDOG),
-    "NCCL's timeout": collateral._NCCL_TIMED_OUT,
+    "NCCL's timeout": root_cause._NCCL_TIMED_OUT,
     "gloo's source files": ("/gloo/",),
     "gloo's lost peer": collateral._GLOO_COLLATERAL,
     "gloo's interface": (process_group._NO_ADDRESS,),

@@ -78,3 +78,25 @@ def long_backward():
 
 def test_a_long_backward_is_left_alone(start):
     assert list(start(long_backward, isolation="process", timeouts=Timeouts(hang=2)).result()) == ["finished"]
+
+
+def times_out():
+    import datetime as dt
+
+    import torch
+    import torch.distributed as dist
+
+    dist.init_process_group("nccl", timeout=dt.timedelta(seconds=20))
+    one = torch.tensor([1.0], device="cuda")
+    for step in range(2):
+        if step == 1 and dist.get_rank() == 1:
+            time.sleep(1000)
+        dist.all_reduce(one)
+        one.item()
+
+
+def test_after_nccls_timeout_the_cause_is_the_absent_rank(start):
+    env = {"TORCH_NCCL_DUMP_ON_TIMEOUT": "0", "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100"}  # otherwise a minute more
+    with pytest.raises(raylaunch.RunFailedError) as failed:
+        start(times_out, num_workers=3, backend=None, isolation="process", env=env).result()
+    assert (failed.value.root_cause.rank, failed.value.root_cause.ending.kind) == (1, EndKind.HUNG)
