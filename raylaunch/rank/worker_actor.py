@@ -35,7 +35,8 @@ class WorkerActor(FunctionRank):
         self._actor_logs = os.dup(1), os.dup(2)
         self._redirect(log, log)
         _unbuffer_output()
-        environ = {**set_by_ray(os.environ), **config.worker_env()}
+        cluster = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}  # for programs that train_fn starts
+        environ = {**set_by_ray(os.environ), **cluster, **config.worker_env()}
         for name in os.environ.keys() - environ.keys():
             del os.environ[name]
         os.environ.update(environ)
