@@ -96,11 +96,12 @@ class Timeouts:
             value = getattr(self, item.name)
             if (value is None and item.name in ("placement", "hang")) or (value == "auto" and item.name == "hang"):
                 continue
+            must, others = f"timeouts.{item.name}={value!r}: must be", ', or "auto" or None' * (item.name == "hang")
             if isinstance(value, bool) or not isinstance(value, (int, float)) or not abs(value) <= LONGEST_TIMEOUT:
-                raise ConfigError(f"timeouts.{item.name}={value!r}: must be a finite number of seconds, at most 1e8")
+                raise ConfigError(f"{must} a finite number of seconds, at most 1e8{others}")
             may_be_zero = item.name in ("placement", "last_call", "stop", "min_generation_age")
             if value < 0 or (value == 0 and not may_be_zero):
-                raise ConfigError(f"timeouts.{item.name}={value!r}: must be {'at least' if may_be_zero else 'above'} 0")
+                raise ConfigError(f"{must} {'at least' if may_be_zero else 'above'} 0{others}")
             object.__setattr__(self, item.name, float(value))
 
     @property

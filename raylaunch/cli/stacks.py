@@ -42,7 +42,7 @@ def show_stacks(run: str | None, *, as_json: bool) -> str:
         return json.dumps({"run": found.run, "generation": status.generation, "groups": merged})
     lines = [f"run {found.run}, generation {status.generation}: {len(status.members)} ranks"]
     for (place, waits, stack), ranks in sorted(groups.items(), key=lambda group: group[0][1]):
-        lines += ["", f"{ranges(ranks)} {'wait in' if waits else 'in'} {place}", *([stack] if stack else [])]
+        lines += ["", f"{ranges(ranks)} {'waiting in' if waits else 'in'} {place}", *([stack] if stack else [])]
     return "\n".join(lines)
 
 

@@ -275,6 +275,8 @@ class RankIdle(Event):
     stopped: bool = False
     #: The longest timeout of its process groups, in seconds. None: unknown.
     timeout: float | None = None
+    #: Its pid. For a script, that isn't the worker's.
+    pid: int = 0
 
     @property
     def waits(self) -> bool:
@@ -291,6 +293,7 @@ class RankAbsent(Event):
     #: As in `RankIdle`.
     place: str
     stack: str = ""
+    pid: int = 0
 
 
 @dataclass

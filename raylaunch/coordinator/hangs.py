@@ -49,7 +49,7 @@ def rank_active(state: State, event: RankActive) -> None:
     if event.generation != state.generation.number or event.worker not in state.generation.idle:
         return state.output.ignore("it has already ended, or the event is repeated")
     if state.generation.hang:
-        state.log(f"rank {state.cluster.workers[event.worker].rank} is active again: the run doesn't hang")
+        state.log("the ranks are active again: the run doesn't hang")
     return state.generation.record_active(event.worker)
 
 
@@ -59,7 +59,7 @@ def rank_absent(state: State, event: RankAbsent) -> None:
     if incident is None or incident.generation != event.generation:
         return state.output.ignore("the cause is settled")
     message = f"in {event.place}, until torch's timeout ended the ranks that waited for it"
-    incident.record_absent(event.worker, Ending(EndKind.HUNG, message=message, traceback=event.stack))
+    incident.record_absent(event.worker, Ending(EndKind.HUNG, message=message, traceback=event.stack, pid=event.pid))
     return state.output.skip_transitions()
 
 
@@ -100,7 +100,8 @@ class Hang:
                 fewest = min(map(len, operations.values()))
                 called = " and ".join(f"{name} on {_ranks(workers)}" for name, workers in operations.items())
                 suspects = [worker for workers in operations.values() if len(workers) == fewest for worker in workers]
-                return f"collective {sequence} of their group is {called}", suspects
+                tie = ", and either may be wrong" if len(suspects) > fewest else ""
+                return f"collective {sequence} of their group is {called}{tie}", suspects
         return "", []
 
     def describe(self) -> str:
@@ -111,6 +112,10 @@ class Hang:
             where.append(f"{_ranks(workers)} {'waiting in' if report.waits else 'in'} {report.place}")
         where += ["..."] if len(self._places) > MAX_PLACES else []
         return f"nothing has moved for {self.seconds:.0f} s: {'; '.join(filter(None, [*where, self.proof]))}"
+
+    def ending(self, worker: Worker) -> Ending:
+        """Return the ending of one of the suspects."""
+        return Ending(EndKind.HUNG, message=self.describe(), traceback=self.stacks(), pid=self._reports[worker].pid)
 
     def stacks(self) -> str:
         """Return the stack of one rank for each place."""
@@ -131,11 +136,10 @@ def _judge(state: State, hang: Hang) -> None:
     if not hang.proof:
         state.run.hangs.add(hang.positions, state.generation.number)
     state.output.add(KeepStacks(state.generation.number, hang.stacks()))
-    ending, cause = Ending(EndKind.HUNG, message=hang.describe(), traceback=hang.stacks()), hang.cause
-    failures.fail(state, cause, ending)
+    failures.fail(state, hang.cause, hang.ending(hang.cause))
     # No node is blamed for an incident with primary failures on several nodes.
-    if elsewhere := next((worker for worker in hang.suspects if worker.node != cause.node), None):
-        failures.record_late_failure(state, elsewhere.id, ending)
+    if elsewhere := next((worker for worker in hang.suspects if worker.node != hang.cause.node), None):
+        failures.record_late_failure(state, elsewhere.id, hang.ending(elsewhere))
 
 
 def _why_not_ended(state: State, hang: Hang) -> str:

@@ -130,7 +130,7 @@ class HangWatch:
         if peer_failed and await self._find_absent(rank):
             await asyncio.sleep(REACTION_SECONDS)
             if found := await self._find_absent(rank):
-                self._emit(RankAbsent(0.0, worker, rank.generation, found.place, found.stack[:STACK_LIMIT]))
+                self._emit(RankAbsent(0.0, worker, rank.generation, found.place, _cut(found.stack), rank.pid()))
         if dump:
             with _watch(rank) as watch:
                 watch.kill(STACKS_SIGNAL)
@@ -187,12 +187,13 @@ class HangWatch:
                 seconds,
                 found.place,
                 found.collectives,
-                stack=found.stack[:STACK_LIMIT],
+                stack=_cut(found.stack),
                 step=steps.reached,
                 since=steps.since,
                 trains=bool(steps.count or found.collectives or found.trains),
                 stopped=found.stopped,
                 timeout=found.timeout,
+                pid=rank.pid(),
             )
             self._emit(report)
             # In a thread: the file system of the logs may be what the ranks wait for.
@@ -230,6 +231,10 @@ def _inspect_if_idle(rank: Watched, before: Usage, after: Usage, seconds: float)
         return found
     # It spins for its GPU, unless a thread computes meanwhile, as autograd's does while the main thread is in backward.
     return found if found.collectives and (rank.inspection or found).threads == found.threads else None
+
+
+def _cut(stack: str) -> str:
+    return stack if len(stack) <= STACK_LIMIT else stack[:STACK_LIMIT].rpartition("\n")[0] + "\n  ..."
 
 
 def _watch(rank: Watched) -> Watch:

@@ -121,9 +121,11 @@ def _block(error: RunFailedError, failure: Failure) -> list[str]:
     lines = [f"  {name:10}: {value}" for name, value in rows.items() if value]
     text = ending.traceback.rstrip()
     if text:
-        traceback = "Traceback (most recent call last)" in text
-        lines.append(f"  {'traceback' if traceback else 'last lines of stderr'}:")
-        lines += [f"    {line}" for line in text.splitlines()[-TEXT_LINES:]]
+        title = "traceback" if "Traceback (most recent call last)" in text else "last lines of stderr"
+        shown = text.splitlines()[-TEXT_LINES:]
+        if ending.kind is EndKind.HUNG:  # its own stack is first, with the innermost frame at the top
+            title, shown = "stacks", text.splitlines()[:TEXT_LINES]
+        lines += [f"  {title}:", *(f"    {line}" for line in shown)]
     return lines
 
 

@@ -69,9 +69,10 @@ def test_after_torchs_timeout_the_cause_is_the_rank_that_was_waited_for(one_node
 
 
 def test_a_script_names_the_rank_that_was_waited_for(one_node, command):
-    run = command(f"LOGS --num-workers=3 --max-restarts=0 {PROGRAM} timeout")
+    run = command(f"LOGS --num-workers=3 --max-restarts=0 --tee=3 {PROGRAM} timeout")
     assert run.exit_code() != 0
-    assert re.search(r"rank 2 .* hung .*time_out \(troubles.py:", run.stderr), run.stderr
+    pid = re.search(r"absent: (\d+)", run.stdout)[1]
+    assert re.search(rf"rank 2 .*pid {pid}.* hung .*time_out \(troubles.py:", run.stderr), run.stderr
 
 
 @pytest.mark.slow

@@ -73,6 +73,7 @@ def time_out(*, computes: bool = False) -> int:
     context = raylaunch.get_context()
     group = dist.new_group(timeout=dt.timedelta(seconds=3))
     if (context.generation, context.rank) == (1, context.world_size - 1):
+        print("absent:", os.getpid())
         spin() if computes else time.sleep(1000)
     dist.all_reduce(torch.ones(1), group=group)
     return context.generation
