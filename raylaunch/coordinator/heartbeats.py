@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from raylaunch.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.options import Timeouts
 
-#: A node's heartbeat interval grows by this many seconds per node. A heartbeat takes the coordinator about 0.5 ms of
-#: CPU time (Ray 2.60), so all of them together use less than a tenth of a core.
+#: A node's heartbeat interval grows by this many seconds per node. A heartbeat takes the coordinator about 1 ms of
+#: CPU time (Ray 2.60), so all of them together use less than a fifth of a core.
 SECONDS_PER_NODE = 0.0075
 #: The lower bound of the heartbeat interval, in seconds.
 MIN_INTERVAL = 1.0

@@ -1,6 +1,6 @@
 """The thread that tells the node's agent and `raylaunch stacks` where this rank is (`protocol/inspection.py`).
 
-It sleeps in `accept` unless it is asked. It then takes the GIL, and briefly the flight recorder's mutex.
+It sleeps in `poll` unless it is asked. It then takes the GIL, and briefly the flight recorder's mutex.
 """
 
 from __future__ import annotations
@@ -75,7 +75,8 @@ def _stop(path: Path, pid: int, inspecting: threading.Lock) -> None:
 
 def _serve(listener: socket.socket, inspecting: threading.Lock) -> None:
     recorder, inode = FlightRecorder(), _inode(listener)
-    while _inode(listener) == inode:  # the program may close all descriptors, and reuse this number
+    # Linux reserves the lowest free descriptor while `accept` waits. The program may close all, and reuse the numbers.
+    while _is_readable(listener, None) and _inode(listener) == inode:
         try:
             connection, _ = listener.accept()
         except OSError:  # no descriptor is left
@@ -83,7 +84,7 @@ def _serve(listener: socket.socket, inspecting: threading.Lock) -> None:
             continue
         with connection, inspecting, contextlib.suppress(Exception):  # the client gets no answer then
             connection.settimeout(ANSWER_TIMEOUT)
-            if not _is_closed(connection):
+            if not _is_readable(connection, 0):  # otherwise the client has given up meanwhile
                 connection.sendall(f"{json.dumps(asdict(_inspect(recorder)))}\n".encode(), socket.MSG_NOSIGNAL)
     listener.detach()
 
@@ -95,11 +96,10 @@ def _inode(listener: socket.socket) -> int | None:
         return None
 
 
-def _is_closed(connection: socket.socket) -> bool:
-    """Return whether the client has given up, because another thread held the GIL for too long."""
+def _is_readable(opened: socket.socket, milliseconds: int | None) -> bool:
     poll = select.poll()
-    poll.register(connection, select.POLLIN)
-    return bool(poll.poll(0))
+    poll.register(opened, select.POLLIN)
+    return bool(poll.poll(milliseconds))
 
 
 def _inspect(recorder: FlightRecorder) -> Inspection:
