@@ -93,7 +93,7 @@ def test_a_node_is_used_without_an_answer():
     config = SimpleNamespace(spec=make_spec(), token="", code_path=())
     config.process_env, config.command = dict, SimpleNamespace(cwd="")
     agent: Any = SimpleNamespace(_config=config, _free_slot=AsyncMock(return_value=None), _emit=said.append)
-    agent._health_check = ("no-such-command",)
+    agent._health_check, agent._cuda_error = ("no-such-command",), AsyncMock(return_value=0)
     agent._node, agent._host, agent._initial_env = "a", "gpu-12", {}
     order: Any = SimpleNamespace(check=True, predecessors=())
     assert asyncio.run(NodeAgent._why_unhealthy(agent, order, Process(1, 1), ())) is None
