@@ -1,6 +1,6 @@
 """`make matrix`: the demo, and the tests marked `matrix`, on every supported Python, with old and new torch and Ray.
 
-python3 -m tests.matrix [PYTHON ...]    only the rows of these Pythons, as in 3.12
+python3 -m tests.matrix [ROW ...]    only these rows: `oldest`, or a Python such as 3.12 with the newest torch and Ray
 
 Prints the table of docs/releases.md row by row; the output of failures goes to stderr. An environment takes some
 gigabytes of a temporary folder (TMPDIR), and is removed before the next one is made.
@@ -29,14 +29,17 @@ def main() -> int:
     """Test the requested rows. Return 1 if anything has failed, else 0."""
     # The newest patches of the oldest minor releases on the oldest Python; then the newest releases on each Python.
     oldest = {name: f"{name}=={version}.*" for name, version in re.findall(r'"(torch|ray)>=([\d.]+)"', PROJECT)}
-    environments = [(PYTHONS[0], oldest["torch"], oldest["ray"]), *((python, "torch", "ray") for python in PYTHONS)]
+    rows = {"oldest": (PYTHONS[0], oldest["torch"], oldest["ray"])}
+    rows |= {python: (python, "torch", "ray") for python in PYTHONS}
+    if unknown := [name for name in sys.argv[1:] if name not in rows]:
+        sys.exit(f"no row {', '.join(unknown)}; the rows are {', '.join(rows)}")
     print("| Python | torch | Ray | demo | tests | date |\n|---|---|---|---|---|---|", flush=True)
     results = []
-    for python, torch, ray in environments:
-        if python in (sys.argv[1:] or PYTHONS):
-            with tempfile.TemporaryDirectory(prefix="raylaunch-matrix-") as folder:
-                run(f"python{python}", "-m", "venv", "--upgrade-deps", folder)
-                results.append(passes(folder, python, torch, ray))
+    for name in sys.argv[1:] or rows:
+        python, torch, ray = rows[name]
+        with tempfile.TemporaryDirectory(prefix="raylaunch-matrix-") as folder:
+            run(f"python{python}", "-m", "venv", "--upgrade-deps", folder)
+            results.append(passes(folder, python, torch, ray))
     return int(not all(results))
 
 
