@@ -107,7 +107,7 @@ class Context:
         loop = self._loop
         if loop is None or not loop.is_rank_process:
             return True
-        loop.reached(finished, expected)
+        loop.reached(finished, expected, before_step=True)
         return loop.between(finished, save, self.rank, self.world_size, self.generation)
 
     @property

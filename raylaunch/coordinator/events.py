@@ -305,6 +305,17 @@ class RankActive(Event):
 
 
 @dataclass
+class FirstStep(Event):
+    """A rank has finished its first step, `ago` seconds before the event. At most one for each node and generation.
+
+    That is a step of a torch optimizer, or one that the program has reported.
+    """
+
+    generation: int
+    ago: float = 0.0
+
+
+@dataclass
 class StepReached(Event):
     """The program has reported that training reached `step`. `total` is the planned number of steps, or 0."""
 
@@ -363,6 +374,7 @@ EVENTS: dict[str, type[Event]] = {
         RankIdle,
         RankActive,
         RankAbsent,
+        FirstStep,
         StepReached,
         StopRequested,
         ReleaseRequested,

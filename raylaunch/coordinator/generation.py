@@ -142,6 +142,8 @@ class Generation:
     promoted_at: float = 0.0
     #: When all ranks had joined, or None.
     formed_at: float | None = None
+    #: When a rank first finished a step, or None. It may be known before `formed_at`, or after the generation's end.
+    first_step_at: float | None = None
 
     # The remaining fields apply only while the generation is live.
     #: Worker ids by rank.
@@ -168,7 +170,8 @@ class Generation:
 
     def ended(self) -> Generation:
         """Return what remains of this generation after it is fenced."""
-        return Generation(self.number, self.world_size, self.num_nodes, self.promoted_at, self.formed_at)
+        times = self.promoted_at, self.formed_at, self.first_step_at
+        return Generation(self.number, self.world_size, self.num_nodes, *times)
 
     def record_joined(self) -> None:
         """Count a rank that has joined the process group."""
@@ -177,6 +180,10 @@ class Generation:
     def record_formed(self, now: float) -> None:
         """Record that all ranks have joined."""
         self.formed_at = now
+
+    def record_first_step(self, at: float) -> None:
+        """Record that the program has set itself up, and trains."""
+        self.first_step_at = at
 
     def record_collected(self) -> None:
         """Count a return value that the driver has received."""

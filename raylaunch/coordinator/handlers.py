@@ -337,6 +337,13 @@ def heartbeat_missed(state: State, event: e.HeartbeatMissed) -> None:
     return None
 
 
+def first_step(state: State, event: e.FirstStep) -> None:
+    generation = state.generation
+    if event.generation != generation.number or generation.first_step_at is not None:
+        return state.output.ignore("another node has reported it, or a later generation has begun")
+    return generation.record_first_step(max(state.now - event.ago, generation.promoted_at))
+
+
 def step_reached(state: State, event: e.StepReached) -> None:
     if event.generation < state.run.first_generation:
         return state.output.ignore("the launcher's earlier run is over")

@@ -176,6 +176,7 @@ HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
     e.RankIdle: hangs.rank_idle,
     e.RankActive: hangs.rank_active,
     e.RankAbsent: hangs.rank_absent,
+    e.FirstStep: handlers.first_step,
     e.StepReached: handlers.step_reached,
     e.StopRequested: handlers.stop_requested,
     e.ReleaseRequested: handlers.release_requested,

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylaunch.coordinator.commands import Process
-from raylaunch.coordinator.events import Event, RankAbsent, RankActive, RankIdle, StepReached
+from raylaunch.coordinator.events import Event, FirstStep, RankAbsent, RankActive, RankIdle, StepReached
 from raylaunch.node.activity import Usage, usage_of
 from raylaunch.node.processes import Watch
 from raylaunch.protocol.control_page import STACKS_SIGNAL, RankSteps, control_page_path, read_steps
@@ -29,6 +29,8 @@ logger = logging.getLogger("raylaunch")
 
 #: The longest interval between two polls, in seconds.
 POLL_INTERVAL = 10.0
+#: Until a generation's first step, control pages are read at this interval in seconds, or this share of the wait.
+FIRST_STEP_POLL_INTERVAL, FIRST_STEP_POLL_SHARE = 0.02, 0.001
 #: With `timeouts.hang="auto"`, the timeout is this multiple of the run's longest step interval on this node.
 PAUSE_FACTOR = 5.0
 #: It exceeds that interval by at most this many seconds, so that one long outage doesn't mask later hangs.
@@ -89,12 +91,17 @@ class HangWatch:
         self._generation = 0
         self._reported_at = time.monotonic()
         self._task: asyncio.Task[None] | None = None
+        #: Polls for this generation's first step. None: that has been reported.
+        self._first_step: asyncio.Task[None] | None = None
 
     def watch(self, worker: int, rank: Watched) -> None:
         """Start to monitor a rank."""
         self._ranks[worker] = rank
         if rank.generation > self._generation:  # a launcher's next run begins at step 0 again
             self._generation, self._steps, self._reported = rank.generation, RankSteps(), -1
+            if self._first_step is not None:
+                self._first_step.cancel()
+            self._first_step = asyncio.get_running_loop().create_task(self._poll_first_step())
         if rank.run_id != self._run_id:
             self._run_id, self._longest_pause = rank.run_id, 0.0
         if self._task is None:
@@ -102,9 +109,10 @@ class HangWatch:
 
     def forget(self, worker: int) -> RankSteps:
         """Stop monitoring a rank, and return its steps. Call this before reporting that the rank has ended."""
-        rank = self._ranks.pop(worker, None)
-        if rank is None:
+        if worker not in self._ranks:
             return RankSteps()
+        self._report_first_step()
+        rank = self._ranks.pop(worker)
         steps = read_steps(control_page_path(rank.exit_record))
         self._record_step(rank, steps)
         for one in self._ranks.values():  # another rank may have gone further
@@ -155,6 +163,23 @@ class HangWatch:
         if steps.reached > self._reported:
             self._reported, self._reported_at = steps.reached, time.monotonic()
             self._emit(StepReached(0.0, steps.reached, self._generation, steps.total, steps.first, steps.seconds))
+
+    def _report_first_step(self) -> None:
+        if self._first_step is None:
+            return
+        ranks = [rank for rank in self._ranks.values() if rank.generation == self._generation]
+        if times := [at for rank in ranks if (at := read_steps(control_page_path(rank.exit_record)).first_step_at)]:
+            self._first_step.cancel()
+            self._first_step = None
+            self._emit(FirstStep(0.0, self._generation, time.monotonic() - min(times)))
+
+    async def _poll_first_step(self) -> None:
+        """Poll, so that a rank needs no system call in its optimizer's hook. Cancelled at the first step."""
+        began = time.monotonic()
+        while True:
+            interval = max(FIRST_STEP_POLL_INTERVAL, FIRST_STEP_POLL_SHARE * (time.monotonic() - began))
+            await asyncio.sleep(min(interval, POLL_INTERVAL))
+            self._report_first_step()
 
     async def _poll_loop(self) -> None:
         while True:

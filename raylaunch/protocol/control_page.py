@@ -55,6 +55,8 @@ class RankSteps:
     since: int = 0
     #: Whether the program has left its loop because of a notice.
     left: bool = False
+    #: When it finished its first step; 0: it hasn't.
+    first_step_at: float = 0.0
 
 
 class ControlPage(ctypes.Structure):
@@ -69,6 +71,7 @@ class ControlPage(ctypes.Structure):
         ("total", ctypes.c_uint64),
         ("first", ctypes.c_uint64),
         ("first_at", ctypes.c_double),
+        ("first_step_at", ctypes.c_double),
         ("reported", ctypes.c_uint64),  # `count` at the last report
         ("asks", ctypes.c_uint64),  # whether the program polls for notices
         ("left", ctypes.c_uint64),
@@ -84,6 +87,7 @@ class ControlPage(ctypes.Structure):
     count: int
     last_at: float
     longest_pause: float
+    first_step_at: float
     paused: int
 
     def moved(self) -> None:
@@ -93,6 +97,11 @@ class ControlPage(ctypes.Structure):
             self.longest_pause = now - self.last_at
         self.count = count + 1
         self.last_at = now
+
+    def stepped(self) -> None:
+        """Record that a step has finished."""
+        self.moved()
+        self.first_step_at = self.first_step_at or self.last_at
 
     def counters(self) -> dict[str, int]:
         """Return the request counters that aren't 0."""
@@ -119,6 +128,7 @@ def read_steps(path: Path) -> RankSteps:
         page.last_at - page.first_at,
         page.count - page.reported,
         bool(page.left),
+        page.first_step_at,
     )
 
 

@@ -30,7 +30,7 @@ def publish_progress(exit_record: Path) -> None:
 
 def _count_steps(path: Path) -> None:
     page = step_loop(path).page  # this process is the rank; forks of it don't take part in its agreements
-    after_each_step(page.moved)
+    after_each_step(page.stepped)
     after_each_step(TraceRecorder(page, trace_path(path)).after_step)
 
 

@@ -102,14 +102,17 @@ class StepLoop:
         self.page.moved()
         self.page.reported += 1
 
-    def reached(self, step: int, total: int | None = None) -> None:
-        """Report a step, and the total number if it is known."""
+    def reached(self, step: int, total: int | None = None, *, before_step: bool = False) -> None:
+        """Report a step, and the total number if it is known. `before_step`: the first report follows no step."""
         if total is not None:
             self.page.total = total
         if not self.page.reached:
             self.page.first, self.page.first_at = step, time.monotonic()
         self.page.reached = step + 1
-        self.page.moved()
+        if step > (self.page.first if before_step else 0):
+            self.page.stepped()
+        else:
+            self.page.moved()
         self.page.reported = self.page.count
 
     def between(

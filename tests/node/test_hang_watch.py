@@ -10,13 +10,13 @@ import socket
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from raylaunch.context import step_loop
-from raylaunch.coordinator.events import Event, RankIdle, StepReached
+from raylaunch.coordinator.events import Event, FirstStep, RankIdle, StepReached
 from raylaunch.node.activity import Usage, usage_of
 from raylaunch.node.hang_watch import HangWatch, Watched, hang_timeout
 from raylaunch.protocol.control_page import control_page_path
@@ -24,12 +24,36 @@ from raylaunch.protocol.inspection import inspect_rank
 from raylaunch.rank.inspector import Frame, place_of
 
 
+def only_steps(emit: Callable[[StepReached], None]) -> Callable[[Event], None]:
+    return lambda event: emit(event) if isinstance(event, StepReached) else None
+
+
+def test_a_node_reports_the_first_finished_step_once(tmp_path: Path):
+    async def train() -> None:
+        events: asyncio.Queue[Event] = asyncio.Queue()
+        watch = HangWatch("auto", events.put_nowait)
+        loops = [step_loop(control_page_path(tmp_path / f"{worker}.txt")) for worker in range(3)]
+        for worker, loop in enumerate(loops):
+            watch.watch(worker, Watched(1, lambda: 0, tmp_path / f"{worker}.txt", tmp_path / "stacks"))
+            loop.reached(100, before_step=True)
+        watch.forget(0)
+        assert isinstance(events.get_nowait(), StepReached)
+        for loop in loops[1:]:
+            loop.reached(101, before_step=True)
+        assert isinstance(await events.get(), FirstStep)
+        watch.forget(1)
+        assert isinstance(events.get_nowait(), StepReached)
+        assert events.empty()
+
+    asyncio.run(train())
+
+
 def test_each_generation_reports_its_steps(tmp_path: Path):
     """A launcher's next run begins with low numbers again. The first step says what is repeated after a restart."""
     said: list[StepReached] = []
 
     async def train() -> None:
-        watch = HangWatch("auto", said.append)
+        watch = HangWatch("auto", only_steps(said.append))
         for generation, step in ((1, 1000), (2, 10)):
             exit_record = tmp_path / f"{generation}.txt"
             watch.watch(generation, Watched(generation, lambda: 0, exit_record, tmp_path / "stacks"))
@@ -48,7 +72,7 @@ def test_an_evaluation_keeps_the_total(tmp_path: Path):
     said: list[StepReached] = []
 
     async def train() -> None:
-        watch = HangWatch("auto", said.append)
+        watch = HangWatch("auto", only_steps(said.append))
         watch.watch(1, Watched(1, lambda: 0, tmp_path / "1.txt", tmp_path / "stacks"))
         loop = step_loop(control_page_path(tmp_path / "1.txt"))
         loop.reached(10, 100)
@@ -64,7 +88,7 @@ def test_only_the_first_node_reports_each_step(tmp_path: Path):
 
     async def train() -> None:
         reports: asyncio.Queue[StepReached] = asyncio.Queue()
-        watches = [HangWatch(0.08, reports.put_nowait), HangWatch(0.08, other.append)]  # they look every 10 ms
+        watches = [HangWatch(0.08, only_steps(reports.put_nowait)), HangWatch(0.08, only_steps(other.append))]
         for node_rank, watch in enumerate(watches):
             exit_record = tmp_path / f"{node_rank}.txt"
             watch.watch(1, Watched(1, lambda: 0, exit_record, tmp_path / "stacks", node_rank))
