@@ -24,7 +24,7 @@ $(READY): pyproject.toml constraints.txt
 	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[test,dev,examples]"
 	@touch $@
 
-# The launchers that the benchmarks compare with. The tests don't need them.
+# The launchers that the benchmarks compare with, and their programs' frameworks. The tests don't need them.
 $(BENCH_READY): $(READY)
 	$(BIN)/pip install -q --disable-pip-version-check -c constraints.txt -e ".[bench]"
 	@touch $@

@@ -10,30 +10,28 @@ from __future__ import annotations
 
 import argparse
 import os
-import platform
 import signal
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from importlib import metadata
 
-from benchmarks.scenarios import PEERS, ROWS, SCENARIOS, Scenario
+from benchmarks.report import ROWS, report, write_pages
+from benchmarks.scenarios import PEERS, SCENARIOS, Scenario
 from benchmarks.session import ROOT
-from benchmarks.table import Sample, failures, read, table, write_between
+from benchmarks.table import Sample, read
 
-README = os.path.join(ROOT, "benchmarks", "README.md")
 #: The scenarios of `--quick`, unless `--only` is given. The others take minutes.
-QUICK = ("import", "kill", "held")
+QUICK = ("import", "ddp", "kill", "held")
 
 
 def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # like Ctrl-C, so that running processes are cleaned up
     options = arguments()
-    text = report(read(options.table or measure(options)))
-    print(f"\n{text}")
+    samples = read(options.table or measure(options))
+    print(f"\n{report(samples)}")
     if options.write:
-        write_between(README, text)
+        write_pages(ROOT, samples)
 
 
 def arguments() -> argparse.Namespace:
@@ -48,7 +46,9 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--only", type=names(SCENARIOS), help=", ".join(SCENARIOS))
     parser.add_argument("--peers", type=names(PEERS), default=tuple(PEERS), help=", ".join(PEERS))
     parser.add_argument("--out", default=os.path.join(ROOT, "build", "bench"), help="folder for samples and outputs")
-    parser.add_argument("--write", action="store_true", help="write the table into benchmarks/README.md")
+    parser.add_argument(
+        "--write", action="store_true", help="replace the READMEs' tables that this run has samples for"
+    )
     parser.add_argument("--table", metavar="SAMPLES", help="print the table of an earlier run, without measuring")
     options = parser.parse_args()
     options.only = options.only or (QUICK if options.quick else tuple(SCENARIOS))
@@ -105,7 +105,7 @@ def session(name: str, peer: str, number: int, folder: str, options: argparse.Na
         samples.extend(SCENARIOS[name].run(replace(PEERS[peer], kills=kills), number, place))
     except Exception as error:  # an error of the benchmark: show it in the table, and continue
         samples.append(Sample(SCENARIOS[name].what[0], peer, number, None, f"error in the benchmark: {error!r}"))
-    print(f"round {number}  {name:7} {peer:22} {time.monotonic() - started:5.0f} s ", end="")
+    print(f"round {number}  {name:12} {peer:22} {time.monotonic() - started:5.0f} s ", end="")
     for what in SCENARIOS[name].what:
         row = next(row for row in ROWS if row.what == what)
         found = [sample for sample in samples if sample.what == what]
@@ -116,18 +116,6 @@ def session(name: str, peer: str, number: int, folder: str, options: argparse.Na
             print(f" {what}: {' '.join(shown)}", end="")
     print(flush=True)
     return samples
-
-
-def report(samples: list[Sample]) -> str:
-    """Return the table, the failures, and a description of the machine."""
-    versions = ", ".join(f"{name} {metadata.version(name)}" for name in ("raylaunch", "torch", "ray"))
-    rounds = max((sample.round for sample in samples), default=0)
-    where = (
-        f"{os.cpu_count()} cores, {platform.machine()}, Linux {platform.release()}, Python {platform.python_version()}"
-    )
-    text = f"{time.strftime('%Y-%m-%d')}; {where}; {versions}; rounds: {rounds}.\n\n{table(ROWS, samples)}"
-    failed = failures(samples)
-    return f"{text}\nWhat failed:\n\n{failed}" if failed else text
 
 
 if __name__ == "__main__":

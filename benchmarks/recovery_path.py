@@ -44,7 +44,7 @@ def main() -> None:
     text = table(paths(options.kills))
     print(text)
     if options.write:
-        write_between(os.path.join(ROOT, "docs", "performance.md"), text)
+        write_between(os.path.join(ROOT, "docs", "performance.md"), "recovery", text)
 
 
 def paths(kills: int) -> list[dict[str, float]]:

@@ -1,4 +1,4 @@
-"""What is measured: the peers and their settings, the scenarios, and the rows of the table.
+"""What is measured: the peers and their settings, and the scenarios.
 
 A scenario is one session of one peer, and yields samples. The first failure ends the session.
 """
@@ -17,8 +17,8 @@ from typing import Any
 
 from benchmarks.peers import Order
 from benchmarks.quiet import wait_until_quiet
-from benchmarks.session import Failed, NoEnd, Note, Session, kill, tree
-from benchmarks.table import OURS, Goal, Row, Sample
+from benchmarks.session import ROOT, Failed, NoEnd, Note, Session, kill, tree
+from benchmarks.table import OURS, Sample
 
 #: Time limits in seconds. Anything that takes longer has failed.
 START_SECONDS = 90.0
@@ -35,6 +35,15 @@ HELD_RUNS = 8
 IMPORTS = 5
 #: The time between a recovery and the next kill, in seconds.
 SOON_SECONDS = 3.0
+#: How long a program trains between its first step and a kill, in seconds. Spares share the cores with it.
+TRAINING_SECONDS = 30.0
+PROGRAM_RANKS = 2
+#: The scripts in `programs/`: their titles, and the share of torchrun's time that a recovery is expected to take.
+PROGRAMS = {
+    "ddp": ("plain DDP with AdamW", 0.1),
+    "transformers": ("Transformers' `Trainer`", 0.35),
+    "lightning": ("Lightning", 0.35),
+}
 
 
 @dataclass(frozen=True)
@@ -61,7 +70,7 @@ PEERS = {
         Peer(OURS, "benchmarks.peers.with_raylaunch", {"spares": "auto"}, kills=3),
         Peer(COLD, "benchmarks.peers.with_raylaunch", {"spares": 0}, kills=3),
         Peer(PROCESS, "benchmarks.peers.with_raylaunch", {"spares": "auto", "isolation": "process"}, kills=3),
-        Peer(COMMAND, "benchmarks.peers.with_raylaunch_command", kills=6),
+        Peer(COMMAND, "benchmarks.peers.with_raylaunch_command"),
         Peer(TORCHRUN, "benchmarks.peers.with_torchrun"),
         Peer(UNSHARED, "benchmarks.peers.with_torchrun", environ={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}),
         Peer(
@@ -75,6 +84,28 @@ PEERS = {
         Peer(ACTORS, "benchmarks.peers.with_actors", kills=2),
     )
 }
+
+
+def train_and_kill(peer: Peer, number: int, folder: str, *, program: str) -> Iterator[Sample]:
+    """Start a script of `programs/`, and kill a rank whenever it has trained for `TRAINING_SECONDS`."""
+    script = os.path.join(ROOT, "benchmarks", "programs", f"train_{program}.py")
+    order = Order(folder, script, workers=(PROGRAM_RANKS, PROGRAM_RANKS), restarts=RESTARTS_PER_KILL * peer.kills)
+    with Session(peer.module, order, peer.environ) as session:
+        what = f"{program}-start"
+        try:
+            group = session.wait_for_group("the first step", PROGRAM_RANKS, START_SECONDS)
+            yield Sample(what, peer.name, number, max(note.at for note in group) - session.read("called"))
+            what = f"{program}-kill"
+            for count in range(peer.kills):
+                time.sleep(TRAINING_SECONDS)
+                at = kill([group[(number + count) % PROGRAM_RANKS].pid])
+                group = session.wait_for_group("the first step after a kill", PROGRAM_RANKS, START_SECONDS, at)
+                if any(note.step == 1 for note in group):
+                    yield Sample(what, peer.name, number, None, "it didn't resume from a checkpoint")
+                    return
+                yield Sample(what, peer.name, number, max(note.at for note in group) - at)
+        except Failed as failed:
+            yield Sample(what, peer.name, number, None, str(failed))
 
 
 def start_and_kill(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
@@ -127,15 +158,15 @@ def kill_again(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
             yield Sample("again", peer.name, number, None, str(failed))
 
 
-def start_once(peer: Peer, number: int, folder: str, *, what: str, task: str, ranks: int) -> Iterator[Sample]:
-    """Start a run with this number of ranks, and measure the time until all of them have done the task."""
-    order = Order(folder, task, workers=(ranks, ranks), restarts=0, options=peer.options)
+def start_eight(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
+    """Start a run with eight ranks, and measure the time until their first all-reduce."""
+    order = Order(folder, "once", workers=(EIGHT, EIGHT), restarts=0, options=peer.options)
     with Session(peer.module, order, peer.environ) as session:
         try:
-            group = session.wait_for_group("the first all-reduce", ranks, START_SECONDS)
-            yield Sample(what, peer.name, number, max(note.at for note in group) - session.read("called"))
+            group = session.wait_for_group("the first all-reduce", EIGHT, START_SECONDS)
+            yield Sample("eight", peer.name, number, max(note.at for note in group) - session.read("called"))
         except Failed as failed:
-            yield Sample(what, peer.name, number, None, str(failed))
+            yield Sample("eight", peer.name, number, None, str(failed))
 
 
 def end_at_once(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
@@ -170,7 +201,7 @@ def lose_node(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
 
 def grow(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
     """Train with DDP on one node, and free a second node with as many CPUs."""
-    order = Order(folder, "ddp_and_idle", workers=(RANKS, EIGHT), nodes=2, options={**peer.options, "grow": True})
+    order = Order(folder, "ddp", workers=(RANKS, EIGHT), nodes=2, options={**peer.options, "grow": True})
     with Session(peer.module, order, peer.environ) as session:
         try:
             session.wait_until_armed(session.wait_for_group("the first step", RANKS, START_SECONDS), ARMED_SECONDS)
@@ -262,110 +293,21 @@ class Scenario:
     rounds: int = 1_000_000
 
 
-ALL = tuple(PEERS)
-LAUNCHED = (OURS, PROCESS, COMMAND, TORCHRUN)
+ALL = tuple(peer for peer in PEERS if peer != COMMAND)
+LAUNCHED = (OURS, PROCESS, TORCHRUN)
+SCRIPTED = (COMMAND, UNSHARED)
 SCENARIOS = {
+    **{
+        name: Scenario(partial(train_and_kill, program=name), SCRIPTED, (f"{name}-start", f"{name}-kill"), rounds=2)
+        for name in PROGRAMS
+    },
     "import": Scenario(import_it, (OURS,), ("import",)),
     "kill": Scenario(start_and_kill, ALL, ("start", "kill", "memory", "spare")),
     "held": Scenario(held, (OURS,), ("held",)),
     "digits": Scenario(train_digits, (OURS, TORCHRUN), ("digits",)),
     "again": Scenario(kill_again, (OURS, PROCESS, UNSHARED), ("again",)),
-    "four": Scenario(partial(start_once, what="start", task="once", ranks=RANKS), LAUNCHED, ("start",)),
-    "ddp": Scenario(partial(start_once, what="ddp", task="ddp", ranks=RANKS), LAUNCHED, ("ddp",)),
-    "eight": Scenario(partial(start_once, what="eight", task="once", ranks=EIGHT), LAUNCHED, ("eight",)),
+    "eight": Scenario(start_eight, LAUNCHED, ("eight",)),
     "grow": Scenario(grow, (OURS, PROCESS), ("grow",)),
     "true": Scenario(end_at_once, (COMMAND, TORCHRUN), ("true",), rounds=2),
     "node": Scenario(lose_node, (OURS, TORCHRUN, UNSHARED, RAY_TRAIN), ("node",), rounds=2),
 }
-
-ROWS = (
-    Row(
-        "kill",
-        "SIGKILL of a rank -> first all-reduce of the new group",
-        "s",
-        ALL,
-        {OURS: (Goal(0.15),), PROCESS: (Goal(0.15),), COMMAND: (Goal(0.2),)},
-    ),
-    Row(
-        "again",
-        "another SIGKILL 3 s after a recovery -> first all-reduce",
-        "s",
-        (OURS, PROCESS, UNSHARED),
-        {OURS: (Goal(1.0, of=UNSHARED),), PROCESS: (Goal(0.1, of=UNSHARED),)},
-    ),
-    Row(
-        "node",
-        "a node's raylet and workers killed -> first all-reduce of the survivors",
-        "s",
-        (OURS, TORCHRUN, UNSHARED, RAY_TRAIN),
-        {OURS: (Goal(1.0),)},
-    ),
-    Row(
-        "start",
-        "launch on a running cluster -> first all-reduce",
-        "s",
-        ALL,
-        {
-            OURS: (Goal(1.0, of=TORCHRUN), Goal(1 / 3, of=RAY_TRAIN)),
-            PROCESS: (Goal(0.6, of=TORCHRUN),),
-            COMMAND: (Goal(0.68, of=TORCHRUN),),
-        },
-    ),
-    Row(
-        "eight",
-        "the same with 8 ranks",
-        "s",
-        LAUNCHED,
-        {OURS: (Goal(1.0, of=TORCHRUN),), PROCESS: (Goal(0.45, of=TORCHRUN),), COMMAND: (Goal(0.4, of=TORCHRUN),)},
-    ),
-    Row(
-        "ddp",
-        "launch on a running cluster -> first step with DDP",
-        "s",
-        LAUNCHED,
-        {OURS: (Goal(1.0, of=TORCHRUN),), PROCESS: (Goal(0.5, of=TORCHRUN),)},
-    ),
-    Row(
-        "true",
-        "one node of up to two, and `true`: until it has ended",
-        "s",
-        (COMMAND, TORCHRUN),
-        {COMMAND: (Goal(5.0),)},
-    ),
-    Row(
-        "grow",
-        "a second node with 4 CPUs is free -> first step of all 8 ranks with DDP",
-        "s",
-        (OURS, PROCESS),
-        {},
-    ),
-    Row("held", "second run of a held launcher -> first all-reduce", "s", (OURS,), {OURS: (Goal(0.15),)}),
-    Row(
-        "digits",
-        "training on the digits",
-        "steps per second",
-        (OURS, TORCHRUN),
-        {OURS: (Goal(0.98, of=TORCHRUN, least=True),)},
-        digits=1,
-        more_is_better=True,
-    ),
-    Row(
-        "spare",
-        "private memory of a spare",
-        "MB",
-        (OURS, PROCESS),
-        {PROCESS: (Goal(40),)},
-        digits=0,
-        factor=1e-6,
-    ),
-    Row("memory", "the coordinator's memory", "MB", (OURS,), {OURS: (Goal(150),)}, digits=0, factor=1e-6),
-    Row(
-        "import",
-        "`import raylaunch`, without torch, Ray and numpy",
-        "ms",
-        (OURS,),
-        {OURS: (Goal(50),)},
-        digits=0,
-        factor=1e3,
-    ),
-)

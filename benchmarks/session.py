@@ -42,12 +42,12 @@ class NoEnd(Failed):
 
 @dataclass(frozen=True)
 class Note:
-    """A rank's record of its first all-reduce. See `benchmarks.work.note`."""
+    """A rank's record of its first all-reduce or optimizer step. See `benchmarks.work.note`."""
 
     rank: int
     world_size: int
     pid: int
-    entered: float
+    step: int
     at: float
 
 

@@ -7,8 +7,6 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 
-#: Markers around a table that a program writes into a page.
-BEGIN, END = "<!-- written by a program: begin -->\n", "<!-- written by a program: end -->\n"
 #: The peer whose median is the basis for comparisons.
 OURS = "raylaunch"
 HEADER = ("what", "launcher", "done", "median", "middle half", "worst", "to raylaunch", "expected")
@@ -117,13 +115,14 @@ def failures(samples: Iterable[Sample]) -> str:
     return "".join(f"- {what}, {peer}: {why} ({count} x)\n" for (what, peer, why), count in counts.items())
 
 
-def write_between(path: str, text: str) -> None:
-    """Write a text between a page's markers."""
+def write_between(path: str, name: str, text: str) -> None:
+    """Write a text between a page's markers of this name."""
+    begin, end = (f"<!-- {name}, written by a program: {side} -->\n" for side in ("begin", "end"))
     with open(path, encoding="utf-8") as file:
-        before, begin, rest = file.read().partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not begin or not end:
-        raise ValueError(f"{path} has no {BEGIN.strip()} and {END.strip()}")
+        before, _, rest = file.read().partition(begin)
+    _, found, after = rest.partition(end)
+    if not found:
+        raise ValueError(f"{path} has no {begin.strip()} and {end.strip()}")
     with open(path, "w", encoding="utf-8") as file:
         file.write(f"{before}{begin}\n{text}\n{end}{after}")
 

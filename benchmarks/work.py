@@ -27,36 +27,28 @@ GLOBAL_BATCH = 96
 
 def idle(folder: str) -> None:
     """Do one all-reduce, record it, and repeat all-reduces until the file `folder`/stop exists."""
-    entered = time.monotonic()
     _form()
     dist.all_reduce(torch.ones(1))
-    note(folder, entered)
+    note(folder)
     while not _agreed(folder, "stop"):
         time.sleep(IDLE_SECONDS)
 
 
 def once(folder: str) -> None:
     """Do one all-reduce, and record it."""
-    entered = time.monotonic()
     _form()
     dist.all_reduce(torch.ones(1))
-    note(folder, entered)
+    note(folder)
 
 
 def ddp(folder: str) -> None:
-    """Take one step with DDP, and record it."""
+    """Take one step with DDP, record it, and repeat all-reduces until the file `folder`/stop exists."""
     from torch.nn.parallel import DistributedDataParallel
 
-    entered = time.monotonic()
     _form()
     model = DistributedDataParallel(torch.nn.Linear(8, 8))
     model(torch.ones(4, 8)).sum().backward()
-    note(folder, entered)
-
-
-def ddp_and_idle(folder: str) -> None:
-    """Take one step with DDP, record it, and repeat all-reduces until the file `folder`/stop exists."""
-    ddp(folder)
+    note(folder)
     while not _agreed(folder, "stop"):
         time.sleep(IDLE_SECONDS)
 
@@ -67,7 +59,6 @@ def digits(folder: str) -> None:
     from torch import nn
     from torch.nn.parallel import DistributedDataParallel
 
-    entered = time.monotonic()
     _form()
     rank, world_size = dist.get_rank(), dist.get_world_size()
     data = load_digits()
@@ -86,7 +77,7 @@ def digits(folder: str) -> None:
             optimizer.step()
 
     train(WARM_STEPS)
-    note(folder, entered)
+    note(folder)
     while not _agreed(folder, "go"):
         time.sleep(IDLE_SECONDS)
     speeds = []
@@ -102,17 +93,17 @@ def digits(folder: str) -> None:
         time.sleep(IDLE_SECONDS)
 
 
-TASKS = {task.__name__: task for task in (idle, once, ddp, ddp_and_idle, digits)}
+TASKS = {task.__name__: task for task in (idle, once, ddp, digits)}
 
 
-def note(folder: str, entered: float) -> None:
-    """Record that this rank has now done an all-reduce, and when its function was called."""
+def note(folder: str, step: int = 0) -> None:
+    """Record that this rank has now done its first all-reduce, or the optimizer step with this number."""
     now = time.monotonic()
     found = {
         "rank": dist.get_rank(),
         "world_size": dist.get_world_size(),
         "pid": os.getpid(),
-        "entered": entered,
+        "step": step,
         "at": now,
     }
     write(os.path.join(folder, f"note-{os.getpid()}.json"), found)

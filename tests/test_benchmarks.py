@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
-from benchmarks.scenarios import ROWS, SCENARIOS
+from benchmarks.report import ROWS, write_pages
+from benchmarks.scenarios import COMMAND, SCENARIOS, UNSHARED
+from benchmarks.session import ROOT
 from benchmarks.table import Goal, Row, Sample, failures, table
 
 KILL = Row("kill", "a kill", "s", ("raylaunch", "torchrun"), {"raylaunch": (Goal(0.15), Goal(0.5, of="torchrun"))})
@@ -52,6 +56,21 @@ def test_the_lowest_rate_is_the_worst() -> None:
 
 def test_every_sample_has_its_row() -> None:
     assert {what for scenario in SCENARIOS.values() for what in scenario.what} == {row.what for row in ROWS}
+
+
+def test_a_run_of_some_scenarios_replaces_only_their_tables(tmp_path: Path) -> None:
+    (tmp_path / "benchmarks").mkdir()
+    readme, page = (
+        Path(shutil.copy(f"{ROOT}/{name}", tmp_path / name)) for name in ("README.md", "benchmarks/README.md")
+    )
+    write_pages(str(tmp_path), samples("raylaunch", 123.45))
+    assert readme.read_text() == Path(ROOT, "README.md").read_text()
+
+    measured = [(COMMAND, 2.0), (COMMAND, None), (UNSHARED, 8.0)]
+    write_pages(str(tmp_path), [Sample("ddp-kill", peer, 1, value) for peer, value in measured])
+    assert "| plain DDP with AdamW | 2.0 (1 of 2 failed) | 8.0 | not measured |" in readme.read_text()
+    assert "(0.25): **missed**" in page.read_text()
+    assert "123.45" in page.read_text()
 
 
 @pytest.mark.slow  # it imports torch

@@ -4,7 +4,7 @@ Each peer does the following:
 
 1. It reads the order, `FOLDER/order.json` (`Order`).
 2. It starts the Ray cluster that it needs, and waits until the machine is quiet.
-3. It writes the time to `FOLDER/called.json`, and calls its launcher with the task, a function of `benchmarks.work`.
+3. It writes the time to `FOLDER/called.json`, and calls its launcher with the task.
 4. It writes `FOLDER/armed.json` when it is ready for a kill: `victim` is the process that represents the second node,
    `pids` are the ranks whose loss it is ready for (None: any rank), and `there` those on the second node that aren't
    the victim's descendants.
@@ -26,7 +26,7 @@ class Order:
     """The task of a peer."""
 
     folder: str
-    #: A function of `benchmarks.work`.
+    #: A function of `benchmarks.work`, or the path of a script in `benchmarks.programs`.
     task: str
     #: The smallest and the largest number of ranks.
     workers: tuple[int, int] = (4, 4)
@@ -49,6 +49,13 @@ class Order:
     @property
     def per_node(self) -> int:
         return self.workers[1] // self.nodes
+
+    @property
+    def command(self) -> list[str]:
+        """The task, as the last arguments of torchrun."""
+        if self.task.endswith(".py"):
+            return [self.task, "--output_dir", self.folder]
+        return ["-m", "benchmarks.work", self.folder, self.task]
 
     def tell(self, name: str, value: Any) -> None:
         """Write a file that the session waits for."""

@@ -21,7 +21,7 @@ def main(folder: str) -> int:
             line += ["--nnodes=1:2", "--nproc-per-node=1", "--no-python", "true"]
         else:
             line += [f"--nproc-per-node={order.workers[1]}", f"--max-restarts={order.restarts}"]
-            line += ["-m", "benchmarks.work", folder, order.task]
+            line += order.command
         order.tell("armed", {"victim": victim, "pids": None})
         order.tell("called", time.monotonic())
         code = subprocess.call(line)

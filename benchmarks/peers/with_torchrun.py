@@ -22,19 +22,18 @@ def main(folder: str) -> int:
     order = Order.load(folder)
     torchrun = [sys.executable, "-m", "torch.distributed.run", f"--max-restarts={order.restarts}"]
     torchrun.append(f"--nproc-per-node={order.per_node}")
-    work = ["-m", "benchmarks.work", folder, order.task]
     wait_until_quiet()
     if order.nodes == 1:
         order.tell("armed", {"victim": None, "pids": None})
         order.tell("called", time.monotonic())
         if "elastic" in order.options:
             return only_ends(order)
-        os.execv(sys.executable, [*torchrun, "--standalone", *work])
+        os.execv(sys.executable, [*torchrun, "--standalone", *order.command])
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         endpoint = f"127.0.0.1:{free.getsockname()[1]}"
     torchrun += [f"--nnodes=1:{order.nodes}", "--rdzv-backend=c10d", f"--rdzv-endpoint={endpoint}", "--rdzv-id=bench"]
-    torchrun += [f"--rdzv-conf={SHORT_WAITS}", "--local-addr=127.0.0.1", *work]
+    torchrun += [f"--rdzv-conf={SHORT_WAITS}", "--local-addr=127.0.0.1", *order.command]
     order.tell("called", time.monotonic())
     first, second = (subprocess.Popen(torchrun) for _ in range(2))  # the first one hosts the rendezvous store
     order.tell("armed", {"victim": second.pid, "pids": None})

@@ -1,0 +1,182 @@
+"""The rows of the tables with what is expected of them, and the pages that show them."""
+
+from __future__ import annotations
+
+import os
+import platform
+import time
+from collections.abc import Sequence
+from importlib import metadata
+
+from benchmarks.scenarios import (
+    ALL,
+    COMMAND,
+    LAUNCHED,
+    PROCESS,
+    PROGRAMS,
+    RAY_TRAIN,
+    SCRIPTED,
+    TORCHRUN,
+    TRAINING_SECONDS,
+    UNSHARED,
+)
+from benchmarks.table import OURS, Goal, Row, Sample, failures, median, table, write_between
+
+#: The packages whose versions a table states, if they are installed.
+PACKAGES = ("raylaunch", "torch", "ray", "transformers", "lightning", "deepspeed")
+
+PROGRAM_ROWS = tuple(
+    row
+    for name, (title, share) in PROGRAMS.items()
+    for row in (
+        Row(
+            f"{name}-kill",
+            f"{title}: SIGKILL of a rank -> next step",
+            "s",
+            SCRIPTED,
+            {COMMAND: (Goal(share, of=UNSHARED),)},
+        ),
+        Row(f"{name}-start", f"{title}: launch -> first step", "s", SCRIPTED, {}),
+    )
+)
+LAUNCHER_ROWS = (
+    Row(
+        "kill",
+        "SIGKILL of a rank -> first all-reduce of the new group",
+        "s",
+        ALL,
+        {OURS: (Goal(0.15),), PROCESS: (Goal(0.15),)},
+    ),
+    Row(
+        "again",
+        "another SIGKILL 3 s after a recovery -> first all-reduce",
+        "s",
+        (OURS, PROCESS, UNSHARED),
+        {OURS: (Goal(1.0, of=UNSHARED),), PROCESS: (Goal(0.1, of=UNSHARED),)},
+    ),
+    Row(
+        "node",
+        "a node's raylet and workers killed -> first all-reduce of the survivors",
+        "s",
+        (OURS, TORCHRUN, UNSHARED, RAY_TRAIN),
+        {OURS: (Goal(1.0),)},
+    ),
+    Row(
+        "start",
+        "launch on a running cluster -> first all-reduce",
+        "s",
+        ALL,
+        {
+            OURS: (Goal(1.0, of=TORCHRUN), Goal(1 / 3, of=RAY_TRAIN)),
+            PROCESS: (Goal(0.6, of=TORCHRUN),),
+        },
+    ),
+    Row(
+        "eight",
+        "the same with 8 ranks",
+        "s",
+        LAUNCHED,
+        {OURS: (Goal(1.0, of=TORCHRUN),), PROCESS: (Goal(0.45, of=TORCHRUN),)},
+    ),
+    Row(
+        "true",
+        "one node of up to two, and `true`: until it has ended",
+        "s",
+        (COMMAND, TORCHRUN),
+        {COMMAND: (Goal(5.0),)},
+    ),
+    Row(
+        "grow",
+        "a second node with 4 CPUs is free -> first step of all 8 ranks with DDP",
+        "s",
+        (OURS, PROCESS),
+        {},
+    ),
+    Row("held", "second run of a held launcher -> first all-reduce", "s", (OURS,), {OURS: (Goal(0.15),)}),
+    Row(
+        "digits",
+        "training on the digits",
+        "steps per second",
+        (OURS, TORCHRUN),
+        {OURS: (Goal(0.98, of=TORCHRUN, least=True),)},
+        digits=1,
+        more_is_better=True,
+    ),
+    Row(
+        "spare",
+        "private memory of a spare",
+        "MB",
+        (OURS, PROCESS),
+        {PROCESS: (Goal(40),)},
+        digits=0,
+        factor=1e-6,
+    ),
+    Row("memory", "the coordinator's memory", "MB", (OURS,), {OURS: (Goal(150),)}, digits=0, factor=1e-6),
+    Row(
+        "import",
+        "`import raylaunch`, without torch, Ray and numpy",
+        "ms",
+        (OURS,),
+        {OURS: (Goal(50),)},
+        digits=0,
+        factor=1e3,
+    ),
+)
+ROWS = PROGRAM_ROWS + LAUNCHER_ROWS
+
+
+def write_pages(root: str, samples: Sequence[Sample]) -> None:
+    """Replace each table of the two READMEs for which there are samples. The others stay."""
+    page = os.path.join(root, "benchmarks", "README.md")
+    if programs := _samples_of(PROGRAM_ROWS, samples):
+        write_between(page, "programs", report(programs))
+        write_between(os.path.join(root, "README.md"), "programs", summary(programs))
+    if launchers := _samples_of(LAUNCHER_ROWS, samples):
+        write_between(page, "launchers", report(launchers))
+
+
+def report(samples: Sequence[Sample]) -> str:
+    """Return the table, the failures, and a description of the machine."""
+    installed = {package.name: package.version for package in metadata.distributions()}
+    versions = ", ".join(f"{name} {installed[name]}" for name in PACKAGES if name in installed)
+    rounds = max((sample.round for sample in samples), default=0)
+    where = (
+        f"{os.cpu_count()} cores, {platform.machine()}, Linux {platform.release()}, Python {platform.python_version()}"
+    )
+    text = f"{time.strftime('%Y-%m-%d')}; {where}; {versions}; rounds: {rounds}.\n\n{table(ROWS, samples)}"
+    failed = failures(samples)
+    return f"{text}\nWhat failed:\n\n{failed}" if failed else text
+
+
+def summary(samples: Sequence[Sample]) -> str:
+    """Return the table of the project's README: one line of medians for each program."""
+    lines = [
+        "Seconds from `kill -9` of a rank to the next optimizer step, and from the launch to the first one. The",
+        f"scripts are unmodified, with two ranks and tiny models on {os.cpu_count()} cores. The kill comes after",
+        f"{TRAINING_SECONDS:g} s of training.",
+        "",
+        "| | after a kill: `raylaunch run` | `torchrun` | launch: `raylaunch run` | `torchrun` |",
+        "|---|---|---|---|---|",
+    ]
+    for name, (title, _) in PROGRAMS.items():
+        cells = [_cell(samples, f"{name}-{event}", peer) for event in ("kill", "start") for peer in SCRIPTED]
+        lines.append(f"| {title} | {' | '.join(cells)} |")
+    lines += [
+        "",
+        f"These are medians of `python -m benchmarks.bench --only {','.join(PROGRAMS)}`, on a running Ray",
+        "cluster. torchrun has `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, without which its restarts can fail with gloo.",
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _cell(samples: Sequence[Sample], what: str, peer: str) -> str:
+    attempts = [sample.value for sample in samples if (sample.what, sample.peer) == (what, peer)]
+    values = [value for value in attempts if value is not None]
+    if not values:
+        return "failed" if attempts else "not measured"
+    failed = len(attempts) - len(values)
+    return f"{median(values):.1f}" + (f" ({failed} of {len(attempts)} failed)" if failed else "")
+
+
+def _samples_of(rows: Sequence[Row], samples: Sequence[Sample]) -> list[Sample]:
+    return [sample for sample in samples if any(row.what == sample.what for row in rows)]
