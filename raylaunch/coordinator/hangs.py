@@ -58,6 +58,8 @@ def rank_absent(state: State, event: RankAbsent) -> None:
     incident = next((one for one in state.run.incidents.open if event.worker in one.members), None)
     if incident is None or incident.generation != event.generation:
         return state.output.ignore("the cause is settled")
+    if event.worker in incident.failures:  # a function's process looks absent once it has reported its error
+        return state.output.ignore("the rank has already failed")
     message = f"in {event.place}, until torch's timeout ended the ranks that waited for it"
     incident.record_absent(event.worker, Ending(EndKind.HUNG, message=message, traceback=event.stack, pid=event.pid))
     return state.output.skip_transitions()

@@ -28,6 +28,7 @@ import ray
 
 from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
+from raylaunch.coordinator.root_cause import LONGEST_WINDOW
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.node.actor_worker import ActorWorker
 from raylaunch.node.background import Background
@@ -398,9 +399,12 @@ class NodeAgent:
     # -- heartbeats --------------------------------------------------------------------------------------------------
 
     async def _heartbeat(self, number: int) -> bool:
-        """Relay a worker's heartbeat to the coordinator, and kill the worker if it has been replaced."""
+        """Relay a worker's heartbeat to the coordinator, and kill the worker if it has been replaced.
+
+        The reply may overtake `KillWorkers`, which first collects evidence for the root cause. So that gets its time.
+        """
         if await self._relay.beat(number):
-            self._deaths.end(number, REPLACED)
+            asyncio.get_running_loop().call_later(LONGEST_WINDOW, self._deaths.end, number, REPLACED)
         return True
 
     def _watch_progress(self, number: int, assignment: do.Assignment, run: RunConfig) -> None:

@@ -192,3 +192,14 @@ def test_after_torchs_timeout_the_cause_is_the_absent_rank(later, absent, cause,
     story.send(e.WorkerFailed, workers[1], 1, later)
     assert blamed(story) == nodes
     assert status_of(story.coordinator, 0.0).failed.rank == cause
+
+
+def test_a_rank_that_has_timed_out_is_not_absent():
+    """It reports its error while its agent inspects it, and is in no collective afterwards."""
+    story = Story(3).run("a", "b", "c").warm()
+    workers = [story.rank(rank) for rank in range(3)]
+    for rank in (1, 0):
+        story.send(e.WorkerFailed, workers[rank], 1, TIMED_OUT)
+    for rank in (0, 2):
+        story.send(e.RankAbsent, workers[rank], 1, LOAD)
+    assert blamed(story) == ["c"]

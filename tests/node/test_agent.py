@@ -80,6 +80,27 @@ def test_a_hung_earlier_process_is_named(agent, monkeypatch):
     assert ending.kind is EndKind.CANNOT_WORK
 
 
+def test_a_replaced_worker_can_be_inspected_before_its_heartbeat_ends_it(agent, python, tmp_path, monkeypatch):
+    """The coordinator's reply may come before `KillWorkers`, or while that finds out whether the rank was absent."""
+    monkeypatch.setattr(module, "LONGEST_WINDOW", 0.01)
+    process = python("while True: print(input(), flush=True)")
+
+    async def story() -> None:
+        lost: asyncio.Queue[int] = asyncio.Queue()
+        agent._relay = SimpleNamespace(beat=lambda _: asyncio.sleep(0, result=True))
+        agent._deaths = deaths.Deaths(
+            "token", str(tmp_path), None, (), lambda worker, *_: lost.put_nowait(worker), exiting=print
+        )
+        agent._deaths.watch(1, Process(process.pid, start_time(process.pid)))
+        await agent._heartbeat(1)
+        print("alive", file=process.stdin, flush=True)
+        assert process.stdout.readline() == "alive\n"
+        assert await lost.get() == 1
+        await agent._deaths._background.finish(60)
+
+    asyncio.run(story())
+
+
 def test_deaths_at_once_need_one_search(tmp_path, monkeypatch):
     """It reads all of /proc."""
     searches, lost = [], []
