@@ -12,7 +12,7 @@ import functools
 import json
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 #: Either variable sets the number of entries in the flight recorder.
@@ -23,6 +23,36 @@ def enable_flight_recorder() -> None:
     """Turn the flight recorder on as torch 2.13 does by default, unless the user has set its size. In 2.9 it is off."""
     if sys.modules["torch"].__version__ < "2.13" and not any(name in os.environ for name in _BUFFER_SIZE):
         os.environ[_BUFFER_SIZE[0]] = "2000"
+
+
+def separate_store_keys() -> None:
+    """Give each default process group its own keys in the run's store. This is a patch (ADR 22).
+
+    After `destroy_process_group`, torch (2.13) uses the same keys again. A rank that is early then reads the address
+    that its peer had in the previous group, and fails or hangs.
+    """
+    c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
+    if not hasattr(c10d, "rendezvous"):
+        return
+    original, dist = c10d.rendezvous, sys.modules["torch.distributed"]
+
+    def rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
+        for store, rank, world_size in original(*args, **kwargs):
+            is_ours = isinstance(store, dist.TCPStore) and str(store.port) == os.environ.get("MASTER_PORT")
+            prefix = _group_prefix(store, rank, world_size) if is_ours else ""
+            yield dist.PrefixStore(prefix, store) if prefix else store, rank, world_size
+
+    c10d.rendezvous = rendezvous  # only `init_process_group` uses this name
+
+
+def _group_prefix(store: Any, rank: int, world_size: int) -> str:
+    """Count a rank's group, and return the prefix of its keys. Sizes are counted apart: some ranks may skip a group.
+
+    The store's first group has no prefix, so that processes without the patch can join it, such as spawned children.
+    """
+    number = store.add(f"raylaunch/groups/{world_size}/{rank}", 1)
+    first_size = int(store.compare_set("raylaunch/first_size", "", str(world_size)))
+    return "" if (world_size, number) == (first_size, 1) else f"raylaunch/group/{world_size}/{number}"
 
 
 def hidden_from_dynamo(call: Callable[[], None]) -> Callable[..., None]:

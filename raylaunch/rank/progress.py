@@ -25,6 +25,7 @@ def publish_progress(exit_record: Path) -> None:
         start_inspector(inspector_path(exit_record))
         if "torch" in sys.modules:
             torch_private.enable_flight_recorder()
+            torch_private.separate_store_keys()
             _count_steps(control_page_path(exit_record))
 
 

@@ -32,7 +32,6 @@ class Agreement:
 
     def __init__(self) -> None:
         self._group: Any = None
-        self._has_group = False
         self._pending: tuple[Any, Any] | None = None
 
     def begin(self, numbers: Callable[[], Sequence[int]]) -> None:
@@ -63,15 +62,18 @@ class Agreement:
 
     def _find_group(self) -> Any:
         """Return the group, which all ranks create in their first call. None without a process group."""
-        if self._has_group:
-            return self._group
         dist = sys.modules.get("torch.distributed")
-        if dist is not None and dist.is_available() and dist.is_initialized():
-            self._has_group = True
-            # Not torch's world size: a launch in eager mode may run in a rank whose peers don't take part.
-            if int(os.environ.get("WORLD_SIZE", "1")) > 1:
-                timeout = dt.timedelta(seconds=AGREEMENT_TIMEOUT)
-                self._group = dist.new_group(backend="gloo", timeout=timeout, group_desc=AGREEMENT_GROUP)
+        if dist is None or not (dist.is_available() and dist.is_initialized()):
+            return None
+        if self._group is not None:
+            try:
+                dist.get_backend(self._group)
+            except ValueError:  # the program has destroyed its groups, and created another default group
+                self._group = None
+        # Not torch's world size: a launch in eager mode may run in a rank whose peers don't take part.
+        if self._group is None and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+            timeout = dt.timedelta(seconds=AGREEMENT_TIMEOUT)
+            self._group = dist.new_group(backend="gloo", timeout=timeout, group_desc=AGREEMENT_GROUP)
         return self._group
 
 

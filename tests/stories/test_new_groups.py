@@ -1,0 +1,26 @@
+"""A program destroys its process group and creates another, while its ranks arrive at different times."""
+
+from __future__ import annotations
+
+import folds
+import pytest
+
+pytestmark = pytest.mark.matrix
+
+#: What ranks 0 and 1 count: each fold's group, and its subgroup.
+COUNTED = [count for size in folds.SIZES for count in (size, 2)]
+
+
+def test_a_script_has_a_group_for_each_fold_also_after_a_restart(one_node, command):
+    run = command(f"LOGS --num-workers=3 --max-restarts=1 {folds.__file__}")
+    assert run.exit_code() == 0, run.stderr
+    assert f"sizes: {COUNTED}" in run.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("isolation", "backend"), [("actor", "gloo"), ("process", "gloo"), ("process", None)])
+def test_a_function_has_a_group_for_each_fold(one_node, start, isolation, backend):
+    options = {"isolation": isolation, "backend": backend, "max_restarts": 1}
+    result = start(folds.train, kwargs={"fails_once": isolation == "process"}, num_workers=3, **options).result()
+    assert list(result) == [COUNTED, COUNTED, [3, 3, 3, 3]]
+    assert result.restarts == (isolation == "process")
