@@ -351,6 +351,8 @@ class RunSpec(SharedOptions):
     health_check: bool = False
     #: The driver's versions, by package name. Every node must have the same.
     versions: dict[str, str] = field(default_factory=dict)
+    #: The patterns of the command's `{latest:GLOB}` placeholders.
+    latest: tuple[str, ...] = ()
 
     # Shared options whose type is narrower once they are resolved.
     num_workers: tuple[int, int] = field()

@@ -212,7 +212,7 @@ def test_frameworks_are_shown_as_the_proofs_run_them() -> None:
         "torch.distributed.checkpoint": "dcp_state",
     }
     sections = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)*)", text_of(page), flags=re.MULTILINE))
-    assert set(sections) == {"What is tested", "Function or script", *proven}
+    assert set(sections) == {"What is tested", "Function or script", "Resuming an unmodified script", *proven}
     for title, program in proven.items():
         left = iter(text_of(programs / f"{program}.py").splitlines())
         (code,) = re.findall(r"```python\n(.*?)```", sections[title], flags=re.DOTALL)

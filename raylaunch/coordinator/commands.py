@@ -131,6 +131,22 @@ class Promote(Command):
 
 
 @dataclass(frozen=True)
+class FindLatest(Command):
+    """Find the matches of `RunSpec.latest` in rank 0's worker. Response: `LatestFound`, or a failure."""
+
+    workers: tuple[int, ...]
+    generation: int
+
+
+@dataclass(frozen=True)
+class UseLatest(Command):
+    """Start the ranks of a command, with these paths for its placeholders. None: nothing matches."""
+
+    workers: tuple[int, ...]
+    paths: tuple[str | None, ...]
+
+
+@dataclass(frozen=True)
 class CollectResult(Command):
     """Fetch a worker's return value to the driver. Response: `ResultCollected`, or a failure."""
 

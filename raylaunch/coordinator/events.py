@@ -100,6 +100,23 @@ class WorkerJoined(Event):
     generation: int
 
 
+@dataclass(frozen=True)
+class Match:
+    """A file or folder that matches the pattern of a `{latest:GLOB}`."""
+
+    path: str
+    #: The time of its latest change, in nanoseconds of its file system's clock.
+    changed: int
+
+
+@dataclass
+class LatestFound(Event):
+    """Rank 0's worker has looked up `RunSpec.latest`. `matches`: the newest few of each pattern, the newest first."""
+
+    generation: int
+    matches: tuple[tuple[Match, ...], ...]
+
+
 @dataclass
 class WorkerReturned(Event):
     """train_fn returned or called sys.exit(0). The worker still holds the return value.
@@ -357,6 +374,7 @@ EVENTS: dict[str, type[Event]] = {
         WorkerReady,
         WorkerAnswered,
         WorkerJoined,
+        LatestFound,
         WorkerReturned,
         ResultCollected,
         WorkerFailed,

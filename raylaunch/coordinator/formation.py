@@ -14,7 +14,7 @@ import math
 import zlib
 from dataclasses import dataclass
 
-from raylaunch.coordinator import exclusion, requests
+from raylaunch.coordinator import exclusion, latest, requests
 from raylaunch.coordinator.cluster_state import Bundle, BundleState, Node, WorkerState
 from raylaunch.coordinator.commands import Level, Outcome
 from raylaunch.coordinator.events import Growth
@@ -260,6 +260,7 @@ def _renew(state: State, why: str) -> None:
 
 def form(state: State) -> None:
     """Form a generation: assign ranks to the ready spares and promote them."""
+    latest.record_outcome(state)
     bundles = state.rank_order.assign(list(state.cluster.usable.values()), state.cluster.nodes)
     state.begin_generation(
         promotions(

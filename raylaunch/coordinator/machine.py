@@ -26,7 +26,7 @@ from itertools import pairwise
 from typing import Any
 
 from raylaunch.coordinator import events as e
-from raylaunch.coordinator import handlers, hangs, requests, transitions
+from raylaunch.coordinator import handlers, hangs, latest, requests, transitions
 from raylaunch.coordinator.commands import Command, WakeAt
 from raylaunch.coordinator.output import Output
 from raylaunch.coordinator.phase import Phase
@@ -159,6 +159,7 @@ HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
     e.WorkerReady: handlers.worker_ready,
     e.WorkerAnswered: handlers.worker_answered,
     e.WorkerJoined: handlers.worker_joined,
+    e.LatestFound: latest.latest_found,
     e.WorkerReturned: handlers.worker_returned,
     e.ResultCollected: handlers.result_collected,
     e.WorkerFailed: handlers.worker_failed,

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from raylaunch.coordinator.commands import Outcome
 from raylaunch.coordinator.costs import Costs, StepCount
-from raylaunch.coordinator.events import StepReached
+from raylaunch.coordinator.events import Match, StepReached
 from raylaunch.coordinator.root_cause import Incidents
 
 #: A generation that fails within this long of a save request may not have saved, so the next one gets the request too.
@@ -109,6 +109,36 @@ class HangHistory:
 
 
 @dataclass(slots=True, eq=False)
+class Latest:
+    """What has replaced the command's `{latest:GLOB}` placeholders. See `latest.py`."""
+
+    #: The last paths, and the generation that got them.
+    paths: tuple[str | None, ...] = ()
+    generation: int = 0
+    #: The failures with these paths before the first step, and whether the run has gone back because of them.
+    failures: int = 0
+    went_back: bool = False
+    skipped: set[Match] = field(default_factory=set)
+
+    def choose(self, paths: tuple[str | None, ...], generation: int) -> None:
+        """Record a generation's paths."""
+        self.paths, self.generation = paths, generation
+
+    def count_failure(self) -> None:
+        """Count a generation that has failed before its first step."""
+        self.failures += 1
+
+    def clear_failures(self) -> None:
+        """Record that training has continued."""
+        self.failures, self.went_back = 0, False
+
+    def go_back(self, skipped: list[Match]) -> None:
+        """Skip these matches from now on."""
+        self.skipped.update(skipped)
+        self.went_back = True
+
+
+@dataclass(slots=True, eq=False)
 class SaveRequest:
     """A request that the ranks save a checkpoint and continue."""
 
@@ -132,6 +162,7 @@ class Run:
     restarts: Restarts = field(default_factory=Restarts)
     incidents: Incidents = field(default_factory=Incidents)
     hangs: HangHistory = field(default_factory=HangHistory)
+    latest: Latest = field(default_factory=Latest)
     save_request: SaveRequest | None = None
     #: The request counters that aren't 0. `requests.py` owns them.
     requests: dict[str, int] = field(default_factory=dict)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raylaunch.coordinator import failures, formation, leaving, root_cause, scaling, starts
+from raylaunch.coordinator import failures, formation, latest, leaving, root_cause, scaling, starts
 from raylaunch.coordinator.cluster_state import BundleState, WorkerState
 from raylaunch.coordinator.commands import Level, Outcome
 from raylaunch.coordinator.phase import Phase
@@ -70,6 +70,8 @@ def forming(state: State) -> None:
         return formed(state)
     limits = state.spec.timeouts
     until = state.generation.promoted_at + limits.start + limits.process_group
+    if state.spec.latest:  # the ranks join when the older ones have ended
+        until += limits.stop
     if state.now < until:
         formation.log_forming(state)
         return state.output.wake_at(until)
@@ -94,6 +96,7 @@ def formed(state: State) -> None:
     else:
         state.log(f"formed {size} (generation {generation.number})")
     state.enter(Phase.RUNNING)
+    latest.request_matches(state)
     failures.collect_returned(state)
     leaving.deliver_save_request(state)
     scaling.log_blocked_growth(state)

@@ -45,6 +45,9 @@ STACKS_SECONDS = 1.0
 #: How many agents start early after each survey. Each delays the driver's loop by some milliseconds.
 PRESTART_AT_ONCE = 32
 
+#: Commands that are split by the nodes of their workers.
+_FOR_WORKERS = (do.PingWorkers, do.FindLatest, do.UseLatest, do.Notify, do.StopWorkers, do.KillWorkers)
+
 
 class Executor:
     """The placement groups, workers and values of a run. Runs on the driver's loop."""
@@ -141,7 +144,7 @@ class Executor:
                 self._keep_stacks(command)
             elif isinstance(command, do.CollectResult):
                 self._background.start(self._collect(command))
-            elif isinstance(command, (do.PingWorkers, do.Notify, do.StopWorkers, do.KillWorkers)):
+            elif isinstance(command, _FOR_WORKERS):
                 for node, workers in self._by_node(command.workers).items():
                     by_node.setdefault(node, []).append(replace(command, workers=tuple(workers)))
         for node, for_node in by_node.items():

@@ -40,6 +40,7 @@ from raylaunch.options import Options, RunOptions, RunSpec, plain
 from raylaunch.protocol.command import Entry, Logs, RankCommand
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.env import without_values
+from raylaunch.protocol.latest import patterns_in
 from raylaunch.protocol.paths import log_root, make_as_rays_user, session_folder
 from raylaunch.protocol.pickled_call import PickledCall
 from raylaunch.protocol.request_client import RequestClient
@@ -107,7 +108,8 @@ class Session:
     ) -> None:
         check_with_ray(options)
         connect()
-        self._spec = spec = replace(options.spec(name), versions=versions())
+        latest = patterns_in(command.args if command else ())
+        self._spec = spec = replace(options.spec(name), versions=versions(), latest=latest)
         placement.check_topology_label(spec)
         for node in placement.unknown_names(spec.exclude_nodes):
             logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)

@@ -115,6 +115,8 @@ class NodeAgent:
             do.StartWorker: self._start,
             do.PingWorkers: self._ping,
             do.Promote: self._promote,
+            do.FindLatest: lambda command, _: self._background.start(self._find_latest(command)),
+            do.UseLatest: self._use_latest,
             do.Notify: self._notify,
             do.StopWorkers: self._stop,
             do.KillWorkers: self._kill,
@@ -329,6 +331,23 @@ class NodeAgent:
                     )
                     return Ending(EndKind.CANNOT_WORK, message=message)
         return None
+
+    async def _find_latest(self, command: do.FindLatest) -> None:
+        (number,), generation = command.workers, command.generation
+        if isinstance(worker := self._workers.get(number), CommandWorker):
+            try:
+                found = await worker.find_latest()
+            except Exception as error:
+                return self._call_failed(number, error)
+            if isinstance(found, Ending):
+                return self._emit(e.WorkerFailed(0.0, number, generation, found))
+            self._emit(e.LatestFound(0.0, generation, found))
+        return None
+
+    def _use_latest(self, command: do.UseLatest, _: CommandBatch) -> None:
+        for worker in map(self._workers.get, command.workers):
+            if isinstance(worker, CommandWorker):
+                worker.use_latest(command.paths)
 
     def _notify(self, command: do.Notify, _: CommandBatch) -> None:
         files = [self._deaths.exit_record(number) for number in command.workers]

@@ -17,6 +17,7 @@ from typing import Any
 import ray
 
 from raylaunch.coordinator.commands import Assignment, Process
+from raylaunch.coordinator.events import Match
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.background import Background
 from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
@@ -26,6 +27,7 @@ from raylaunch.node.processes import Watch, end_process, ending_from_status
 from raylaunch.node.worker import ForkWorker
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.failure_report import explain_ending
+from raylaunch.protocol.latest import fill_in
 from raylaunch.protocol.worker_calls import ForkRequest
 
 
@@ -45,6 +47,8 @@ class CommandWorker(ForkWorker):
         self._rank_process = Process(0, 0)
         self._session: RankSession | None = None
         self._rank_request: ForkRequest
+        #: The paths for the command's placeholders, if it has any.
+        self._latest: asyncio.Future[tuple[str | None, ...]] = asyncio.get_running_loop().create_future()
         self._started = False
         self._reported = False
         self._background = Background()
@@ -73,14 +77,31 @@ class CommandWorker(ForkWorker):
         if self._client.closed:
             raise WorkerGoneError
         self._rank_request, self._session = request, self._sessions.add(self._rank_process, assignment.generation)
-        return None
+        # Older ranks may still save, on any node. So the lookup begins when all ranks have joined.
+        return await self._end_older() if self._config.spec.latest else None
+
+    async def find_latest(self) -> tuple[tuple[Match, ...], ...] | Ending:
+        """Return the matches of the command's placeholders on this node, or why they are unknown."""
+        seconds, patterns = self._config.spec.timeouts.start, ", ".join(self._config.spec.latest)
+        try:
+            return await asyncio.wait_for(self._client.call("find_latest", self._rank_request.cwd), seconds)
+        except asyncio.TimeoutError:
+            message = f"the file system hasn't listed {patterns} within {seconds:g} s (timeouts.start)"
+            return Ending(EndKind.CANNOT_WORK, message=message)
+
+    def use_latest(self, paths: tuple[str | None, ...]) -> None:
+        """Let the command start, with these paths for its placeholders."""
+        self._latest.set_result(paths)
 
     async def run(self) -> Ending:
         """See `NodeWorker`. The command starts when the sessions of older generations have ended."""
-        assert self._session is not None, "it has joined"
-        if stuck := await self._sessions.end_older(self._session.generation):
-            message = f"on {socket.gethostname()}: process {stuck}, an earlier rank, doesn't end after SIGKILL"
-            return Ending(EndKind.CANNOT_WORK, message=message)
+        if stuck := await self._end_older():
+            return stuck
+        if self._config.spec.latest:
+            await asyncio.wait((self._latest, self._rank_client.ended), return_when=asyncio.FIRST_COMPLETED)
+        if self._latest.done():  # otherwise there are no placeholders, or the process has ended
+            args = fill_in(self._rank_request.args, self._latest.result())
+            self._rank_request = replace(self._rank_request, args=args)
         self._started = True
         self._rank_client.send(self._rank_request)
         status = await self._rank_client.ended
@@ -116,6 +137,14 @@ class CommandWorker(ForkWorker):
         else:  # the connection keeps the session's id from being reused
             ending = self._sessions.end(self._session, self._config.spec.timeouts.stop)
             ending.add_done_callback(lambda _: self._rank_client.close())
+
+    async def _end_older(self) -> Ending | None:
+        """Wait until the node's older generations have ended. Returns an `Ending` if one doesn't."""
+        assert self._session is not None, "it has a rank"
+        if stuck := await self._sessions.end_older(self._session.generation):
+            message = f"on {socket.gethostname()}: process {stuck}, an earlier rank, doesn't end after SIGKILL"
+            return Ending(EndKind.CANNOT_WORK, message=message)
+        return None
 
     async def _explain(self, status: int) -> Ending:
         ending, request = replace(ending_from_status(status), pid=self._rank_process.pid), self._rank_request

@@ -33,7 +33,7 @@ class RankCommand:
     entry: Entry
     #: The script's path, the module's name or the program. A relative path is relative to `cwd`.
     target: str
-    #: The arguments. `${local_rank}` is replaced by the rank's own, as in torchrun.
+    #: The arguments. `${local_rank}` is replaced by the rank's own, as in torchrun. See also `latest.py`.
     args: tuple[str, ...] = ()
     #: The working directory. If it is "" or doesn't exist on the node, the rank runs in the directory of Ray's workers,
     #: which is runtime_env's `working_dir`.

@@ -1,6 +1,6 @@
 """The store process of a worker that runs a command. It hosts the store, and builds the rank's `ForkRequest`.
 
-It creates the rank's log files, so that a file system that hangs doesn't block the node's agent.
+It creates the rank's log files and looks for checkpoints, so that a hanging file system doesn't block the node's agent.
 """
 
 from __future__ import annotations
@@ -10,8 +10,10 @@ import os
 import string
 import time
 
-from raylaunch.errors import Ending
+from raylaunch.coordinator.events import Match
+from raylaunch.errors import Ending, EndKind
 from raylaunch.protocol.env import rank_title
+from raylaunch.protocol.latest import find_matches
 from raylaunch.protocol.linux import set_title
 from raylaunch.protocol.paths import no_logs
 from raylaunch.protocol.worker_calls import ForkRequest, RankSettings, unhealthy
@@ -59,6 +61,13 @@ class CommandStore(WorkerProcess):
             cpus=rank.cpus,
             title=rank_title(os.path.basename(command.target), env),
         )
+
+    def find_latest(self, cwd: str) -> tuple[tuple[Match, ...], ...] | Ending:
+        """Return the matches of each `{latest:GLOB}`, or why they are unknown."""
+        try:
+            return tuple(find_matches(pattern, cwd) for pattern in self._config.spec.latest)
+        except OSError as error:
+            return Ending(EndKind.CANNOT_WORK, message=f"can't find the matches of {{latest:...}}: {error}")
 
     def _listen_at(self, port: int) -> str:
         """Open a second store at this port. Returns why that failed, or ""."""

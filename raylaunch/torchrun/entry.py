@@ -10,6 +10,7 @@ from typing import Any
 
 from raylaunch.errors import ConfigError
 from raylaunch.protocol.command import Entry, RankCommand
+from raylaunch.protocol.latest import patterns_in
 
 Entrypoint = Callable[..., Any] | str | None
 
@@ -26,6 +27,7 @@ def command_of(chosen: argparse.Namespace, environ: Mapping[str, str], cwd: str)
     launch_style = hasattr(chosen, "use_env")
     local_rank = launch_style and not chosen.use_env
     program, args = chosen.training_script, tuple(chosen.training_script_args)
+    patterns_in(args)  # refuses malformed placeholders
     if chosen.no_python and local_rank:
         raise ConfigError("When using the '--no-python' flag, you must also set the '--use-env' flag.")
     if chosen.no_python and chosen.module and not chosen.run_path:
@@ -80,6 +82,7 @@ def command_for(entrypoint: Entrypoint, args: Sequence[Any]) -> RankCommand:
     if not isinstance(entrypoint, str) or not entrypoint:
         raise ConfigError(f"entrypoint={entrypoint!r}: must be a function, or the name of a program")
     texts = tuple(str(arg) for arg in args)
+    patterns_in(texts)  # refuses malformed placeholders
     if entrypoint != sys.executable:
         return RankCommand(Entry.PROGRAM, entrypoint, texts)
     # The program is this Python interpreter: name the script itself, so that ranks can be forked with torch imported.

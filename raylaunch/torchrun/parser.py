@@ -45,7 +45,9 @@ class _Parser(argparse.ArgumentParser):
             prog=prog,
             usage="%(prog)s [options] PROGRAM [arguments ...]",
             description="Runs a program as the ranks of one process group on a Ray cluster. Accepts torchrun's"
-            " options. The environment variable PET_<OPTION> sets an option's default.",
+            " options. The environment variable PET_<OPTION> sets an option's default. To resume after a failure,"
+            " give the program an argument such as '--resume={latest:out/checkpoint-*}': at each start, {latest:GLOB}"
+            " is replaced by the newest match. If nothing matches, the argument is dropped.",
             epilog="Exit codes: 0: every rank exited with 0. N: the root cause exited with N. 128 + N: signal N ended"
             " the root cause. 94: the run makes no progress, so don't start it again. 1: another failure, such as a"
             " lost node. 2: the options can't work. 130, 143 or 129: the launcher got Ctrl-C, SIGTERM or SIGHUP.",

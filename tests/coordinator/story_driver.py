@@ -49,9 +49,9 @@ class Story:
         self.started: set[int] = set()
         self.ready: set[int] = set()
         self.devices: dict[tuple[int, int], tuple[str, ...]] = {}
-        versions = spec.pop("versions", {})
+        versions, latest = spec.pop("versions", {}), spec.pop("latest", ())
         self.spec = make_spec(num_workers=num_workers, timeouts=timeouts, **{"run_id": "story", **spec})
-        self.spec = replace(self.spec, versions=versions)
+        self.spec = replace(self.spec, versions=versions, latest=latest)
         self.runs = 0
         #: Whether the program asks for notices. The driver answers for one that doesn't.
         self.asks = False

@@ -25,6 +25,7 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     e.WorkerReady: (1, 20_001),
     e.WorkerAnswered: (1, 1),
     e.WorkerJoined: (1, 1),
+    e.LatestFound: (1, ()),
     e.WorkerReturned: (1, 1),
     e.ResultCollected: (1, 1),
     e.WorkerFailed: (1, 1, RAISED),

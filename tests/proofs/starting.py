@@ -83,9 +83,10 @@ class AsScript:
     def __init__(
         self, cluster: Any, program: str, folder: Path, ranks: int, env: dict[str, str], **options: str
     ) -> None:
+        args = options.pop("args", "").split() or [str(folder)]
         given = {"nproc-per-node": ranks, "max-restarts": 1, "spares": 0, "log-dir": folder / "runs", **options}
         line = [part for name, value in given.items() for part in (f"--{name}", str(value))]
-        script = [str(PROGRAMS / f"{program}.py"), str(folder)]
+        script = [str(PROGRAMS / f"{program}.py"), *args]
         self._files = [folder / f"told-{rank}.json" for rank in range(ranks)]
         for file in self._files:
             file.unlink(missing_ok=True)  # an earlier run's

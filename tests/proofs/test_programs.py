@@ -40,6 +40,22 @@ def test_a_killed_worker_costs_steps_since_the_checkpoint(program, tmp_path, lib
         survives(program, tmp_path, f"with_{library}", form, victim=0, preload=f"torch,{module}")
 
 
+@pytest.mark.parametrize("half_written", [False, True])
+def test_an_unmodified_trainer_resumes_from_the_latest_checkpoint(program, tmp_path, half_written):
+    args = "--output_dir out --save_steps 2 --resume_from_checkpoint {latest:out/checkpoint-*}"
+    args += " --num_train_epochs 1 --per_device_train_batch_size 4 --report_to none"
+    run = program(AsScript, "unmodified_trainer", victim=1, args=args, **{"max-restarts": 3})
+    in_step = [tmp_path / f"in-step-{rank}" for rank in range(2)]
+    run.wait_until(lambda: all(file.exists() for file in in_step), f"both ranks in step {DEADLY_STEP}")
+    if half_written:
+        (tmp_path / "out" / f"checkpoint-{SAVED}" / "optimizer.pt").write_bytes(b"PK")
+    run.kill(1, int(in_step[1].read_text()))
+    told = run.told()
+
+    assert [(rank["resumed_from"], rank["steps"]) for rank in told] == [(SAVED - 2 * half_written, STEPS)] * 2
+    assert told[0]["weights"] == told[1]["weights"]
+
+
 @pytest.mark.parametrize("library", ["accelerate", "trainer", "lightning"])
 def test_growth_loses_no_step(program, tmp_path, library):
     """Two ranks leave after a step in which no checkpoint is due. Three continue from there."""

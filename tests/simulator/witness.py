@@ -311,6 +311,12 @@ class Witness:
             assert not self.workers[worker].killed, f"worker {worker} was killed twice"
             self.workers[worker].killed = True
 
+    def _see_FindLatest(self, command: c.FindLatest, _: e.Event) -> None:
+        assert command.workers == (self.members[0],), "only rank 0's worker looks for matches"
+
+    def _see_UseLatest(self, command: c.UseLatest, _: e.Event) -> None:
+        assert set(command.workers) == set(self.members.values()), "all ranks get the same paths"
+
     def _see_KeepStacks(self, command: c.KeepStacks, _: e.Event) -> None:
         assert command.generation == self.generation, "the stacks of an old generation are kept"
 
