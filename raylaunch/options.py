@@ -398,7 +398,7 @@ class Options(SharedOptions):
         None,
         _optional(_check_folder),
         "where to create the run's log folder, which is named after the run id and has the journal and the ranks'"
-        " output; by default in Ray's session log folder. The driver's console also shows the output of rank 0.",
+        " output; by default in Ray's session log folder. The driver's console shows it too, for up to 16 ranks.",
     )
 
     def __post_init__(self) -> None:

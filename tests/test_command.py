@@ -19,11 +19,11 @@ NONE, OUT, ERR, BOTH = Streams.NONE, Streams.OUT, Streams.ERR, Streams.BOTH
 @pytest.mark.parametrize(
     ("logs", "plain", "teed"),
     [
-        pytest.param(Logs(), [BOTH, NONE, NONE], [NONE, NONE, NONE], id="rank 0"),
+        pytest.param(Logs(), [BOTH, BOTH, BOTH], [NONE, NONE, NONE], id="all"),
         pytest.param(Logs(redirects=BOTH), [NONE, NONE, NONE], [NONE, NONE, NONE], id="files only"),
-        pytest.param(Logs(redirects={0: ERR}), [OUT, NONE, NONE], [NONE, NONE, NONE], id="its stderr to the file only"),
+        pytest.param(Logs(redirects={0: ERR}), [OUT, BOTH, BOTH], [NONE, NONE, NONE], id="its stderr to the file only"),
         pytest.param(Logs(tee=BOTH), [NONE, NONE, NONE], [BOTH, BOTH, BOTH], id="all, with prefixes"),
-        pytest.param(Logs(tee={1: OUT}), [BOTH, NONE, NONE], [NONE, OUT, NONE], id="one more, with a prefix"),
+        pytest.param(Logs(tee={1: OUT}), [BOTH, ERR, BOTH], [NONE, OUT, NONE], id="one with a prefix"),
         pytest.param(Logs(local_ranks_filter=frozenset({1, 2})), [NONE, BOTH, BOTH], [NONE, NONE, NONE], id="these"),
         pytest.param(
             Logs(tee=BOTH, local_ranks_filter=frozenset({1})), [NONE, NONE, NONE], [NONE, BOTH, NONE], id="of all, one"
@@ -31,13 +31,19 @@ NONE, OUT, ERR, BOTH = Streams.NONE, Streams.OUT, Streams.ERR, Streams.BOTH
     ],
 )
 def test_what_the_console_shows(logs, plain, teed):
-    assert [logs.plain(rank, rank) for rank in range(3)] == plain
+    assert [logs.plain(rank, rank, 3) for rank in range(3)] == plain
     assert [logs.teed(rank) for rank in range(3)] == teed
 
 
-def test_local_rank_0_elsewhere_is_not_rank_0():
-    assert Logs().plain(4, 0) is NONE
-    assert Logs(tee={0: BOTH}).teed(0) is BOTH
+def test_of_many_ranks_the_first_and_the_last_are_shown():
+    def shown(logs, world_size):
+        return [rank for rank in range(world_size) if logs.plain(rank, rank % 8, world_size)]
+
+    assert shown(Logs(), 16) == list(range(16))
+    assert shown(Logs(), 17) == [0, 16]
+    assert shown(Logs(local_ranks_filter=frozenset({1})), 24) == [1, 9, 17]
+    assert [Logs().leaves_out_ranks(size) for size in (16, 17)] == [False, True]
+    assert not Logs(tee=BOTH).leaves_out_ranks(17)
 
 
 def assignment(rank, generation=1):

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
 from raylaunch.coordinator.costs import Costs, Recovery
-from raylaunch.errors import Failure
+from raylaunch.errors import SIGTERM, Failure
 
 
 @dataclass(frozen=True)
@@ -173,11 +173,12 @@ class Notify(Command):
 
 @dataclass(frozen=True)
 class StopWorkers(Command):
-    """Send SIGTERM to running workers. Their exits are reported as usual."""
+    """Send a signal to running workers. Their exits are reported as usual."""
 
     workers: tuple[int, ...]
     #: The grace period before SIGKILL.
     seconds: float
+    signal: int = SIGTERM
 
 
 @dataclass(frozen=True)

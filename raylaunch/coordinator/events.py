@@ -12,7 +12,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
-from raylaunch.errors import Ending
+from raylaunch.errors import SIGTERM, Ending
 from raylaunch.options import RunSpec
 
 
@@ -349,6 +349,8 @@ class StopRequested(Event):
     """The user or the driver has requested a graceful stop. A second request kills the workers."""
 
     reason: str
+    #: The launcher's signal, which ranks that ignore notices get unchanged.
+    signal: int = SIGTERM
 
 
 @dataclass

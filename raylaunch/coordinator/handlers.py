@@ -361,7 +361,7 @@ def stop_requested(state: State, event: e.StopRequested) -> None:
     if state.phase is Phase.FORMING:
         failures.collect_returned(state)
     state.enter(Phase.STOPPING)
-    state.run.stop(event.reason, state.now + state.spec.timeouts.stop)
+    state.run.stop(event.reason, state.now + state.spec.timeouts.stop, event.signal)
     if not state.held:
         failures.kill_spares(state)
     state.log(f"stopping: {event.reason}; the workers have {state.spec.timeouts.stop:g} s", Level.WARNING)

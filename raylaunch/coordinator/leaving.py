@@ -2,7 +2,8 @@
 
 The ranks receive a notice. Programs that poll for notices (`Context.between_steps`) save a checkpoint and return, all
 after the same step. There is no timeout, because a step or a checkpoint may take minutes. Other programs get SIGTERM
-before a drain or a stop, on which many frameworks save a checkpoint. Before growth they are killed.
+before a drain or a stop, on which many frameworks save a checkpoint. If a signal has stopped the launcher, they
+get that one instead. Before growth they are killed.
 """
 
 from __future__ import annotations
@@ -45,17 +46,17 @@ def ignored(state: State) -> None:
     if leaving.deadline is None:
         leaving.deadline = state.now + leaving.grace
         if leaving.grace:
-            state.output.add(StopWorkers(_running(state), leaving.grace))
+            state.output.add(StopWorkers(_running(state), leaving.grace, state.run.stop_signal))
 
 
 def joined_late(state: State, worker: Worker) -> None:
-    """Stop a rank that has joined after the stop began: with a notice, or SIGTERM if the program ignores notices."""
+    """Stop a rank that has joined after the stop began: with a notice, or a signal if the program ignores notices."""
     seconds = max(0.0, state.run.stop_deadline - state.now)
     leaving = state.generation.leaving
     if leaving is not None and leaving.deadline is None:
         announce(state, leaving.reason, leaves=True, seconds=seconds)
     else:
-        state.output.add(StopWorkers((worker.id,), seconds))
+        state.output.add(StopWorkers((worker.id,), seconds, state.run.stop_signal))
 
 
 def left(state: State) -> None:

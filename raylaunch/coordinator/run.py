@@ -10,6 +10,7 @@ from raylaunch.coordinator.commands import Outcome
 from raylaunch.coordinator.costs import Costs, StepCount
 from raylaunch.coordinator.events import Match, StepReached
 from raylaunch.coordinator.root_cause import Incidents
+from raylaunch.errors import SIGTERM
 
 #: A generation that fails within this long of a save request may not have saved, so the next one gets the request too.
 SAVE_SECONDS = 600.0
@@ -173,6 +174,8 @@ class Run:
     outcome: Outcome = Outcome.FAILED
     #: When the ranks of a stopped run are killed.
     stop_deadline: float = 0.0
+    #: The signal for ranks that have to leave and ignore notices.
+    stop_signal: int = SIGTERM
 
     def record_step(self, report: StepReached, *, current: bool) -> None:
         """Record a reported step. `current`: the newest generation reported it."""
@@ -190,9 +193,9 @@ class Run:
         """Record that the ranks should save a checkpoint."""
         self.save_request = SaveRequest(reason)
 
-    def stop(self, reason: str, deadline: float) -> None:
+    def stop(self, reason: str, deadline: float, signal: int) -> None:
         """Record that the run is being stopped."""
-        self.end_reason, self.stop_deadline = reason, deadline
+        self.end_reason, self.stop_deadline, self.stop_signal = reason, deadline, signal
 
     def fail(self, reason: str, outcome: Outcome) -> None:
         """Record that the run fails, and why no restart follows."""

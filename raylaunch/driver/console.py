@@ -15,6 +15,7 @@ from collections.abc import Callable
 from concurrent import futures
 from typing import IO
 
+from raylaunch.coordinator.commands import Assignment
 from raylaunch.coordinator.run_status import Activity, RunStatus
 from raylaunch.driver.consequences import Consequences
 from raylaunch.driver.console_logging import ERASE, is_terminal
@@ -41,6 +42,7 @@ class Console:
         self._shown: futures.Future[None] | None = None
         self._logs = logs
         self._folder = folder
+        self._world_size = 0
         #: What the run is doing, since when, and the text that the terminal's last line shows about it.
         self._activity, self._since, self._line = Activity.STARTING, "", ""
         self._files: dict[str, IO[bytes]] = {}
@@ -49,9 +51,17 @@ class Console:
         words = {"stdout": logs.duplicate_stdout_filters, "stderr": logs.duplicate_stderr_filters}
         self._filters = {name: Filter(some, self._writer_to(name)) for name, some in words.items() if some}
 
-    def shows(self, rank: int, local_rank: int) -> bool:
+    def shows(self, rank: Assignment) -> bool:
         """Return whether the console shows any output of this rank."""
-        return bool(self._logs.plain(rank, local_rank) or self._logs.teed(local_rank))
+        return bool(self._logs.plain(rank.rank, rank.local_rank, rank.world_size) or self._logs.teed(rank.local_rank))
+
+    def begin_generation(self, run_id: str, world_size: int) -> None:
+        """Say how to see the ranks that are left out, once for each world size in a row."""
+        if world_size != self._world_size and self._logs.leaves_out_ranks(world_size):
+            last = world_size - 1
+            others = f"raylaunch logs {run_id} --rank 1-{last - 1} --follow"
+            logger.info("the console shows ranks 0 and %d; `%s` shows the others", last, others)
+        self._world_size = world_size
 
     async def show(self, output: Output) -> None:
         """Write output to the console. Returns when it is written."""

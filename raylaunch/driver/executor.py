@@ -170,10 +170,11 @@ class Executor:
         return found
 
     def _promoted(self, node: str, command: do.Promote) -> None:
-        first = command.first.rank
-        if first == 0:
+        if command.first.rank == 0:
+            assert self.run is not None, "a run is going on"
             self.values.clear()
-        if any(self._console.shows(first + local_rank, local_rank) for local_rank in range(len(command.workers))):
+            self._console.begin_generation(self.run.run_id, command.first.world_size)
+        if any(self._console.shows(rank) for _, rank in command.assignments()):
             self._nodes.show_output(node)
 
     def _keep_stacks(self, command: do.KeepStacks) -> None:

@@ -34,7 +34,7 @@ from raylaunch.driver.executor import Executor
 from raylaunch.driver.nodes import EXCEPTION_SECONDS
 from raylaunch.driver.run_handle import RunHandle
 from raylaunch.driver.status_publisher import StatusPublisher
-from raylaunch.errors import ConfigError, EndKind, InternalError, LauncherClosedError
+from raylaunch.errors import SIGTERM, ConfigError, EndKind, InternalError, LauncherClosedError
 from raylaunch.node.background import Background
 from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.messages import ProgressUpdate
@@ -122,9 +122,9 @@ class DriverLoop:
         if not self._soon(self._next_run):
             self._fail_all()
 
-    def stop(self, run: RunHandle, reason: str) -> None:
-        """Stop a run gracefully. A second call ends it at once."""
-        self._soon(self._post_stop, run, reason)
+    def stop(self, run: RunHandle, reason: str, signal: int = SIGTERM) -> None:
+        """Stop a run gracefully, with this signal for ranks that ignore notices. A second call ends it at once."""
+        self._soon(self._post_stop, run, reason, signal)
 
     def announce_preemption(self) -> None:
         """Request a checkpoint, because all nodes of the run are about to end."""
@@ -165,10 +165,10 @@ class DriverLoop:
                 run.client.post = functools.partial(self._soon, self._post_counters, run)
                 self._post_counters(run, run.client.page.counters())  # requests that were made before the launch
 
-    def _post_stop(self, run: RunHandle, reason: str) -> None:
+    def _post_stop(self, run: RunHandle, reason: str, signal: int = SIGTERM) -> None:
         if run is self._run:  # otherwise it has ended, and the next run must not be stopped
             self._executor.at_once, self._stopping = self._stopping is run, run
-            self.post(e.StopRequested(time.monotonic(), reason))
+            self.post(e.StopRequested(time.monotonic(), reason, signal))
 
     def _post_counters(self, run: RunHandle, counters: dict[str, int]) -> None:
         if run is self._run and counters:

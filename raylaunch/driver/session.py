@@ -33,7 +33,7 @@ from raylaunch.driver.console_logging import announce, flush_messages
 from raylaunch.driver.loop import DriverLoop
 from raylaunch.driver.run_handle import RunHandle
 from raylaunch.driver.serialization import pack
-from raylaunch.driver.signals import preemption_noticed, requests_counted
+from raylaunch.driver.signals import preemption_noticed, requests_counted, signal_for_ranks
 from raylaunch.errors import ConfigError
 from raylaunch.node.health_check import pack_check
 from raylaunch.options import Options, RunOptions, RunSpec, plain
@@ -166,7 +166,7 @@ class Session:
         reason = f"{type(interrupt).__name__} in the driver"
         try:
             _cancel_abort(interrupt)
-            self._loop.stop(run, reason)
+            self._loop.stop(run, reason, signal_for_ranks(interrupt))
             ended = _ends(run, self._spec.timeouts.stop + STOP_SLACK_SECONDS)
         except (KeyboardInterrupt, SystemExit) as second:
             _cancel_abort(second)

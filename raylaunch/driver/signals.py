@@ -32,6 +32,17 @@ def one_request(handler: Handler) -> Handler:
     return handle
 
 
+def forwarded(interrupt: BaseException, number: int) -> BaseException:
+    """Return a signal handler's exception, marked so that the ranks of the run that it stops get the same signal."""
+    vars(interrupt)["forwarded_signal"] = number
+    return interrupt
+
+
+def signal_for_ranks(interrupt: BaseException) -> int:
+    """Return the signal that stops the ranks after this exception in the driver."""
+    return int(vars(interrupt).get("forwarded_signal", signal.SIGTERM))
+
+
 @contextlib.contextmanager
 def requests_counted() -> Iterator[None]:
     """In the block, call the existing handlers of SIGINT and SIGTERM once for each request.

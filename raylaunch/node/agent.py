@@ -358,7 +358,7 @@ class NodeAgent:
     def _stop(self, command: do.StopWorkers, _: CommandBatch) -> None:
         for number in command.workers:
             if number in self._workers:
-                self._workers[number].stop(command.seconds)
+                self._workers[number].stop(command.seconds, command.signal)
 
     def _kill(self, command: do.KillWorkers, _: CommandBatch) -> None:
         errors, at_once = command.collect_errors, []

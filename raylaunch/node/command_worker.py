@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import signal
 import socket
 from collections.abc import Callable
 from dataclasses import replace
+from signal import SIGCONT, SIGTERM
 from typing import Any
 
 import ray
@@ -69,7 +69,7 @@ class CommandWorker(ForkWorker):
         """See `NodeWorker`. The rank joins the process group itself; here its files and port are checked."""
         for process in (self._process, self._rank_process):
             with Watch(process) as watch:
-                watch.kill(signal.SIGCONT)  # all other ranks would wait for a spare that was stopped
+                watch.kill(SIGCONT)  # all other ranks would wait for a spare that was stopped
         rank = self._rank(assignment, run)
         request: ForkRequest | Ending = await self._client.call("join", rank, os.getcwd())
         if isinstance(request, Ending):
@@ -119,14 +119,14 @@ class CommandWorker(ForkWorker):
         """See `NodeWorker`. A command has no value."""
         return await asyncio.to_thread(ray.put, (None,))
 
-    def stop(self, seconds: float) -> None:
+    def stop(self, seconds: float, signal: int = SIGTERM) -> None:
         """See `NodeWorker`. A rank that is already exiting is reported: it may be the root cause."""
         if self._started and not self._reported:
             with contextlib.suppress(OSError), Watch(self._rank_process) as watch:  # no file descriptors are left
                 if status := watch.exit_status():
                     self._background.start(self._report_exiting(status))
         if self._session is not None:
-            self._sessions.end(self._session, seconds)
+            self._sessions.end(self._session, seconds, signal)
 
     def close(self) -> None:
         """See `NodeWorker`. The rank has `timeouts.stop` to end."""

@@ -2,11 +2,15 @@
 
 The rank gets SIGTERM first, because it may need the other processes in order to save. They get SIGTERM when it has
 ended. At the deadline all get SIGKILL.
+
+Another signal, which the launcher forwards, goes to the rank's whole process group, as under torchrun: a shell that
+wraps a script doesn't pass Ctrl-C on. That group gets no SIGTERM afterwards, since it may be saving.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import os
 import signal
@@ -29,6 +33,8 @@ class RankSession:
     generation: int
     #: When the remaining processes get SIGKILL.
     deadline: float = math.inf
+    #: Whether the rank's process group has got a forwarded signal.
+    forwarded: bool = False
     #: Ends the session. Its result is the leader's pid if the leader doesn't end, and otherwise 0.
     ending: asyncio.Task[int] | None = None
 
@@ -51,8 +57,12 @@ class RankSessions:
         session = self._sessions[leader.pid] = RankSession(leader, generation)
         return session
 
-    def end(self, session: RankSession, seconds: float) -> asyncio.Task[int]:
-        """End a session within `seconds`. A second call can only shorten that time. Returns `session.ending`."""
+    def end(self, session: RankSession, seconds: float, number: int = signal.SIGTERM) -> asyncio.Task[int]:
+        """End a session within `seconds`, by a signal. A second call can only shorten the time. Returns `ending`."""
+        if session.ending is None and number != signal.SIGTERM:
+            session.forwarded = True
+            with contextlib.suppress(OSError):  # the group has ended. Its id isn't reused: see `members`
+                os.killpg(session.leader.pid, number)
         session.deadline = min(session.deadline, time.monotonic() + seconds)
         session.ending = session.ending or asyncio.get_running_loop().create_task(self._end(session))
         return session.ending
@@ -84,8 +94,9 @@ class RankSessions:
         """Return whether the process has exited within `kill_timeout` seconds of the deadline."""
         with Watch(process) as watch:
             if time.monotonic() < session.deadline:
-                watch.kill(signal.SIGTERM)
-                watch.kill(signal.SIGCONT)  # a stopped process gets SIGTERM only when it continues
+                if not (session.forwarded and _group_of(process) == session.leader.pid):
+                    watch.kill(signal.SIGTERM)
+                watch.kill(signal.SIGCONT)  # a stopped process gets a signal only when it continues
             while watch.alive():
                 late = time.monotonic() - session.deadline
                 if late >= 0:
@@ -120,6 +131,13 @@ def members(sessions: Collection[int]) -> dict[int, list[Process]]:
         if running and (pid in found or _may_signal(pid)):
             found[int(fields[SESSION])].append(Process(pid, int(fields[STARTED])))
     return found
+
+
+def _group_of(process: Process) -> int:
+    try:
+        return os.getpgid(process.pid)
+    except ProcessLookupError:
+        return 0
 
 
 def _may_signal(pid: int) -> bool:

@@ -45,7 +45,7 @@ _NAMES = {Streams.OUT: "stdout", Streams.ERR: "stderr"}
 def sources(logs: Logs, role: str, assignment: Assignment, hostname: str) -> list[Source]:
     """Return the sources of a rank's output that the console shows."""
     rank, local_rank = assignment.rank, assignment.local_rank
-    plain, teed = logs.plain(rank, local_rank), logs.teed(local_rank)
+    plain, teed = logs.plain(rank, local_rank, assignment.world_size), logs.teed(local_rank)
     prefix = string.Template(logs.prefix).safe_substitute(
         role_name=role, rank=rank, local_rank=local_rank, hostname=hostname
     )
@@ -153,7 +153,8 @@ class Merger:
     def show(self, source: Source, data: bytes) -> None:
         """Write data of a source to the console."""
         if source.prefix is None:
-            self._close_line(source)
+            if not data.startswith(b"\r"):  # progress bars of several ranks share one line, as under torchrun
+                self._close_line(source)
             self._write(data)
         else:
             prefix = source.prefix.encode(errors="surrogateescape")

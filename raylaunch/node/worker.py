@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import abc
 import asyncio
-import signal
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from raylaunch.coordinator.commands import Assignment, Process
-from raylaunch.errors import Ending, EndKind
+from raylaunch.errors import SIGTERM, Ending, EndKind
 from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.node.forkserver_supervisor import Imports
 from raylaunch.node.helper_process import log_path, printed, worker_log
@@ -72,10 +71,10 @@ class NodeWorker(abc.ABC):
     async def result(self) -> Any:
         """Return a reference to a tuple with the function's value, or an `Ending` if the process has failed since."""
 
-    def stop(self, seconds: float) -> None:  # noqa: ARG002 - the coordinator kills a function's rank
-        """Send SIGTERM to the rank. It has this many seconds to end."""
+    def stop(self, seconds: float, signal: int = SIGTERM) -> None:  # noqa: ARG002 - the coordinator kills it
+        """Send a signal to the rank. It has this many seconds to end."""
         with Watch(self._process) as watch:
-            watch.kill(signal.SIGTERM)
+            watch.kill(signal)
 
     def close(self) -> None:
         """Release the worker's resources. Its process exits by itself, or the agent kills it."""

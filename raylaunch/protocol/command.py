@@ -12,6 +12,9 @@ import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+#: Of more ranks than this, the console shows the first and the last: with pipeline parallelism, the last has the loss.
+MAX_SHOWN_RANKS = 16
+
 
 class Entry(str, enum.Enum):
     """How a command's target is run."""
@@ -78,7 +81,7 @@ PerLocalRank = Streams | Mapping[int, Streams]
 class Logs:
     """Which output of the ranks the driver's console shows. Their log files always have all output.
 
-    By default it shows the output of rank 0, unchanged.
+    By default it shows the output of all ranks unchanged, or of the first and the last of more than `MAX_SHOWN_RANKS`.
     """
 
     #: Streams that are written to the files only.
@@ -99,11 +102,18 @@ class Logs:
         """Return the streams of this local rank that the console shows with a prefix."""
         return _of(self.tee, local_rank) if self._passes(local_rank) else Streams.NONE
 
-    def plain(self, rank: int, local_rank: int) -> Streams:
-        """Return the streams of this rank that the console shows unchanged: rank 0's, or those in the filter."""
-        if not self._passes(local_rank) or (self.local_ranks_filter is None and rank != 0):
+    def plain(self, rank: int, local_rank: int, world_size: int) -> Streams:
+        """Return the streams of this rank that the console shows unchanged."""
+        if not self._passes(local_rank) or (self._has_too_many(world_size) and 0 < rank < world_size - 1):
             return Streams.NONE
         return Streams.BOTH & ~_of(self.redirects, local_rank) & ~_of(self.tee, local_rank)
+
+    def leaves_out_ranks(self, world_size: int) -> bool:
+        """Return whether the console lacks output only because of the number of ranks."""
+        return self._has_too_many(world_size) and bool(self.plain(0, 0, world_size))
+
+    def _has_too_many(self, world_size: int) -> bool:
+        return self.local_ranks_filter is None and world_size > MAX_SHOWN_RANKS
 
     def _passes(self, local_rank: int) -> bool:
         return self.local_ranks_filter is None or local_rank in self.local_ranks_filter

@@ -113,7 +113,7 @@ WORKERS = (
     ),
     Option(
         ("--signals-to-handle",),
-        "signals to the launcher that stop the run cleanly",
+        "signals to the launcher that stop the run, and are passed on to the workers",
         "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
         metavar="SIGNALS",
     ),

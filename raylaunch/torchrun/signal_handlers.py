@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 
-from raylaunch.driver.signals import one_request
+from raylaunch.driver.signals import forwarded, one_request
 from raylaunch.errors import signal_name
 
 
@@ -31,6 +31,7 @@ def raise_on_signals(
 ) -> Iterator[Callable[[], None]]:
     """Within the block, make these signals raise what `exception_for` returns. Only works on the main thread.
 
+    The ranks of a run that this stops get the same signal, as under torchrun.
     A SIGHUP that is ignored, as under `nohup`, stays ignored, so that the run survives the end of its terminal.
 
     Yields a function that installs the handlers again. It is needed after ray.init (2.60), which installs its own
@@ -42,7 +43,7 @@ def raise_on_signals(
 
     @one_request
     def handle(number: int, _frame: FrameType | None) -> None:
-        raise exception_for(number)
+        raise forwarded(exception_for(number), number)
 
     def install() -> None:
         for number in before:

@@ -144,6 +144,13 @@ def test_a_stop_does_not_interrupt_a_save():
     assert story.finish.outcome is Outcome.STOPPED
 
 
+@pytest.mark.parametrize(("asks", "signals"), [(False, [2]), (True, [])])
+def test_the_launchers_signal_is_for_ranks_that_ignore_notices(asks, signals):
+    story = on_three_nodes(asks=asks)
+    story.send(e.StopRequested, "Ctrl-C", 2)
+    assert [command.signal for command in story.all(c.StopWorkers)] == signals
+
+
 def test_a_stopped_run_saves():
     story = Story(2)
     story.asks = True

@@ -152,6 +152,11 @@ def test_output_without_a_prefix_is_unchanged():
     assert shown == console.text == b"a\rb\xffc\n\nd"
 
 
+def test_progress_bars_of_several_ranks_share_a_line():
+    other = Source(1, 1, "stdout")
+    assert Console().show((OUT, b"\r 1%"), (other, b"\r 2%"), (OUT, b"text\n")) == b"\r 1%\r 2%\ntext\n"
+
+
 def test_each_line_has_its_prefix():
     console = Console()
     assert console.show((RED, b"a\nb\n"), (BLUE, b"c\n")) == b"[0]:a\n[0]:b\n[1]:c\n"

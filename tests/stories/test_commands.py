@@ -257,8 +257,9 @@ def said(rank: bytes) -> bytes:
 
 
 @pytest.mark.slow
-def test_the_console_shows_rank_0(one_node, start_command, script, capfdbinary):
-    run = start_command(RankCommand(Entry.SCRIPT, script(TALKS)), num_workers=2)
+def test_the_console_shows_a_chosen_rank_unchanged(one_node, start_command, script, capfdbinary):
+    logs = Logs(local_ranks_filter=frozenset({0}))
+    run = start_command(RankCommand(Entry.SCRIPT, script(TALKS)), num_workers=2, logs=logs)
     run.result()
     shown = capfdbinary.readouterr()
     assert said(b"0") in shown.out
@@ -271,7 +272,7 @@ def test_the_console_shows_rank_0(one_node, start_command, script, capfdbinary):
 
 @pytest.mark.slow
 def test_teed_ranks_have_prefixes_and_redirected_none(one_node, start_command, script, capfdbinary):
-    logs = Logs(tee={1: Streams.OUT}, redirects={0: Streams.ERR}, prefix="<${role_name} ${rank}> ")
+    logs = Logs(tee={1: Streams.OUT}, redirects={0: Streams.ERR, 1: Streams.ERR}, prefix="<${role_name} ${rank}> ")
     run = start_command(RankCommand(Entry.SCRIPT, script(TALKS), role="trainer"), num_workers=2, logs=logs)
     run.result()
     shown = capfdbinary.readouterr()

@@ -173,7 +173,7 @@ def test_redirects_and_tee_choose_the_console(one_node, tmp_path, capfd):
     }
     shown = capfd.readouterr()
     assert "[default0]:out of 0\n" in shown.out
-    assert "of 1" not in shown.out
+    assert "out of 1" in shown.out.splitlines()
     assert "err of" not in shown.err
 
 

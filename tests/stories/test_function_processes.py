@@ -76,8 +76,7 @@ def test_a_rank_is_a_whole_process(one_node, start, capfdbinary):
         output = run.journal.parent / "generation_1" / str(rank) / "stdout.log"
         assert output.read_text() == f"python {rank}\nshell {rank}\nC\nbytes\nsaved\n"
     shown = capfdbinary.readouterr()
-    assert b"python 0\nshell 0\n" in shown.out
-    assert b"python 1" not in shown.out + shown.err
+    assert {b"shell 0", b"shell 1"} <= set(shown.out.splitlines())
 
 
 def test_forks_share_one_import_of_torch(one_node, start):

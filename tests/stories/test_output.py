@@ -1,4 +1,4 @@
-"""The output of functions: in files, and rank 0's on the driver's console.
+"""The output of functions: in files, and on the driver's console.
 
 For the output of commands, see test_commands.
 """
@@ -38,9 +38,9 @@ def test_output_below_python_is_captured(one_node, start, capfdbinary):
         assert (folder / "stdout.log").read_text() == f"python {rank}\ndescriptor {rank}\n"
         assert (folder / "stderr.log").read_text() == f"shell {rank}\n"
     seen = capfdbinary.readouterr()
-    assert b"python 0\ndescriptor 0\n" in seen.out
-    assert b"python 1" not in seen.out + seen.err
+    assert sorted(seen.out.split()) == sorted(b"python 0 descriptor 0 python 1 descriptor 1".split())
     assert b"shell 0\n" in seen.err
+    assert b"shell 1\n" in seen.err
 
 
 def test_output_goes_on_after_an_interruption(one_node, tmp_path, capfdbinary):
@@ -91,7 +91,8 @@ def test_each_generation_has_its_own_files(one_node, start, capfdbinary):
             if (generation, rank) != (1, 0):  # that rank was killed at an arbitrary moment
                 assert file.read_bytes() == written + b"no end of line\r"
     seen = capfdbinary.readouterr()
-    assert written + b"no end of line\r" in seen.out
+    assert seen.out.count(b"no end of line\r") >= 3
+    assert seen.out.count(line.encode()) >= 3 * 5000
     assert b"Traceback" not in seen.err  # rank 0 has only lost its peer
 
 

@@ -218,7 +218,8 @@ def leave(number, frame):
     say(f"cleaned-up-{RANK}", number)
     sys.exit(0)
 
-signal.signal(signal.SIGTERM, leave)
+for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+    signal.signal(number, leave)
 say(f"up-{RANK}")
 wait_for("never")
 """
@@ -235,15 +236,39 @@ def test_a_signal_lets_ranks_clean_up(one_node, command, number, code):
     run.signal(number)  # as `timeout` does: to its child, and to the child's process group
     assert run.exit_code() == code, run.stderr
     assert "once more" not in run.stderr
-    assert said(run, "cleaned-up-0") == said(run, "cleaned-up-1") == signal.SIGTERM
+    assert said(run, "cleaned-up-0") == said(run, "cleaned-up-1") == number
     assert "stopped" in run.stderr
+
+
+@pytest.mark.slow
+def test_a_signal_reaches_the_script_in_a_shell(one_node, command, tmp_path):
+    """The shell ends at once, and the script still has time to save."""
+    saves = 'signal.signal(signal.SIGUSR1, lambda *_: (time.sleep(1), say("saved"), sys.exit()))'
+    (tmp_path / "inner.py").write_text(f'{PRELUDE}{saves}\nsay("up"); wait_for("never")')
+    wrapper = f"#!/bin/sh\n{sys.executable} inner.py\necho done\n"
+    run = command("LOGS --signals-to-handle=SIGUSR1 --no-python ./wrapper.sh", wrapper, name="wrapper.sh")
+    run.wait_for("up")
+    run.signal(signal.SIGUSR1)
+    assert run.exit_code() == 128 + signal.SIGUSR1, run.stderr
+    said(run, "saved")
+
+
+@pytest.mark.slow
+def test_of_many_ranks_the_hint_shows_the_others(one_node, command):
+    run = command("LOGS --nproc-per-node=17 --resources-per-worker=CPU=0.1 train.py", 'print(f"<{RANK}>")')
+    assert run.exit_code() == 0, run.stderr
+    assert sorted(run.stdout.split()) == ["<0>", "<16>"]
+    hint = re.search("`raylaunch (logs .*?)`", run.stderr)[1]
+    others = CommandLine(one_node, run.out.parent, hint.split(), module=["raylaunch"])
+    assert others.exit_code() == 0, others.stderr
+    assert re.findall(r"<(\d+)>", others.stdout) == [str(rank) for rank in range(1, 16)]
 
 
 @pytest.mark.slow
 def test_a_second_ctrl_c_ends_at_once(one_node, command):
     deaf = """
 import subprocess
-signal.signal(signal.SIGTERM, signal.SIG_IGN)
+signal.signal(signal.SIGINT, signal.SIG_IGN)
 kids = [subprocess.Popen(["sleep", "1000"], start_new_session=new).pid for new in (False, True)]
 say(f"up-{RANK}", [os.getpid(), *kids])
 wait_for("never")
@@ -272,7 +297,7 @@ def test_a_group_signal_spares_a_standalone_ray(tmp_path, number, code):
         run.wait_for("up-0")
         os.killpg(run.process.pid, number)
         assert run.process.wait(30) == code, run.stderr
-        assert said(run, "cleaned-up-0") == signal.SIGTERM
+        assert said(run, "cleaned-up-0") == number
     finally:
         run.end()
 

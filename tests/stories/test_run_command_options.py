@@ -13,11 +13,11 @@ from harness import eventually, journal_lines
 
 # -- Ray's own options, and the launcher's signals ---------------------------------------------------------------------
 
-#: Ends well when it gets SIGTERM.
+#: Ends well when it gets SIGUSR1.
 ASKED = """
 PRELOADED = "colorsys" in sys.modules
 import shipped
-signal.signal(signal.SIGTERM, lambda *_: (say("asked"), sys.exit(0)))
+signal.signal(signal.SIGUSR1, lambda *_: (say("asked"), sys.exit(0)))
 say("up", {"cwd": os.getcwd(), "flag": os.environ["FLAG"], "shipped": shipped.WHAT, "preloaded": PRELOADED})
 wait_for("never")
 """
@@ -41,7 +41,7 @@ def test_rays_options_and_the_signals_have_their_effect(two_nodes, command, tmp_
     assert {one.node for one in status.members.values()} == {node}  # the other node has room, too
     run.signal(signal.SIGUSR1)
     assert run.exit_code() == 128 + signal.SIGUSR1, run.stderr
-    assert (run.out / "asked").exists()  # by SIGTERM
+    assert (run.out / "asked").exists()
     assert "SIGUSR1" in run.stderr
 
 

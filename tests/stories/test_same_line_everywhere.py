@@ -27,7 +27,7 @@ sys.meta_path.insert(0, Slow())
 
 
 FAILS = """
-print("hello from", RANK)
+sys.stdout.write(f"hello from {RANK}\\n")
 say(f"up-{RANK}")
 wait_for("enough")
 if RANK == "1":
@@ -57,7 +57,7 @@ def test_every_launcher_reports_the_failure(one_node, command, tmp_path):
     assert f"stderr    : {stderr}" in table
     assert "out of luck" in table
     assert "Other failures" not in table  # rank 0 was ended by us
-    assert first.stdout == "hello from 0\n"  # without Ray's notice that a worker has died
+    assert sorted(first.stdout.splitlines()) == ["hello from 0", "hello from 1"]  # no notice of Ray that a worker died
     assert second.exit_code() == 5, second.stderr
     assert "exit code is 5" in second.stderr
     assert second.stdout == ""
