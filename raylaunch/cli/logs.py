@@ -222,6 +222,8 @@ class LogReader:
         for rank in sorted(ranks):
             for stream in ("stdout", "stderr"):
                 path = os.path.join(rank_folder(self._root, self._run, generation, rank), f"{stream}.log")
+                if os.path.islink(path):  # the rank had a terminal, and stdout.log has both streams
+                    continue
                 source = Source(generation, rank, stream, f"[rank{rank}]: " if prefixed else "")
                 offset = 0 if lines is None else tail_offset(path, lines, self._pattern)
                 self._followers.follow(source, path, offset)

@@ -28,6 +28,7 @@ logger = logging.getLogger("raylaunch")
 _STREAMS = ("stdout", "stderr")
 #: How long the console may take to write the last lines at the end of a run, in seconds.
 CLOSE_SECONDS = 1.0
+HIDE_CURSOR, SHOW_CURSOR = b"\x1b[?25l", b"\x1b[?25h"
 
 
 class Console:
@@ -43,6 +44,7 @@ class Console:
         self._logs = logs
         self._folder = folder
         self._world_size = 0
+        self._cursor_hidden: dict[str, bool] = {}
         #: What the run is doing, since when, and the text that the terminal's last line shows about it.
         self._activity, self._since, self._line = Activity.STARTING, "", ""
         self._files: dict[str, IO[bytes]] = {}
@@ -89,6 +91,8 @@ class Console:
         for source, data in output:
             if shown := self._consequences.leave_out(source, data):
                 self._mergers[source.stream].show(source, shown)
+                if shown.rfind(HIDE_CURSOR) != shown.rfind(SHOW_CURSOR):
+                    self._cursor_hidden[source.stream] = shown.rfind(HIDE_CURSOR) > shown.rfind(SHOW_CURSOR)
             if source.prefix is not None and source.stream in self._filters:
                 try:
                     self._filters[source.stream].copy(source, data)
@@ -117,6 +121,9 @@ class Console:
             self._mergers[source.stream].show(source, data)
         for merger in self._mergers.values():
             merger.finish()
+        for name, hidden in self._cursor_hidden.items():  # by the progress bar of a rank that was killed
+            if hidden and is_terminal(getattr(sys, name)):
+                _writer(name)(SHOW_CURSOR)
         for file in self._files.values():
             file.close()
 

@@ -26,6 +26,7 @@ from raylaunch.driver import placement
 from raylaunch.driver.console import Console
 from raylaunch.driver.mask_warning import MaskWarning
 from raylaunch.driver.nodes import RETRY_SECONDS, Nodes
+from raylaunch.driver.terminal import LauncherTerminal
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.node.background import Background
 from raylaunch.node.ray_errors import RefusedError, ending_from, is_loss
@@ -33,6 +34,7 @@ from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.env import without_values
 from raylaunch.protocol.messages import AgentEvent, ProgressUpdate, UserMessage
 from raylaunch.protocol.paths import log_root, rank_folder
+from raylaunch.protocol.terminal import Keys, Prompt, Resize
 
 logger = logging.getLogger("raylaunch")
 
@@ -70,6 +72,8 @@ class Executor:
         self._mask_warning = MaskWarning(os.environ, config.home[0])
         self._nodes = Nodes(config, self._on_event, self._agent_lost, console)
         self.exception = self._nodes.exception
+        self.terminal = LauncherTerminal(config.terminal, self._from_terminal)
+        self._loop: asyncio.AbstractEventLoop
         self._groups: dict[int, asyncio.Future[PlacementGroup]] = {}
         #: The nodes of each group's bundles, for placed groups.
         self._placed: dict[int, tuple[str, ...]] = {}
@@ -100,6 +104,8 @@ class Executor:
     def start(self) -> None:
         """Start the first agents while the coordinator starts."""
         self._first_survey.start(self._survey_once())
+        self._loop = asyncio.get_running_loop()
+        self.terminal.start()
 
     async def _survey_once(self) -> None:
         with contextlib.suppress(Exception):  # the driver loop tries again
@@ -174,8 +180,21 @@ class Executor:
             assert self.run is not None, "a run is going on"
             self.values.clear()
             self._console.begin_generation(self.run.run_id, command.first.world_size)
+            self.terminal.begin_generation()
         if any(self._console.shows(rank) for _, rank in command.assignments()):
             self._nodes.show_output(node)
+            if size := self.terminal.size():  # arrives before the promotion
+                self._send(node, [size])
+
+    def _from_terminal(self, command: Keys | Resize) -> None:
+        """Send keys to their rank's node, or a size to all nodes that are shown. Called in the terminal's thread."""
+
+        def send() -> None:
+            for node in self._nodes.shown() if ray.is_initialized() else ():
+                if isinstance(command, Resize) or node == self._workers.get(command.worker):
+                    self._send(node, [command])
+
+        self._loop.call_soon_threadsafe(send)
 
     def _keep_stacks(self, command: do.KeepStacks) -> None:
         """Write the ranks' merged stacks next to their logs. Wait only briefly: the file system may hang too."""
@@ -292,6 +311,8 @@ class Executor:
             return logger.warning("%s", event.text)
         if isinstance(event, ProgressUpdate):
             return self._on_progress(event)
+        if isinstance(event, Prompt):
+            return self.terminal.record(event)
         if isinstance(event, e.WorkerStarted):
             self._mask_warning.check(event)
             if self._config.actors:

@@ -248,6 +248,7 @@ class DriverLoop:
         finally:
             with self._closing:
                 self._closed = True
+            self._executor.terminal.close()
             self._console.close()
             self._loop.close()
             self._journal.close()

@@ -160,6 +160,10 @@ class Nodes:
         if link is not None and link.output is None:
             link.output = asyncio.get_running_loop().create_task(self._take_output(link))
 
+    def shown(self) -> list[str]:
+        """Return the nodes whose output is shown."""
+        return [node for node, link in self._links.items() if link.output is not None]
+
     async def exception(self, node: str, worker: int) -> bytes | None:
         """Return the pickled exception that ended a worker's rank, if there is one that arrives in time."""
         link = self._links.get(node)

@@ -34,6 +34,7 @@ from raylaunch.driver.loop import DriverLoop
 from raylaunch.driver.run_handle import RunHandle
 from raylaunch.driver.serialization import pack
 from raylaunch.driver.signals import preemption_noticed, requests_counted, signal_for_ranks
+from raylaunch.driver.terminal import terminal_streams
 from raylaunch.errors import ConfigError
 from raylaunch.node.health_check import pack_check
 from raylaunch.options import Options, RunOptions, RunSpec, plain
@@ -44,6 +45,7 @@ from raylaunch.protocol.latest import patterns_in
 from raylaunch.protocol.paths import log_root, make_as_rays_user, session_folder
 from raylaunch.protocol.pickled_call import PickledCall
 from raylaunch.protocol.request_client import RequestClient
+from raylaunch.protocol.terminal import TerminalStreams
 from raylaunch.protocol.user_env import copied_env, machine_env
 from raylaunch.protocol.versions import versions
 from raylaunch.result import RunResult
@@ -226,6 +228,7 @@ def _worker_config(
         command=replace(command, fresh_interpreter=bool(_why_fresh_interpreter(options, command))),
         actors=options.isolation == "actor" and command.entry is Entry.FUNCTION,
         health_check=pack_check(options.health_check, ray.cloudpickle.dumps),
+        terminal=TerminalStreams() if command.entry is Entry.FUNCTION else terminal_streams(),
     )
 
 

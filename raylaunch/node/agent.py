@@ -50,6 +50,7 @@ from raylaunch.node.rank_output import Output, sources
 from raylaunch.node.rank_requests import RankRequests
 from raylaunch.node.ray_errors import ending_from
 from raylaunch.node.reaper import start_reaper
+from raylaunch.node.terminals import Terminals
 from raylaunch.node.worker import NodeWorker
 from raylaunch.options import excluded_as
 from raylaunch.protocol import cuda_driver
@@ -61,6 +62,7 @@ from raylaunch.protocol.gpu_masks import device_order, rocm_conflict
 from raylaunch.protocol.linux import start_time
 from raylaunch.protocol.messages import AgentReport, CommandBatch, UserMessage
 from raylaunch.protocol.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
+from raylaunch.protocol.terminal import Keys, Resize
 from raylaunch.protocol.versions import versions
 from raylaunch.protocol.worker_calls import own_process
 
@@ -109,6 +111,7 @@ class NodeAgent:
         self._run: RunConfig | None = None
         self._function_file = FunctionFile(self._directory)
         self._output = OutputReader()
+        self._terminals = Terminals(config.terminal, self._directory, self._emit)
         self._hangs = HangWatch(timeouts.hang, self._emit)
         self._background = Background()
         self._handlers: dict[type[do.Command], Callable[[Any, CommandBatch], None]] = {
@@ -120,6 +123,8 @@ class NodeAgent:
             do.Notify: self._notify,
             do.StopWorkers: self._stop,
             do.KillWorkers: self._kill,
+            Keys: self._terminals.write_keys,
+            Resize: self._terminals.resize,
         }
         self._versions = versions()  # while the forkserver imports
         threading.Thread(target=_end_with, args=(raylet,), name="raylaunch-raylet", daemon=True).start()
@@ -299,7 +304,7 @@ class NodeAgent:
             failed = await self._free_slot(assignment.predecessors, rank) or await worker.join(assignment, run)
             if failed is None:
                 self._emit(e.WorkerJoined(0.0, number, generation))
-                self._follow(assignment, run)
+                self._follow(number, worker, assignment, run)
                 self._watch_progress(number, assignment, run)
                 ending = await worker.run()
             else:
@@ -432,16 +437,22 @@ class NodeAgent:
             log = Path(self._rank_folder(assignment, run), "stacks.txt")
             pid, node_rank = self._workers[number].rank_pid, assignment.node_rank
             rank = Watched(assignment.generation, pid, exit_record, log, node_rank, run.run_id, assignment.master_port)
+            rank.at_prompt = self._workers[number].terminal.at_prompt
             self._hangs.watch(number, rank)
 
     def _rank_folder(self, assignment: do.Assignment, run: RunConfig) -> str:
         return rank_folder(self._config.log_dir, run.run_id, assignment.generation, assignment.rank)
 
-    def _follow(self, assignment: do.Assignment, run: RunConfig) -> None:
-        """Follow the output files of a rank that the console shows."""
+    def _follow(self, number: int, worker: NodeWorker, assignment: do.Assignment, run: RunConfig) -> None:
+        """Follow the output of a rank that the console shows: its terminal, and the files of its other streams."""
         folder = self._rank_folder(assignment, run)
-        for source in sources(self._config.logs, self._config.command.role, assignment, socket.gethostname()):
-            self._output.follow(source, os.path.join(folder, f"{source.stream}.log"))
+        shown = sources(self._config.logs, self._config.command.role, assignment, socket.gethostname())
+        worker.terminal = terminal = self._terminals.open(number, shown, folder)
+        if terminal.output is not None:
+            self._output.add(terminal.sources[0], terminal.output)
+        for source in shown:
+            if source not in terminal.sources:
+                self._output.follow(source, os.path.join(folder, f"{source.stream}.log"))
 
 
 def _for_this_node(config: WorkerConfig, node: str, token: str) -> WorkerConfig:

@@ -103,7 +103,8 @@ class CommandWorker(ForkWorker):
             args = fill_in(self._rank_request.args, self._latest.result())
             self._rank_request = replace(self._rank_request, args=args)
         self._started = True
-        self._rank_client.send(self._rank_request)
+        self._rank_client.send(self.terminal.attach(self._rank_request))
+        await self._keep_terminal_open()
         status = await self._rank_client.ended
         if status is None:
             raise WorkerGoneError
@@ -137,6 +138,12 @@ class CommandWorker(ForkWorker):
         else:  # the connection keeps the session's id from being reused
             ending = self._sessions.end(self._session, self._config.spec.timeouts.stop)
             ending.add_done_callback(lambda _: self._rank_client.close())
+            ending.add_done_callback(lambda _: self.terminal.release())
+
+    async def _keep_terminal_open(self) -> None:
+        """Let the rank's terminal outlive the agent. Otherwise `print` would raise in a rank that saves on SIGTERM."""
+        if self.terminal.output is not None:
+            await self._rank_client.deposit(self.terminal.output.master)
 
     async def _end_older(self) -> Ending | None:
         """Wait until the node's older generations have ended. Returns an `Ending` if one doesn't."""
@@ -147,6 +154,8 @@ class CommandWorker(ForkWorker):
         return None
 
     async def _explain(self, status: int) -> Ending:
+        if self.terminal.output is not None:
+            await self._in_thread(self.terminal.output.flush)
         ending, request = replace(ending_from_status(status), pid=self._rank_process.pid), self._rank_request
         return await self._in_thread(explain_ending, ending, request.env["TORCHELASTIC_ERROR_FILE"], request.stderr)
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import pickle
+import socket
 import time
 from collections import deque
 from typing import Any
@@ -57,6 +59,18 @@ class ForkserverClient:
         """Send a one-way message. Does nothing if the connection is closed."""
         if self._writer is not None and not self._writer.is_closing():
             self._writer.write(frame(message))
+
+    async def deposit(self, descriptor: int) -> None:
+        """Keep a file open for as long as the fork runs, even if the agent ends. The fork must read no more messages.
+
+        The descriptor stays unread in the connection, whose other end the forkserver holds.
+        """
+        assert self._writer is not None, "it has forked"
+        while self._writer.transport.get_write_buffer_size():  # noqa: ASYNC110 - `drain` may leave data in the buffer
+            await asyncio.sleep(POLL_INTERVAL)
+        if not self._writer.is_closing():
+            with contextlib.suppress(OSError), self._writer.get_extra_info("socket").dup() as connection:
+                socket.send_fds(connection, [b"\0"], [descriptor])
 
     def call(self, name: str, *arguments: Any) -> asyncio.Future[Any]:
         """Send a call. Returns a future of the reply."""

@@ -66,6 +66,8 @@ class Watched:
     run_id: str = ""
     #: The port of the group's store.
     store_port: int = 0
+    #: Returns whether it waits for the user's input, which isn't idleness.
+    at_prompt: Callable[[], bool] = lambda: False
     #: The rank's usage at the last poll. None: it had taken a step since the poll before.
     usage: Usage | None = None
     polled_at: float = 0.0
@@ -229,7 +231,7 @@ class HangWatch:
         for rank in ranks.values():
             steps, now = read_steps(control_page_path(rank.exit_record)), time.monotonic()
             self._record_step(rank, steps)
-            if steps.last_at >= rank.polled_at or self._limit is None:
+            if steps.last_at >= rank.polled_at or self._limit is None or rank.at_prompt():
                 rank.usage, rank.inspection, rank.idle_seconds, rank.polled_at = None, None, 0.0, now
                 continue
             before, seconds = rank.usage, now - rank.polled_at

@@ -6,7 +6,7 @@ import asyncio
 import functools
 from concurrent.futures import ThreadPoolExecutor
 
-from raylaunch.node.rank_output import Followers, Output, Source
+from raylaunch.node.rank_output import Followers, Output, Reader, Source
 
 #: Poll interval for new output, in seconds. Not all file systems support inotify. torchrun polls too, every 0.1 s.
 POLL_INTERVAL = 0.05
@@ -28,6 +28,10 @@ class OutputReader:
     def follow(self, source: Source, path: str) -> None:
         """Start to follow a file."""
         self._thread.submit(self._followers.follow, source, path)
+
+    def add(self, source: Source, reader: Reader) -> None:
+        """Start to read a source that isn't a file."""
+        self._thread.submit(self._followers.add, source, reader)
 
     def end(self) -> None:
         """Record that all ranks have ended. `next` then returns the rest."""

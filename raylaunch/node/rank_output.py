@@ -12,6 +12,7 @@ import string
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 from raylaunch.coordinator.commands import Assignment
 from raylaunch.protocol.command import Logs, Streams
@@ -22,6 +23,8 @@ CHUNK = 1 << 16
 BATCH = 1 << 20
 #: A new line begins after each of these, also after a carriage return, which progress bars use to redraw a line.
 _LINE_ENDS = re.compile(rb"(?<=\n)|(?<=\r)(?!\n)")
+#: Escape sequences that print nothing: colours, and modes such as the cursor's. They are looked for in this many bytes.
+_STYLES, _STYLES_BYTES = re.compile(rb"\x1b\[[0-9;?]*[mhl]"), 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +42,7 @@ class Source:
 Output = list[tuple[Source, bytes]]
 
 
-_NAMES = {Streams.OUT: "stdout", Streams.ERR: "stderr"}
+STREAM_NAMES = {Streams.OUT: "stdout", Streams.ERR: "stderr"}
 
 
 def sources(logs: Logs, role: str, assignment: Assignment, hostname: str) -> list[Source]:
@@ -51,9 +54,19 @@ def sources(logs: Logs, role: str, assignment: Assignment, hostname: str) -> lis
     )
     return [
         Source(assignment.generation, rank, name, prefix if stream & teed else None)
-        for stream, name in _NAMES.items()
+        for stream, name in STREAM_NAMES.items()
         if stream & (plain | teed)
     ]
+
+
+class Reader(Protocol):
+    """Where a source's output comes from: a `Follower`, or a pseudo-terminal."""
+
+    def read(self, *, ended: bool) -> bytes:
+        """Return new data, at most one chunk."""
+
+    def close(self) -> None:
+        """Release what the reader holds."""
 
 
 class Follower:
@@ -93,14 +106,18 @@ class Followers:
     """All files that a node follows."""
 
     def __init__(self) -> None:
-        self._followers: dict[Source, Follower] = {}
+        self._followers: dict[Source, Reader] = {}
         self._newest = 0
         self._kept_waiting: Sequence[Source] = ()  # those that the last batch had no room for
 
     def follow(self, source: Source, path: str, offset: int = 0) -> None:
-        """Follow a file. Files of generations before the previous one are closed once they are read."""
+        """Follow a file."""
+        self.add(source, Follower(path, whole_lines=source.prefix is not None, offset=offset))
+
+    def add(self, source: Source, reader: Reader) -> None:
+        """Add a source. Those of generations before the previous one are closed once they are read."""
         self._newest = max(self._newest, source.generation)
-        self._followers[source] = Follower(path, whole_lines=source.prefix is not None, offset=offset)
+        self._followers[source] = reader
 
     def read(self, *, ended: bool) -> Output:
         """Return new data, at most one batch, oldest generation first.
@@ -153,7 +170,7 @@ class Merger:
     def show(self, source: Source, data: bytes) -> None:
         """Write data of a source to the console."""
         if source.prefix is None:
-            if not data.startswith(b"\r"):  # progress bars of several ranks share one line, as under torchrun
+            if not _STYLES.sub(b"", data[:_STYLES_BYTES]).startswith(b"\r"):  # as under torchrun, bars share a line
                 self._close_line(source)
             self._write(data)
         else:
@@ -166,7 +183,8 @@ class Merger:
                 for number, part in enumerate(parts)
             ]
             self._write(b"".join(shown))
-        self._open = None if data.endswith((b"\n", b"\r")) else source
+        if end := _STYLES.sub(b"", data[-_STYLES_BYTES:]):
+            self._open = None if end.endswith((b"\n", b"\r")) else source
 
     def end_line(self) -> None:
         """End the last line if it is incomplete, also one of a source without a prefix."""

@@ -15,6 +15,7 @@ from raylaunch.node.forkserver_supervisor import Imports
 from raylaunch.node.helper_process import log_path, printed, worker_log
 from raylaunch.node.numa import binding
 from raylaunch.node.processes import Watch
+from raylaunch.node.terminals import RankTerminal
 from raylaunch.protocol.command import Entry
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.worker_calls import ForkRequest, RankSettings
@@ -38,6 +39,8 @@ class NodeWorker(abc.ABC):
         self.own_devices: tuple[str, ...] = ()
         #: The reply to a function's `run` call, which `join` sends: how the rank ended, and its pickled exception.
         self._ended: asyncio.Future[tuple[Ending, bytes | None]] | None = None
+        #: The rank's terminal. The agent sets it between `join` and `run`.
+        self.terminal = RankTerminal()
         self._closed = False
         self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
 

@@ -10,6 +10,7 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.options import RunSpec
 from raylaunch.protocol.command import Entry, Logs, RankCommand
 from raylaunch.protocol.env import import_env, process_env
+from raylaunch.protocol.terminal import TerminalStreams
 
 
 @dataclass(frozen=True)
@@ -49,6 +50,8 @@ class WorkerConfig:
     actors: bool
     #: The user's health check: a command, or a pickled function.
     health_check: tuple[str, ...] | bytes | None
+    #: The launcher's terminal, which the ranks of a command get too.
+    terminal: TerminalStreams = TerminalStreams()  # noqa: RUF009 - it is frozen
     #: In a node's copy: the agent's folder, the address that Ray uses for the node, and its raylet.
     directory: str = ""
     host: str = ""

@@ -13,6 +13,7 @@ from typing import Any
 
 from raylaunch.coordinator.commands import Command
 from raylaunch.coordinator.events import Event
+from raylaunch.protocol.terminal import Prompt
 
 
 @dataclass(frozen=True)
@@ -42,7 +43,7 @@ class ProgressUpdate:
 
 
 #: What an agent reports. The driver sets the events' times, since the nodes' clocks differ.
-AgentEvent = Event | UserMessage | ProgressUpdate
+AgentEvent = Event | UserMessage | ProgressUpdate | Prompt
 
 
 @dataclass(frozen=True)

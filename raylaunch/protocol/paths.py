@@ -107,8 +107,8 @@ def make_rank_folder(root: str, run_id: str, generation: int, rank: int) -> Rank
     files = RankFiles(*(os.path.join(folder, name) for name in ("stdout.log", "stderr.log", "error.json")))
     for path in (files.stdout, files.stderr, files.error):
         with contextlib.suppress(FileNotFoundError):
-            found = os.stat(path)
-            if found.st_size:
+            found = os.lstat(path)
+            if found.st_size and not stat.S_ISLNK(found.st_mode):
                 os.rename(path, f"{path}.{time.strftime('%Y%m%d-%H%M%S', time.localtime(found.st_mtime))}")
             else:
                 os.unlink(path)

@@ -27,7 +27,7 @@ class ForkRequest:
     cwd: str
     #: All environment variables.
     env: dict[str, str]
-    #: The files for stdout and stderr.
+    #: The files or pseudo-terminals for stdout and stderr.
     stdout: str
     stderr: str
     fresh_interpreter: bool
@@ -37,6 +37,7 @@ class ForkRequest:
     cpus: tuple[int, ...] = ()
     #: What `ps` shows for the process. "": no change. A program or a fresh interpreter keeps its own command line.
     title: str = ""
+    stdin: str = os.devnull
 
 
 @dataclass(frozen=True)

@@ -117,11 +117,11 @@ def serve(connection: socket.socket) -> NoReturn:
 
 def _redirect(request: ForkRequest) -> None:
     for path, flags, number in (
-        (os.devnull, os.O_RDONLY, 0),
+        (request.stdin, os.O_RDWR, 0),
         (request.stdout, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 1),
         (request.stderr, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 2),
     ):
-        opened = os.open(path, flags, 0o644)
+        opened = os.open(path, flags | os.O_NOCTTY, 0o644)  # as under torchrun, a rank has no controlling terminal
         os.dup2(opened, number)  # the forkserver runs with -u, so sys.stdout and sys.stderr have no buffers
         os.close(opened)
 
