@@ -132,6 +132,8 @@ def _default_signals() -> None:
         if callable(signal.getsignal(number)):
             signal.signal(number, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number in (signal.SIGHUP, signal.SIGQUIT):  # the launcher forwards them; Ray ignores them after `nohup ... &`
+        signal.signal(number, signal.SIG_DFL)
 
 
 def _execute(words: list[str]) -> NoReturn:
