@@ -170,7 +170,9 @@ class Merger:
     def show(self, source: Source, data: bytes) -> None:
         """Write data of a source to the console."""
         if source.prefix is None:
-            if not _STYLES.sub(b"", data[:_STYLES_BYTES]).startswith(b"\r"):  # as under torchrun, bars share a line
+            # Output that first moves the cursor needs no new line. So the ranks' bars share rows, as under torchrun.
+            moves = _STYLES.sub(b"", data[:_STYLES_BYTES]).startswith((b"\r", b"\n", b"\x1b["))
+            if not moves or (self._open is not None and self._open.prefix):
                 self._close_line(source)
             self._write(data)
         else:

@@ -155,6 +155,8 @@ def test_output_without_a_prefix_is_unchanged():
 def test_progress_bars_of_several_ranks_share_a_line():
     other = Source(1, 1, "stdout")
     assert Console().show((OUT, b"\r 1%"), (other, b"\r 2%"), (OUT, b"text\n")) == b"\r 1%\r 2%\ntext\n"
+    nested = b"\n\r 1%\x1b[A"
+    assert Console().show((OUT, nested), (other, nested)) == 2 * nested
 
 
 def test_each_line_has_its_prefix():
