@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from raylaunch.coordinator.commands import Process
+from raylaunch.coordinator.commands import Assignment, Process, Promote
 from raylaunch.coordinator.events import WorkerReady
 from raylaunch.errors import Ending, Failure
 
@@ -82,6 +82,9 @@ class Worker:
     silent_since: float = 0.0
     runs_health_check: bool = False  # whether it runs the health check before it is ready
     early_ready: WorkerReady | None = None  # a WorkerReady that arrived before WorkerStarted
+    promotion: Promote | None = None
+    imported_as: Assignment | None = None  # of the rank whose imports it repeats (`early_imports.py`)
+    pinned: tuple[str, ...] = ()  # see `WorkerReady.pinned`
 
     def failure(self, ending: Ending, state: WorkerState, at: float) -> Failure:
         """Return a `Failure` with this worker's rank, node and process. `state` is the state in which it failed."""
@@ -114,6 +117,8 @@ class Slot:
     failed: tuple[Worker, Failure] | None = None
     #: Whether a rank has failed here and no health check has passed since.
     needs_health_check: bool = False
+    #: The last generation in which a spare failed here while it imported early.
+    import_failed_in: int = 0
     #: When to retry a failed start, or when the current start times out. None: neither is pending.
     due_at: float | None = None
 
@@ -363,7 +368,8 @@ class ClusterState:
 
     def set_state(self, worker: Worker, state: WorkerState) -> None:
         """Set a worker's state and update its slot."""
-        same_role = state is WorkerState.WARMING or (state in MEMBER_STATES and worker.state in MEMBER_STATES)
+        started = state is WorkerState.WARMING and worker.state is WorkerState.STARTING
+        same_role = started or (state in MEMBER_STATES and worker.state in MEMBER_STATES)
         self._set_state(worker, state)
         if not same_role and worker.slot.bundle.group.id in self.groups:
             self.refresh(worker.slot.bundle)

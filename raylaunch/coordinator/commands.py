@@ -71,6 +71,17 @@ class StartWorker(Command):
 
 
 @dataclass(frozen=True)
+class ImportEarly(Command):
+    """Have a ready spare import the libraries that the program of `rank` has imported (ADR 28).
+
+    Responses: `WorkerReady` again, or `WorkerFailed` or `WorkerLost`.
+    """
+
+    worker: int
+    rank: int
+
+
+@dataclass(frozen=True)
 class PingWorkers(Command):
     """Ping spares. Responses: `WorkerAnswered`."""
 
@@ -117,17 +128,17 @@ class Promote(Command):
 
     def assignments(self) -> Iterator[tuple[int, Assignment]]:
         """Iterate over the workers and their assignments."""
-        for local_rank, worker in enumerate(self.workers):
-            yield (
-                worker,
-                replace(
-                    self.first,
-                    rank=self.first.rank + local_rank,
-                    local_rank=local_rank,
-                    own_devices=self.own_devices[local_rank],
-                    predecessors=self.predecessors[local_rank],
-                ),
-            )
+        return ((worker, self.assignment(local_rank)) for local_rank, worker in enumerate(self.workers))
+
+    def assignment(self, local_rank: int) -> Assignment:
+        """Return the assignment of one of the workers."""
+        return replace(
+            self.first,
+            rank=self.first.rank + local_rank,
+            local_rank=local_rank,
+            own_devices=self.own_devices[local_rank],
+            predecessors=self.predecessors[local_rank],
+        )
 
 
 @dataclass(frozen=True)

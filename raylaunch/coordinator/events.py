@@ -82,6 +82,9 @@ class WorkerReady(Event):
 
     worker: int
     port: int
+    #: After `ImportEarly`: the fields of the rank's `Assignment` on which the imports depend. The spare can only be
+    #: promoted with the same values. "run": only in the same run of a launcher.
+    pinned: tuple[str, ...] = ()
 
 
 @dataclass

@@ -14,7 +14,7 @@ import math
 import zlib
 from dataclasses import dataclass
 
-from raylaunch.coordinator import exclusion, latest, requests
+from raylaunch.coordinator import early_imports, exclusion, latest, requests
 from raylaunch.coordinator.cluster_state import Bundle, BundleState, Node, WorkerState
 from raylaunch.coordinator.commands import Level, Outcome
 from raylaunch.coordinator.events import Growth
@@ -94,7 +94,7 @@ def predict_ranks(state: State) -> None:
         bundle for bundle in state.cluster.bundles() if bundle.state in (BundleState.USABLE, BundleState.STARTING)
     ]
     if (bounds.min_units if state.generation.number else bounds.max_units) <= len(bundles) <= bounds.max_units:
-        state.rank_order.predict(bundles, state.cluster.nodes)
+        state.rank_order.order(bundles, state.cluster.nodes)
 
 
 def fill_slots(state: State, *, reset_failures: bool) -> None:
@@ -260,16 +260,20 @@ def _renew(state: State, why: str) -> None:
 
 def form(state: State) -> None:
     """Form a generation: assign ranks to the ready spares and promote them."""
-    latest.record_outcome(state)
-    bundles = state.rank_order.assign(list(state.cluster.usable.values()), state.cluster.nodes)
-    state.begin_generation(
-        promotions(
-            bundles,
-            generation=state.generation.number + 1,
-            restart_count=state.run.restarts.total,
-            gpus_per_worker=state.spec.gpus_per_worker,
-        )
+    usable = list(state.cluster.usable.values())
+    commands = promotions(
+        state.rank_order.order(usable, state.cluster.nodes),
+        generation=state.generation.number + 1,
+        restart_count=state.run.restarts.total,
+        gpus_per_worker=state.spec.gpus_per_worker,
     )
+    if early_imports.replace_mismatched(state, commands):
+        state.rendezvous.expect(len(usable))
+        state.output.wake_at(state.now)
+        return
+    latest.record_outcome(state)
+    state.rank_order.commit()
+    state.begin_generation(commands)
     low, high = state.spec.bounds.min_workers, state.spec.bounds.max_workers
     short = "" if state.generation.world_size == high else f", minimum is {low}"
     state.output.explain(f"forming with {state.generation.world_size} of {high}{short}")

@@ -58,6 +58,10 @@ class Rendezvous:
         self.reminder = Reminder(began_at + FIRST_REMINDER_SECONDS)
         self._last_start_failure = ""
 
+    def expect(self, bundles: int) -> None:
+        """Wait for at least this many bundles."""
+        self.expected = max(self.expected, bundles)
+
     def reach_minimum(self, now: float) -> float:
         """Record that the minimum is ready, and return when it became ready."""
         if self.minimum_ready_at is None:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from raylaunch.coordinator import early_imports, exclusion, failures, formation, leaving, scaling, starts
 from raylaunch.coordinator import events as e
-from raylaunch.coordinator import exclusion, failures, formation, leaving, scaling, starts
 from raylaunch.coordinator.cluster_state import MEMBER_STATES, Bundle, Worker, WorkerState
 from raylaunch.coordinator.commands import CollectResult, Level, Outcome, Process
 from raylaunch.coordinator.phase import Phase
@@ -116,12 +116,13 @@ def worker_ready(state: State, event: e.WorkerReady) -> None:
     worker = _spare(state, event.worker, WorkerState.WARMING)
     if worker is None:
         return
-    worker.port = event.port
+    worker.port, worker.pinned = event.port, event.pinned
     if worker.runs_health_check:
         worker.slot.needs_health_check = False
     worker.slot.failed = None
     state.cluster.suspect(worker.node, suspect=False)
     state.cluster.set_state(worker, WorkerState.READY)
+    early_imports.begin(state, [worker])
 
 
 def worker_answered(state: State, event: e.WorkerAnswered) -> None:
@@ -341,7 +342,8 @@ def first_step(state: State, event: e.FirstStep) -> None:
     generation = state.generation
     if event.generation != generation.number or generation.first_step_at is not None:
         return state.output.ignore("another node has reported it, or a later generation has begun")
-    return generation.record_first_step(max(state.now - event.ago, generation.promoted_at))
+    generation.record_first_step(max(state.now - event.ago, generation.promoted_at))
+    return early_imports.begin(state, [member.slot.spare for member in state.members()])
 
 
 def step_reached(state: State, event: e.StepReached) -> None:

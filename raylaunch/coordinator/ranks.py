@@ -30,6 +30,7 @@ class RankOrder:
 
     def __init__(self) -> None:
         self._last: Layout = {}
+        self._next: Layout = {}
         #: The newest of the layouts with the most bundles.
         self._largest: Layout = {}
         #: Each bundle's position in the live generation, or its predicted position in the next one.
@@ -41,23 +42,25 @@ class RankOrder:
         """Record the domains of these nodes."""
         self._domains.update(domains)
 
-    def assign(self, bundles: Sequence[Bundle], nodes: dict[str, Node]) -> list[list[Bundle]]:
-        """Return the bundles of a new generation, grouped by node and in rank order."""
-        self._last = self.predict(bundles, nodes)
-        if len(bundles) >= _size(self._largest):
-            self._largest = self._last
-        return [[nodes[node].bundles[key] for key in keys] for node, keys in self._last.items()]
+    def order(self, bundles: Sequence[Bundle], nodes: dict[str, Node]) -> list[list[Bundle]]:
+        """Return the bundles of a possible generation, grouped by node and in rank order.
 
-    def predict(self, bundles: Sequence[Bundle], nodes: dict[str, Node]) -> Layout:
-        """Return the layout that a generation of these bundles would have. `rank_of` answers from it afterwards."""
+        `rank_of` answers from this order afterwards. Later generations depend on it only after `commit`.
+        """
         by_node: dict[str, list[Bundle]] = defaultdict(list)
         for bundle in sorted(bundles, key=lambda bundle: (nodes[bundle.node].order, bundle.key)):
             by_node[bundle.node].append(bundle)
         order = self._group_by_domain(self._order_nodes({node: len(local) for node, local in by_node.items()}))
-        layout = {node: _order_bundles(by_node[node], self._last.get(node, [])) for node in order}
-        places = [(node, key) for node, keys in layout.items() for key in keys]
+        self._next = {node: _order_bundles(by_node[node], self._last.get(node, [])) for node in order}
+        places = [(node, key) for node, keys in self._next.items() for key in keys]
         self._positions = {place: position for position, place in enumerate(places)}
-        return layout
+        return [[nodes[node].bundles[key] for key in keys] for node, keys in self._next.items()]
+
+    def commit(self) -> None:
+        """Record that a generation has formed in the last `order`."""
+        self._last = self._next
+        if _size(self._last) >= _size(self._largest):
+            self._largest = self._last
 
     def rank_of(self, slot: Slot) -> tuple[int | None, int]:
         """Return a slot's assigned or predicted rank and the world size, or `(None, 0)` if they are unknown."""
@@ -135,7 +138,7 @@ def _order_bundles(bundles: list[Bundle], before: list[BundleKey]) -> list[Bundl
 def promotions(
     nodes: list[list[Bundle]], *, generation: int, restart_count: int, gpus_per_worker: float
 ) -> list[Promote]:
-    """Return one `Promote` per node for the spares of these bundles, which `RankOrder.assign` has ordered."""
+    """Return one `Promote` per node for the spares of these bundles, which `RankOrder.order` has ordered."""
     spares_by_node = [[spare for bundle in bundles for spare in _spares(bundle)] for bundles in nodes]
     master, world_size = spares_by_node[0][0], sum(len(spares) for spares in spares_by_node)
     commands, rank = [], 0

@@ -10,7 +10,7 @@ restart.
 
 from __future__ import annotations
 
-from raylaunch.coordinator import exclusion, failures
+from raylaunch.coordinator import early_imports, exclusion, failures
 from raylaunch.coordinator.cluster_state import MAX_FAILED_STARTS, BundleState, Node, Worker, WorkerState
 from raylaunch.coordinator.commands import Level
 from raylaunch.coordinator.phase import Phase
@@ -55,6 +55,7 @@ def starts_timed_out(state: State, reason: str) -> None:
 def spare_failed(state: State, worker: Worker, ending: Ending) -> None:
     """Kill a failed spare, and schedule its replacement with backoff."""
     slot, failure = worker.slot, failures.failure_of(state, worker, ending)
+    early_imports.spare_failed(state, worker, ending)
     state.kill([worker])
     awaited = state.phase in (Phase.RENDEZVOUS, Phase.PINGING)
     if ending.fatal and not state.generation.number:

@@ -183,6 +183,7 @@ class State:
             for local_rank, worker_id in enumerate(command.workers):
                 worker, rank = self.cluster.workers[worker_id], command.first.rank + local_rank
                 worker.generation, worker.rank, worker.local_rank = number, rank, local_rank
+                worker.promotion = command
                 members[rank] = worker_id
         reminder = Reminder(self.now + FIRST_REMINDER_SECONDS)
         self.generation = Generation(

@@ -146,6 +146,8 @@ class Executor:
                 if nodes:  # otherwise they have all ended, and the events are on their way
                     by_node.setdefault(nodes[0], []).append(command)
                     self._promoted(nodes[0], command)
+            elif isinstance(command, do.ImportEarly) and command.worker in self._workers:
+                by_node.setdefault(self._workers[command.worker], []).append(command)
             elif isinstance(command, do.KeepStacks):  # before the agents kill the ranks
                 self._keep_stacks(command)
             elif isinstance(command, do.CollectResult):

@@ -57,8 +57,13 @@ class ActorWorker(NodeWorker):
 
     async def prepare(self) -> int | Ending:
         """See `NodeWorker`."""
-        port: int | Ending = await self._reply(self._actor.prepare.remote(self._command.spare))
+        port: int | Ending = await self._reply(self._actor.prepare.remote())
         return port
+
+    async def import_early(self, rank: int) -> tuple[str, ...] | Ending:
+        """See `NodeWorker`."""
+        pinned: tuple[str, ...] | Ending = await self._reply(self._actor.import_early.remote(rank))
+        return pinned
 
     async def answer(self) -> None:
         """See `NodeWorker`."""

@@ -37,7 +37,7 @@ from raylaunch.node.deaths import Deaths
 from raylaunch.node.driver_link import DriverLink
 from raylaunch.node.earlier_agents import claim_folder, end_earlier_agents
 from raylaunch.node.forkserver_client import WorkerGoneError
-from raylaunch.node.forkserver_supervisor import ForkserverSupervisor
+from raylaunch.node.forkserver_supervisor import start_forkservers
 from raylaunch.node.function_worker import FunctionFile, FunctionWorker
 from raylaunch.node.gpu_probe import DeviceProbes
 from raylaunch.node.hang_watch import HangWatch, Watched
@@ -56,7 +56,7 @@ from raylaunch.options import excluded_as
 from raylaunch.protocol import cuda_driver
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.control_page import control_page_path, write_notice
-from raylaunch.protocol.env import FAKE_GPUS, import_env
+from raylaunch.protocol.env import FAKE_GPUS
 from raylaunch.protocol.exit_record import REPLACED, token_of
 from raylaunch.protocol.gpu_masks import device_order, rocm_conflict
 from raylaunch.protocol.linux import start_time
@@ -90,16 +90,15 @@ class NodeAgent:
         with ThreadPoolExecutor(1) as executor:  # each start takes 0.1 s of CPU time, and ranks wait for the forkserver
             reaper = executor.submit(start_reaper, config, own)
             try:
-                self._forkserver = None if config.actors else _start_forkserver(config)
+                self._forkservers = start_forkservers(config, lambda: os._exit(1))  # the next agent reports the reason
                 self._requests = RankRequests(actor, config, self._emit, heartbeat=self._heartbeat)
                 reaper.result()
             finally:
                 if reaper.exception() is not None:
                     shutil.rmtree(self._directory, ignore_errors=True)  # nothing else would remove it
         self._sessions = RankSessions(timeouts.stop, config.slot_seconds)
-        self._deaths = Deaths(
-            config.token, self._directory, self._forkserver, self._sessions, self._lost, exiting=self._exiting
-        )
+        main = self._forkservers[0] if self._forkservers else None
+        self._deaths = Deaths(config.token, self._directory, main, self._sessions, self._lost, exiting=self._exiting)
         self._relay = HeartbeatRelay(actor, config.coordinator_node, timeouts.unreachable, self._deaths.end_all)
         self._devices = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))
         self._initial_env = _initial_env()
@@ -116,6 +115,7 @@ class NodeAgent:
         self._background = Background()
         self._handlers: dict[type[do.Command], Callable[[Any, CommandBatch], None]] = {
             do.StartWorker: self._start,
+            do.ImportEarly: self._import_early,
             do.PingWorkers: self._ping,
             do.Promote: self._promote,
             do.FindLatest: lambda command, _: self._background.start(self._find_latest(command)),
@@ -175,8 +175,7 @@ class NodeAgent:
         left = await self._deaths.end_workers(seconds)
         with contextlib.suppress(asyncio.TimeoutError):  # `end_others` kills them
             await asyncio.wait_for(self._sessions.end_older(), 0.0 if at_once else self._config.spec.timeouts.stop)
-        if self._forkserver is not None:
-            await loop.run_in_executor(None, self._forkserver.end, at_once)
+        await asyncio.gather(*(loop.run_in_executor(None, one.end, at_once) for one in self._forkservers))
         left += await self._deaths.end_others(seconds)
         shutil.rmtree(self._directory, ignore_errors=True)
         self._output.end()
@@ -198,14 +197,14 @@ class NodeAgent:
     def _start(self, command: do.StartWorker, batch: CommandBatch) -> None:
         worker: NodeWorker
         group = batch.groups[command.group]
-        if self._forkserver is None:
+        for forkserver in self._forkservers:
+            forkserver.needed.set()
+        if self._config.actors:
             worker = ActorWorker(command, group, self._config)
+        elif self._config.calls_function:
+            worker = FunctionWorker(command.worker, self._config, self._forkservers[0], self._function_file)
         else:
-            self._forkserver.needed.set()
-            if self._config.calls_function:
-                worker = FunctionWorker(command.worker, self._config, self._forkserver, self._function_file)
-            else:
-                worker = CommandWorker(command.worker, self._config, self._sessions, self._exiting)
+            worker = CommandWorker(command.worker, self._config, self._sessions, self._exiting)
         self._workers[command.worker] = worker
         self._background.start(self._prepare(command, worker, group))
 
@@ -223,8 +222,9 @@ class NodeAgent:
             if isinstance(process, Ending):
                 return self._lost(number, process)
             self._deaths.watch(number, process)
-            while self._forkserver is not None and self._forkserver.warnings:
-                self._emit(UserMessage(f"on {socket.gethostname()}: {self._forkserver.warnings.pop(0)}"))
+            for forkserver in self._forkservers:
+                while forkserver.warnings:
+                    self._emit(UserMessage(f"on {socket.gethostname()}: {forkserver.warnings.pop(0)}"))
             where = self._node, self._host, process.pid, process.started
             gpus = devices, worker.own_devices, device_order(self._initial_env) if devices else ()
             self._emit(e.WorkerStarted(0.0, number, *where, self._versions, *gpus))
@@ -235,7 +235,21 @@ class NodeAgent:
             return self._emit(e.WorkerFailed(0.0, number, 0, unhealthy))
         if isinstance(port, Ending):
             return self._emit(e.WorkerFailed(0.0, number, 0, port))
+        worker.port = port
         return self._emit(e.WorkerReady(0.0, number, port))
+
+    def _import_early(self, command: do.ImportEarly, _: CommandBatch) -> None:
+        if command.worker in self._workers:  # otherwise its exit has already been reported
+            self._background.start(self._import(command.worker, self._workers[command.worker], command.rank))
+
+    async def _import(self, number: int, worker: NodeWorker, rank: int) -> None:
+        try:
+            pinned = await worker.import_early(rank)
+        except Exception as error:
+            return self._call_failed(number, error)
+        if isinstance(pinned, Ending):
+            return self._emit(e.WorkerFailed(0.0, number, 0, pinned))
+        return self._emit(e.WorkerReady(0.0, number, worker.port, pinned))
 
     async def _why_unhealthy(
         self, command: do.StartWorker, process: do.Process, devices: tuple[str, ...]
@@ -478,19 +492,6 @@ def _initial_env() -> dict[str, str]:
         return dict(psutil.Process().environ())
     except psutil.AccessDenied:  # the process isn't dumpable, as when its Python has file capabilities
         return dict(os.environ)
-
-
-def _start_forkserver(config: WorkerConfig) -> ForkserverSupervisor:
-    environ = config.process_env()
-    environ.update(import_env(use_gpu=config.use_gpu))  # a fork can't use CUDA if this process has initialised it
-    preload: tuple[str, ...] = ()
-    if not (config.calls_function and config.command.fresh_interpreter):
-        # The stores need torch.distributed and idna, even if the commands don't. Each rank uses step_loop.
-        preload = tuple(
-            dict.fromkeys((*config.preload, "torch.distributed", "raylaunch.rank.step_loop", "encodings.idna"))
-        )
-    config = replace(config, preload=preload, code_path=config.code_path if config.calls_function else ())
-    return ForkserverSupervisor(config, environ, lambda: os._exit(1))  # the next agent reports the reason
 
 
 def _end_with(raylet: do.Process) -> None:

@@ -1,6 +1,7 @@
 """A worker whose rank runs a command: a script, a module or a program.
 
 It has two forks. The worker's own process holds the store (`rank/command_store.py`). The other fork becomes the rank.
+For a script it comes from a forkserver of its own, which has imported nothing that the script wouldn't (ADR 28).
 """
 
 from __future__ import annotations
@@ -21,14 +22,16 @@ from raylaunch.coordinator.events import Match
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.background import Background
 from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
-from raylaunch.node.forkserver_supervisor import ForkserverError, Imports
+from raylaunch.node.forkserver_supervisor import FOR_SCRIPTS, MAIN, ForkserverError, Imports
+from raylaunch.node.helper_process import printed
 from raylaunch.node.process_sessions import RankSession, RankSessions
 from raylaunch.node.processes import Watch, end_process, ending_from_status
 from raylaunch.node.worker import ForkWorker
 from raylaunch.protocol.config import RunConfig, WorkerConfig
+from raylaunch.protocol.exit_record import token_of
 from raylaunch.protocol.failure_report import explain_ending
 from raylaunch.protocol.latest import fill_in
-from raylaunch.protocol.worker_calls import ForkRequest
+from raylaunch.protocol.worker_calls import ForkRequest, ImportRequest
 
 
 class CommandWorker(ForkWorker):
@@ -43,7 +46,7 @@ class CommandWorker(ForkWorker):
         super().__init__(worker, config)
         self._sessions = sessions
         self._exiting = exiting
-        self._rank_client = ForkserverClient(config.directory)
+        self._rank_client = ForkserverClient(config.directory, FOR_SCRIPTS if config.forks_scripts else MAIN)
         self._rank_process = Process(0, 0)
         self._session: RankSession | None = None
         self._rank_request: ForkRequest
@@ -59,11 +62,20 @@ class CommandWorker(ForkWorker):
             await self._fork(Imports.PRELOAD)
             self._rank_process = await self._rank_client.fork(Imports.PRELOAD)
         except WorkerGoneError:
-            return self._died_at_start()
+            return self._died_at_start(self._rank_client.forkserver if self._process.pid else MAIN)
         except ForkserverError as error:
             return Ending(EndKind.CANNOT_WORK, message=str(error), fatal=True)
         self._rank_client.ended.add_done_callback(self._end_if_spare)
         return self._process
+
+    async def import_early(self, rank: int) -> tuple[str, ...] | Ending:
+        """See `NodeWorker`."""
+        if not self._config.forks_scripts:
+            return ()
+        env = {**self._config.worker_env(), "RAYLAUNCH_TOKEN": token_of(self._config.token, self._process)}
+        self._rank_client.send(ImportRequest(self._directory, rank, env))
+        pinned: tuple[str, ...] | Ending = await self._rank_client.next_answer()
+        return pinned
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """See `NodeWorker`. The rank joins the process group itself; here its files and port are checked."""
@@ -106,8 +118,11 @@ class CommandWorker(ForkWorker):
         self._rank_client.send(self.terminal.attach(self._rank_request))
         await self._keep_terminal_open()
         status = await self._rank_client.ended
-        if status is None:
+        if status is None and self._rank_client.closed:
             raise WorkerGoneError
+        if status is None:
+            output = printed(self._directory, self._rank_client.forkserver)
+            return Ending(EndKind.KILLED, message="its node's forkserver has ended", traceback=output)
         ending = await self._explain(status)
         self._reported = True
         return ending

@@ -1,4 +1,4 @@
-"""The forkserver: a plain process on each node that imports torch once and forks the node's workers.
+"""The forkserver: a plain process on each node that imports libraries once and forks the node's workers or ranks.
 
 It uses neither CUDA nor Python threads. The agent starts it (`forkserver_supervisor.py`), and opens one connection to
 its socket for each fork (`forkserver_client.py`). The first byte says what the fork needs (`Imports`). The fork takes
@@ -15,7 +15,6 @@ import atexit
 import contextlib
 import ctypes
 import faulthandler
-import importlib
 import json
 import os
 import selectors
@@ -25,21 +24,24 @@ import sys
 import threading
 import traceback
 import warnings
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from raylaunch.coordinator.commands import Process
-from raylaunch.node.forkserver_supervisor import SOCKET, UNFORKABLE_FILE, ExitStatus, ForkserverError, Imports
+from raylaunch.node.forkserver_supervisor import FOR_SCRIPTS, ExitStatus, ForkserverError, ForkserverSettings, Imports
 from raylaunch.node.helper_process import detach, report_started
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, register_process
 from raylaunch.protocol import cuda_driver
-from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.linux import is_own_user, start_time
 from raylaunch.protocol.worker_calls import frame
 from raylaunch.rank.fork import become
-from raylaunch.rank.preload import add_code_path, cannot_import, gc_paused, import_ddp_module
+from raylaunch.rank.imports.early import EarlyImports
+from raylaunch.rank.imports.effects import difference
+from raylaunch.rank.imports.head import Head
+from raylaunch.rank.preload import add_code_path, cannot_import, gc_paused, import_ddp_module, import_without_rank
 
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
@@ -57,45 +59,85 @@ class Fork:
 class Forkserver:
     """The event loop of the forkserver. It has one thread, which waits for readable file descriptors."""
 
-    def __init__(self, config: WorkerConfig, listener: socket.socket) -> None:
-        self._config = config
+    def __init__(self, settings: ForkserverSettings, listener: socket.socket) -> None:
+        self._settings = settings
+        self._config = config = settings.config
         self._pid = os.getpid()
         self._selector = selectors.DefaultSelector()
         self._forks: set[Fork] = set()
         self._raylet = Watch(config.raylet)
         self._listener = listener
         self._failed = ""
-        #: The environment variables that preloaded modules have set.
-        self.preloaded_env: dict[str, str] = {}
+        self.early = EarlyImports()
+        self.head = Head(config.command, config.command.cwd, self.early, use_gpu=config.use_gpu)
         for file in (0, listener, self._raylet):  # stdin ends with the agent
             self._selector.register(file, selectors.EVENT_READ)
 
     @gc_paused()
+    def run_head(self) -> None:
+        """Run the script's head. Exit if forks can't share an import: the next forkserver stops before it."""
+        for position, statement in zip(range(self._settings.head), self.head.statements(), strict=False):
+            self._settings.unforkable_file.write_text(json.dumps([position, ""]))  # in case it crashes or hangs
+            try:
+                with self._time_limit():
+                    self.head.run(statement)
+            except BaseException:  # the ranks will import it themselves, and show any error
+                self._give_way()
+            if _problem_in_forks():
+                self._give_way()
+            self._settings.unforkable_file.unlink()
+
+    @gc_paused()
     def preload(self) -> None:
-        """Import the modules that ranks need. A failed import is retried when a fork is requested.
+        """Import `preload`. A failed import is retried when a fork is requested.
 
         Exit if a module can't be used in forks: the next forkserver doesn't preload it.
         """
         add_code_path(self._config.code_path)
-        # If an import hangs, print where, and exit before the coordinator's timeout. The next forkserver retries.
-        faulthandler.dump_traceback_later(0.9 * self._config.spec.timeouts.start, exit=True)
         before = dict(os.environ)
         try:
-            for name in self._config.preload:
-                importlib.import_module(name)
-                if problem := _problem_in_forks():
-                    Path(self._config.directory, UNFORKABLE_FILE).write_text(json.dumps([name, problem]))
-                    os._exit(0)
-            if self._config.calls_function:
-                import_ddp_module()
+            with self._time_limit():
+                for name in self._config.preload:
+                    self._preload_module(name)
+                if self._config.calls_function:
+                    import_ddp_module()
             self._failed = ""
         except BaseException as error:  # a module may raise anything, also SystemExit
             traceback.print_exc()
             reason = cannot_import(self._config.preload, error)
             self._failed = self._failed or reason  # a second import may fail only because of the first
-        faulthandler.cancel_dump_traceback_later()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if a module ignores it, there are no exit statuses
-        self.preloaded_env.update(os.environ.items() - before.items())
+        if self._config.calls_function:
+            self.early.variables.update(difference(before, os.environ))
+
+    def _preload_module(self, name: str) -> None:
+        with self.head.importing() if self._settings.name == FOR_SCRIPTS else contextlib.nullcontext():
+            variable = import_without_rank(name)
+        if problem := f"reads {variable}" if variable else _problem_in_forks():
+            self._settings.unforkable_file.write_text(json.dumps([name, problem]))
+            self._give_way()
+
+    @contextlib.contextmanager
+    def _time_limit(self) -> Iterator[None]:
+        """If an import hangs, print where, and exit before the coordinator's timeout. Another forkserver follows."""
+        faulthandler.dump_traceback_later(0.9 * self._config.spec.timeouts.start, exit=True)
+        try:
+            yield
+        finally:
+            faulthandler.cancel_dump_traceback_later()
+
+    def _give_way(self) -> NoReturn:
+        """Exit, and have the waiting clients connect to the next forkserver."""
+        with contextlib.suppress(OSError):  # BlockingIOError: no client is left
+            Path(self._config.directory, f"{self._settings.name}.sock").unlink()
+            self._listener.setblocking(False)
+            while True:
+                connection, _ = self._listener.accept()
+                connection.settimeout(1.0)
+                with contextlib.suppress(OSError):
+                    connection.recv(1)  # unread data would reset the connection
+                _send(connection, None)
+        os._exit(0)
 
     def serve(self) -> socket.socket | None:
         """Serve until the agent or the raylet has ended, and return None. In a fork, return its connection.
@@ -217,13 +259,15 @@ def main() -> None:
     """Run the forkserver. In its forks, execute the agent's `ForkRequest`."""
     if sys.path and sys.path[0] == "":
         del sys.path[0]  # added by -c; a command adds its own entry
-    config: WorkerConfig = detach()
+    settings: ForkserverSettings = detach()
+    config = settings.config
     faulthandler.enable(all_threads=False)  # a preloaded module may crash
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray 2.60 blocks SIGINT in its workers
     register_process(config.directory)  # so that the reaper finds this process
-    listener = _listen(config.directory)
+    listener = _listen(config.directory, f"{settings.name}.sock")
     report_started()
-    forkserver = Forkserver(config, listener)
+    forkserver = Forkserver(settings, listener)
+    forkserver.run_head()
     forkserver.preload()
     connection = forkserver.serve()
     if connection is None:
@@ -231,14 +275,14 @@ def main() -> None:
             asyncio.run(forkserver.end_sessions())
         atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
         os._exit(0)  # Python would take up to a second to unload torch, and the run's end waits for this process
-    become(connection, forkserver.preloaded_env)
+    become(connection, forkserver.early, forkserver.head)
 
 
-def _listen(directory: str) -> socket.socket:
+def _listen(directory: str, name: str) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX)
     os.chdir(directory)  # a socket's path can have at most 107 bytes
-    Path(SOCKET).unlink(missing_ok=True)  # left by an earlier forkserver
-    listener.bind(SOCKET)
+    Path(name).unlink(missing_ok=True)  # left by an earlier forkserver
+    listener.bind(name)
     listener.listen(1024)
     os.chdir("/")
     return listener

@@ -12,7 +12,7 @@ from collections import deque
 from typing import Any
 
 from raylaunch.coordinator.commands import Process
-from raylaunch.node.forkserver_supervisor import SOCKET, ExitStatus, ForkserverError, Imports
+from raylaunch.node.forkserver_supervisor import MAIN, ExitStatus, ForkserverError, Imports
 from raylaunch.protocol.worker_calls import SIZE_BYTES, frame
 
 #: Timeout and poll interval for connecting to a forkserver that is restarting, in seconds.
@@ -27,8 +27,9 @@ class WorkerGoneError(Exception):
 class ForkserverClient:
     """One connection. Replies arrive in call order. Once it is closed, calls raise `WorkerGoneError`."""
 
-    def __init__(self, directory: str) -> None:
+    def __init__(self, directory: str, forkserver: str = MAIN) -> None:
         self._directory = directory
+        self.forkserver = forkserver
         self._writer: asyncio.StreamWriter | None = None
         self._replies: deque[asyncio.Future[Any]] = deque()
         #: Completes when the fork has ended, or with None when the connection has.
@@ -43,15 +44,17 @@ class ForkserverClient:
         until = time.monotonic() + CONNECT_SECONDS
         while not self.closed and time.monotonic() < until:
             try:
-                reader, self._writer = await _open(self._directory)
+                reader, self._writer = await _open(self._directory, self.forkserver)
             except (FileNotFoundError, ConnectionRefusedError):  # no forkserver listens yet
                 await asyncio.sleep(POLL_INTERVAL)
             else:
                 if not self.closed:
                     self._writer.write(imports.value)
                     self.ended = asyncio.get_running_loop().create_task(self._read_replies(reader, self._writer))
-                    process: Process = await self.next_answer()
-                    return process
+                    process: Process | None = await self.next_answer()
+                    if process is not None:
+                        return process
+                    until = time.monotonic() + CONNECT_SECONDS  # another forkserver follows, which imports less
                 self._writer.close()
         raise WorkerGoneError
 
@@ -123,9 +126,9 @@ class ForkserverClient:
             waiting.set_result(answer)
 
 
-async def _open(directory: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def _open(directory: str, forkserver: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     folder = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        return await asyncio.open_unix_connection(f"/proc/self/fd/{folder}/{SOCKET}")  # the limit is 107 bytes
+        return await asyncio.open_unix_connection(f"/proc/self/fd/{folder}/{forkserver}.sock")  # the limit is 107 bytes
     finally:
         os.close(folder)

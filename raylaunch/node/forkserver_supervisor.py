@@ -6,10 +6,12 @@ import enum
 import json
 import logging
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO
 
@@ -17,14 +19,15 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.errors import RaylaunchError
 from raylaunch.node.helper_process import HelperError, printed, start_helper
 from raylaunch.node.processes import Watch, end_process, wait_for_end
+from raylaunch.protocol.command import Entry
 from raylaunch.protocol.config import WorkerConfig
+from raylaunch.protocol.env import import_env
 
 logger = logging.getLogger("raylaunch")
 
-#: The name of the forkserver's socket in the run's folder.
-SOCKET = "forkserver.sock"
-#: The file in which a forkserver names a preloaded module that forks can't use, and why.
-UNFORKABLE_FILE = "unforkable-preload.json"
+#: The names of a node's forkservers, and of their files in the run's folder. The first forks workers. The second
+#: exists only if the ranks run a script, and forks those.
+MAIN, FOR_SCRIPTS = "forkserver", "script-forkserver"
 #: How long to wait before a dead forkserver is restarted, in seconds.
 RESTART_SECONDS = 0.5
 #: How long a forkserver may take to exit, in seconds.
@@ -46,12 +49,45 @@ class ExitStatus(int):
     """The forkserver's last message about a fork: its raw status, as from os.wait."""
 
 
-def start_forkserver(config: WorkerConfig, environ: Mapping[str, str]) -> tuple[Process, IO[bytes]]:
+@dataclass(frozen=True)
+class ForkserverSettings:
+    """What a forkserver imports: first at most `head` imports of the script's head, then `config.preload`."""
+
+    config: WorkerConfig
+    name: str = MAIN
+    head: int = 0
+
+    @property
+    def unforkable_file(self) -> Path:
+        """The file that names an import which forks can't use, and why: a module, or a position in the head."""
+        return Path(self.config.directory, f"{self.name}.unforkable")
+
+
+def start_forkserver(settings: ForkserverSettings, environ: Mapping[str, str]) -> tuple[Process, IO[bytes]]:
     """Start a forkserver. Returns its process and a pipe. Once that is closed, it ends its forks and exits.
 
     Raises `HelperError`, OSError.
     """
-    return start_helper("forkserver", config, config.directory, environ, "-u")
+    return start_helper(settings.name, "forkserver", settings, settings.config.directory, environ, "-u")
+
+
+def start_forkservers(config: WorkerConfig, give_up: Callable[[], None]) -> list[ForkserverSupervisor]:
+    """Start the forkservers that a node needs, `MAIN` first. Raises `HelperError`, OSError."""
+    if config.actors:
+        return []
+    environ = {**config.process_env(), **import_env(use_gpu=config.use_gpu)}
+    for_stores = ("torch.distributed", "raylaunch.rank.step_loop", "encodings.idna")
+    if config.calls_function:
+        preload = () if config.command.fresh_interpreter else tuple(dict.fromkeys((*config.preload, *for_stores)))
+        wanted = [ForkserverSettings(replace(config, preload=preload))]
+    else:
+        wanted = [ForkserverSettings(replace(config, preload=for_stores, code_path=()))]
+    if config.forks_scripts:
+        head = 0 if config.command.entry is Entry.MODULE else sys.maxsize
+        command = replace(config.command, cwd=config.cwd)  # the forkserver has another working directory
+        wanted.append(ForkserverSettings(replace(config, command=command, code_path=()), FOR_SCRIPTS, head))
+    with ThreadPoolExecutor() as executor:
+        return list(executor.map(lambda settings: ForkserverSupervisor(settings, environ, give_up), wanted))
 
 
 class ForkserverSupervisor:
@@ -60,9 +96,9 @@ class ForkserverSupervisor:
     A forkserver that dies is restarted once it is `needed`. `give_up` is called if that fails.
     """
 
-    def __init__(self, config: WorkerConfig, environ: Mapping[str, str], give_up: Callable[[], None]) -> None:
+    def __init__(self, settings: ForkserverSettings, environ: Mapping[str, str], give_up: Callable[[], None]) -> None:
         """Start the first forkserver. Raises `HelperError`, OSError."""
-        self._config = config
+        self._settings = settings
         self._environ = environ
         self._give_up = give_up
         self._ending = False
@@ -72,7 +108,7 @@ class ForkserverSupervisor:
         self.has_forked = False
         #: Messages for the user about modules that are not preloaded.
         self.warnings: list[str] = []
-        self._forkserver, self._pipe = start_forkserver(config, environ)
+        self._forkserver, self._pipe = start_forkserver(settings, environ)
         self._lock = threading.Lock()  # so that `end` and a restart can't overlap
         self._thread = threading.Thread(target=self._supervise, name="raylaunch-forkserver", daemon=True)
         self._thread.start()
@@ -84,14 +120,14 @@ class ForkserverSupervisor:
 
     def printed(self) -> str:
         """Return the end of the forkserver's output."""
-        return printed(self._config.directory, "forkserver")
+        return printed(self._settings.config.directory, self._settings.name)
 
     def stop_preloading(self) -> None:
         """Restart the forkserver without `preload`, unless it has died or a fork has already succeeded."""
         with self._lock:
-            if self._config.preload and not self.has_forked and self.lives():
+            if self._settings.config.preload and not self.has_forked and self.lives():
                 self.warnings.append("preload: forks with these modules die, so each rank imports them itself")
-                self._config = replace(self._config, preload=())
+                self._preload_only(())
                 end_process(self._forkserver, END_SECONDS)
 
     def end(self, at_once: bool) -> None:
@@ -110,30 +146,35 @@ class ForkserverSupervisor:
     def _supervise(self) -> None:
         while True:
             # This kills a forkserver that stays stopped, since it can't report the end of a rank.
-            wait_for_end(self._forkserver, self._config.spec.timeouts.lease)
+            wait_for_end(self._forkserver, self._settings.config.spec.timeouts.lease)
             self._pipe.close()
-            if not (self._ending or self._drop_unforkable_module()):
+            if not (self._ending or self._drop_unforkable()):
                 time.sleep(RESTART_SECONDS)
                 self.needed.wait()
             with self._lock:
                 if self._ending:
                     return
                 try:
-                    self._forkserver, self._pipe = start_forkserver(self._config, self._environ)
+                    self._forkserver, self._pipe = start_forkserver(self._settings, self._environ)
                 except (OSError, HelperError):
                     logger.exception("the node's forkserver can't be restarted")
                     self._give_up()
                     return
 
-    def _drop_unforkable_module(self) -> bool:
-        """Stop preloading the module that the last forkserver has reported. Returns whether there was one."""
+    def _drop_unforkable(self) -> bool:
+        """Leave out the import that the last forkserver has reported. Returns whether there was one."""
         try:
-            file = Path(self._config.directory, UNFORKABLE_FILE)
-            name, problem = json.loads(file.read_text())
+            file = self._settings.unforkable_file
+            which, problem = json.loads(file.read_text())
             file.unlink()
         except (OSError, ValueError):
             return False
-        preload = tuple(module for module in self._config.preload if module != name)
-        self._config = replace(self._config, preload=preload)
-        self.warnings.append(f"preload: {name} {problem}, so each rank imports it itself")
+        if isinstance(which, int):
+            self._settings = replace(self._settings, head=which)
+        else:
+            self._preload_only(tuple(module for module in self._settings.config.preload if module != which))
+            self.warnings.append(f"preload: {which} {problem}, so each rank imports it itself")
         return True
+
+    def _preload_only(self, modules: tuple[str, ...]) -> None:
+        self._settings = replace(self._settings, config=replace(self._settings.config, preload=modules))

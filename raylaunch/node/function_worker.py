@@ -72,6 +72,11 @@ class FunctionWorker(ForkWorker):
                 return self._process
         return self._died_at_start()
 
+    async def import_early(self, rank: int) -> tuple[str, ...] | Ending:
+        """See `NodeWorker`."""
+        pinned: tuple[str, ...] | Ending = await self._client.call("import_early", rank)
+        return pinned
+
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """See `NodeWorker`. Also calls `run`, so that train_fn starts right after joining."""
         try:

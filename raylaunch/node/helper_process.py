@@ -31,14 +31,14 @@ class HelperError(RaylaunchError):
 
 
 def start_helper(
-    name: str, settings: Any, directory: str, environ: Mapping[str, str], *options: str
+    name: str, module: str, settings: Any, directory: str, environ: Mapping[str, str], *options: str
 ) -> tuple[Process, IO[bytes]]:
-    """Start a helper process, with these options of Python. Returns the process and its stdin.
+    """Start a process that runs a module of this folder, with these options of Python. Returns it and its stdin.
 
     Raises `HelperError`, OSError.
     """
     os.makedirs(directory, mode=0o700, exist_ok=True)
-    bootstrap = _BOOTSTRAP.format(path=str(Path(__file__).parents[2]), name=name)
+    bootstrap = _BOOTSTRAP.format(path=str(Path(__file__).parents[2]), name=module)
     log_path(directory, name).unlink(missing_ok=True)  # an earlier helper may still write to it
     with log_path(directory, name).open("xb") as log:
         starter = subprocess.Popen(

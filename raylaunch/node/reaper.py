@@ -30,7 +30,7 @@ def start_reaper(config: WorkerConfig, agent: Process) -> None:
     settings = config.token, config.directory, config.raylet, agent, config.spec.timeouts.lease, config.actors
     # The run's variables would mark the reaper as a process of the run.
     environ = {name: value for name, value in os.environ.items() if not name.startswith("RAYLAUNCH_")}
-    _, stdin = start_helper("reaper", settings, config.directory, environ)
+    _, stdin = start_helper("reaper", "reaper", settings, config.directory, environ)
     stdin.close()
 
 

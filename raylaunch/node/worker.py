@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from raylaunch.coordinator.commands import Assignment, Process
 from raylaunch.errors import SIGTERM, Ending, EndKind
 from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
-from raylaunch.node.forkserver_supervisor import Imports
+from raylaunch.node.forkserver_supervisor import MAIN, Imports
 from raylaunch.node.helper_process import log_path, printed, worker_log
 from raylaunch.node.numa import binding
 from raylaunch.node.processes import Watch
@@ -41,6 +41,8 @@ class NodeWorker(abc.ABC):
         self._ended: asyncio.Future[tuple[Ending, bytes | None]] | None = None
         #: The rank's terminal. The agent sets it between `join` and `run`.
         self.terminal = RankTerminal()
+        #: The port of its store, once it is prepared.
+        self.port = 0
         self._closed = False
         self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
 
@@ -51,6 +53,10 @@ class NodeWorker(abc.ABC):
     @abc.abstractmethod
     async def prepare(self) -> int | Ending:
         """Prepare it as a spare: import what a rank needs, and open a store. Returns the store's port."""
+
+    @abc.abstractmethod
+    async def import_early(self, rank: int) -> tuple[str, ...] | Ending:
+        """Import the libraries that this rank of the node has recorded. Returns `WorkerReady.pinned`."""
 
     @abc.abstractmethod
     async def answer(self) -> None:
@@ -112,7 +118,7 @@ class ForkWorker(NodeWorker):
     async def prepare(self) -> int | Ending:
         """See `NodeWorker`."""
         self._client.send((self._worker, self._config))
-        port: int | Ending = await self._client.call("prepare", True)
+        port: int | Ending = await self._client.call("prepare")
         return port
 
     async def answer(self) -> None:
@@ -135,6 +141,6 @@ class ForkWorker(NodeWorker):
         config, log = self._config, str(log_path(self._directory, self._log))
         return ForkRequest(Entry.FUNCTION, "", (), config.cwd, config.worker_env(), log, log, fresh_interpreter)
 
-    def _died_at_start(self) -> Ending:
-        output = printed(self._directory, self._log) or printed(self._directory, "forkserver")
+    def _died_at_start(self, forkserver: str = MAIN) -> Ending:
+        output = printed(self._directory, self._log) or printed(self._directory, forkserver)
         return Ending(EndKind.KILLED, message="its process or its forkserver ended while it started", traceback=output)

@@ -63,6 +63,11 @@ class WorkerConfig:
         return self.command.entry is Entry.FUNCTION
 
     @property
+    def forks_scripts(self) -> bool:
+        """Whether the ranks are forks that run a script or a module, without starting a new interpreter."""
+        return self.command.entry not in (Entry.FUNCTION, Entry.PROGRAM) and not self.command.fresh_interpreter
+
+    @property
     def use_gpu(self) -> bool:
         """Whether the ranks have GPUs."""
         return bool(self.spec.gpus_per_worker)

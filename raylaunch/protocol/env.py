@@ -17,6 +17,24 @@ if TYPE_CHECKING:  # keeps `import raylaunch` fast
 
 #: Set on nodes with fake GPUs (`raylaunch.testing`): ranks there don't use CUDA.
 FAKE_GPUS = "RAYLAUNCH_FAKE_GPUS"
+#: The variables that a rank gets at its promotion, each with the fields of its `Assignment` that decide the value.
+RANK_VARIABLES = {
+    **dict.fromkeys(("RANK", "ROLE_RANK"), ("rank",)),
+    **dict.fromkeys(("WORLD_SIZE", "ROLE_WORLD_SIZE"), ("world_size",)),
+    **dict.fromkeys(("GROUP_RANK", "NODE_RANK"), ("node_rank",)),
+    **dict.fromkeys(("GROUP_WORLD_SIZE", "GLOO_SOCKET_IFNAME"), ("num_nodes",)),
+    **dict.fromkeys(("WANDB_RUN_ID", "WANDB_RUN_GROUP"), ("rank", "run")),
+    **dict.fromkeys(("TORCHELASTIC_RUN_ID", "TORCHELASTIC_MAX_RESTARTS"), ("run",)),
+    **dict.fromkeys(("ROLE_NAME", "TORCHELASTIC_USE_AGENT_STORE"), ()),
+    "LOCAL_RANK": ("local_rank",),
+    "LOCAL_WORLD_SIZE": ("local_world_size",),
+    "MASTER_ADDR": ("master_addr",),
+    "CUDA_VISIBLE_DEVICES": ("devices", "own_devices"),
+}
+#: Those that are new in each generation.
+GENERATION_VARIABLES = frozenset(
+    {"MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "RAYLAUNCH_GENERATION"}
+)
 #: Read before an actor's constructor runs: by the loader, libc, Python, Ray, and by numpy and pyarrow, which Ray 2.60
 #: imports. Only these go into a runtime_env, because `ps` and Ray's dashboard show that, and others may be secrets.
 _READ_AT_START = (

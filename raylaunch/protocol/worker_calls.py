@@ -35,9 +35,19 @@ class ForkRequest:
     exit_record: str = ""
     #: The CPUs to which the rank is bound. Empty: all.
     cpus: tuple[int, ...] = ()
-    #: What `ps` shows for the process. "": no change. A program or a fresh interpreter keeps its own command line.
+    #: What `ps` shows for the process. "": no change. A program keeps its own command line.
     title: str = ""
     stdin: str = os.devnull
+
+
+@dataclass(frozen=True)
+class ImportRequest:
+    """Asks a script's spare to import what `rank` has recorded in the agent's folder, before its `ForkRequest`."""
+
+    directory: str
+    rank: int
+    #: All environment variables, except those of a rank.
+    env: dict[str, str]
 
 
 @dataclass(frozen=True)

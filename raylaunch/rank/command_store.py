@@ -26,7 +26,7 @@ PORT_SECONDS = 3.0
 class CommandStore(WorkerProcess):
     """Its methods are called by `node/command_worker.py`."""
 
-    def prepare(self, _spare: bool) -> int | Ending:
+    def prepare(self) -> int | Ending:
         """Check that the command exists, and open a store. Returns its port."""
         command = self._config.command
         if missing := command.missing(command.cwd or os.getcwd(), os.environ):

@@ -2,6 +2,8 @@
 
 The forkserver calls `become` in the fork, at the bottom of the stack. So the interpreter itself handles the command's
 end, whether by an exception, sys.exit or its last line. That includes exit handlers, threads, flushes and exit code.
+
+If what was imported early no longer fits the program, or with `--no-preload`, the fork becomes a new interpreter first.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import importlib.machinery
 import io
 import itertools
 import os
+import pickle
 import random
 import runpy
 import signal
@@ -29,11 +32,15 @@ from typing import Any, NoReturn
 from raylaunch.protocol.command import Entry
 from raylaunch.protocol.exit_record import record_session
 from raylaunch.protocol.failure_report import record
-from raylaunch.protocol.linux import high_descriptor, set_title
-from raylaunch.protocol.worker_calls import ForkRequest, own_process
+from raylaunch.protocol.linux import high_descriptor, open_memory_file, set_title
+from raylaunch.protocol.worker_calls import ForkRequest, ImportRequest, own_process
 from raylaunch.rank.command_store import CommandStore
 from raylaunch.rank.function_rank import ForkedRank
-from raylaunch.rank.progress import publish_progress
+from raylaunch.rank.imports.early import EarlyImports
+from raylaunch.rank.imports.effects import apply
+from raylaunch.rank.imports.head import Head, script_folder, shadowed_modules
+from raylaunch.rank.imports.hooks import when_imported
+from raylaunch.rank.progress import after_each_step, publish_progress
 from raylaunch.rank.train_function import ending_before_call
 from raylaunch.rank.worker_process import receive, send
 
@@ -41,54 +48,75 @@ from raylaunch.rank.worker_process import receive, send
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 
 
-def become(connection: socket.socket, preloaded_env: dict[str, str]) -> None:
-    """Report this process to the agent, wait for a `ForkRequest`, and carry it out in a new session.
-
-    `preloaded_env`: the variables that preloaded modules have set. A command gets them from its store's process.
-    """
+def become(connection: socket.socket, early: EarlyImports, head: Head) -> None:
+    """Report this process to the agent, wait for a `ForkRequest`, and carry it out in a new session."""
     os.setsid()
     set_title("raylaunch spare")
     send(connection, own_process())
-    request: ForkRequest = receive(connection)
+    _reseed()
+    while isinstance(request := receive(connection), ImportRequest):
+        _set_environ(request.env)
+        apply(early.variables)
+        send(connection, () if head.is_outdated() else early.replay(request.directory, request.rank))
     serves = request.entry is Entry.FUNCTION
     if not serves:
         connection.close()
     if request.exit_record:
         record_session(request.exit_record, own_process())
     if request.cpus:
-        os.sched_setaffinity(0, request.cpus)  # before there are threads, which inherit it
+        _set_affinity(request.cpus)
     _redirect(request)
     _default_signals()
-    os.environ.clear()
-    os.environ.update(request.env)
+    _set_environ(request.env)
     os.chdir(request.cwd)
     if request.entry is Entry.PROGRAM:
         _execute([request.target, *request.args])
-    if request.fresh_interpreter and serves:
-        connection.set_inheritable(True)
-        _execute([sys.executable, "-u", "-c", _SERVE.format(str(Path(__file__).parents[2])), str(connection.fileno())])
-    if request.fresh_interpreter:
-        _execute([sys.executable, "-u", *_INTERPRETED[request.entry], request.target, *request.args])
-    if serves:
-        os.environ.update(preloaded_env)
-    if request.title:
-        set_title(request.title)
-    if request.exit_record:
-        _hold(request.exit_record)
-        publish_progress(Path(request.exit_record))
-    if os.environ.get("PYTHONFAULTHANDLER"):  # Python reads it only when it starts
-        faulthandler.enable()
-    _reseed()
+    if request.fresh_interpreter or head.is_outdated() or early.is_outdated():
+        _start_interpreter(request, connection if serves else None)
     _set_multiprocessing_dir(request.cwd)
     importlib.invalidate_caches()
-    main = sys.modules["__main__"] = types.ModuleType("__main__")
-    vars(main).update(__builtins__=sys.modules["builtins"], __annotations__={})
+    _run(request, early, connection if serves else None)
+
+
+def _start_interpreter(request: ForkRequest, connection: socket.socket | None) -> NoReturn:
+    """Replace this process by a new interpreter, which continues in `_resume`."""
+    descriptors = [open_memory_file("raylaunch-request"), *([connection.fileno()] if connection else [])]
+    os.pwrite(descriptors[0], pickle.dumps(request), 0)
+    for descriptor in descriptors:
+        os.set_inheritable(descriptor, True)
+    _execute([sys.executable, "-u", "-c", _RESUME.format(str(Path(__file__).parents[2])), *map(str, descriptors)])
+
+
+def _resume(descriptor: int, *connections: int) -> None:
+    set_title("raylaunch spare")
+    with open(descriptor, "rb") as file:
+        request = pickle.load(file)  # noqa: S301 - by this process
+    for connection in connections:
+        os.set_inheritable(connection, False)
+    _run(request, EarlyImports(), socket.socket(fileno=connections[0]) if connections else None)
+
+
+def _run(request: ForkRequest, early: EarlyImports, connection: socket.socket | None) -> None:
+    """Run the command, or serve the agent's calls on `connection`."""
+    if request.title:
+        set_title(request.title)
+    if os.environ.get("PYTHONFAULTHANDLER"):  # Python reads it only when it starts
+        faulthandler.enable()
+    # The same object: `multiprocessing` has it as `__mp_main__` too, for classes that spawned children return.
+    main = sys.modules["__main__"]
+    vars(main).clear()
+    vars(main).update(vars(types.ModuleType("__main__")), __builtins__=sys.modules["builtins"], __annotations__={})
     sys.argv = [request.target, *request.args]
     sys.orig_argv = [sys.executable, "-u", *(["-m"] if request.entry is Entry.MODULE else []), *sys.argv]
     try:
-        if serves:
+        if connection is not None:
+            apply(early.variables)
             sys.argv = [sys.executable]
             serve(connection)
+        _hold(request.exit_record)
+        publish_progress(Path(request.exit_record))  # first: it imports modules that the user's files could shadow
+        _set_import_path(request)
+        _record_imports(request, early)
         _RUN[request.entry](request.target, main)
     except SystemExit:
         raise
@@ -98,6 +126,41 @@ def become(connection: socket.socket, preloaded_env: dict[str, str]) -> None:
         # The interpreter prints the exception by the command's own hook, if it has set one, and without our frames.
         sys.excepthook = _without_our_frames(sys.excepthook)
         raise
+
+
+def _record_imports(request: ForkRequest, early: EarlyImports) -> None:
+    """Record the rank's imports until its first step."""
+    script = "" if request.entry is Entry.MODULE else os.path.abspath(request.target)
+    recorder = early.start_program(os.path.dirname(request.exit_record), script)
+    when_imported("torch", lambda: after_each_step(recorder.stop))
+
+
+def _set_import_path(request: ForkRequest) -> None:
+    """Put in front of `sys.path` what Python would. Its files override modules that raylaunch has imported."""
+    path = os.path.join(os.getcwd(), request.target)
+    if request.entry is Entry.MODULE:
+        folder = "" if getattr(sys.flags, "safe_path", False) else os.getcwd()
+    elif request.entry is Entry.SCRIPT:
+        folder = path if _is_archive(path) else script_folder(path)  # absolute, in case the command changes its folder
+    else:
+        folder = ""
+    if folder:
+        sys.path.insert(0, folder)
+        shadowed = shadowed_modules(folder)
+        for name in [name for name in sys.modules if name.partition(".")[0] in shadowed]:
+            del sys.modules[name]
+
+
+def _set_environ(env: dict[str, str]) -> None:
+    os.environ.clear()
+    os.environ.update(env)
+
+
+def _set_affinity(cpus: tuple[int, ...]) -> None:
+    """Bind all threads, also those that a spare's libraries have started."""
+    for thread in os.listdir("/proc/self/task"):
+        with contextlib.suppress(ProcessLookupError):
+            os.sched_setaffinity(int(thread), cpus)
 
 
 def serve(connection: socket.socket) -> NoReturn:
@@ -168,12 +231,9 @@ def _set_multiprocessing_dir(cwd: str) -> None:
 
 def _run_script(target: str, main: types.ModuleType) -> None:
     path = os.path.join(os.getcwd(), target)
-    if os.path.isdir(path) or zipfile.is_zipfile(path):
-        sys.path.insert(0, path)  # absolute since Python 3.9, in case the command changes its folder
+    if _is_archive(path):
         runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]  # noqa: SLF001 - python DIR
         return
-    if not _safe_path():
-        sys.path.insert(0, os.path.dirname(os.path.realpath(path)))
     main.__file__ = path
     main.__loader__ = importlib.machinery.SourceFileLoader("__main__", path)
     vars(main)["__cached__"] = None
@@ -183,8 +243,6 @@ def _run_script(target: str, main: types.ModuleType) -> None:
 
 
 def _run_module(target: str, _main: types.ModuleType) -> None:
-    if not _safe_path():
-        sys.path.insert(0, os.getcwd())
     sys.argv[0] = "-m"
     runpy._run_module_as_main(target)  # type: ignore[attr-defined]  # noqa: SLF001 - `python -m` calls it too
 
@@ -193,25 +251,18 @@ def _run_path(target: str, _main: types.ModuleType) -> None:
     runpy.run_path(target, run_name="__main__")
 
 
-def _safe_path() -> bool:
-    return bool(getattr(sys.flags, "safe_path", False))  # Python 3.11
+def _is_archive(path: str) -> bool:
+    return os.path.isdir(path) or zipfile.is_zipfile(path)
 
 
-#: The code of a new interpreter that runs a function. The package may not be installed. The argument is the connection.
-_SERVE = """
-import socket, sys
-sys.path.append({!r})
-from raylaunch.rank.fork import serve
-connection = socket.socket(fileno=int(sys.argv.pop()))
-connection.set_inheritable(False)
-serve(connection)
+#: The code of a new interpreter. The package may not be installed. The arguments are file descriptors.
+_RESUME = """
+import sys
+sys.path[:] = [*filter(None, sys.path), {!r}]
+from raylaunch.rank.fork import _resume
+del sys.path[-1]
+_resume(*map(int, sys.argv[1:]))
 """
-#: The arguments of `python` before the target.
-_INTERPRETED = {
-    Entry.SCRIPT: [],
-    Entry.MODULE: ["-m"],
-    Entry.RUN_PATH: ["-c", "import runpy, sys; del sys.argv[0]; runpy.run_path(sys.argv[0], run_name='__main__')"],
-}
 _RUN: dict[Entry, Callable[[str, types.ModuleType], None]] = {
     Entry.SCRIPT: _run_script,
     Entry.MODULE: _run_module,

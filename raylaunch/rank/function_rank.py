@@ -2,7 +2,7 @@
 
 The node's agent calls the methods of `FunctionRank` one after the other:
 
-    prepare -> (answer) -> join -> run -> collect -> finish
+    prepare -> (import_early, answer) -> join -> run -> collect -> finish
 
 They run on the main thread, so signal handlers and asyncio.run work in train_fn. The process is a Ray actor
 (`worker_actor.py`) or, with `isolation="process"`, a fork that gets the calls over a socket (`ForkedRank`).
@@ -13,7 +13,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
-import importlib
 import json
 import os
 import socket
@@ -21,6 +20,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from types import ModuleType
 from typing import IO, Any
 
@@ -37,7 +37,8 @@ from raylaunch.protocol.paths import no_logs
 from raylaunch.protocol.pickled_call import NoRetry, function_name, load
 from raylaunch.protocol.worker_calls import RankSettings, cannot_send, unhealthy
 from raylaunch.rank import cpu_pickler, process_group
-from raylaunch.rank.preload import add_code_path, cannot_import, gc_paused, import_ddp_module
+from raylaunch.rank.imports.early import EarlyImports
+from raylaunch.rank.preload import add_code_path, cannot_import, gc_paused, import_without_rank
 from raylaunch.rank.progress import after_each_step, publish_progress
 from raylaunch.rank.train_function import ending_before_call, run_function
 from raylaunch.rank.worker_process import WorkerProcess
@@ -60,28 +61,37 @@ class FunctionRank(WorkerProcess):
         self._call: Callable[[], Any] | None = None
         self._no_retry: NoRetry = ()
         self._value: Any = None
+        self._early = EarlyImports()
         self._training = False
         #: The default process group, if train_fn has made a step.
         self._group: Any = None
 
-    def prepare(self, spare: bool) -> int | Ending:
-        """Import what train_fn needs, and open a store for the group. Returns its port. Does not use a GPU.
-
-        A `spare` isn't on the critical path, so it also imports what the first optimizer or DDP model would.
-        """
+    def prepare(self) -> int | Ending:
+        """Import `preload`, and open a store for the group. Returns its port. Does not use a GPU."""
         try:
             with gc_paused():
-                for name in self._config.preload:
-                    importlib.import_module(name)
-                if spare:
-                    import_ddp_module()
+                spoilt = [problem for name in self._config.preload if (problem := self._preload(name))]
         except BaseException as error:  # a module may raise anything, also SystemExit
             text, trace = cannot_import(self._config.preload, error), traceback.format_exc()
             return Ending(EndKind.CANNOT_WORK, message=text, traceback=trace, fatal=True)
+        if spoilt:
+            return Ending(EndKind.CANNOT_WORK, message=f"preload: {', '.join(spoilt)}, so each rank imports it itself")
         port = self._open_store()  # imports torch, if `preload` doesn't
         publish_progress(self._exit_record.path)
         after_each_step(self._keep_group)
         return port
+
+    def _preload(self, name: str) -> str:
+        """Import a module, unless it needs a rank. Returns why this process is spoilt, or ""."""
+        needs_rank = Path(self._config.directory, f"needs-rank-{name}")  # for the node's later workers
+        if needs_rank.exists() or not (variable := import_without_rank(name)):
+            return ""
+        needs_rank.touch()
+        return f"{name} reads {variable}"
+
+    def import_early(self, rank: int) -> tuple[str, ...] | Ending:
+        """See `EarlyImports.replay`."""
+        return self._early.replay(self._config.directory, rank)
 
     def _join(self, rank: RankSettings, pickled: IO[bytes], references: Sequence[Any] = ()) -> Ending | None:
         """Set environment, device and function, and join the process group. Returns why that failed, or None."""
@@ -95,6 +105,7 @@ class FunctionRank(WorkerProcess):
         if rank.cpus:
             os.sched_setaffinity(0, rank.cpus)
         enter_context(context_in(os.environ))
+        after_each_step(self._early.start_program(config.directory).stop)
         try:
             call, self._no_retry = load(pickled, references)
             process_group.join(

@@ -9,6 +9,9 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 
+from raylaunch.protocol.env import GENERATION_VARIABLES, RANK_VARIABLES
+from raylaunch.rank.imports.effects import watch_environ
+
 #: The module that the first DDP model or optimizer of a process imports (torch 2.15).
 DDP_MODULE = "torch._dynamo"
 
@@ -39,3 +42,16 @@ def import_ddp_module() -> None:
 def cannot_import(preload: Sequence[str], error: BaseException) -> str:
     """Return the message for a failed import."""
     return f"preload={list(preload)!r} can't be imported there: {type(error).__name__}: {error}"
+
+
+def import_without_rank(name: str) -> str:
+    """Import a module in a process that has no rank yet. Returns a rank's variable that it has read, or "".
+
+    CUDA_VISIBLE_DEVICES doesn't count: torch reads it whenever a module asks whether there are GPUs.
+    """
+    watch_environ(True)
+    try:
+        importlib.import_module(name)
+    finally:
+        read = watch_environ(False)
+    return min(read & GENERATION_VARIABLES.union(RANK_VARIABLES) - {"CUDA_VISIBLE_DEVICES"}, default="")

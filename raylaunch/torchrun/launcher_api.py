@@ -62,7 +62,7 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
         topology_label: a Ray label; nodes with the same value get neighbouring ranks.
         runtime_env: Ray's runtime environment, for the workers' code and packages.
         spares: warm processes in reserve on each node. "auto": one for each worker.
-        preload: modules that each node imports in advance.
+        preload: modules that each node imports in advance. None: torch for a function, and nothing for a script.
     """
 
     signals_to_handle: str = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
@@ -77,7 +77,7 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
     label_selector: Mapping[str, str] | None = None
     runtime_env: Mapping[str, Any] | None = None
     spares: int | str = "auto"
-    preload: Sequence[str] = ("torch",)
+    preload: Sequence[str] | None = None
     topology_label: str | None = None
 
 
@@ -179,6 +179,8 @@ def plan_of(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
     )
     rendezvous = {name: value for name, value in config.rdzv_configs.items() if (name, value) != _DEFAULT_RDZV_TIMEOUT}
     mode = "" if config.numa_options is None else config.numa_options.affinity_mode.value
+    if (preload := option("preload")) is None:
+        preload = ("torch",) if callable(entrypoint) else ()
     plan = Plan(
         bounds=(low, high),
         size_request=SizeRequest(per_node, use_gpu, resources, low),
@@ -193,7 +195,7 @@ def plan_of(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
         label_selector=option("label_selector"),
         topology_label=option("topology_label"),
         spares=option("spares"),
-        preload=tuple(option("preload")),
+        preload=tuple(preload),
         runtime_env=option("runtime_env"),
         log_dir=log_dir_of(config.logs_specs),
         signals=signals_for(option("signals_to_handle")),

@@ -291,8 +291,8 @@ RAY = (
         "auto",
         metavar="N|auto",
     ),
-    Option(("--preload",), "modules that each node imports once, before workers are forked", "torch", metavar="A,B"),
-    Option(("--no-preload",), "start a new Python interpreter for each worker", False, None),
+    Option(("--preload",), "modules to import once per node, after the script's leading imports", "", metavar="A,B"),
+    Option(("--no-preload",), "start a new interpreter for each worker, and import nothing early", False, None),
 )
 
 #: An option that only torch.distributed.launch has.

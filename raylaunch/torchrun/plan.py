@@ -46,7 +46,7 @@ class Plan:
     no_progress: int | None = 5
     health_check: tuple[str, ...] | None = None
     spares: int | str = "auto"
-    preload: tuple[str, ...] = ("torch",)
+    preload: tuple[str, ...] = ()
     runtime_env: Mapping[str, Any] | None = None
     #: Machine-specific environment variables that are nevertheless copied to all nodes.
     env: tuple[str, ...] = ()

@@ -11,6 +11,12 @@ from raylaunch.coordinator.cluster_state import ClusterState
 from raylaunch.coordinator.ranks import RankOrder
 
 
+def assign(order, bundles, nodes):
+    assigned = order.order(bundles, nodes)
+    order.commit()
+    return assigned
+
+
 @pytest.mark.parametrize(
     "generations",
     [
@@ -33,7 +39,7 @@ def test_nodes_keep_their_ranks(generations: str):
         group = cluster.add_group(len(expected), minimum=True)
         for bundle, node in zip(group.bundles, sorted(expected), strict=True):
             cluster.place(bundle, node)
-        assigned = order.assign(group.bundles, cluster.nodes)
+        assigned = assign(order, group.bundles, cluster.nodes)
         assert "".join(bundle.node for bundles in assigned for bundle in bundles) == expected
 
 
@@ -60,7 +66,7 @@ def test_the_nodes_of_a_rack_have_neighbouring_ranks(generations: str):
         group = cluster.add_group(len(expected), minimum=True)
         for bundle, node in zip(group.bundles, sorted(expected, key=lambda node: node[-1]), strict=True):
             cluster.place(bundle, node)
-        assert [bundle.node for (bundle,) in order.assign(group.bundles, cluster.nodes)] == expected
+        assert [bundle.node for (bundle,) in assign(order, group.bundles, cluster.nodes)] == expected
 
 
 def test_a_new_bundle_takes_the_rank_of_a_released_one_on_its_node():
@@ -68,8 +74,8 @@ def test_a_new_bundle_takes_the_rank_of_a_released_one_on_its_node():
     first, released, last, new = bundles = cluster.add_group(4, minimum=True).bundles
     for bundle in bundles:
         cluster.place(bundle, "a")
-    order.assign([first, released, last], cluster.nodes)
-    assert order.assign([first, last, new], cluster.nodes) == [[first, new, last]]
+    assign(order, [first, released, last], cluster.nodes)
+    assert assign(order, [first, last, new], cluster.nodes) == [[first, new, last]]
 
 
 def labels(story: Story) -> list[tuple[bool, int | None, int]]:

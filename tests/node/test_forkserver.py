@@ -25,6 +25,7 @@ from raylaunch.errors import Ending, EndKind
 from raylaunch.node.command_worker import CommandWorker
 from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.node.forkserver_supervisor import (
+    ForkserverSettings,
     ForkserverSupervisor,
     Imports,
     start_forkserver,
@@ -99,7 +100,9 @@ class Node:
         self.python = python
         self.raylet = python("input()")
         self.settings = config_for(self.directory, self.raylet.pid, **settings)
-        self.forkserver, self.agent = start_forkserver(self.settings, {**os.environ, "RAYLAUNCH_RUN_ID": "test"})
+        self.forkserver, self.agent = start_forkserver(
+            ForkserverSettings(self.settings), {**os.environ, "RAYLAUNCH_RUN_ID": "test"}
+        )
         worker = Process(os.getpid(), start_time(os.getpid()))
         self.exit_record = exit_record_path(str(self.directory), worker)
         self.exit_record.touch()
@@ -531,7 +534,7 @@ def test_a_process_that_left_the_session_is_found(node, python):
 
 def test_a_supervisor_restarts_a_dead_forkserver(node):
     end_process(node.forkserver, SECONDS)
-    supervisor = ForkserverSupervisor(node.settings, os.environ, pytest.fail)
+    supervisor = ForkserverSupervisor(ForkserverSettings(node.settings), os.environ, pytest.fail)
     supervisor.needed.set()
     eventually(supervisor.lives, "there is a forkserver", SECONDS)
     first = node.client()
@@ -567,14 +570,14 @@ def test_a_failed_helper_start_gives_its_reason(tmp_path, monkeypatch, python, t
     monkeypatch.setattr(sys, "executable", str(path))
     directory = tmp_path / "directory" if python else path / "directory"
     with pytest.raises((HelperError, OSError), match=told):
-        start_forkserver(config_for(directory, os.getpid()), os.environ)
+        start_forkserver(ForkserverSettings(config_for(directory, os.getpid())), os.environ)
 
 
 def test_a_supervisor_gives_up_when_no_forkserver_starts(tmp_path, python, monkeypatch):
     node = Node(tmp_path, python)
     node.close()
     given_up = threading.Event()
-    supervisor = ForkserverSupervisor(node.settings, os.environ, given_up.set)
+    supervisor = ForkserverSupervisor(ForkserverSettings(node.settings), os.environ, given_up.set)
     supervisor.needed.set()
     monkeypatch.setattr(sys, "executable", "/no/such/python")
     os.kill(supervisor._forkserver.pid, signal.SIGKILL)
@@ -585,7 +588,7 @@ def test_a_supervisor_gives_up_when_no_forkserver_starts(tmp_path, python, monke
 def test_a_supervisor_ends_a_stopped_forkserver(tmp_path, python):
     node = Node(tmp_path, python, lease=1.0)
     node.close()
-    supervisor = ForkserverSupervisor(node.settings, os.environ, pytest.fail)
+    supervisor = ForkserverSupervisor(ForkserverSettings(node.settings), os.environ, pytest.fail)
     supervisor.needed.set()
     eventually(supervisor.lives, "there is one", SECONDS)
     first = supervisor._forkserver
@@ -635,7 +638,7 @@ def test_an_unforkable_module_is_left_out(node, tmp_path, text):
     settings = replace(
         node.settings, directory=str(tmp_path / "other"), preload=("unhealthy", "json"), code_path=[str(tmp_path)]
     )
-    supervisor = ForkserverSupervisor(settings, os.environ, lambda: None)
+    supervisor = ForkserverSupervisor(ForkserverSettings(settings), os.environ, lambda: None)
     try:
         (warning,) = eventually(lambda: supervisor.warnings, "the module is named", SECONDS)
         assert "unhealthy" in warning
@@ -751,7 +754,7 @@ def test_an_unreadable_answer_ends_the_worker(node, monkeypatch):
 
 def test_a_stopped_forkserver_ends_without_delay(node, tmp_path):
     settings = config_for(tmp_path / "other", node.raylet.pid, stop=SECONDS)
-    supervisor = ForkserverSupervisor(settings, os.environ, pytest.fail)
+    supervisor = ForkserverSupervisor(ForkserverSettings(settings), os.environ, pytest.fail)
     os.kill(supervisor._forkserver.pid, signal.SIGSTOP)
     eventually(lambda: psutil.Process(supervisor._forkserver.pid).status() == "stopped", "it is stopped")
     began = time.monotonic()
@@ -761,7 +764,7 @@ def test_a_stopped_forkserver_ends_without_delay(node, tmp_path):
 
 def test_only_a_needed_forkserver_is_restarted(node, tmp_path):
     settings = replace(node.settings, directory=str(tmp_path / "other"))
-    supervisor = ForkserverSupervisor(settings, os.environ, pytest.fail)
+    supervisor = ForkserverSupervisor(ForkserverSettings(settings), os.environ, pytest.fail)
     assert end_process(supervisor._forkserver, SECONDS)
     eventually(lambda: supervisor.needed._cond._waiters, "the supervisor waits", SECONDS)
     assert not supervisor.lives()

@@ -55,6 +55,7 @@ class FakeCluster:
             c.RequestBundles: self._request,
             c.ReleaseBundles: self._release,
             c.StartWorker: self._start,
+            c.ImportEarly: self._import_early,
             c.PingWorkers: self._ping,
             c.Promote: self._promote,
             c.CollectResult: self._collect,
@@ -172,6 +173,13 @@ class FakeCluster:
             worker.state = "spare"
             self.clock.rng.choice("123")  # unused, but without it all recorded schedules would change
             self.say(worker, e.WorkerReady, worker.id, 20_000 + worker.id)
+
+    def _import_early(self, command: c.ImportEarly) -> None:
+        self.act(self.workers[command.worker], self.clock.any(0.0, 2.5), self._imported)
+
+    def _imported(self, worker: FakeWorker) -> None:
+        pinned = self.clock.rng.choice([(), ("rank",), ("run", "world_size")])
+        self.say(worker, e.WorkerReady, worker.id, 20_000 + worker.id, pinned)
 
     def _ping(self, command: c.PingWorkers) -> None:
         for number in command.workers:

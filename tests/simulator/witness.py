@@ -270,6 +270,11 @@ class Witness:
         here = sum((w.group, w.bundle) == place and not (w.killed or w.lost) for w in self.workers.values())
         assert here <= 2 * self.spec.bounds.unit, f"{here} workers in bundle {place} of {self.spec.bounds.unit} slots"
 
+    def _see_ImportEarly(self, command: c.ImportEarly, _: e.Event) -> None:
+        self._assert_spare(command.worker)
+        assert self._place(command.worker) == self._place(self.members[command.rank]), f"{command}: of another bundle"
+        self.workers[command.worker].port = 0  # it must not be promoted before it is ready again
+
     def _see_PingWorkers(self, command: c.PingWorkers, _: e.Event) -> None:
         assert command.workers, "a ping without workers"
         for worker in command.workers:

@@ -38,7 +38,7 @@ def test_the_defaults_are_torchruns():
     assert asked.max_restarts == 0
     assert asked.timeouts.stop == 30
     assert asked.run_id is None
-    assert asked.preload == ("torch",)
+    assert asked.preload == ()
     assert asked.notes == ()
 
 

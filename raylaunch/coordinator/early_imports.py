@@ -1,0 +1,71 @@
+"""Decides when spares import the libraries of the program, and whether they can be promoted afterwards (ADR 28).
+
+After a generation's first step, each spare repeats the imports of the rank in its slot, with that rank's variables. If
+a library has read one of them, the spare is pinned to its value. Usually the slot keeps its rank. If not, the spare is
+replaced before the generation forms.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raylaunch.coordinator.cluster_state import Worker, WorkerState
+from raylaunch.coordinator.commands import Assignment, ImportEarly, Level, Promote
+from raylaunch.coordinator.phase import Phase
+from raylaunch.coordinator.state import State
+from raylaunch.errors import Ending, EndKind
+
+
+def begin(state: State, spares: Iterable[Worker | None]) -> None:
+    """Have those of these spares import that are ready and haven't done so, if the ranks have made a step."""
+    generation = state.generation
+    if generation.first_step_at is None or state.phase not in (Phase.FORMING, Phase.RUNNING) or generation.leaving:
+        return
+    for spare in spares:
+        if spare is None or spare.state is not WorkerState.READY or spare.imported_as is not None:
+            continue
+        slot = spare.slot
+        if slot.member is None or slot.import_failed_in == generation.number:
+            continue
+        assert slot.member.promotion is not None and slot.member.local_rank is not None, "it is a rank"  # noqa: PT018
+        spare.imported_as = slot.member.promotion.assignment(slot.member.local_rank)
+        state.cluster.set_state(spare, WorkerState.WARMING)
+        state.cluster.set_due(slot, state.now + state.spec.timeouts.start)
+        state.output.add(ImportEarly(spare.id, spare.imported_as.rank))
+
+
+def spare_failed(state: State, spare: Worker, ending: Ending) -> None:
+    """If a spare has failed while it imported, its successor in this generation doesn't try again."""
+    if spare.imported_as is None or spare.state is not WorkerState.WARMING or ending.kind is EndKind.NODE_LOST:
+        return
+    spare.slot.import_failed_in = spare.imported_as.generation
+    if state.generation.first_warning("early imports"):
+        state.log(
+            f"the spare for rank {spare.imported_as.rank} could not import the program's libraries in advance:"
+            f" {ending.describe()}. Training continues, but the next recovery will take longer",
+            Level.WARNING,
+        )
+
+
+def replace_mismatched(state: State, promotions: Iterable[Promote]) -> bool:
+    """Replace the spares that are pinned to other values than these. Returns whether there were any."""
+    mismatched = [
+        spare
+        for command in promotions
+        for local_rank, spare in enumerate(map(state.cluster.workers.__getitem__, command.workers))
+        if spare.pinned and not _matches(state, spare, command.assignment(local_rank))
+    ]
+    state.kill(mismatched)
+    for spare in mismatched:
+        state.start_worker(spare.slot)
+    if mismatched:
+        state.output.explain(f"replacing {len(mismatched)} spares that have imported for another rank or run")
+    return bool(mismatched)
+
+
+def _matches(state: State, spare: Worker, assignment: Assignment) -> bool:
+    before = spare.imported_as
+    assert before is not None, "only its imports pin a spare"
+    if "run" in spare.pinned and before.generation < state.run.first_generation:
+        return False
+    return all(getattr(before, name) == getattr(assignment, name) for name in spare.pinned if name != "run")

@@ -1,0 +1,99 @@
+"""What an import depends on, and what it changes in its process."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import pickle
+import random
+import signal
+import sys
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+#: Changes of environment variables. None: the variable is removed.
+Changes = dict[str, str | None]
+
+#: No library asks for this variable, which every worker has. So each read of it is a copy of the whole environment.
+_CANARY = "RAYLAUNCH_RUN_ID"
+
+
+class _WatchedEnviron(type(os.environ)):  # type: ignore[misc]
+    """The class of `os.environ` while its reads are counted (ADR 22). `get`, `in` and `os.getenv` also end here."""
+
+    reads: Counter[str]
+
+    def __getitem__(self, name: str) -> str:
+        self.reads[name] += 1
+        value: str = super().__getitem__(name)
+        return value
+
+
+def watch_environ(watch: bool) -> set[str]:
+    """Start or stop counting the reads of `os.environ`. Returns the variables that were read since the last call.
+
+    A copy of the whole environment is no read of a variable: `datasets` 4 makes one, and doesn't use the rank.
+    """
+    reads, vars(os.environ)["reads"] = vars(os.environ).get("reads", Counter()), Counter()
+    os.environ.__class__ = _WatchedEnviron if watch else _WatchedEnviron.__base__
+    counts = [(name, count) for name, count in list(reads.items()) if isinstance(name, str)]
+    return {name for name, count in counts if count > reads[_CANARY] or os.fsencode(name) not in os.environb}
+
+
+def environ() -> dict[str, str]:
+    """Return a copy of `os.environ`. That isn't counted as a read."""
+    return {os.fsdecode(name): os.fsdecode(value) for name, value in os.environb.copy().items()}
+
+
+def native_variables() -> dict[str, str]:
+    """Return the variables that only libc has with this value, because `os.putenv` or C code has set them."""
+    entries, found = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.pythonapi, "environ"), {}
+    for entry in iter(iter(entries).__next__, None) if entries else ():
+        name, _, value = entry.partition(b"=")
+        if os.environb.get(name) != value:
+            found[os.fsdecode(name)] = os.fsdecode(value)
+    return found
+
+
+def difference(before: Mapping[str, str], after: Mapping[str, str]) -> Changes:
+    """Return the changes that turn one environment into another."""
+    return {name: after.get(name) for name in before.keys() | after.keys() if before.get(name) != after.get(name)}
+
+
+def apply(changes: Mapping[str, str | None], to: Any = os.environ) -> None:
+    """Change the variables of an environment."""
+    for name, value in changes.items():
+        if value is None:
+            to.pop(name, None)
+        else:
+            to[name] = value
+
+
+def process_state() -> dict[str, Any]:
+    """Return what an early import must leave alone, because the program would see the change too soon, or not at all.
+
+    Each key describes an import that changes the value.
+    """
+    state: dict[str, Any] = {
+        "uses Python's random generator": random.getstate(),
+        "sets a signal handler": [signal.getsignal(number) for number in range(1, signal.SIGRTMIN)],
+        "changes the working directory": os.getcwd(),
+        "initialises CUDA": False,
+    }
+    # A module that is still being imported may lack these names.
+    with contextlib.suppress(KeyError, AttributeError):
+        generator = sys.modules["numpy.random"].get_state(legacy=False)
+        state["uses numpy's random generator"] = pickle.dumps(generator)
+    with contextlib.suppress(KeyError, AttributeError):
+        torch = sys.modules["torch"]
+        state["initialises CUDA"] = torch.cuda.is_initialized()
+        state["uses torch's random generator"] = torch.get_rng_state().tolist()
+    return state
+
+
+def change_since(before: Mapping[str, Any]) -> str:
+    """Return the key of a value of `process_state` that has changed, or ""."""
+    now = process_state()
+    return next((what for what, value in before.items() if now.get(what) != value), "")

@@ -1,0 +1,164 @@
+"""Runs the head of a script in a forkserver, so that its forks share the imports.
+
+The head is the leading statements that import Python's modules or installed libraries, or assign literals to
+`os.environ`. Each rank later runs the whole script, the head too, and finds these modules in `sys.modules`.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import importlib.util
+import os
+import sys
+import warnings
+from collections.abc import Iterator
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+
+from raylaunch.protocol.command import Entry, RankCommand
+from raylaunch.protocol.env import GENERATION_VARIABLES, RANK_VARIABLES
+from raylaunch.rank.imports.early import EarlyImports
+from raylaunch.rank.imports.effects import Changes, change_since, process_state, watch_environ
+from raylaunch.rank.imports.hooks import Observer, Owner, load_within, owner_of
+
+_IMPORTS = (ast.Import, ast.ImportFrom)
+
+
+class UnshareableError(BaseException):
+    """Forks can't share what a statement has begun to import. Not an `Exception`, which libraries may catch."""
+
+
+class Head:
+    """The head of a command's script. `cwd`: the ranks' working directory."""
+
+    def __init__(self, command: RankCommand, cwd: str, early: EarlyImports, *, use_gpu: bool) -> None:
+        self._path = os.path.join(cwd, command.target)
+        self._folder = script_folder(self._path) if command.entry is Entry.SCRIPT else ""
+        self._cwd, self._argv = cwd, [command.target, *command.args]
+        self._early, self._use_gpu = early, use_gpu
+        self._done: list[str] = []
+
+    def statements(self) -> Iterator[ast.stmt]:
+        """Yield the statements that `run` is to import with. Each must have been run before the next is requested."""
+        if shadowed_modules(self._folder):
+            return
+        for statement in _parse(self._path):
+            if isinstance(statement, _IMPORTS):
+                if not self._imports_only_libraries(statement):
+                    return
+                yield statement
+            elif (assigned := self._assignments(statement)) is not None:
+                self._early.constants.update(assigned)
+            else:
+                return
+            self._done.append(ast.dump(statement))
+
+    def run(self, statement: ast.stmt) -> None:
+        """Run an import statement. Raises `UnshareableError`, or whatever the import raises."""
+        code = compile(ast.Module([statement], []), self._path, "exec", dont_inherit=True)
+        state, before = process_state(), dict(self._early.variables)
+        with self.importing(), contextlib.closing(Observer(self._check)), _watching_environ():
+            exec(code, {"__name__": "__main__", "__file__": self._path})  # noqa: S102 - an import statement
+            self._check(None)
+        overwritten = self._early.constants.keys() & dict(self._early.variables.items() - before.items())
+        if problem := change_since(state) or (f"changes {min(overwritten)}" if overwritten else ""):
+            raise UnshareableError(problem)
+
+    def is_outdated(self) -> bool:
+        """Return whether the script no longer begins with the statements that have been run."""
+        return bool(self._done) and list(map(ast.dump, _parse(self._path)[: len(self._done)])) != self._done
+
+    def _check(self, spec: ModuleSpec | None) -> None:
+        """Give up as early as possible: the time for the rest of the import would be wasted."""
+        unknown = watch_environ(True) & GENERATION_VARIABLES.union(RANK_VARIABLES)
+        if not self._use_gpu:
+            unknown.discard("CUDA_VISIBLE_DEVICES")  # it is empty in all ranks
+        if unknown:
+            raise UnshareableError(f"reads {min(unknown)}")
+        if spec is not None and owner_of(spec) is Owner.USER:
+            load_within(spec, _refuse)
+
+    def importing(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which imports work as they would after the statements so far."""
+        path = [self._folder, *sys.path] if self._folder else list(sys.path)
+        return self._early.importing(self._cwd, path, self._argv, self._early.constants)
+
+    def _imports_only_libraries(self, statement: ast.Import | ast.ImportFrom) -> bool:
+        if isinstance(statement, ast.ImportFrom):
+            names = [] if statement.level else [statement.module or ""]
+        else:
+            names = [alias.name for alias in statement.names]
+        with self.importing(), contextlib.suppress(ImportError, ValueError):
+            specs = [importlib.util.find_spec(name.partition(".")[0]) for name in names]
+            return bool(specs) and all(spec is not None and not _is_users(spec) for spec in specs)
+        return False
+
+    def _assignments(self, statement: ast.stmt) -> Changes | None:
+        """Return the variables that a statement sets to literals, or None if it does anything else."""
+        match statement:
+            case ast.Pass() | ast.Expr(ast.Constant()):
+                return {}
+            case ast.Assign(targets, ast.Constant(str(value))):
+                names = [_variable(target) for target in targets]
+                return dict.fromkeys(names, value) if all(names) and "\0" not in value else None
+            case ast.Expr(ast.Call(function, [ast.Constant(str(name)), ast.Constant(str(value))], [])):
+                if ast.unparse(function) == "os.environ.setdefault" and name.isidentifier() and "\0" not in value:
+                    known = (*os.environ, *self._early.constants, *RANK_VARIABLES, *GENERATION_VARIABLES)
+                    return {} if name in known else {name: value}
+        return None
+
+
+def script_folder(path: str) -> str:
+    """Return what `python PATH` puts in front of `sys.path`, or "" with PYTHONSAFEPATH (Python 3.11)."""
+    return "" if getattr(sys.flags, "safe_path", False) else os.path.dirname(os.path.realpath(path))
+
+
+def shadowed_modules(folder: str) -> list[str]:
+    """Return the imported modules for which a new interpreter would find a file in this folder instead."""
+    try:
+        names = {entry.partition(".")[0] for entry in os.listdir(folder)} & sys.modules.keys() - {"__main__"}
+    except OSError:
+        return []
+    shadowed = []
+    for name in names:
+        found, loaded = PathFinder.find_spec(name, [folder]), getattr(sys.modules[name], "__spec__", None)
+        if found and loaded and found.has_location and loaded.has_location and found.origin != loaded.origin:
+            shadowed.append(name)
+    return shadowed
+
+
+def _parse(path: str) -> list[ast.stmt]:
+    """Return a script's statements, or none if it can't be read. The ranks report the reason."""
+    with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError), warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        if os.path.isfile(path):  # reading a pipe would consume it
+            return ast.parse(SourceFileLoader("__main__", path).get_data(path)).body
+    return []
+
+
+def _variable(target: ast.expr) -> str:
+    """Return the name in `os.environ["NAME"]`, or ""."""
+    match target:
+        case ast.Subscript(ast.Attribute(ast.Name("os"), "environ"), ast.Constant(str(name))) if name.isidentifier():
+            return name
+    return ""
+
+
+def _is_users(spec: ModuleSpec) -> bool:
+    """Return whether a top-level module is the user's. That includes folders without `__init__.py`."""
+    if spec.has_location or spec.submodule_search_locations is None:
+        return owner_of(spec) is Owner.USER
+    return not any("-packages" in folder for folder in spec.submodule_search_locations)
+
+
+def _refuse() -> contextlib.AbstractContextManager[None]:
+    raise UnshareableError("imports the user's code")
+
+
+@contextlib.contextmanager
+def _watching_environ() -> Iterator[None]:
+    watch_environ(True)
+    try:
+        yield
+    finally:
+        watch_environ(False)

@@ -1,0 +1,184 @@
+"""Records which libraries a rank's program imports until its first step, for the spare in its slot (`early.py`).
+
+The record is a file in the agent's folder, with one pickled `Import` after the other. It ends before the first import
+that a spare could not repeat with the same result. Whatever goes wrong here only ends the record.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+import pickle
+import sys
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from importlib.machinery import ExtensionFileLoader, ModuleSpec
+from pathlib import Path
+
+from raylaunch.protocol.env import GENERATION_VARIABLES, RANK_VARIABLES
+from raylaunch.rank.imports import effects
+from raylaunch.rank.imports.effects import Changes
+from raylaunch.rank.imports.hooks import Observer, Owner, load_within, owner_of
+
+
+@dataclass(frozen=True)
+class Import:
+    """An import of a library that no other library's import has caused, and its conditions."""
+
+    module: str
+    cwd: str
+    path: tuple[str, ...]
+    argv: tuple[str, ...]
+    #: The variables that the program had changed, and the names of those that the library may have read.
+    changed: Changes
+    used: frozenset[str]
+    #: The `RANK_VARIABLES` on which the result may depend.
+    depends_on: frozenset[str]
+    #: Whether the root logger had a handler. Lightning 2.6 and `logging.basicConfig` add one only if it has none.
+    logging_configured: bool
+    #: The user's files that ran since the previous import, with their times of modification in nanoseconds.
+    sources: dict[str, int]
+
+
+def record_path(directory: str, rank: int | str) -> Path:
+    """Return the file with the newest record of a rank on this node."""
+    return Path(directory, f"imports-{rank}.pickle")
+
+
+def read_record(path: Path) -> tuple[dict[str, str], list[Import]]:
+    """Return the variables of the rank that has written a record, and its imports so far."""
+    entries = []
+    with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError), path.open("rb") as file:
+        while True:
+            entries.append(pickle.load(file))  # noqa: S301 - by a rank of this run
+    return (entries[0], entries[1:]) if entries else ({}, [])
+
+
+def modified_at(path: str) -> int:
+    """Return when a file was last modified, in nanoseconds, or 0 if it doesn't exist."""
+    try:
+        return os.stat(path).st_mtime_ns
+    except OSError:
+        return 0
+
+
+class Recorder:
+    """Records the imports of this process's main thread, from its creation until `stop`.
+
+    `replayed`: what was imported early, with which the record begins. `constants`: variables to which the program
+    assigns these values in every rank. `script`: the program's file, if it isn't imported.
+    """
+
+    def __init__(
+        self, directory: str, replayed: Sequence[Import], constants: Mapping[str, str | None], script: str = ""
+    ) -> None:
+        self._pid = os.getpid()
+        self._path = record_path(directory, os.environ.get("RANK", ""))
+        #: The environment as it would be without the program's own changes.
+        self._environ = effects.environ()
+        self._native = effects.native_variables()
+        self._stand_ins = _stand_ins()
+        #: The rank variables that the program has read, and those that it had read when it set each value.
+        self._program_read: frozenset[str] = frozenset()
+        self._origins: dict[tuple[str, str | None], frozenset[str]] = dict.fromkeys(constants.items(), frozenset())
+        self._sources = {script: modified_at(script)} if script else {}
+        #: The modules that were found during the current import of a library. None: there is none.
+        self._nested: list[ModuleSpec] | None = None
+        self._observer: Observer | None = Observer(self._found)
+        self._watch_program()
+        own = {name: self._environ[name] for name in (*RANK_VARIABLES, *GENERATION_VARIABLES) if name in self._environ}
+        self._write("wb", own, *replayed)
+
+    def stop(self) -> None:
+        """End the record, and remove the hooks."""
+        if self._observer is not None:
+            self._observer.close()
+            self._observer = None
+            effects.watch_environ(False)
+
+    def _found(self, spec: ModuleSpec) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            return
+        owner = owner_of(spec)
+        if self._nested is not None:
+            self._nested.append(spec)
+        elif owner is Owner.LIBRARY:
+            load_within(spec, functools.partial(self._importing, spec))
+        elif owner is Owner.USER and spec.origin:
+            self._sources[spec.origin] = modified_at(spec.origin)
+
+    @contextlib.contextmanager
+    def _importing(self, spec: ModuleSpec) -> Iterator[None]:
+        if self._observer is None or self._nested is not None:  # a lazy loader runs its module at any time
+            yield
+            return
+        recording, self._nested = self._record(spec), [spec]
+        self._advance(recording)
+        try:
+            yield
+            self._advance(recording)
+        finally:
+            self._nested = None
+            self._watch_program()
+
+    def _advance(self, recording: Iterator[None]) -> None:
+        try:
+            next(recording)
+        except Exception:  # StopIteration: this import can't be repeated
+            self.stop()
+
+    def _record(self, spec: ModuleSpec) -> Iterator[None]:
+        """Yield before and after an import. Return instead if it can't be repeated."""
+        self._program_read |= effects.watch_environ(True)
+        if os.getpid() != self._pid or (self._native, self._stand_ins) != (effects.native_variables(), _stand_ins()):
+            return
+        state, before, configured = effects.process_state(), effects.environ(), logging.root.hasHandlers()
+        changed, place = effects.difference(self._environ, before), (os.getcwd(), tuple(sys.path), tuple(sys.argv))
+        for change in changed.items():
+            self._origins.setdefault(change, self._program_read)
+        yield
+        read, nested = effects.watch_environ(True), self._nested or []
+        by_library = effects.difference(before, effects.environ())
+        # Nobody knows which variables C code reads.
+        native = any(isinstance(one.loader, ExtensionFileLoader) and owner_of(one) is Owner.LIBRARY for one in nested)
+        used = frozenset(changed if native else read & changed.keys())
+        depends_on = read.union(*(self._origins[name, changed[name]] for name in used))
+        runs_users_code = any(owner_of(one) is Owner.USER and one.name in sys.modules for one in nested)
+        overwrites = by_library.keys() & changed.keys()
+        if runs_users_code or overwrites or depends_on & GENERATION_VARIABLES or effects.change_since(state):
+            return
+        effects.apply(by_library, self._environ)
+        self._native, self._stand_ins = effects.native_variables(), _stand_ins()
+        ranked, sources, self._sources = frozenset(depends_on & RANK_VARIABLES.keys()), self._sources, {}
+        self._write("ab", Import(spec.name, *place, changed, used, ranked, configured, sources))
+        yield
+
+    def _watch_program(self) -> None:
+        """Count the program's own reads of variables, unless Dynamo could trace the counting. Then assume all."""
+        traced = "torch._dynamo" in sys.modules
+        effects.watch_environ(self._observer is not None and not traced)
+        if traced:
+            self._program_read = GENERATION_VARIABLES.union(RANK_VARIABLES)
+
+    def _write(self, mode: str, *entries: object) -> None:
+        try:
+            with self._path.open(mode) as file:
+                file.write(b"".join(map(pickle.dumps, entries)))
+        except OSError:  # the disk is full
+            self.stop()
+
+
+def _stand_ins() -> set[str]:
+    """Return the entries of `sys.modules` that no import has made. Programs add them to hide or replace a library."""
+    modules = sys.modules.copy()
+    return {name for name, module in modules.items() if "." not in name and not _has_spec(module)}
+
+
+def _has_spec(module: object) -> bool:
+    try:
+        return object.__getattribute__(module, "__dict__").get("__spec__") is not None  # doesn't load a lazy module
+    except AttributeError:
+        return False
