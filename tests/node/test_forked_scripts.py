@@ -173,7 +173,7 @@ CASES = {
         "import random\nrandom.random()",
         early=False,
     ),
-    "a library seeds": Case("import lib, random\nprint(random.random())", "import random\nrandom.seed(1)", early=False),
+    "a library seeds": Case("import lib, random\nprint(random.random())", "import random\nrandom.seed(1)"),
     "a library handles a signal": Case(
         "import lib, os\nos.kill(os.getpid(), 15)",
         "import signal\nsignal.signal(15, lambda *_: print('!'))",

@@ -16,6 +16,8 @@ from typing import Any
 #: Changes of environment variables. None: the variable is removed.
 Changes = dict[str, str | None]
 
+#: The parts of `process_state` that are random generators.
+GENERATORS = frozenset({"random", "numpy.random", "torch.random"})
 #: No library asks for this variable, which every worker has. So each read of it is a copy of the whole environment.
 _CANARY = "RAYLAUNCH_RUN_ID"
 
@@ -72,28 +74,23 @@ def apply(changes: Mapping[str, str | None], to: Any = os.environ) -> None:
 
 
 def process_state() -> dict[str, Any]:
-    """Return what an early import must leave alone, because the program would see the change too soon, or not at all.
-
-    Each key describes an import that changes the value.
-    """
+    """Return the parts of this process that an import could change too soon for its program, by name."""
     state: dict[str, Any] = {
-        "uses Python's random generator": random.getstate(),
-        "sets a signal handler": [signal.getsignal(number) for number in range(1, signal.SIGRTMIN)],
-        "changes the working directory": os.getcwd(),
-        "initialises CUDA": False,
+        "random": random.getstate(),
+        "signal handlers": [signal.getsignal(number) for number in range(1, signal.SIGRTMIN)],
+        "the working directory": os.getcwd(),
+        "CUDA": False,
     }
     # A module that is still being imported may lack these names.
     with contextlib.suppress(KeyError, AttributeError):
-        generator = sys.modules["numpy.random"].get_state(legacy=False)
-        state["uses numpy's random generator"] = pickle.dumps(generator)
+        state["numpy.random"] = pickle.dumps(sys.modules["numpy.random"].get_state(legacy=False))
     with contextlib.suppress(KeyError, AttributeError):
         torch = sys.modules["torch"]
-        state["initialises CUDA"] = torch.cuda.is_initialized()
-        state["uses torch's random generator"] = torch.get_rng_state().tolist()
+        state["CUDA"] = torch.cuda.is_initialized()
+        state["torch.random"] = torch.get_rng_state().tolist()
     return state
 
 
-def change_since(before: Mapping[str, Any]) -> str:
-    """Return the key of a value of `process_state` that has changed, or ""."""
-    now = process_state()
-    return next((what for what, value in before.items() if now.get(what) != value), "")
+def changed_parts(before: Mapping[str, Any], after: Mapping[str, Any]) -> set[str]:
+    """Return the names of the parts that differ between two results of `process_state`."""
+    return {name for name, value in before.items() if after.get(name) != value}

@@ -18,7 +18,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from raylaunch.protocol.command import Entry, RankCommand
 from raylaunch.protocol.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch.rank.imports.early import EarlyImports
-from raylaunch.rank.imports.effects import Changes, change_since, process_state, watch_environ
+from raylaunch.rank.imports.effects import Changes, changed_parts, process_state, watch_environ
 from raylaunch.rank.imports.hooks import Observer, Owner, load_within, owner_of
 
 _IMPORTS = (ast.Import, ast.ImportFrom)
@@ -61,8 +61,8 @@ class Head:
             exec(code, {"__name__": "__main__", "__file__": self._path})  # noqa: S102 - an import statement
             self._check(None)
         overwritten = self._early.constants.keys() & dict(self._early.variables.items() - before.items())
-        if problem := change_since(state) or (f"changes {min(overwritten)}" if overwritten else ""):
-            raise UnshareableError(problem)
+        if changed := changed_parts(state, process_state()) | overwritten:
+            raise UnshareableError(f"changes {min(changed)}")
 
     def is_outdated(self) -> bool:
         """Return whether the script no longer begins with the statements that have been run."""

@@ -81,6 +81,9 @@ class Recorder:
         self._environ = effects.environ()
         self._native = effects.native_variables()
         self._stand_ins = _stand_ins()
+        self._state = effects.process_state()
+        #: The random generators that the program hasn't used. Libraries may use those, as Lightning 2.6 does.
+        self._unused = effects.GENERATORS
         #: The rank variables that the program has read, and those that it had read when it set each value.
         self._program_read: frozenset[str] = frozenset()
         self._origins: dict[tuple[str, str | None], frozenset[str]] = dict.fromkeys(constants.items(), frozenset())
@@ -137,6 +140,7 @@ class Recorder:
             return
         state, before, configured = effects.process_state(), effects.environ(), logging.root.hasHandlers()
         changed, place = effects.difference(self._environ, before), (os.getcwd(), tuple(sys.path), tuple(sys.argv))
+        self._unused -= effects.changed_parts(self._state, state)
         for change in changed.items():
             self._origins.setdefault(change, self._program_read)
         yield
@@ -147,8 +151,9 @@ class Recorder:
         used = frozenset(changed if native else read & changed.keys())
         depends_on = read.union(*(self._origins[name, changed[name]] for name in used))
         runs_users_code = any(owner_of(one) is Owner.USER and one.name in sys.modules for one in nested)
-        overwrites = by_library.keys() & changed.keys()
-        if runs_users_code or overwrites or depends_on & GENERATION_VARIABLES or effects.change_since(state):
+        self._state = effects.process_state()
+        interferes = by_library.keys() & changed.keys() or effects.changed_parts(state, self._state) - self._unused
+        if runs_users_code or interferes or depends_on & GENERATION_VARIABLES:
             return
         effects.apply(by_library, self._environ)
         self._native, self._stand_ins = effects.native_variables(), _stand_ins()
