@@ -193,6 +193,14 @@ CASES = {
         early=False,
         more={"lib_b": "VALUE = 'b'"},
     ),
+    "a patched library": Case(
+        "import lib_b\nlib_b.VALUE = 2" + SHOW, "from lib_b import VALUE", early=False, more={"lib_b": "VALUE = 1"}
+    ),
+    "a replaced stream": Case(
+        "import io, sys\nsys.stderr = io.StringIO()\nimport lib\nprint(lib.stderr is sys.stderr)",
+        "from sys import stderr",
+        early=False,
+    ),
     "a file with the name of one of raylaunch's imports": Case(
         "import selectors\nprint(selectors.OWN)" + SHOW, more={"selectors": "OWN = 1"}
     ),

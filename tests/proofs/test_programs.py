@@ -36,7 +36,7 @@ def test_a_killed_worker_costs_steps_since_the_checkpoint(program, tmp_path, lib
         (tmp_path / broken_off).mkdir(parents=True)
     if form is AsFunction:
         survives(program, tmp_path, f"with_{library}", form, victim=1)
-    else:  # with the library imported once, in the process that the ranks are forked from
+    else:  # with the library imported once, if forks can share it
         survives(program, tmp_path, f"with_{library}", form, victim=0, preload=f"torch,{module}")
 
 

@@ -11,7 +11,11 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Mapping
+from importlib.machinery import ModuleSpec
+from types import ModuleType
 from typing import Any
+
+from raylaunch.rank.imports.hooks import Owner, owner_of
 
 #: Changes of environment variables. None: the variable is removed.
 Changes = dict[str, str | None]
@@ -94,3 +98,29 @@ def process_state() -> dict[str, Any]:
 def changed_parts(before: Mapping[str, Any], after: Mapping[str, Any]) -> set[str]:
     """Return the names of the parts that differ between two results of `process_state`."""
     return {name for name, value in before.items() if after.get(name) != value}
+
+
+def bindings() -> dict[tuple[str, str], int]:
+    """Return identities of what programs replace before they import a library, by module and name.
+
+    These are the public attributes of top-level packages, the built-ins, the standard streams, and torch's default
+    dtype. The name "" stands for an entry of `sys.modules` that no import has made, as for hiding a library.
+    """
+    found = {("sys", "stdout"): id(sys.stdout), ("sys", "stderr"): id(sys.stderr)}
+    for package, module in sys.modules.copy().items():
+        if "." in package or package.startswith("_") or (package in sys.stdlib_module_names and package != "builtins"):
+            continue
+        # Not `vars`, which would load a lazy module.
+        names = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+        if not isinstance(spec := names.get("__spec__"), ModuleSpec):
+            found[package, ""] = id(module)
+        elif owner_of(spec) is not Owner.USER:
+            found.update({(package, name): id(value) for name, value in names.copy().items() if name[:1] != "_"})
+    with contextlib.suppress(KeyError, AttributeError):
+        found["torch", "default dtype"] = id(sys.modules["torch"].get_default_dtype())
+    return found
+
+
+def is_rebound(before: Mapping[tuple[str, str], int], after: Mapping[tuple[str, str], int]) -> bool:
+    """Return whether something was replaced between two results of `bindings`. New attributes don't count."""
+    return any(before.get(key, value if key[1] else None) != value for key, value in after.items())

@@ -80,7 +80,9 @@ class Recorder:
         #: The environment as it would be without the program's own changes.
         self._environ = effects.environ()
         self._native = effects.native_variables()
-        self._stand_ins = _stand_ins()
+        self._bindings = effects.bindings()
+        #: Whether the program has patched or configured a library. Another library could see that at its import.
+        self._patched = False
         self._state = effects.process_state()
         #: The random generators that the program hasn't used. Libraries may use those, as Lightning 2.6 does.
         self._unused = effects.GENERATORS
@@ -136,11 +138,12 @@ class Recorder:
     def _record(self, spec: ModuleSpec) -> Iterator[None]:
         """Yield before and after an import. Return instead if it can't be repeated."""
         self._program_read |= effects.watch_environ(True)
-        if os.getpid() != self._pid or (self._native, self._stand_ins) != (effects.native_variables(), _stand_ins()):
+        if os.getpid() != self._pid or self._native != effects.native_variables():
             return
         state, before, configured = effects.process_state(), effects.environ(), logging.root.hasHandlers()
         changed, place = effects.difference(self._environ, before), (os.getcwd(), tuple(sys.path), tuple(sys.argv))
         self._unused -= effects.changed_parts(self._state, state)
+        self._patched |= effects.is_rebound(self._bindings, effects.bindings())
         for change in changed.items():
             self._origins.setdefault(change, self._program_read)
         yield
@@ -153,10 +156,11 @@ class Recorder:
         runs_users_code = any(owner_of(one) is Owner.USER and one.name in sys.modules for one in nested)
         self._state = effects.process_state()
         interferes = by_library.keys() & changed.keys() or effects.changed_parts(state, self._state) - self._unused
-        if runs_users_code or interferes or depends_on & GENERATION_VARIABLES:
+        may_see_patch = self._patched and any("." not in one.name and owner_of(one) is Owner.LIBRARY for one in nested)
+        if runs_users_code or interferes or may_see_patch or depends_on & GENERATION_VARIABLES:
             return
         effects.apply(by_library, self._environ)
-        self._native, self._stand_ins = effects.native_variables(), _stand_ins()
+        self._native, self._bindings = effects.native_variables(), effects.bindings()
         ranked, sources, self._sources = frozenset(depends_on & RANK_VARIABLES.keys()), self._sources, {}
         self._write("ab", Import(spec.name, *place, changed, used, ranked, configured, sources))
         yield
@@ -174,16 +178,3 @@ class Recorder:
                 file.write(b"".join(map(pickle.dumps, entries)))
         except OSError:  # the disk is full
             self.stop()
-
-
-def _stand_ins() -> set[str]:
-    """Return the entries of `sys.modules` that no import has made. Programs add them to hide or replace a library."""
-    modules = sys.modules.copy()
-    return {name for name, module in modules.items() if "." not in name and not _has_spec(module)}
-
-
-def _has_spec(module: object) -> bool:
-    try:
-        return object.__getattribute__(module, "__dict__").get("__spec__") is not None  # doesn't load a lazy module
-    except AttributeError:
-        return False
