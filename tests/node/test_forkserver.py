@@ -81,8 +81,8 @@ class Client:
 
     def wait(self):
         """Return how the rank's process has ended."""
-        self.ended.result()
-        return ending_from_status(self.worker._rank_client.ended.result())
+        ending, status = self.ended.result(), self.worker._rank_client.ended.result()
+        return ending if status is None else ending_from_status(status)
 
     def stop(self, seconds):
         self.node.do(self.worker.stop, seconds).result()
@@ -474,8 +474,7 @@ def test_a_dying_forkserver_ends_its_ranks(node):
     with Watch(node.forkserver) as watch:
         watch.kill()
     gone([rank])
-    with pytest.raises(WorkerGoneError):
-        client.wait()
+    assert client.wait().kind is EndKind.KILLED
     # The rank's children are left: their forkserver is gone, and no variable in their environment identifies them.
     assert {process.pid for process, _ in strays("token", str(node.directory))} == set(pids_of(order)) - {rank}
 
@@ -541,8 +540,7 @@ def test_a_supervisor_restarts_a_dead_forkserver(node):
     node.start("import signal; print('up'); signal.pause()", client=first)
     died = supervisor._forkserver
     os.kill(died.pid, signal.SIGKILL)
-    with pytest.raises(WorkerGoneError):
-        first.wait()
+    assert first.wait().kind is EndKind.KILLED
     eventually(lambda: supervisor._forkserver != died and supervisor.lives(), "there is another", SECONDS)
     second = node.client()
     assert second.start(node.order("")) > 0
