@@ -66,7 +66,8 @@ class Client:
 
     def __init__(self, node, directory):
         config = replace(node.settings, directory=directory, command=RankCommand(Entry.PROGRAM, "true"))
-        self.node, self.worker = node, CommandWorker(len(node.clients), config, node.sessions, print)
+        self.node = node
+        self.worker = node.do(CommandWorker, len(node.clients), config, node.sessions, print).result()
         self.process = node.do(self.worker.start).result()
 
     def open_store(self):
