@@ -79,6 +79,7 @@ class ImportEarly(Command):
 
     worker: int
     rank: int
+    generation: int
 
 
 @dataclass(frozen=True)

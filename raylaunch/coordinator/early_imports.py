@@ -30,8 +30,9 @@ def begin(state: State, spares: Iterable[Worker | None]) -> None:
         assert slot.member.promotion is not None and slot.member.local_rank is not None, "it is a rank"  # noqa: PT018
         spare.imported_as = slot.member.promotion.assignment(slot.member.local_rank)
         state.cluster.set_state(spare, WorkerState.WARMING)
-        state.cluster.set_due(slot, state.now + state.spec.timeouts.start)
-        state.output.add(ImportEarly(spare.id, spare.imported_as.rank))
+        # If it hangs, a rendezvous has the other half of its timeout for a new worker.
+        state.cluster.set_due(slot, state.now + state.spec.timeouts.start / 2)
+        state.output.add(ImportEarly(spare.id, spare.imported_as.rank, generation.number))
 
 
 def spare_failed(state: State, spare: Worker, ending: Ending) -> None:

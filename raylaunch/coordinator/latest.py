@@ -53,7 +53,7 @@ def latest_found(state: State, event: LatestFound) -> None:
             why = f"{before} is gone, or its folder isn't shared by all nodes"
             state.log(f"nothing matches {pattern} on rank 0's node, so its argument is dropped: {why}", Level.WARNING)
         else:
-            state.log(f"nothing matches {pattern} yet, so its argument is dropped")
+            state.log(f"nothing matches {pattern} yet, so its argument is dropped, with the option that it belongs to")
     latest.choose(paths, event.generation)
     return state.output.add(UseLatest(tuple(state.generation.members.values()), paths))
 

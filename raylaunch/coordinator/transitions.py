@@ -147,6 +147,10 @@ def start_due_workers(state: State) -> None:
         times_out = state.phase in (Phase.RUNNING, Phase.HELD) and state.generation.plan is None
         if slot.spare is None:
             state.start_worker(slot)
+        elif slot.spare.imported_as is not None:
+            starts.spare_failed(
+                state, slot.spare, Ending(EndKind.TIMED_OUT, message=f"not done after {limit / 2:.0f} s")
+            )
         elif times_out and slot.bundle.state is BundleState.STARTING:
             starts.spare_failed(state, slot.spare, Ending(EndKind.TIMED_OUT, message=f"not ready after {limit:.0f} s"))
         else:

@@ -9,6 +9,7 @@ import asyncio
 import functools
 import math
 import os
+from pathlib import Path
 from typing import Any
 
 import ray
@@ -60,9 +61,9 @@ class ActorWorker(NodeWorker):
         port: int | Ending = await self._reply(self._actor.prepare.remote())
         return port
 
-    async def import_early(self, rank: int) -> tuple[str, ...] | Ending:
+    async def import_early(self, record: Path) -> tuple[str, ...] | Ending:
         """See `NodeWorker`."""
-        pinned: tuple[str, ...] | Ending = await self._reply(self._actor.import_early.remote(rank))
+        pinned: tuple[str, ...] | Ending = await self._reply(self._actor.import_early.remote(record))
         return pinned
 
     async def answer(self) -> None:

@@ -65,6 +65,7 @@ from raylaunch.protocol.paths import log_root, rank_folder, remove_old_logs, run
 from raylaunch.protocol.terminal import Keys, Resize
 from raylaunch.protocol.versions import versions
 from raylaunch.protocol.worker_calls import own_process
+from raylaunch.rank.imports.record import record_path
 
 #: Warn the user after a rank has waited this many seconds for its slot's previous process to exit.
 NOTICE_SECONDS = 5.0
@@ -240,11 +241,12 @@ class NodeAgent:
 
     def _import_early(self, command: do.ImportEarly, _: CommandBatch) -> None:
         if command.worker in self._workers:  # otherwise its exit has already been reported
-            self._background.start(self._import(command.worker, self._workers[command.worker], command.rank))
+            record = record_path(self._directory, command.rank, command.generation)
+            self._background.start(self._import(command.worker, self._workers[command.worker], record))
 
-    async def _import(self, number: int, worker: NodeWorker, rank: int) -> None:
+    async def _import(self, number: int, worker: NodeWorker, record: Path) -> None:
         try:
-            pinned = await worker.import_early(rank)
+            pinned = await worker.import_early(record)
         except Exception as error:
             return self._call_failed(number, error)
         if isinstance(pinned, Ending):

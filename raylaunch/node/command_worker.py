@@ -12,6 +12,7 @@ import os
 import socket
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from signal import SIGCONT, SIGTERM
 from typing import Any
 
@@ -68,12 +69,12 @@ class CommandWorker(ForkWorker):
         self._rank_client.ended.add_done_callback(self._end_if_spare)
         return self._process
 
-    async def import_early(self, rank: int) -> tuple[str, ...] | Ending:
+    async def import_early(self, record: Path) -> tuple[str, ...] | Ending:
         """See `NodeWorker`."""
         if not self._config.forks_scripts:
             return ()
         env = {**self._config.worker_env(), "RAYLAUNCH_TOKEN": token_of(self._config.token, self._process)}
-        self._rank_client.send(ImportRequest(self._directory, rank, env))
+        self._rank_client.send(ImportRequest(record, env))
         pinned: tuple[str, ...] | Ending = await self._rank_client.next_answer()
         return pinned
 
@@ -90,7 +91,10 @@ class CommandWorker(ForkWorker):
             raise WorkerGoneError
         self._rank_request, self._session = request, self._sessions.add(self._rank_process, assignment.generation)
         # Older ranks may still save, on any node. So the lookup begins when all ranks have joined.
-        return await self._end_older() if self._config.spec.latest else None
+        stuck = await self._end_older() if self._config.spec.latest else None
+        if self._client.closed:
+            raise WorkerGoneError
+        return stuck
 
     async def find_latest(self) -> tuple[tuple[Match, ...], ...] | Ending:
         """Return the matches of the command's placeholders on this node, or why they are unknown."""

@@ -72,9 +72,9 @@ class FunctionWorker(ForkWorker):
                 return self._process
         return self._died_at_start()
 
-    async def import_early(self, rank: int) -> tuple[str, ...] | Ending:
+    async def import_early(self, record: Path) -> tuple[str, ...] | Ending:
         """See `NodeWorker`."""
-        pinned: tuple[str, ...] | Ending = await self._client.call("import_early", rank)
+        pinned: tuple[str, ...] | Ending = await self._client.call("import_early", record)
         return pinned
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:

@@ -6,6 +6,7 @@ import abc
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any, TypeVar
 
 from raylaunch.coordinator.commands import Assignment, Process
@@ -55,8 +56,8 @@ class NodeWorker(abc.ABC):
         """Prepare it as a spare: import what a rank needs, and open a store. Returns the store's port."""
 
     @abc.abstractmethod
-    async def import_early(self, rank: int) -> tuple[str, ...] | Ending:
-        """Import the libraries that this rank of the node has recorded. Returns `WorkerReady.pinned`."""
+    async def import_early(self, record: Path) -> tuple[str, ...] | Ending:
+        """Import the libraries that a rank of this node has recorded. Returns `WorkerReady.pinned`."""
 
     @abc.abstractmethod
     async def answer(self) -> None:

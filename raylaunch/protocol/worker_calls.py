@@ -6,6 +6,7 @@ import os
 import pickle
 import socket
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from raylaunch.coordinator.commands import Assignment, Process
@@ -42,10 +43,9 @@ class ForkRequest:
 
 @dataclass(frozen=True)
 class ImportRequest:
-    """Asks a script's spare to import what `rank` has recorded in the agent's folder, before its `ForkRequest`."""
+    """Asks a script's spare to import what a rank has recorded. It precedes the `ForkRequest`."""
 
-    directory: str
-    rank: int
+    record: Path
     #: All environment variables, except those of a rank.
     env: dict[str, str]
 

@@ -53,11 +53,11 @@ def become(connection: socket.socket, early: EarlyImports, head: Head) -> None:
     os.setsid()
     set_title("raylaunch spare")
     send(connection, own_process())
-    _reseed()
+    _reseed(head)
     while isinstance(request := receive(connection), ImportRequest):
         _set_environ(request.env)
         apply(early.variables)
-        send(connection, () if head.is_outdated() else early.replay(request.directory, request.rank))
+        send(connection, () if head.is_outdated() else early.replay(request.record))
     serves = request.entry is Entry.FUNCTION
     if not serves:
         connection.close()
@@ -214,9 +214,11 @@ def _hold(exit_record: str) -> None:
         high_descriptor(os.open(exit_record, os.O_RDONLY))
 
 
-def _reseed() -> None:
+def _reseed(head: Head) -> None:
     """Seed the random number generators: otherwise all forks would draw the same numbers."""
     random.seed()
+    for generator in head.generators:
+        generator.seed()
     if "numpy.random" in sys.modules:  # numpy 2.4 imports it at its first use, which takes 15 ms, and seeds it then
         sys.modules["numpy.random"].seed()
     if "torch" in sys.modules:  # torch 2.13 seeds the CPU generator when it is imported, and CUDA's when CUDA starts

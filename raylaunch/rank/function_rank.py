@@ -89,9 +89,9 @@ class FunctionRank(WorkerProcess):
         needs_rank.touch()
         return f"{name} reads {variable}"
 
-    def import_early(self, rank: int) -> tuple[str, ...] | Ending:
+    def import_early(self, record: Path) -> tuple[str, ...] | Ending:
         """See `EarlyImports.replay`."""
-        return self._early.replay(self._config.directory, rank)
+        return self._early.replay(record)
 
     def _join(self, rank: RankSettings, pickled: IO[bytes], references: Sequence[Any] = ()) -> Ending | None:
         """Set environment, device and function, and join the process group. Returns why that failed, or None."""

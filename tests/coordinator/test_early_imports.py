@@ -97,3 +97,12 @@ def test_a_failed_import_is_reported_and_not_repeated():
     assert story.all(c.ImportEarly) == [command]
     story.send(e.WorkerLost, story.rank(0), SIGKILL)
     assert (story.generation, story.coordinator.run.restarts.total) == (2, 1)
+
+
+def test_an_import_that_hangs_costs_no_restart():
+    story = training("a")
+    story.send(e.FirstStep, 1)
+    story.send(e.WorkerLost, story.rank(0), SIGKILL)
+    story.wait(story.spec.timeouts.start * 0.6)
+    story.start()
+    assert (story.generation, story.coordinator.run.restarts.total) == (2, 1)

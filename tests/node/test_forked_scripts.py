@@ -23,6 +23,7 @@ from raylaunch.node.forkserver_supervisor import FOR_SCRIPTS, ForkserverSettings
 from raylaunch.protocol.command import Entry, RankCommand
 from raylaunch.protocol.env import GENERATION_VARIABLES, RANK_VARIABLES, rank_env
 from raylaunch.protocol.worker_calls import ForkRequest, ImportRequest
+from raylaunch.rank.imports.record import record_path
 
 #: The end of each library. It notes whether the script had started.
 NOTE = """
@@ -79,7 +80,7 @@ class Project:
             except WorkerGoneError:  # an import has crashed; the coordinator starts another worker
                 process = await client.fork(Imports.PRELOAD)
             if generation > 1:
-                client.send(ImportRequest(directory, rank, self.env))
+                client.send(ImportRequest(record_path(directory, rank, generation - 1), self.env))
                 if isinstance(pinned := await client.next_answer(), Ending):
                     return None, pinned
             before_promotion()
@@ -131,12 +132,11 @@ CASES = {
         "import os\nprint(os.getenv('SETTING'))\nos.environ.update(SETTING='1')\nimport lib\ndel os.environ['SETTING']"
         + SHOW
     ),
-    "a variable from the rank": Case("import os\nos.environ['SETTING'] = os.environ['RANK']" + SHOW, early=False),
-    "a variable from the size": Case(
-        "import os\nos.environ['SETTING'] = os.environ['WORLD_SIZE']" + SHOW, pinned=("world_size",)
+    "a variable from the rank": Case(
+        "import os\nos.environ['SETTING'] = '01'[int(os.environ['RANK'])]" + SHOW, pinned=("rank",)
     ),
     "a variable from the restart count": Case(
-        "import os\nos.environ['SETTING'] = os.environ['TORCHELASTIC_RESTART_COUNT']" + SHOW, early=False
+        "import os\nos.environ['SETTING'] = '01'[int(os.environ['TORCHELASTIC_RESTART_COUNT'])]" + SHOW, early=False
     ),
     "a variable from the pid": Case(
         "import os\nos.environ['SETTING'] = str(os.getpid())\nimport lib\nprint(lib.VALUE == str(os.getpid()))",
@@ -174,6 +174,10 @@ CASES = {
         early=False,
     ),
     "a library seeds": Case("import lib, random\nprint(random.random())", "import random\nrandom.seed(1)"),
+    "a library seeds numpy": Case(
+        "import lib, numpy\nprint(numpy.random.rand())", "import numpy\nnumpy.random.seed(1)"
+    ),
+    "a replaced environment": Case("import os\nos.environ = {'SETTING': '1'}" + SHOW, early=False),
     "a library handles a signal": Case(
         "import lib, os\nos.kill(os.getpid(), 15)",
         "import signal\nsignal.signal(15, lambda *_: print('!'))",
@@ -218,7 +222,6 @@ CASES = {
 def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
     case = CASES[name]
     made = project({"train": case.train, "lib": case.lib, **case.more})
-    assert made.fork(0, 1)[0] == made.python(0, 1)
     assert made.fork(1, 1)[0] == made.python(1, 1)
     in_head = made.early()
     output, pinned = made.fork(1, 2)
@@ -227,6 +230,20 @@ def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
     assert not {*in_head, *in_spare} - {"lib", "lib_b"}, "the user's code has run early"
     assert "lib" in in_head + in_spare if case.early else "lib" not in in_spare
     assert tuple(name for name in pinned if name != "run") == case.pinned
+
+
+def test_a_computed_value_is_replayed_once_it_has_been_seen_twice(project):
+    made = project({"train": "import os\nos.environ['SETTING'] = os.environ['WORLD_SIZE']" + SHOW, "lib": SETTING})
+    assert [made.fork(0, generation) for generation in (1, 2, 3)] == [("2\n", ())] * 2 + [
+        ("2\n", ("run", "world_size"))
+    ]
+
+
+def test_forks_draw_other_numbers_from_a_librarys_generator_unless_it_has_a_seed(project):
+    lib = "from random import Random\nfree, seeded = Random(), Random(1)"
+    made = project({"train": "import lib\nprint(lib.free.random(), lib.seeded.random())", "lib": lib})
+    one, other = (made.fork(rank, 1)[0].split() for rank in range(2))
+    assert (one[0] == other[0], one[1] == other[1], made.early()) == (False, True, ["lib"])
 
 
 def test_forks_share_the_head_and_preload_unless_it_reads_the_rank(project):

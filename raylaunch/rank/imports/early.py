@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import itertools
 import logging
 import os
 import sys
@@ -16,7 +17,7 @@ from raylaunch.protocol.env import RANK_VARIABLES
 from raylaunch.protocol.linux import open_memory_file
 from raylaunch.rank.imports import effects
 from raylaunch.rank.imports.effects import Changes
-from raylaunch.rank.imports.record import Import, Recorder, modified_at, read_record, record_path
+from raylaunch.rank.imports.record import Import, Recorder, modified_at, read_record
 from raylaunch.rank.preload import gc_paused
 
 
@@ -55,14 +56,13 @@ class EarlyImports:
             sys.argv = own_argv
             os.chdir(own_cwd)
 
-    def replay(self, directory: str, rank: int) -> tuple[str, ...] | Ending:
+    def replay(self, record: Path) -> tuple[str, ...] | Ending:
         """Import what a rank of this node has recorded. Returns `WorkerReady.pinned`, or why this process is spoilt."""
-        own, imports = read_record(record_path(directory, rank))
-        others = [read_record(path)[1] for path in Path(directory).glob(record_path("", "*").name)]
+        own, imports = read_record(record)
         pinned: set[str] = set()
         packages, had_driver = _packages(), cuda_driver.device_count()
         with gc_paused():
-            for one in _alike(imports, others):
+            for one in itertools.takewhile(lambda one: one.reproducible, imports):
                 if one.module not in sys.modules and (problem := self._import(one, own)):
                     return problem
                 self._replayed.append(one)
@@ -114,15 +114,6 @@ class EarlyImports:
                 os.close(own)
                 kept.seek(0)
                 self._output[number] += kept.read()
-
-
-def _alike(imports: list[Import], records: list[list[Import]]) -> Iterator[Import]:
-    """Yield imports up to the first that uses a variable whose value differs between ranks, such as a pid."""
-    for one in imports:
-        peers = [other for record in records for other in record if other.module == one.module]
-        if any(other.changed.get(name) != one.changed[name] for other in peers for name in one.used):
-            return
-        yield one
 
 
 def _packages() -> set[str]:

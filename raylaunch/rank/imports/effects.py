@@ -24,6 +24,8 @@ Changes = dict[str, str | None]
 GENERATORS = frozenset({"random", "numpy.random", "torch.random"})
 #: No library asks for this variable, which every worker has. So each read of it is a copy of the whole environment.
 _CANARY = "RAYLAUNCH_RUN_ID"
+#: A program may replace `os.environ`, as `mock.patch` does.
+_ENVIRON = os.environ
 
 
 class _WatchedEnviron(type(os.environ)):  # type: ignore[misc]
@@ -42,8 +44,8 @@ def watch_environ(watch: bool) -> set[str]:
 
     A copy of the whole environment is no read of a variable: `datasets` 4 makes one, and doesn't use the rank.
     """
-    reads, vars(os.environ)["reads"] = vars(os.environ).get("reads", Counter()), Counter()
-    os.environ.__class__ = _WatchedEnviron if watch else _WatchedEnviron.__base__
+    reads, vars(_ENVIRON)["reads"] = vars(_ENVIRON).get("reads", Counter()), Counter()
+    _ENVIRON.__class__ = _WatchedEnviron if watch else _WatchedEnviron.__base__
     counts = [(name, count) for name, count in list(reads.items()) if isinstance(name, str)]
     return {name for name, count in counts if count > reads[_CANARY] or os.fsencode(name) not in os.environb}
 
@@ -103,10 +105,10 @@ def changed_parts(before: Mapping[str, Any], after: Mapping[str, Any]) -> set[st
 def bindings() -> dict[tuple[str, str], int]:
     """Return identities of what programs replace before they import a library, by module and name.
 
-    These are the public attributes of top-level packages, the built-ins, the standard streams, and torch's default
-    dtype. The name "" stands for an entry of `sys.modules` that no import has made, as for hiding a library.
+    These are the public attributes of top-level packages, the built-ins, the standard streams, `os.environ`, and
+    torch's default dtype. The name "" stands for an entry of `sys.modules` that no import has made.
     """
-    found = {("sys", "stdout"): id(sys.stdout), ("sys", "stderr"): id(sys.stderr)}
+    found = {("sys", "stdout"): id(sys.stdout), ("sys", "stderr"): id(sys.stderr), ("os", "environ"): id(os.environ)}
     for package, module in sys.modules.copy().items():
         if "." in package or package.startswith("_") or (package in sys.stdlib_module_names and package != "builtins"):
             continue

@@ -10,10 +10,12 @@ import ast
 import contextlib
 import importlib.util
 import os
+import random
 import sys
 import warnings
 from collections.abc import Iterator
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from typing import Any
 
 from raylaunch.protocol.command import Entry, RankCommand
 from raylaunch.protocol.env import GENERATION_VARIABLES, RANK_VARIABLES
@@ -37,6 +39,9 @@ class Head:
         self._cwd, self._argv = cwd, [command.target, *command.args]
         self._early, self._use_gpu = early, use_gpu
         self._done: list[str] = []
+        self._state: dict[str, Any] = {}
+        #: The libraries' own generators that have a random seed. Each fork needs another one.
+        self.generators: set[random.Random] = set()
 
     def statements(self) -> Iterator[ast.stmt]:
         """Yield the statements that `run` is to import with. Each must have been run before the next is requested."""
@@ -56,12 +61,12 @@ class Head:
     def run(self, statement: ast.stmt) -> None:
         """Run an import statement. Raises `UnshareableError`, or whatever the import raises."""
         code = compile(ast.Module([statement], []), self._path, "exec", dont_inherit=True)
-        state, before = process_state(), dict(self._early.variables)
-        with self.importing(), contextlib.closing(Observer(self._check)), _watching_environ():
+        self._state, before = process_state(), dict(self._early.variables)
+        with self.importing(), contextlib.closing(Observer(self._check)), self._watching():
             exec(code, {"__name__": "__main__", "__file__": self._path})  # noqa: S102 - an import statement
             self._check(None)
         overwritten = self._early.constants.keys() & dict(self._early.variables.items() - before.items())
-        if changed := changed_parts(state, process_state()) | overwritten:
+        if changed := changed_parts(self._state, process_state()) | overwritten:
             raise UnshareableError(f"changes {min(changed)}")
 
     def is_outdated(self) -> bool:
@@ -77,6 +82,31 @@ class Head:
             raise UnshareableError(f"reads {min(unknown)}")
         if spec is not None and owner_of(spec) is Owner.USER:
             load_within(spec, _refuse)
+        elif spec is not None and spec.name in ("numpy.random", "torch"):
+            load_within(spec, self._adding_generator)
+
+    @contextlib.contextmanager
+    def _adding_generator(self) -> Iterator[None]:
+        """Note the state of a module's generator before the library that imports the module can seed it."""
+        yield
+        self._state = {**process_state(), **self._state}
+
+    @contextlib.contextmanager
+    def _watching(self) -> Iterator[None]:
+        """Count reads of variables, and collect `generators`. These are patches (ADR 22)."""
+        original = random.Random.seed
+
+        def seed(generator: random.Random, a: Any = None, version: int = 2) -> None:
+            (self.generators.add if a is None else self.generators.discard)(generator)
+            original(generator, a, version)
+
+        watch_environ(True)
+        random.Random.seed = seed  # type: ignore[assignment]
+        try:
+            yield
+        finally:
+            random.Random.seed = original  # type: ignore[method-assign]
+            watch_environ(False)
 
     def importing(self) -> contextlib.AbstractContextManager[None]:
         """Return a context in which imports work as they would after the statements so far."""
@@ -153,12 +183,3 @@ def _is_users(spec: ModuleSpec) -> bool:
 
 def _refuse() -> contextlib.AbstractContextManager[None]:
     raise UnshareableError("imports the user's code")
-
-
-@contextlib.contextmanager
-def _watching_environ() -> Iterator[None]:
-    watch_environ(True)
-    try:
-        yield
-    finally:
-        watch_environ(False)

@@ -35,6 +35,8 @@ class Import:
     #: The variables that the program had changed, and the names of those that the library may have read.
     changed: Changes
     used: frozenset[str]
+    #: Whether the program can be expected to choose their values again, unlike a pid or a time.
+    reproducible: bool
     #: The `RANK_VARIABLES` on which the result may depend.
     depends_on: frozenset[str]
     #: Whether the root logger had a handler. Lightning 2.6 and `logging.basicConfig` add one only if it has none.
@@ -43,9 +45,9 @@ class Import:
     sources: dict[str, int]
 
 
-def record_path(directory: str, rank: int | str) -> Path:
-    """Return the file with the newest record of a rank on this node."""
-    return Path(directory, f"imports-{rank}.pickle")
+def record_path(directory: str, rank: int | str, generation: int | str) -> Path:
+    """Return the file with a rank's record. Only the newest one of each rank is kept."""
+    return Path(directory, f"imports-{rank}-{generation}.pickle")
 
 
 def read_record(path: Path) -> tuple[dict[str, str], list[Import]]:
@@ -55,6 +57,16 @@ def read_record(path: Path) -> tuple[dict[str, str], list[Import]]:
         while True:
             entries.append(pickle.load(file))  # noqa: S301 - by a rank of this run
     return (entries[0], entries[1:]) if entries else ({}, [])
+
+
+def _take_values(directory: str, rank: str) -> set[tuple[str, str | None]]:
+    """Remove a rank's earlier records, and return the variables that their imports have used."""
+    values = set()
+    for path in Path(directory).glob(record_path("", rank, "*").name):
+        values |= {(name, one.changed[name]) for one in read_record(path)[1] for name in one.used}
+        with contextlib.suppress(OSError):
+            path.unlink()
+    return values
 
 
 def modified_at(path: str) -> int:
@@ -76,7 +88,10 @@ class Recorder:
         self, directory: str, replayed: Sequence[Import], constants: Mapping[str, str | None], script: str = ""
     ) -> None:
         self._pid = os.getpid()
-        self._path = record_path(directory, os.environ.get("RANK", ""))
+        rank = os.environ.get("RANK", "")
+        self._path = record_path(directory, rank, os.environ.get("RAYLAUNCH_GENERATION", ""))
+        #: The values that libraries have used in this rank's previous generation.
+        self._known = _take_values(directory, rank)
         #: The environment as it would be without the program's own changes.
         self._environ = effects.environ()
         self._native = effects.native_variables()
@@ -89,7 +104,8 @@ class Recorder:
         #: The rank variables that the program has read, and those that it had read when it set each value.
         self._program_read: frozenset[str] = frozenset()
         self._origins: dict[tuple[str, str | None], frozenset[str]] = dict.fromkeys(constants.items(), frozenset())
-        self._sources = {script: modified_at(script)} if script else {}
+        #: The user's files that have run, and the number of them that the record has.
+        self._sources, self._recorded_sources = {script: modified_at(script)} if script else {}, 0
         #: The modules that were found during the current import of a library. None: there is none.
         self._nested: list[ModuleSpec] | None = None
         self._observer: Observer | None = Observer(self._found)
@@ -161,9 +177,19 @@ class Recorder:
             return
         effects.apply(by_library, self._environ)
         self._native, self._bindings = effects.native_variables(), effects.bindings()
-        ranked, sources, self._sources = frozenset(depends_on & RANK_VARIABLES.keys()), self._sources, {}
-        self._write("ab", Import(spec.name, *place, changed, used, ranked, configured, sources))
+        reproducible = all(self._is_reproducible(name, changed[name]) for name in used)
+        ranked = frozenset(depends_on & RANK_VARIABLES.keys())
+        sources = dict(list(self._sources.items())[self._recorded_sources :])
+        self._recorded_sources = len(self._sources)
+        self._write("ab", Import(spec.name, *place, changed, used, reproducible, ranked, configured, sources))
         yield
+
+    def _is_reproducible(self, name: str, value: str | None) -> bool:
+        """Return whether a variable had this value in the previous generation, or the user's code contains it."""
+        if value is None or (name, value) in self._known:
+            return True
+        files = [Path(path) for path in self._sources if os.path.isfile(path)]
+        return any(os.fsencode(value) in file.read_bytes() for file in files)
 
     def _watch_program(self) -> None:
         """Count the program's own reads of variables, unless Dynamo could trace the counting. Then assume all."""
