@@ -180,7 +180,9 @@ class CommandWorker(ForkWorker):
 
     async def _report_exiting(self, status: int) -> None:
         with contextlib.suppress(WorkerGoneError):  # the store process has ended first, which was reported
-            self._exiting(self._worker, await self._explain(status))
+            ending, ended = await self._explain(status), self._rank_client.ended
+            if not (ended.done() and ended.result() is None and not self._rank_client.closed):
+                self._exiting(self._worker, ending)  # otherwise the forkserver's end has killed it, which `run` reports
 
     def _end_if_spare(self, _: object) -> None:
         """Kill the store process if the rank process exits before it is promoted."""
