@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylaunch.api import Launcher, run
 from raylaunch.context import Context, get_context
-from raylaunch.coordinator.costs import Recovery
+from raylaunch.coordinator.costs import Costs, Recovery
 from raylaunch.errors import (
     ConfigError,
     Ending,
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 __all__ = [
     "ConfigError",
     "Context",
+    "Costs",
     "ElasticLauncher",
     "EndKind",
     "Ending",

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, overload
 
-from raylaunch.coordinator.costs import Recovery
+from raylaunch.coordinator.costs import Costs, Recovery
 
 
 @dataclass(frozen=True, repr=False)
@@ -21,7 +21,8 @@ class RunResult(Sequence[Any]):
             continue from run to run.
         restarts: how many failures were charged to `max_restarts`.
         journal: path of the journal, which the runs of a launcher share.
-        recoveries: the cause, the duration and the new world size of each recovery from a failure.
+        recoveries: the cause and the costs of each recovery from a failure.
+        costs: the run's time, the totals of its recoveries, and its goodput.
     """
 
     values: tuple[Any, ...]
@@ -31,6 +32,7 @@ class RunResult(Sequence[Any]):
     restarts: int
     journal: str
     recoveries: tuple[Recovery, ...] = field(default=())
+    costs: Costs = field(default_factory=Costs)
 
     @overload
     def __getitem__(self, rank: int) -> Any: ...

@@ -13,6 +13,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterator
+from types import FrameType
 from typing import Any
 
 #: Either variable sets the number of entries in the flight recorder.
@@ -55,8 +56,8 @@ def _group_prefix(store: Any, rank: int, world_size: int) -> str:
     return "" if (world_size, number) == (first_size, 1) else f"raylaunch/group/{world_size}/{number}"
 
 
-def hidden_from_dynamo(call: Callable[[], None]) -> Callable[..., None]:
-    """Return a hook that calls `call`, and causes no graph break, guard or frame in torch.compile.
+def hidden_from_dynamo(call: Callable[[Any], None]) -> Callable[..., None]:
+    """Return a hook that calls `call(optimizer)`, and causes no graph break, guard or frame in torch.compile.
 
     Dynamo traces the hook as doing nothing. It usually leaves the code around an optimizer's hooks uncompiled, since
     that has no tensor operations, so the hook still runs. `torch.compiler.disable` would break the graph, and import
@@ -65,10 +66,11 @@ def hidden_from_dynamo(call: Callable[[], None]) -> Callable[..., None]:
     is_compiling = sys.modules["torch"].compiler.is_compiling
 
     def constant() -> None:
-        if not is_compiling():  # Dynamo calls it once, instead of tracing it
-            call()
+        caller = sys._getframe(1)  # Dynamo would guard on an argument
+        if caller.f_code is hook.__code__ and not is_compiling():  # Dynamo calls it once, instead of tracing it
+            call(caller.f_locals["_optimizer"])
 
-    def hook(*_: object) -> None:
+    def hook(_optimizer: object, *_: object) -> None:
         constant()
 
     try:
@@ -76,9 +78,21 @@ def hidden_from_dynamo(call: Callable[[], None]) -> Callable[..., None]:
         skip = frames._FrameAction.SKIP
         frames.set_code_exec_strategy(hook.__code__, frames._FrameExecStrategy(skip, skip))  # also for its callees
     except (KeyError, AttributeError, TypeError):  # compiled steps aren't counted then
-        return lambda *_: None if is_compiling() else call()
+        return lambda optimizer, *_: None if is_compiling() else call(optimizer)
     vars(constant)["_dynamo_marked_constant"] = True  # as `torch.compiler.assume_constant_result` does
     return hook
+
+
+def step_only_creates_state() -> bool:
+    """In an optimizer's hook, return whether `torch.distributed.checkpoint` makes this step, to load into its state."""
+    frame: FrameType | None = sys._getframe(1)
+    for _ in range(10):  # the hook, and the wrappers of torch and of a scheduler
+        if frame is None:
+            break
+        if frame.f_code.co_name == "_init_optim_state":
+            return True
+        frame = frame.f_back
+    return False
 
 
 def group_timeouts() -> list[tuple[str, float]]:

@@ -51,6 +51,11 @@ _ALERTS = {
         "30m",
         "Run {{ $labels.run_id }} has waited for room in the cluster for 30 minutes",
     ),
+    "RaylaunchSetsUp": (
+        'ray_raylaunch_phase{phase="setting up"} == 1',
+        "30m",
+        "Run {{ $labels.run_id }} has made no step in the 30 minutes since its restart",
+    ),
     "RaylaunchKeepsFailing": (
         # delta() would extrapolate a young run's two failures to more than three.
         "ray_raylaunch_recoveries - min_over_time(ray_raylaunch_recoveries[1h]) >= 3",

@@ -7,13 +7,13 @@ seconds since the epoch.
 from __future__ import annotations
 
 import enum
-import itertools
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator import journal
 from raylaunch.coordinator.commands import Finish, Promote
-from raylaunch.coordinator.costs import Costs
+from raylaunch.coordinator.costs import Costs, Recovery
 from raylaunch.coordinator.generation import Shortage
 from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.phase import Phase
@@ -31,6 +31,7 @@ class Stage(str, enum.Enum):
     WAITING = "waiting for room"
     STARTING = "starting workers"
     FORMING = "forming the group"
+    SETUP = "the program's set-up"
     TRAINING = "training"
     ENDING = "ending"
 
@@ -55,6 +56,8 @@ class GenerationRecord:
     #: When its ranks were assigned, and when all of them had joined; 0: never.
     assigned: float = 0.0
     formed: float = 0.0
+    #: When its set-up was over; `formed` if the run's steps can't be seen, and 0 if it never formed.
+    trains: float = 0.0
     #: The time in each stage, in seconds.
     spent: dict[Stage, float] = field(default_factory=lambda: dict.fromkeys(Stage, 0.0))
     world_size: int = 0
@@ -62,7 +65,6 @@ class GenerationRecord:
     ranks: dict[str, range] = field(default_factory=dict)
     #: The last step that it has reported; -1: none.
     step: int = -1
-    repeated_steps: int = 0
     #: The planned change that ended it; "": it ended with a failure or with the run.
     planned: str = ""
 
@@ -77,9 +79,8 @@ class FailureRecord:
     cause: Failure
     #: A sentence about the cause.
     text: str
-    #: The time without training that it caused, in seconds, and the number of repeated steps.
-    seconds: float = 0.0
-    repeated_steps: int = 0
+    #: Usually one; none if the run didn't restart.
+    recoveries: Sequence[Recovery] = ()
 
 
 @dataclass
@@ -139,7 +140,8 @@ class History:
         self._stage: Stage | None = None
         self._open: dict[int, Incident] = {}
         self._excluded: set[str] = set()
-        self._repeated_before = 0
+        #: The recoveries by the generation that failed.
+        self._recoveries: dict[int, list[Recovery]] = {}
         for entry in journal.read(path):
             if entry.event is not None:
                 self._replay(entry.event)
@@ -148,9 +150,10 @@ class History:
         for incident in self._open.values():
             self._add_failure(incident)
         if self.runs[-1].finish is None:
-            self.runs[-1].costs = self._coordinator.run.costs(self._coordinator.now)
+            self._end_run()
         self.failures.sort(key=lambda failure: failure.at)
-        self._attribute_costs()
+        for failure in self.failures:
+            failure.recoveries = self._recoveries.pop(failure.generation, ())
 
     @property
     def nodes(self) -> list[NodeRecord]:
@@ -187,11 +190,14 @@ class History:
         elif isinstance(event, e.StepReached):
             self._add_steps(event)
         self._update_generation(decision, "" if leaving is None else leaving.reason)
+        if isinstance(event, e.FirstStep):
+            self._add_first_step(event)
         if self.runs and self.runs[-1].finish is None:
             self.runs[-1].ended = now
         for command in decision.commands:
             if isinstance(command, Finish):
-                self.runs[-1].finish, self.runs[-1].costs = command, command.costs
+                self.runs[-1].finish = command
+                self._end_run()
         self._watch_failures()
         self._watch_exclusions()
 
@@ -209,7 +215,6 @@ class History:
             if self.generations and leaving and not failed and decision.before is not Phase.HELD:
                 self.generations[-1].planned = leaving
             self.generations.append(GenerationRecord(number, self.ended, self.ended))
-            self._repeated_before = state.run.progress.steps.repeated
         generation = self.generations[-1]
         for command in decision.commands:
             if isinstance(command, Promote):
@@ -221,12 +226,17 @@ class History:
         if Phase.RUNNING in state.output.phases:
             generation.formed = self.ended
 
+    def _add_first_step(self, event: e.FirstStep) -> None:
+        generation = next((one for one in reversed(self.generations) if one.number == event.generation), None)
+        if generation is not None and not generation.trains:
+            generation.trains = self.ended - event.ago
+
     def _add_steps(self, event: e.StepReached) -> None:
-        state, generation = self._coordinator, self.generations[-1]
-        self.runs[-1].step, self.runs[-1].total_steps = state.run.progress.highest_step, state.run.progress.total_steps
-        if event.generation == generation.number:
-            generation.step = max(generation.step, event.step)
-            generation.repeated_steps = state.run.progress.steps.repeated - self._repeated_before
+        progress, generation = self._coordinator.run.progress, self.generations[-1]
+        self.runs[-1].step = progress.steps.highest if progress.steps.known else -1
+        self.runs[-1].total_steps = progress.total_steps
+        if event.generation == generation.number and progress.steps.report is event:
+            generation.step = event.step
             self.curve.append((self.ended, event.step))
             if len(self.curve) > CURVE_POINTS:
                 del self.curve[1::2]
@@ -239,7 +249,7 @@ class History:
                 self._add_failure(self._open.pop(key))
 
     def _add_failure(self, incident: Incident) -> None:
-        at, (_, cause) = incident.opened_at + self._epoch, incident.cause()
+        at, (_, cause) = incident.failed_at + self._epoch, incident.cause()
         self.failures.append(FailureRecord(at, incident.generation, cause, incident.describe()))
 
     def _watch_exclusions(self) -> None:
@@ -253,16 +263,16 @@ class History:
         for node in active.keys() - cluster.unhealthy:
             active[node].ended = self.ended
 
-    def _attribute_costs(self) -> None:
-        """Set the costs of each failure."""
-        formed = [generation.formed for generation in self.generations if generation.formed]
-        for failure, after in itertools.zip_longest(self.failures, self.failures[1:]):
-            ends = [next((at for at in formed if at > failure.at), self.ended), *([after.at] if after else [])]
-            failure.seconds = min(*ends, self.run_at(failure.at).ended) - failure.at
-        ended_by = {failure.generation: failure for failure in self.failures}
-        behind: FailureRecord | None = None  # the failure that ended the last generation with steps
+    def _end_run(self) -> None:
+        """Take the costs from the coordinator, and tell each generation's set-up from its training."""
+        run, now = self._coordinator.run, self._coordinator.now
+        self.runs[-1].costs = run.costs(now)
+        for one in (*run.incidents.recoveries, *run.incidents.unformed(now)):
+            self._recoveries.setdefault(one.ended, []).append(run.recovery(one, now))
         for generation in self.generations:
-            if behind is not None:
-                behind.repeated_steps += generation.repeated_steps
-            if generation.step >= 0:
-                behind = ended_by.get(generation.number)
+            if generation.number >= run.first_generation and generation.formed:
+                trains = generation.trains or (generation.ended if run.progress.makes_steps else 0.0)
+                generation.trains = min(max(trains, generation.formed), generation.ended)
+                setup = min(generation.trains - generation.formed, generation.spent[Stage.TRAINING])
+                generation.spent[Stage.SETUP] = setup
+                generation.spent[Stage.TRAINING] -= setup

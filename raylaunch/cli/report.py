@@ -20,12 +20,12 @@ import jinja2
 from raylaunch.cli.history import FailureRecord, GenerationRecord, History, NodeRecord, RunRecord, Stage
 from raylaunch.cli.timeline import Timeline
 from raylaunch.coordinator.commands import Outcome
-from raylaunch.coordinator.costs import duration
+from raylaunch.coordinator.costs import Recovery, describe_parts, duration
 from raylaunch.errors import EndKind, short_id
 from raylaunch.protocol.paths import rank_folder
 
-#: Replaces a value that isn't known or doesn't exist.
-NONE = "-"
+#: Replace a value that doesn't exist, and one that isn't known.
+NONE, UNKNOWN = "-", "unknown"
 #: Maximum length of a failure's text.
 TEXT_LENGTH = 240
 #: How much the clocks of nodes that share a file system may differ, in seconds.
@@ -43,6 +43,7 @@ _STATES = {
 }
 _LEGEND = {
     Stage.TRAINING: "training",
+    Stage.SETUP: "the program's set-up",
     Stage.FORMING: "forming the group",
     Stage.STARTING: "starting workers",
     Stage.WAITING: "waiting for room",
@@ -110,19 +111,24 @@ def _figures(history: History, sizes: Sequence[int]) -> list[tuple[str, str, str
     bounds = run.spec.bounds
     costs = [one.costs for one in history.runs]
     known = [one for one in costs if one.goodput is not None]
+    goodput = repeated = UNKNOWN
     if known:
         useful = sum(one.seconds * (one.goodput or 0.0) for one in known) / sum(one.seconds for one in known)
-        share = ("goodput", f"{100 * useful:.1f} %", "spent on new steps")
-    else:
-        useful = history.spent[Stage.TRAINING] / max(history.ended - history.began, 1e-3)
-        share = ("trained", f"{100 * useful:.1f} %", "of the time")
-    recoveries, repeated = sum(one.recoveries for one in costs), sum(one.repeated_steps for one in costs)
+        goodput, repeated = f"{100 * useful:.1f} %", f"{sum(one.repeated_steps or 0 for one in known):,}"
+    recoveries, seconds = sum(one.recoveries for one in costs), sum(one.recovery_seconds for one in costs)
+    reforming, complete = (
+        sum(one.reforming_seconds for one in costs),
+        all(one.setup_seconds is not None for one in costs),
+    )
+    parts = describe_parts(reforming, seconds - reforming if complete else None)
+    took = f"took {'' if complete else 'at least '}{duration(seconds)}: {parts}"
+    again = duration(sum(one.repeated_seconds or 0.0 for one in known))
     return [
-        share,
-        ("step", f"{run.step:,}" if run.step >= 0 else NONE, f"of {run.total_steps:,}" if run.total_steps else ""),
+        ("goodput", goodput, "spent on new steps" if known else ""),
+        ("step", f"{run.step:,}" if run.step >= 0 else UNKNOWN, f"of {run.total_steps:,}" if run.total_steps else ""),
         ("ranks", NONE if not sizes else _span(sizes), f"{_span([bounds.min_workers, bounds.max_workers])} allowed"),
-        ("recoveries", f"{recoveries:,}", f"took {duration(sum(one.recovery_seconds for one in costs))}"),
-        ("repeated steps", f"{repeated:,}" if known else NONE, "after recoveries" if known else ""),
+        ("recoveries", f"{recoveries:,}", took if recoveries else ""),
+        ("repeated steps", repeated, f"took {again}" if known else ""),
         ("generations", f"{len([one for one in history.generations if one.formed]):,}", ""),
     ]
 
@@ -173,11 +179,24 @@ def _failures(history: History) -> list[Row]:
             "cause": (_what(group[-1]), group),
             "rank": _several([_who(one) for one in group]),
             "node": _several([_place(history, one.cause.node) for one in group]),
-            "no training for": duration(sum(one.seconds for one in group)),
-            "steps repeated": f"{sum(one.repeated_steps for one in group):,}" if history.curve else NONE,
+            **_costs([recovery for one in group for recovery in one.recoveries]),
         }
         for group in sorted(alike.values(), key=lambda group: -len(group))
     ]
+
+
+def _costs(recoveries: Sequence[Recovery]) -> Row:
+    """Return the cells with the costs of some recoveries. Sums leave out what isn't known."""
+    setups = [one.setup_seconds for one in recoveries if one.setup_seconds is not None]
+    repeated = [one.repeated_steps for one in recoveries if one.repeated_steps is not None]
+    bound = "at least " if len(setups) < len(recoveries) else ""
+    cells = {
+        "no training for": bound + duration(sum(one.seconds for one in recoveries)),
+        "re-forming": duration(sum(one.reforming_seconds for one in recoveries)),
+        "set-up": bound + duration(sum(setups)) if setups else UNKNOWN,
+        "steps repeated": f"{sum(repeated):,}" if repeated else UNKNOWN,
+    }
+    return cells if recoveries else dict.fromkeys(cells, NONE)
 
 
 def _pattern(text: str) -> str:

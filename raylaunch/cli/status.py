@@ -70,8 +70,8 @@ def details(status: RunStatus, now: float) -> str:
     if status.restarts > status.restarts_used:
         restarts += f" since the last progress, {status.restarts} in all"
     lines.append(("restarts", restarts))
-    if status.costs.recoveries or status.costs.goodput is not None:
-        lines.append(("costs", status.costs.describe()))
+    if costs := status.costs.describe():
+        lines.append(("costs", costs))
     lines += _titled("idle", _idle(status))
     lines += _titled("nodes", _nodes(status.nodes))
     messages = [f"{time.strftime('%H:%M:%S', time.localtime(one.time))}  {one.text}" for one in status.messages]
@@ -95,11 +95,11 @@ def _step(status: RunStatus) -> str:
     if status.step < 0:
         return ""
     share = f" ({100 * status.step // status.total_steps} %)" if status.total_steps else ""
-    return f"{status.step}{share}"
+    return f"{'?+' * status.step_is_relative}{status.step}{share}"
 
 
 def _steps(status: RunStatus) -> str:
-    text = f"{status.step}"
+    text = f"{status.step} since the restart" if status.step_is_relative else f"{status.step}"
     if status.total_steps:
         text += f" of {status.total_steps} ({100 * status.step // status.total_steps} %)"
     if status.steps_per_second and status.state not in ENDED:

@@ -27,6 +27,7 @@ TITLE_LENGTH = 160
 _TICKS = [1, 2, 5, 10, 20, 30, *(60 * n for n in (1, 2, 5, 10, 20, 30, 60, 120, 240, 360, 720)), 86400]
 _TICKS += [86400 * n for n in (2, 5, 10, 20, 50, 100)]
 MOST_TICKS = 8
+_IN_PROGRAM = (Stage.SETUP, Stage.TRAINING)
 
 
 @dataclass(frozen=True)
@@ -51,10 +52,12 @@ class Block:
         if self.first is not self.last:
             return f"generations {self.first.number} to {self.last.number}: {_ranks(self.world_size)}"
         one = self.first
+        if self.stage is Stage.SETUP:
+            return f"generation {one.number}: {self.stage.value} for {duration(one.spent[self.stage])}"
         if self.stage is not Stage.TRAINING:
             return f"before generation {one.number}: {self.stage.value} for {duration(one.spent[self.stage])}"
         steps = f", up to step {one.step:,}" if one.step >= 0 else ""
-        return f"generation {one.number}: {_ranks(one.world_size)} for {duration(one.ended - one.formed)}{steps}"
+        return f"generation {one.number}: {_ranks(one.world_size)} for {duration(one.ended - one.trains)}{steps}"
 
 
 class Mark(NamedTuple):
@@ -103,12 +106,14 @@ def _bars(generation: GenerationRecord, x: Callable[[float], float]) -> Iterator
     """Return what happened before a generation trained, and its training."""
     until = generation.formed or generation.ended
     if x(until) - x(generation.began) >= NARROW / 4:
-        before = {stage: seconds for stage, seconds in generation.spent.items() if stage is not Stage.TRAINING}
+        before = {stage: seconds for stage, seconds in generation.spent.items() if stage not in _IN_PROGRAM}
         longest = max(before, key=lambda stage: before[stage], default=Stage.STARTING)
         yield Block(x(generation.began), x(until), longest, 0, generation, generation)
+    if x(generation.trains) - x(generation.formed) >= NARROW / 4:
+        yield Block(x(generation.formed), x(generation.trains), Stage.SETUP, 0, generation, generation)
     if generation.formed:
         size = generation.world_size
-        yield Block(x(generation.formed), x(generation.ended), Stage.TRAINING, size, generation, generation)
+        yield Block(x(generation.trains), x(generation.ended), Stage.TRAINING, size, generation, generation)
 
 
 def _folded(bars: Iterable[Block]) -> list[Block]:

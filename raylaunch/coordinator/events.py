@@ -335,9 +335,17 @@ class FirstStep(Event):
     ago: float = 0.0
 
 
+class StepSource(str, enum.Enum):
+    """Where a step's number comes from. Only the program's own reports count as progress in decisions."""
+
+    PROGRAM = "program"  # `between_steps` or `progress`
+    OPTIMIZER = "optimizer"  # the state of an optimizer such as Adam, which is loaded with a checkpoint
+    COUNT = "count"  # the optimizer's steps in this generation: it isn't known which step was loaded
+
+
 @dataclass
 class StepReached(Event):
-    """The program has reported that training reached `step`. `total` is the planned number of steps, or 0."""
+    """Training has reached `step`. `total` is the planned number of steps, or 0."""
 
     step: int
     generation: int
@@ -345,6 +353,25 @@ class StepReached(Event):
     #: This generation's first step, and the seconds from that step to `step`.
     first: int = 0
     seconds: float = 0.0
+    #: The step at which this generation began. None, in older journals: `first`.
+    loaded: int | None = None
+    source: StepSource = StepSource.PROGRAM
+
+    def is_beyond(self, other: StepReached) -> bool:
+        """Return whether this replaces another report: by its generation, as the program's own, or by its step."""
+        own, others = ((one.generation, one.source is StepSource.PROGRAM, one.step) for one in (self, other))
+        return own > others
+
+
+@dataclass
+class EarlierRanksRemain(Event):
+    """A generation's commands can't start on a node, because earlier ranks there outlive SIGTERM."""
+
+    generation: int
+    host: str
+    pids: tuple[int, ...]
+    #: The time until they get SIGKILL.
+    seconds: float
 
 
 @dataclass
@@ -399,6 +426,7 @@ EVENTS: dict[str, type[Event]] = {
         RankAbsent,
         FirstStep,
         StepReached,
+        EarlierRanksRemain,
         StopRequested,
         ReleaseRequested,
         Tick,

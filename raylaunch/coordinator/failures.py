@@ -11,7 +11,6 @@ from dataclasses import replace
 from raylaunch.coordinator import exclusion, formation, root_cause
 from raylaunch.coordinator.cluster_state import MEMBER_STATES, Worker, WorkerState
 from raylaunch.coordinator.commands import CollectResult, Finish, Level, Log, Outcome
-from raylaunch.coordinator.costs import Recovery
 from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.state import State
 from raylaunch.errors import SIGTERM, UNHEALTHY, Ending, EndKind, Failure
@@ -32,10 +31,12 @@ def end_generation(state: State, *, collect_errors: bool = False) -> None:
     state.end_generation(collect_errors=collect_errors)
 
 
-def fail(state: State, worker: Worker, ending: Ending) -> None:
-    """End the live generation because one of its workers failed, and prepare the next one."""
-    failure = failure_of(state, worker, ending)
+def fail(state: State, worker: Worker, ending: Ending, *, ago: float = 0.0) -> None:
+    """End the live generation because one of its workers failed `ago` seconds ago, and prepare the next one."""
+    failure, generation = failure_of(state, worker, ending), state.generation
     incident = incident_for(state, worker, ending)
+    failed_at = max(state.now - ago, generation.first_step_at or 0, generation.formed_at or generation.promoted_at)
+    state.run.incidents.record_failure(incident, failed_at)
     incident.record_ended(state.members(), worker, state.now)
     incident.add(worker.id, failure, state.now)
     state.pings.require(root_cause.may_be_lost_node(ending))
@@ -168,12 +169,15 @@ def finish(state: State, outcome: Outcome, reason: str, incident: root_cause.Inc
     end_generation(state)
     if not state.held or outcome is Outcome.NO_ROOM:
         state.release_groups(list(state.cluster.groups.values()))
+    state.run.incidents.end_run()
+    costs = state.run.costs(state.now)
     if outcome is Outcome.SUCCEEDED:
+        reason = f"{reason} in {costs.with_time()}"
         state.log(reason)
     else:
         state.log(reason, Level.WARNING)
         # Only for the log: the last message of the run's status is the reason.
-        state.output.add(Log(f"run {state.spec.run_id} took {state.run.costs(state.now).with_time()}"))
+        state.output.add(Log(f"run {state.spec.run_id} took {costs.with_time()}"))
     state.output.add(
         Finish(
             outcome,
@@ -185,8 +189,8 @@ def finish(state: State, outcome: Outcome, reason: str, incident: root_cause.Inc
             state.generation.world_size,
             state.generation.number,
             state.run.restarts.total,
-            _recoveries(state),
-            state.run.costs(state.now),
+            tuple([state.run.recovery(one, state.now) for one in state.run.incidents.recoveries]),
+            costs,
         )
     )
     if not state.held:
@@ -194,12 +198,6 @@ def finish(state: State, outcome: Outcome, reason: str, incident: root_cause.Inc
         return
     state.enter(Phase.HELD)
     formation.fill_slots(state, reset_failures=False)
-
-
-def _recoveries(state: State) -> tuple[Recovery, ...]:
-    return tuple(
-        Recovery(one.generation, one.describe(), one.seconds, one.world_size) for one in state.run.incidents.recoveries
-    )
 
 
 def release(state: State, reason: str) -> None:
@@ -234,7 +232,7 @@ def attribute_to_node(state: State, node: str) -> None:
         incident.lose_node(node, state.now)
 
 
-def member_ended(state: State, worker: Worker, ending: Ending) -> None:
+def member_ended(state: State, worker: Worker, ending: Ending, *, ago: float = 0.0) -> None:
     """Handle a rank's exit. It is a failure unless the exit was requested or the rank's result was collected."""
     if worker.state is WorkerState.COLLECTED:
         state.kill([worker])
@@ -247,7 +245,7 @@ def member_ended(state: State, worker: Worker, ending: Ending) -> None:
             )
         state.kill([worker])
     else:
-        fail(state, worker, ending)
+        fail(state, worker, ending, ago=ago)
 
 
 def record_late_failure(state: State, worker: int, ending: Ending) -> None:

@@ -152,6 +152,7 @@ class Generation:
     # The remaining fields apply only while the generation is live.
     #: Worker ids by rank.
     members: dict[int, int] = field(default_factory=dict)
+    #: For the wait until all ranks have joined, and then for the first step.
     reminder: Reminder = field(default_factory=lambda: Reminder(math.inf))
     #: The number of ranks that have joined, and the number whose return values the driver has collected.
     joined: int = 0
@@ -183,7 +184,7 @@ class Generation:
 
     def record_formed(self, now: float) -> None:
         """Record that all ranks have joined."""
-        self.formed_at = now
+        self.formed_at, self.reminder = now, Reminder(now + FIRST_REMINDER_SECONDS)
 
     def record_first_step(self, at: float) -> None:
         """Record that the program has set itself up, and trains."""

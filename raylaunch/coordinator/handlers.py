@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raylaunch.coordinator import early_imports, exclusion, failures, formation, leaving, scaling, starts
+from raylaunch.coordinator import early_imports, exclusion, failures, formation, leaving, recovery, scaling, starts
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.cluster_state import MEMBER_STATES, Bundle, Worker, WorkerState
 from raylaunch.coordinator.commands import CollectResult, Level, Outcome, Process
@@ -255,7 +255,7 @@ def node_unreachable(state: State, event: e.NodeUnreachable) -> None:
     why = "its raylet has ended" if event.refused else f"unreachable for {event.seconds:.0f} s"
     for slot in slots:
         if slot.member is not None:
-            failures.member_ended(state, slot.member, Ending(EndKind.NODE_LOST, message=why))
+            failures.member_ended(state, slot.member, Ending(EndKind.NODE_LOST, message=why), ago=event.seconds)
     return None
 
 
@@ -325,7 +325,7 @@ def heartbeat_missed(state: State, event: e.HeartbeatMissed) -> None:
     if worker.state in MEMBER_STATES:
         if event.silent >= spec.unresponsive:
             ending = Ending(EndKind.UNRESPONSIVE, message=f"no heartbeat for {event.silent:.0f} s")
-            return failures.member_ended(state, worker, ending)
+            return failures.member_ended(state, worker, ending, ago=event.silent)
         if state.generation.first_warning(f"heartbeat of {worker.id}"):
             state.log(
                 f"rank {worker.rank} (node {short_id(worker.node)}) has sent no heartbeat for {event.silent:.0f} s;"
@@ -339,17 +339,20 @@ def heartbeat_missed(state: State, event: e.HeartbeatMissed) -> None:
 
 
 def first_step(state: State, event: e.FirstStep) -> None:
-    generation = state.generation
+    generation, at = state.generation, state.now - event.ago
+    if event.generation >= state.run.first_generation:  # also a late report ends a recovery
+        recovery.end_at_step(state, event.generation, at)
     if event.generation != generation.number or generation.first_step_at is not None:
         return state.output.ignore("another node has reported it, or a later generation has begun")
-    generation.record_first_step(max(state.now - event.ago, generation.promoted_at))
+    generation.record_first_step(max(at, generation.promoted_at))
     return early_imports.begin(state, [member.slot.spare for member in state.members()])
 
 
 def step_reached(state: State, event: e.StepReached) -> None:
     if event.generation < state.run.first_generation:
         return state.output.ignore("the launcher's earlier run is over")
-    return state.run.record_step(event, current=event.generation == state.generation.number)
+    state.run.record_step(event, current=event.generation == state.generation.number)
+    return recovery.warn_if_begun_again(state)
 
 
 def stop_requested(state: State, event: e.StopRequested) -> None:

@@ -138,7 +138,7 @@ def _judge(state: State, hang: Hang) -> None:
     if not hang.proof:
         state.run.hangs.add(hang.positions, state.generation.number)
     state.output.add(KeepStacks(state.generation.number, hang.stacks()))
-    failures.fail(state, hang.cause, hang.ending(hang.cause))
+    failures.fail(state, hang.cause, hang.ending(hang.cause), ago=hang.seconds)
     # No node is blamed for an incident with primary failures on several nodes.
     if elsewhere := next((worker for worker in hang.suspects if worker.node != hang.cause.node), None):
         failures.record_late_failure(state, elsewhere.id, hang.ending(elsewhere))

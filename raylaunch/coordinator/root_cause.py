@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 
 from raylaunch.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.errors import SIGABRT, Ending, EndKind, Failure
@@ -72,6 +73,8 @@ class Incident:
     opened_at: float
     generation: int  # the generation that it ended; 0: there was none yet
     settle_at: float
+    #: When training stopped. Before `opened_at` if that took time to notice, as a hang does.
+    failed_at: float
     #: Whether it has been counted as a restart.
     charged: bool = False
     #: Failures by worker id, in the order of arrival.
@@ -183,15 +186,21 @@ class Incident:
 
 @dataclass(slots=True, eq=False)
 class Recovered:
-    """A generation that formed after an incident."""
+    """A recovery from an incident. It ends at the next step, or at the next failure, so recoveries don't overlap."""
 
     #: None once the cause is settled, which frees memory: an incident has a record for every rank.
     incident: Incident | None
     generation: int
-    seconds: float
     world_size: int
     #: The generation that the incident ended.
     ended: int
+    failed_at: float
+    formed_at: float
+    #: When it ended; None: it is going on, or the run has ended first.
+    until: float | None = None
+    #: The generation whose first step ended it; 0: none did.
+    stepped_in: int = 0
+    repeated_steps: int | None = None
     cause: str = ""
 
     def describe(self) -> str:
@@ -213,10 +222,11 @@ class Incidents:
     #: The incidents that have ended a generation since one last formed.
     recovering: list[Incident] = field(default_factory=list)
     recoveries: list[Recovered] = field(default_factory=list)
+    run_has_ended: bool = False
 
     def begin(self, now: float, generation: int) -> Incident:
         """Open an incident. It stays open for `LONGEST_WINDOW`, unless a primary failure shortens that."""
-        self.newest = Incident(opened_at=now, generation=generation, settle_at=now + LONGEST_WINDOW)
+        self.newest = Incident(opened_at=now, generation=generation, settle_at=now + LONGEST_WINDOW, failed_at=now)
         self.open.append(self.newest)
         return self.newest
 
@@ -235,13 +245,48 @@ class Incidents:
 
     def end_recovery(self, generation: int, world_size: int, now: float) -> float:
         """Record that a generation has formed. Return the seconds since the first failure before it."""
-        for incident in self.recovering:
-            recovered = Recovered(incident, generation, now - incident.opened_at, world_size, incident.generation)
-            if incident.settled:
-                recovered.settle()
-            self.recoveries.append(recovered)
+        self.recoveries += self.unformed(now, generation, world_size)
         first, self.recovering = self.recovering[0], []
-        return now - first.opened_at
+        return now - first.failed_at
+
+    def unformed(self, now: float, generation: int = 0, world_size: int = 0) -> list[Recovered]:
+        """Return the recoveries that wait for a generation, as if it formed now."""
+        found = []
+        for incident, following in zip_longest(self.recovering, self.recovering[1:]):
+            until = None if following is None else following.failed_at
+            formed_at = now if until is None else until
+            found.append(
+                Recovered(incident, generation, world_size, incident.generation, incident.failed_at, formed_at, until)
+            )
+            if incident.settled:
+                found[-1].settle()
+        return found
+
+    def record_failure(self, incident: Incident, at: float) -> None:
+        """Record when a generation has failed. That ends a recovery which has not reached a step."""
+        if incident not in self.recovering:
+            incident.failed_at = at
+        if self.recoveries and self.recoveries[-1].until is None:
+            self.recoveries[-1].until = at
+
+    def record_first_step(self, generation: int, at: float) -> Recovered | None:
+        """End the recovery that has waited for this step, and return it. The report may come after the next failure."""
+        last = next((one for one in reversed(self.recoveries) if one.generation <= generation), None)
+        if last is None or last.stepped_in or (last.until is not None and last.generation != generation):
+            return None
+        last.until = max(last.formed_at, at if last.until is None else min(at, last.until))
+        last.stepped_in = generation
+        return last
+
+    def record_repeated(self, generation: int, steps: int | None) -> None:
+        """Record how many steps a generation has repeated, if it is the first with steps after a failure."""
+        last = next((one for one in reversed(self.recoveries) if one.generation <= generation), None)
+        if last is not None and generation in (last.generation, last.stepped_in):
+            last.repeated_steps = steps
+
+    def end_run(self) -> None:
+        """Record that no further step will come."""
+        self.run_has_ended = True
 
     def suspects(self) -> set[str]:
         """Return the nodes whose loss may have ended a generation. The actor checks whether they are reachable."""

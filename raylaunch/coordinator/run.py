@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from raylaunch.coordinator.commands import Outcome
-from raylaunch.coordinator.costs import Costs, StepCount
-from raylaunch.coordinator.events import Match, StepReached
-from raylaunch.coordinator.root_cause import Incidents
+from raylaunch.coordinator.costs import Costs, Recovery, StepCount
+from raylaunch.coordinator.events import Match, StepReached, StepSource
+from raylaunch.coordinator.root_cause import Incidents, Recovered
 from raylaunch.errors import SIGTERM
 
 #: A generation that fails within this long of a save request may not have saved, so the next one gets the request too.
@@ -23,9 +23,13 @@ class Progress:
     #: -1: the program has reported no step.
     highest_step: int = -1
     total_steps: int = 0
-    #: The newest report. After a restart its step may be lower than `highest_step`.
+    #: The program's newest report. After a restart its step may be lower than `highest_step`.
     last_report: StepReached | None = None
+    #: For the costs. It also has the steps that were only counted, on which no decision may rest.
     steps: StepCount = field(default_factory=StepCount)
+    #: Whether a generation has made a step, and whether one has begun at step 0 again.
+    makes_steps: bool = False
+    begun_again: bool = False
     advanced_at: float = -math.inf
     #: The number of consecutive generations that have failed without progress.
     failures_without_progress: int = 0
@@ -36,11 +40,19 @@ class Progress:
         """Record a report, and return whether it has a new highest step. `current`: the newest generation sent it."""
         if current:
             self.last_report = report
-        self.steps.reached(report, self.highest_step)
         if report.step <= self.highest_step:
             return False
         self.highest_step, self.total_steps = report.step, report.total
         return True
+
+    def record_first_step(self) -> None:
+        """Record that the program's steps can be seen."""
+        self.makes_steps = True
+
+    def record_begun_again(self) -> bool:
+        """Record that a restart has begun at step 0, and return whether it is the first."""
+        known, self.begun_again = self.begun_again, True
+        return not known
 
     def advance(self, now: float) -> None:
         """Record progress, which clears the failure counts."""
@@ -179,7 +191,10 @@ class Run:
 
     def record_step(self, report: StepReached, *, current: bool) -> None:
         """Record a reported step. `current`: the newest generation reported it."""
-        if self.progress.record(report, current=current):
+        steps = self.progress.steps
+        if steps.record(report):
+            self.incidents.record_repeated(report.generation, steps.repeated_last if steps.known else None)
+        if report.source is StepSource.PROGRAM and self.progress.record(report, current=current):
             self.restarts.record_progress(report.generation)
             self.hangs.record_progress(report.generation)
             self.advance(report.at)
@@ -201,11 +216,27 @@ class Run:
         """Record that the run fails, and why no restart follows."""
         self.end_reason, self.outcome = reason, outcome
 
+    def recovery(self, one: Recovered, now: float) -> Recovery:
+        """Return what a recovery has cost so far."""
+        reforming, setup = one.formed_at - one.failed_at, self._setup_seconds(one, now)
+        parts = reforming, setup if one.stepped_in else None, one.repeated_steps
+        return Recovery(one.generation, one.describe(), reforming + (setup or 0.0), one.world_size, *parts)
+
+    def _setup_seconds(self, one: Recovered, now: float) -> float | None:
+        """Return the time between a recovery's new group and its end. None: the program may have worked meanwhile."""
+        if not self.progress.makes_steps or (one.until is None and self.incidents.run_has_ended):
+            return None
+        return (now if one.until is None else one.until) - one.formed_at
+
     def costs(self, now: float) -> Costs:
         """Return what the run has cost so far."""
-        seconds, steps, recoveries = now - self.requested_at, self.progress.steps, self.incidents.recoveries
-        lost: dict[int, float] = {}  # one generation may follow several incidents
-        for one in recoveries:
-            lost[one.generation] = max(one.seconds, lost.get(one.generation, 0.0))
-        goodput = min(1.0, steps.productive / seconds) if self.progress.highest_step >= 0 and seconds else None
-        return Costs(seconds, len(recoveries), sum(lost.values()), steps.repeated, goodput)
+        seconds, steps = now - self.requested_at, self.progress.steps
+        recoveries = [*self.incidents.recoveries, *self.incidents.unformed(now)]
+        reforming = sum(one.formed_at - one.failed_at for one in recoveries)
+        setups = [self._setup_seconds(one, now) for one in recoveries]
+        setup = sum(filter(None, setups), 0.0)
+        costs = Costs(seconds, len(recoveries), reforming + setup, reforming, None if None in setups else setup)
+        if not steps.known or not seconds:
+            return costs
+        repeated, again, new = steps.totals()
+        return replace(costs, repeated_steps=repeated, repeated_seconds=again, goodput=min(1.0, new / seconds))

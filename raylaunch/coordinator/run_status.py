@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from raylaunch.coordinator.costs import Costs
 from raylaunch.coordinator.generation import Shortage
 from raylaunch.coordinator.phase import Phase
+from raylaunch.coordinator.recovery import is_setting_up
 from raylaunch.coordinator.state import State
 
 
@@ -22,6 +23,7 @@ class Activity(str, enum.Enum):
     IDLE = "idle"  # a launcher without a run
     WAITING = "waiting"  # for resources
     STARTING = "starting"
+    SETTING_UP = "setting up"  # the program has started again, and has made no step yet
     TRAINING = "training"
     SAVING = "saving"  # the ranks save a checkpoint and leave, because the group changes
     RE_FORMING = "re-forming"
@@ -96,7 +98,7 @@ class RunStatus:
     restarts: int
     restarts_used: int
     max_restarts: int
-    #: The last step that the program has reported, and when; -1 and 0: none.
+    #: The last step that was reported or counted, and when; -1 and 0: none.
     step: int
     step_time: float
     #: 0: not known.
@@ -113,6 +115,8 @@ class RunStatus:
     started: float
     #: Where the ranks are if all are idle, so that the run may hang; otherwise "".
     hang: str = ""
+    #: Whether `step` counts from the last restart, because it isn't known which step the program has loaded.
+    step_is_relative: bool = False
     # The driver fills in the rest.
     #: When this status was written.
     written: float = 0.0
@@ -130,7 +134,7 @@ def status_of(state: State, epoch: float) -> RunStatus:
     """Return a run's status. `epoch` is the offset from event times to seconds since the epoch."""
     recoveries = state.run.incidents.recoveries
     recovery = recoveries[-1] if recoveries and recoveries[-1].generation == state.generation.number else None
-    bounds, steps = state.spec.bounds, state.run.progress.last_report
+    bounds, steps = state.spec.bounds, state.run.progress.steps.report
     begun = state.generation.number >= state.run.first_generation  # otherwise it belongs to the launcher's previous run
     return RunStatus(
         run=state.spec.run_id,
@@ -155,12 +159,15 @@ def status_of(state: State, epoch: float) -> RunStatus:
         nodes=_nodes(state),
         started=state.run.requested_at + epoch,
         hang=state.generation.hang,
+        step_is_relative=state.run.progress.steps.is_relative,
     )
 
 
 def _activity(state: State) -> Activity:
     if state.phase is Phase.RUNNING:
-        return Activity.TRAINING if state.generation.leaving is None else Activity.SAVING
+        if state.generation.leaving is not None:
+            return Activity.SAVING
+        return Activity.SETTING_UP if is_setting_up(state) else Activity.TRAINING
     if state.phase is Phase.STOPPING:
         return Activity.STOPPING
     if state.phase in (Phase.SETTLING, Phase.HELD, Phase.DONE):

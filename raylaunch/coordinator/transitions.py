@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raylaunch.coordinator import failures, formation, latest, leaving, root_cause, scaling, starts
+from raylaunch.coordinator import failures, formation, latest, leaving, recovery, root_cause, scaling, starts
 from raylaunch.coordinator.cluster_state import BundleState, WorkerState
 from raylaunch.coordinator.commands import Level, Outcome
 from raylaunch.coordinator.phase import Phase
@@ -69,9 +69,8 @@ def forming(state: State) -> None:
     if state.generation.joined == state.generation.world_size:
         return formed(state)
     limits = state.spec.timeouts
-    until = state.generation.promoted_at + limits.start + limits.process_group
-    if state.spec.latest:  # the ranks join when the older ones have ended
-        until += limits.stop
+    # Commands wait up to `timeouts.stop` for the ranks before them.
+    until = state.generation.promoted_at + max(limits.start, limits.stop) + limits.process_group
     if state.now < until:
         formation.log_forming(state)
         return state.output.wake_at(until)
@@ -95,6 +94,8 @@ def formed(state: State) -> None:
         state.log(f"re-formed {size} in {seconds:.2f} s (generation {generation.number})", Level.WARNING)
     else:
         state.log(f"formed {size} (generation {generation.number})")
+    if generation.first_step_at is not None:  # it was reported before another node's ranks had joined
+        recovery.end_at_step(state, generation.number, generation.first_step_at)
     state.enter(Phase.RUNNING)
     latest.request_matches(state)
     failures.collect_returned(state)
@@ -105,8 +106,8 @@ def formed(state: State) -> None:
 def running(state: State) -> None:
     failures.settle_due_incidents(state)
     if state.generation.collected == state.generation.world_size:
-        costs = state.run.costs(state.now)
-        return failures.finish(state, Outcome.SUCCEEDED, f"run {state.spec.run_id} finished in {costs.with_time()}")
+        return failures.finish(state, Outcome.SUCCEEDED, f"run {state.spec.run_id} finished")
+    recovery.log_setup(state)
     start_due_workers(state)
     replace_silent(state)
     scaling.request_growth(state)

@@ -7,6 +7,7 @@ gauges for single ranks, because a large run would overload a Prometheus server.
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Iterator
 
 from ray.util.metrics import Gauge
@@ -23,11 +24,11 @@ GAUGES = {
     "raylaunch_generation": ("Number of the newest group", ""),
     "raylaunch_recoveries": ("Failures after which the run has gone on", ""),
     "raylaunch_restarts_left": ("Restarts that are still allowed without progress", ""),
-    "raylaunch_step": ("The last step that the program has reported", ""),
+    "raylaunch_step": ("The last step that was reported or counted", ""),
     "raylaunch_last_step_timestamp_seconds": ("When it was reported, in seconds since the epoch", ""),
     "raylaunch_steps_per_second": ("Average speed of the newest group; 0 if the run doesn't train", ""),
-    "raylaunch_repeated_steps": ("Steps that were made again after failures", ""),
-    "raylaunch_spent_seconds": ("Time since the request, by what it was spent on: new steps, recoveries, other", "on"),
+    "raylaunch_repeated_steps": ("Steps that were made again after restarts; NaN: unknown", ""),
+    "raylaunch_spent_seconds": ("Time spent on: new steps, repeated steps, re-forming, set-up after it, other", "on"),
 }
 
 
@@ -60,9 +61,15 @@ def _values(status: RunStatus) -> Iterator[tuple[str, str, float]]:
         yield "raylaunch_step", "", status.step
         yield "raylaunch_last_step_timestamp_seconds", "", status.step_time
         yield "raylaunch_steps_per_second", "", status.steps_per_second if status.state is Activity.TRAINING else 0
-        yield "raylaunch_repeated_steps", "", status.costs.repeated_steps
     costs = status.costs
-    productive = costs.seconds * (costs.goodput or 0.0)
-    yield "raylaunch_spent_seconds", "new steps", productive
-    yield "raylaunch_spent_seconds", "recoveries", costs.recovery_seconds
-    yield "raylaunch_spent_seconds", "other", max(0.0, costs.seconds - productive - costs.recovery_seconds)
+    # A gauge keeps its last value, so one that has become unknown must be set.
+    if status.step >= 0:
+        yield "raylaunch_repeated_steps", "", math.nan if costs.repeated_steps is None else costs.repeated_steps
+    spent = {
+        "new steps": costs.seconds * (costs.goodput or 0.0),
+        "repeated steps": costs.repeated_seconds or 0.0,
+        "re-forming": costs.reforming_seconds,
+        "set-up": costs.recovery_seconds - costs.reforming_seconds,
+    }
+    for what, seconds in {**spent, "other": max(0.0, costs.seconds - sum(spent.values()))}.items():
+        yield "raylaunch_spent_seconds", what, seconds

@@ -27,6 +27,7 @@ from raylaunch.driver.console import Console
 from raylaunch.errors import Ending, EndKind, short_id
 from raylaunch.node.agent import NodeAgent
 from raylaunch.node.background import Background
+from raylaunch.node.process_sessions import NOTICE_SECONDS
 from raylaunch.node.ray_errors import AGENT_LOST, RefusedError, ending_of_agent
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.messages import AgentEvent, AgentReport, CommandBatch
@@ -68,6 +69,8 @@ class NodeLink:
     called: bool = False
     #: Whether the agent has answered before. Otherwise it may still be starting.
     started: bool = False
+    #: Whether the agent has ended the node's processes.
+    ended: bool = False
     output: asyncio.Task[None] | None = None
 
 
@@ -184,8 +187,21 @@ class Nodes:
         links, self._links = list(self._links.values()), {}
         for link in links:
             self._endings.start(self._end(link, at_once=at_once))
+        if not self._config.calls_function and not at_once:
+            self._background.start(self._log_slow_end(links))
         await self._endings.finish(AGENT_SECONDS + self._config.spec.timeouts.stop + END_SECONDS)
         self._background.cancel()
+
+    async def _log_slow_end(self, links: list[NodeLink]) -> None:
+        await asyncio.sleep(NOTICE_SECONDS)
+        left = self._config.spec.timeouts.stop - NOTICE_SECONDS
+        if left > 0 and (nodes := [short_id(link.node) for link in links if not link.ended]):
+            logger.warning(
+                "waiting for the processes on %s to end after SIGTERM; they get SIGKILL within %.0f s. To wait less,"
+                " set --shutdown-timeout",
+                f"node {nodes[0]}" if len(nodes) == 1 else f"{len(nodes)} nodes",
+                left,
+            )
 
     # -- one connection ----------------------------------------------------------------------------------------------
 
@@ -288,6 +304,7 @@ class Nodes:
         try:
             answer = link.actor.end.remote(END_SECONDS, at_once=at_once)
             survivors = await asyncio.wait_for(self._while_reachable(link.node, answer), seconds)
+            link.ended = True
             if survivors:
                 logger.warning("node %s: processes %s don't end", short_id(link.node), survivors)
             if link.output is not None:

@@ -52,6 +52,7 @@ class RunHandle:
             restarts=finish.restarts,
             journal=self.journal,
             recoveries=finish.recoveries,
+            costs=finish.costs,
         )
 
     def _error(self, finish: Finish, exception: bytes | None, shortage: str) -> RunFailedError:

@@ -311,6 +311,7 @@ class NodeAgent:
         for number, assignment in command.assignments():
             if number in self._workers:  # otherwise its exit has already been reported
                 self._background.start(self._run_rank(number, self._workers[number], assignment, run))
+        self._background.start(self._sessions.report_older(generation, self._emit))
         self._background.start(asyncio.to_thread(remove_old_logs, root, run.run_id, generation, config.log_generations))
 
     async def _run_rank(self, number: int, worker: NodeWorker, assignment: do.Assignment, run: RunConfig) -> None:

@@ -79,7 +79,10 @@ class CommandWorker(ForkWorker):
         return pinned
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
-        """See `NodeWorker`. The rank joins the process group itself; here its files and port are checked."""
+        """See `NodeWorker`. The rank joins the process group itself; here its files and port are checked.
+
+        Returns when the sessions of older generations have ended, so that the command can start at once.
+        """
         for process in (self._process, self._rank_process):
             with Watch(process) as watch:
                 watch.kill(SIGCONT)  # all other ranks would wait for a spare that was stopped
@@ -90,11 +93,10 @@ class CommandWorker(ForkWorker):
         if self._client.closed:
             raise WorkerGoneError
         self._rank_request, self._session = request, self._sessions.add(self._rank_process, assignment.generation)
-        # Older ranks may still save, on any node. So the lookup begins when all ranks have joined.
-        stuck = await self._end_older() if self._config.spec.latest else None
-        if self._client.closed:
-            raise WorkerGoneError
-        return stuck
+        if stuck := await self._sessions.end_older(self._session.generation):
+            message = f"on {socket.gethostname()}: process {stuck}, an earlier rank, doesn't end after SIGKILL"
+            return Ending(EndKind.CANNOT_WORK, message=message)
+        return None
 
     async def find_latest(self) -> tuple[tuple[Match, ...], ...] | Ending:
         """Return the matches of the command's placeholders on this node, or why they are unknown."""
@@ -110,9 +112,7 @@ class CommandWorker(ForkWorker):
         self._latest.set_result(paths)
 
     async def run(self) -> Ending:
-        """See `NodeWorker`. The command starts when the sessions of older generations have ended."""
-        if stuck := await self._end_older():
-            return stuck
+        """See `NodeWorker`."""
         if self._config.spec.latest:
             await asyncio.wait((self._latest, self._rank_client.ended), return_when=asyncio.FIRST_COMPLETED)
         if self._latest.done():  # otherwise there are no placeholders, or the process has ended
@@ -163,14 +163,6 @@ class CommandWorker(ForkWorker):
         """Let the rank's terminal outlive the agent. Otherwise `print` would raise in a rank that saves on SIGTERM."""
         if self.terminal.output is not None:
             await self._rank_client.deposit(self.terminal.output.master)
-
-    async def _end_older(self) -> Ending | None:
-        """Wait until the node's older generations have ended. Returns an `Ending` if one doesn't."""
-        assert self._session is not None, "it has a rank"
-        if stuck := await self._sessions.end_older(self._session.generation):
-            message = f"on {socket.gethostname()}: process {stuck}, an earlier rank, doesn't end after SIGKILL"
-            return Ending(EndKind.CANNOT_WORK, message=message)
-        return None
 
     async def _explain(self, status: int) -> Ending:
         if self.terminal.output is not None:

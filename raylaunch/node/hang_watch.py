@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylaunch.coordinator.commands import Process
-from raylaunch.coordinator.events import Event, FirstStep, RankAbsent, RankActive, RankIdle, StepReached
+from raylaunch.coordinator.events import Event, FirstStep, RankAbsent, RankActive, RankIdle, StepReached, StepSource
 from raylaunch.node.activity import Usage, usage_of
 from raylaunch.node.processes import Watch
 from raylaunch.protocol.control_page import STACKS_SIGNAL, RankSteps, control_page_path, read_steps
@@ -88,8 +88,9 @@ class HangWatch:
         self._ranks: dict[int, Watched] = {}
         #: The run, and the longest pause between two steps of its ranks.
         self._run_id, self._longest_pause = "", 0.0
-        #: The steps of this generation's most advanced rank, and the highest step reported to the driver.
-        self._steps, self._reported = RankSteps(), -1
+        #: The step of this generation's most advanced rank, and the last one that was sent to the driver.
+        self._step: StepReached | None = None
+        self._reported: StepReached | None = None
         self._generation = 0
         self._reported_at = time.monotonic()
         self._task: asyncio.Task[None] | None = None
@@ -100,7 +101,7 @@ class HangWatch:
         """Start to monitor a rank."""
         self._ranks[worker] = rank
         if rank.generation > self._generation:  # a launcher's next run begins at step 0 again
-            self._generation, self._steps, self._reported = rank.generation, RankSteps(), -1
+            self._generation, self._step, self._reported = rank.generation, None, None
             if self._first_step is not None:
                 self._first_step.cancel()
             self._first_step = asyncio.get_running_loop().create_task(self._poll_first_step())
@@ -157,14 +158,14 @@ class HangWatch:
     def _record_step(self, rank: Watched, steps: RankSteps) -> None:
         if rank.run_id == self._run_id:
             self._longest_pause = max(self._longest_pause, steps.longest_pause)
-        if rank.generation == self._generation and steps.reached >= self._steps.reached:
-            self._steps = steps
+        step = _step_reached(steps, rank.generation)
+        if rank.generation == self._generation and step is not None and not (self._step and self._step.is_beyond(step)):
+            self._step = step
 
     def _report_step(self) -> None:
-        steps = self._steps
-        if steps.reached > self._reported:
-            self._reported, self._reported_at = steps.reached, time.monotonic()
-            self._emit(StepReached(0.0, steps.reached, self._generation, steps.total, steps.first, steps.seconds))
+        if self._step is not None and (self._reported is None or self._step.is_beyond(self._reported)):
+            self._reported, self._reported_at = self._step, time.monotonic()
+            self._emit(self._step)
 
     def _report_first_step(self) -> None:
         if self._first_step is None:
@@ -243,6 +244,17 @@ class HangWatch:
             # A longer gap between polls means that the whole node was suspended.
             rank.idle_seconds = rank.idle_seconds + min(seconds, 3 * POLL_INTERVAL) if unchanged else 0.0
             rank.inspection = found
+
+
+def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
+    """Return how far a rank is: by its program's reports, or else by its optimizer. None: it has made no step."""
+    if steps.reached >= 0:
+        return StepReached(0.0, steps.reached, generation, steps.total, steps.first, steps.seconds, steps.loaded)
+    if not steps.made:
+        return None
+    source = StepSource.OPTIMIZER if steps.state_first else StepSource.COUNT
+    loaded, seconds = max(0, steps.state_first - 1), steps.last_at - steps.first_step_at
+    return StepReached(0.0, loaded + steps.made, generation, 0, loaded + 1, seconds, loaded, source)
 
 
 def _inspect_if_idle(rank: Watched, before: Usage, after: Usage, seconds: float) -> Inspection | None:

@@ -14,15 +14,20 @@ import contextlib
 import math
 import os
 import signal
+import socket
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 import psutil
 
 from raylaunch.coordinator.commands import Process
+from raylaunch.coordinator.events import EarlierRanksRemain
 from raylaunch.node.processes import END_POLL_INTERVAL, Watch
 from raylaunch.protocol.linux import SESSION, STARTED, STATE, stat_fields
+
+#: The user is told when ranks have outlived SIGTERM by this many seconds.
+NOTICE_SECONDS = 3.0
 
 
 @dataclass(eq=False)
@@ -76,6 +81,17 @@ class RankSessions:
         """End the sessions of older generations, and wait. Returns the pid of a rank that doesn't end, or 0."""
         older = [self.end(one, self._stop_seconds) for one in self._sessions.values() if one.generation < generation]
         return max([await asyncio.shield(ending) for ending in older], default=0)
+
+    async def report_older(self, generation: int, emit: Callable[[EarlierRanksRemain], None]) -> None:
+        """Report the sessions of older generations that still exist after `NOTICE_SECONDS`."""
+        await asyncio.sleep(NOTICE_SECONDS)
+        older = [one for one in self._sessions.values() if one.generation < generation and one.ending is not None]
+        if older and (seconds := max(one.deadline for one in older) - time.monotonic()) > 0:
+            emit(
+                EarlierRanksRemain(
+                    0.0, generation, socket.gethostname(), tuple(one.leader.pid for one in older), seconds
+                )
+            )
 
     async def _end(self, session: RankSession) -> int:
         try:

@@ -48,7 +48,7 @@ class RankSteps:
     reached: int = -1
     #: The total number of steps that it has reported; 0: none.
     total: int = 0
-    #: The first step that it has reported, and the time from that report to `last_at`.
+    #: The first step that it has reported after making one, and the time from that report to `last_at`.
     first: int = 0
     seconds: float = 0.0
     #: The number of optimizer steps since the program last reported a step.
@@ -57,6 +57,11 @@ class RankSteps:
     left: bool = False
     #: When it finished its first step; 0: it hasn't.
     first_step_at: float = 0.0
+    #: The step at which the program began, in the units of its reports.
+    loaded: int = 0
+    #: The steps of the optimizer that is counted, and the number of the first by its state; 0: unknown.
+    made: int = 0
+    state_first: int = 0
 
 
 class ControlPage(ctypes.Structure):
@@ -72,6 +77,9 @@ class ControlPage(ctypes.Structure):
         ("first", ctypes.c_uint64),
         ("first_at", ctypes.c_double),
         ("first_step_at", ctypes.c_double),
+        ("loaded", ctypes.c_int64),  # -1 if the program reports 0 after its first step
+        ("made", ctypes.c_uint64),
+        ("state_first", ctypes.c_uint64),
         ("reported", ctypes.c_uint64),  # `count` at the last report
         ("asks", ctypes.c_uint64),  # whether the program polls for notices
         ("left", ctypes.c_uint64),
@@ -88,6 +96,8 @@ class ControlPage(ctypes.Structure):
     last_at: float
     longest_pause: float
     first_step_at: float
+    made: int
+    state_first: int
     paused: int
 
     def moved(self) -> None:
@@ -129,6 +139,9 @@ def read_steps(path: Path) -> RankSteps:
         page.count - page.reported,
         bool(page.left),
         page.first_step_at,
+        page.loaded,
+        page.made,
+        page.state_first,
     )
 
 

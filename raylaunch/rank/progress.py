@@ -13,6 +13,7 @@ from raylaunch.protocol.control_page import STACKS_SIGNAL, ControlPage, control_
 from raylaunch.rank.imports.hooks import when_imported
 from raylaunch.rank.inspector import start_inspector
 from raylaunch.rank.profiler import TraceRecorder
+from raylaunch.rank.step_counter import StepCounter
 
 
 def publish_progress(exit_record: Path) -> None:
@@ -31,12 +32,16 @@ def publish_progress(exit_record: Path) -> None:
 def _hook_into_torch(page: ControlPage, trace: Path) -> None:
     torch_private.enable_flight_recorder()
     torch_private.separate_store_keys()
-    after_each_step(page.stepped)
+    _register_hook(StepCounter(page).after_step)
     after_each_step(TraceRecorder(page, trace).after_step)
 
 
 def after_each_step(call: Callable[[], None]) -> None:
     """Call a function after each step of a torch optimizer. torch.compile sees nothing of it."""
+    _register_hook(lambda _optimizer: call())
+
+
+def _register_hook(call: Callable[[object], None]) -> None:
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
     register_optimizer_step_post_hook(torch_private.hidden_from_dynamo(call))

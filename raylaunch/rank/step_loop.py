@@ -10,7 +10,6 @@ import datetime as dt
 import multiprocessing
 import os
 import sys
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -85,6 +84,8 @@ class StepLoop:
         self.page = client.page
         self._agreement = Agreement()
         self._last_notice = self._saved = 0
+        #: The first reported step, and the optimizer's steps before it, until a higher one is reported.
+        self._first_report: tuple[int, int] | None = None
         self._has_left = False  # `page.left` won't do: `Context.notice` also sets it
         self._pid = os.getpid()
         self._is_child = multiprocessing.parent_process() is not None
@@ -106,16 +107,25 @@ class StepLoop:
 
     def reached(self, step: int, total: int | None = None, *, before_step: bool = False) -> None:
         """Report a step, and the total number if it is known. `before_step`: the first report follows no step."""
+        page = self.page
         if total is not None:
-            self.page.total = total
-        if not self.page.reached:
-            self.page.first, self.page.first_at = step, time.monotonic()
-        self.page.reached = step + 1
-        if step > (self.page.first if before_step else 0):
-            self.page.stepped()
+            page.total = total
+        if not page.reached:
+            page.loaded = step - bool(page.made or (step and not before_step))
+            self._first_report = step, page.made
+        elif self._first_report is not None and step > self._first_report[0]:
+            # A program may report only every hundredth step, or epochs. Now the optimizer tells how it counts.
+            (first, made), self._first_report = self._first_report, None
+            if page.made > made:
+                page.loaded = first - round(made * (step - first) / (page.made - made))
+        if step > page.loaded:
+            page.stepped()
         else:
-            self.page.moved()
-        self.page.reported = self.page.count
+            page.moved()
+        if not page.reached or page.first_at < page.first_step_at:  # the first step is part of the set-up
+            page.first, page.first_at = step, page.last_at
+        page.reached = step + 1
+        page.reported = page.count
 
     def between(
         self, step: int | None, save: Callable[[], Any] | None, rank: int, world_size: int, generation: int

@@ -16,6 +16,7 @@ TRAINING, WAITING = 'phase{phase="training"}', 'phase{phase="waiting"}'
 RUNS = {
     "hangs": {STEP: "0+60x100 6000x20", TRAINING: "1x120"},
     "waits": {WAITING: "0x80 1x40"},
+    "sets-up": {'phase{phase="setting up"}': "0x80 1x40"},
     "keeps-failing": {RECOVERIES: "0x100 1 2 3x20"},
     # These need no alert.
     "trains-again-after-a-wait": {STEP: "0+60x90 5400x30", TRAINING: "1x90 0x23 1x10", WAITING: "0x90 1x23 0x10"},
@@ -24,7 +25,12 @@ RUNS = {
     "young-with-two-failures": {RECOVERIES: "_x119 0 2"},
     "fails-rarely": {RECOVERIES: "0x10 1x50 2x30 3x40"},
 }
-FIRING = {"RaylaunchNoSteps": "hangs", "RaylaunchWaits": "waits", "RaylaunchKeepsFailing": "keeps-failing"}
+FIRING = {
+    "RaylaunchNoSteps": "hangs",
+    "RaylaunchWaits": "waits",
+    "RaylaunchSetsUp": "sets-up",
+    "RaylaunchKeepsFailing": "keeps-failing",
+}
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs Prometheus")

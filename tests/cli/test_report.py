@@ -9,13 +9,13 @@ from html.parser import HTMLParser
 from pathlib import Path
 
 import pytest
-from simulator.long_run import write_long_run
+from simulator.long_run import LOAD_SECONDS, write_long_run
 from simulator.schedules import Fault
 from simulator.simulation import simulate
 from specs import make_spec
 
 from raylaunch import cli
-from raylaunch.cli.history import History
+from raylaunch.cli.history import History, Stage
 from raylaunch.cli.report import page
 from raylaunch.cli.trace import write_trace
 from raylaunch.coordinator.commands import Outcome
@@ -59,13 +59,17 @@ def test_a_journal_tells_the_whole_run(path: str):
     assert [bool(one.planned) for one in history.generations] == [False, False, True, False]
     raised, lost = history.failures
     assert (raised.generation, raised.cause.rank, raised.cause.ending.error_type) == (1, 3, "ValueError")
-    assert raised.repeated_steps == pytest.approx(1100 - 20 - 1000, abs=3)  # the checkpoint is at step 1000
-    assert 0 < raised.seconds < 1
+    (recovery,) = raised.recoveries
+    assert recovery.repeated_steps == pytest.approx(1100 - 20 - 1000, abs=3)  # the checkpoint is at step 1000
+    assert 0 < recovery.reforming_seconds < 1
+    assert recovery.setup_seconds == pytest.approx(LOAD_SECONDS, abs=0.1)
+    assert history.spent[Stage.SETUP] == pytest.approx(4 * LOAD_SECONDS, abs=1)
     assert [one.id for one in history.nodes if one.lost] == [lost.cause.node]
     (run,) = history.runs
     assert run.finish is not None
     assert (run.finish.outcome, run.step) == (Outcome.SUCCEEDED, 10_000)
-    assert run.costs.repeated_steps == raised.repeated_steps + lost.repeated_steps
+    assert run.finish.recoveries == (recovery, *lost.recoveries)
+    assert run.costs.repeated_steps == sum(one.repeated_steps for one in run.finish.recoveries)
     seen = Page(page(history)).text
     for fact in ("story", "ValueError: no such column", lost.cause.node, "10,000", duration(run.costs.seconds)):
         assert fact in seen
@@ -90,9 +94,14 @@ def test_a_report_of_every_kind_of_run(tmp_path: Path):
         book.close()
         history = History(book.path)
         assert len(history.runs) >= 1
-        assert sum(failure.seconds for failure in history.failures) <= history.ended - history.began
-        for failure in history.failures:  # not the time until a launcher's next run
-            assert failure.at + failure.seconds <= history.run_at(failure.at).ended + 1e-6
+        recoveries = [one for failure in history.failures for one in failure.recoveries]
+        assert all(0 <= one.reforming_seconds <= one.seconds for one in recoveries)
+        assert sum(one.seconds for one in recoveries) == pytest.approx(
+            sum(run.costs.recovery_seconds for run in history.runs)
+        )
+        for run in history.runs:
+            assert run.costs == (run.finish or run).costs
+            assert run.costs.recovery_seconds <= run.costs.seconds
         assert "simulated" in Page(page(history)).text
         with (tmp_path / "trace.json").open("w+") as file:
             write_trace(history, file)

@@ -43,6 +43,7 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     e.PreemptionAnnounced: ("SIGUSR1",),
     e.CountersRaised: ({"pause": 1},),
     e.NoticeIgnored: (1,),
+    e.EarlierRanksRemain: (1, "host", (4711,), 27.0),
     e.FirstStep: (1,),
     e.StepReached: (100, 1),
     e.StopRequested: ("enough",),

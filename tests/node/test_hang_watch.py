@@ -19,7 +19,7 @@ from raylaunch.context import step_loop
 from raylaunch.coordinator.events import Event, FirstStep, RankIdle, StepReached
 from raylaunch.node.activity import Usage, usage_of
 from raylaunch.node.hang_watch import HangWatch, Watched, hang_timeout
-from raylaunch.protocol.control_page import control_page_path
+from raylaunch.protocol.control_page import control_page_path, read_steps
 from raylaunch.protocol.inspection import inspect_rank
 from raylaunch.rank.inspector import Frame, place_of
 
@@ -65,6 +65,27 @@ def test_each_generation_reports_its_steps(tmp_path: Path):
     asyncio.run(train())
     assert [(one.generation, one.first, one.step) for one in said] == [(1, 1000, 1005), (2, 10, 15)]
     assert all(0 < one.seconds < 60 for one in said)
+
+
+@pytest.mark.parametrize("optimizer", [False, True])
+@pytest.mark.parametrize("before_step", [False, True])
+def test_the_loaded_step_is_the_same_for_reports_before_and_after_a_step(tmp_path: Path, optimizer, before_step):
+    loop = step_loop(path := tmp_path / "1.steps")
+    for step in range(80, 83):
+        if before_step:
+            loop.reached(step, before_step=True)
+        loop.page.made += optimizer
+        if not before_step:
+            loop.reached(step + 1)
+    assert (read_steps(path).loaded, read_steps(path).first) == (80, 81)
+
+
+def test_the_loaded_step_of_a_program_that_reports_rarely(tmp_path: Path):
+    loop = step_loop(path := tmp_path / "1.steps")
+    for step in (100, 200):
+        loop.page.made = step - 80
+        loop.reached(step)
+    assert read_steps(path).loaded == 80
 
 
 def test_an_evaluation_keeps_the_total(tmp_path: Path):

@@ -228,6 +228,7 @@ class FakeCluster:
             self.act(worker, seconds + self.clock.any(0.0, 0.2), self._return)
         if generation.number % 3 == 1:
             step = int(10 * self.clock.now)
+            self.clock.after(seconds / 2, self.clock.post, 0.001, e.FirstStep, generation.number)
             self.clock.after(seconds / 2, self.clock.post, 0.001, e.StepReached, step, generation.number)
         if self.clock.now < self.crash_until:
             victim = self.clock.rng.choice(generation.members)

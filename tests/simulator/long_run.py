@@ -48,6 +48,8 @@ class SteppingCluster(FakeCluster):
 
     def _begin_steps(self, generation: FakeGeneration) -> None:
         self.began[generation.number] = self.saved, self.clock.now
+        if not generation.broken:
+            self.clock.post_once(0.0, e.FirstStep, generation.number)
         self.clock.after(FIRST_REPORT_SECONDS, self._go_on, generation)
 
     def _go_on(self, generation: FakeGeneration) -> None:
