@@ -90,7 +90,7 @@ def act_1(stage: Stage) -> None:
     stage.check("rank 2" in recovery.cause and "killed" in recovery.cause, f"act 1: cause found: {recovery.cause}")
     stage.check(
         recovery.world_size == killed.world_size == 4,
-        f"act 1: re-formed 4/4 in {recovery.seconds:.2f} s; {pause:.2f} s between the last step"
+        f"act 1: re-formed 4/4 in {recovery.reforming_seconds:.2f} s; {pause:.2f} s between the last step"
         " before and the first step after",
     )
     stage.check(
@@ -147,7 +147,7 @@ def acts_2_and_3(stage: Stage) -> None:
     stage.check(len(result.recoveries) == 1, "acts 2, 3: one failure, one recovery")
     recovery = result.recoveries[0]
     stage.check(victim.node_id[:8] in recovery.cause, f"act 2: cause found: {recovery.cause}")
-    stage.check(recovery.world_size == 2, f"act 2: re-formed 2/4 in {recovery.seconds:.2f} s")
+    stage.check(recovery.world_size == 2, f"act 2: re-formed 2/4 in {recovery.reforming_seconds:.2f} s")
     nodes = {worker.node for worker in run.last_members.values()}
     stage.check(added.node_id in nodes, f"act 3: grew back to 4/4 with node {added.node_id[:8]}")
     stage.check(result.restarts == 1, "acts 2, 3: the lost node counted as 1 restart; growth counted as none")

@@ -1,0 +1,100 @@
+"""The costs of a failure are those that the program itself measures, also if it knows nothing of raylaunch."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from pathlib import Path
+
+import pytest
+from command_lines import said
+from harness import eventually
+
+import raylaunch
+from raylaunch.cli.history import History
+
+SCRIPT = """
+import torch
+count = os.environ["TORCHELASTIC_RESTART_COUNT"]
+say(f"start-{count}", time.time())
+time.sleep(0.5)
+weight = torch.nn.Parameter(torch.ones(1))
+weight.grad = torch.ones(1)
+optimizer = torch.optim.AdamW([weight])
+optimizer.step()
+say(f"step-{count}", time.time())
+for _ in range(19 if count == "0" else 29):
+    optimizer.step()
+sys.exit(count == "0")
+"""
+
+
+def test_a_script_that_begins_again_has_costs_and_a_warning(one_node, command, tmp_path):
+    run = command("LOGS --spares=0 --max-restarts=1 train.py", SCRIPT)
+    assert run.exit_code() == 0, run.stderr
+    (record,) = History(str(next((tmp_path / "runs").glob("*/journal.jsonl")))).runs
+    (recovery,) = record.finish.recoveries
+    assert recovery.seconds > 0.9 * (said(run, "step-1") - said(run, "start-1")) > 0.45
+    assert (record.step, recovery.repeated_steps) == (30, 20)
+    assert record.costs.describe() in run.stderr
+    assert run.stderr.count("20 steps were lost") == 1
+
+
+def train(folder: str, reports: str) -> None:
+    """Save at step 10, and die after step 15."""
+    import torch
+
+    context, path = raylaunch.get_context(), Path(folder, "checkpoint")
+    weight = torch.nn.Parameter(torch.ones(1))
+    weight.grad = torch.ones(1)
+    optimizer = torch.optim.AdamW([weight])
+    if path.exists():
+        optimizer.load_state_dict(torch.load(path))
+    for step in range(10 * path.exists(), 20):
+        if reports == "before":
+            context.between_steps(step)
+        if step == 15 and not context.restart_count:
+            os.kill(os.getpid(), signal.SIGKILL)
+        time.sleep(0.01)
+        optimizer.step()
+        if reports == "after":
+            context.progress(step + 1)
+        if step + 1 == 10:
+            torch.save(optimizer.state_dict(), path)
+
+
+@pytest.mark.parametrize(
+    "reports", ["never", *(pytest.param(one, marks=pytest.mark.slow) for one in ("before", "after"))]
+)
+def test_a_function_repeats_exactly_the_steps_since_its_checkpoint(one_node, start, tmp_path, reports):
+    result = start(train, num_workers=1, args=(str(tmp_path), reports), max_restarts=1, spares=0).result()
+    (recovery,) = result.recoveries
+    assert recovery.repeated_steps == result.costs.repeated_steps == 5
+    assert result.costs.recovery_seconds == pytest.approx(recovery.reforming_seconds + recovery.setup_seconds)
+    assert 0 < result.costs.goodput < 1
+
+
+OUTLIVES_SIGTERM = """
+count = os.environ["TORCHELASTIC_RESTART_COUNT"]
+if RANK == "0":
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    say(f"deaf-{count}")
+    wait_for(f"enough-{count}")
+else:
+    wait_for(f"deaf-{count}")
+    sys.exit(1)
+"""
+
+
+@pytest.mark.slow
+def test_the_wait_for_old_ranks_is_shown_and_counted(one_node, command, tmp_path):
+    run = command("LOGS --nproc-per-node=2 --max-restarts=1 --shutdown-timeout=600 train.py", OUTLIVES_SIGTERM)
+    eventually(lambda: "--shutdown-timeout" in run.stderr, "a message about the wait")
+    assert "re-formed" not in run.stderr
+    (run.out / "enough-0").touch()
+    eventually(lambda: run.stderr.count("--shutdown-timeout") == 2, "a message about the wait after the last failure")
+    (run.out / "enough-1").touch()
+    assert run.exit_code() == 1
+    (record,) = History(str(next((tmp_path / "runs").glob("*/journal.jsonl")))).runs
+    assert record.costs.reforming_seconds > 3
