@@ -96,6 +96,8 @@ class CommandWorker(ForkWorker):
         if stuck := await self._sessions.end_older(self._session.generation):
             message = f"on {socket.gethostname()}: process {stuck}, an earlier rank, doesn't end after SIGKILL"
             return Ending(EndKind.CANNOT_WORK, message=message)
+        if self._client.closed:  # its generation has ended meanwhile
+            raise WorkerGoneError
         return None
 
     async def find_latest(self) -> tuple[tuple[Match, ...], ...] | Ending:
