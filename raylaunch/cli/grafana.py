@@ -52,7 +52,7 @@ _ALERTS = {
         "Run {{ $labels.run_id }} has waited for room in the cluster for 30 minutes",
     ),
     "RaylaunchSetsUp": (
-        'ray_raylaunch_phase{phase="setting up"} == 1',
+        'ray_raylaunch_phase{phase="setting-up"} == 1',
         "30m",
         "Run {{ $labels.run_id }} has made no step in the 30 minutes since its restart",
     ),

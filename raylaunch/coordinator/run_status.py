@@ -23,7 +23,7 @@ class Activity(str, enum.Enum):
     IDLE = "idle"  # a launcher without a run
     WAITING = "waiting"  # for resources
     STARTING = "starting"
-    SETTING_UP = "setting up"  # the program has started again, and has made no step yet
+    SETTING_UP = "setting-up"  # the program has started again, and has made no step yet
     TRAINING = "training"
     SAVING = "saving"  # the ranks save a checkpoint and leave, because the group changes
     RE_FORMING = "re-forming"

@@ -16,7 +16,7 @@ TRAINING, WAITING = 'phase{phase="training"}', 'phase{phase="waiting"}'
 RUNS = {
     "hangs": {STEP: "0+60x100 6000x20", TRAINING: "1x120"},
     "waits": {WAITING: "0x80 1x40"},
-    "sets-up": {'phase{phase="setting up"}': "0x80 1x40"},
+    "sets-up": {'phase{phase="setting-up"}': "0x80 1x40"},
     "keeps-failing": {RECOVERIES: "0x100 1 2 3x20"},
     # These need no alert.
     "trains-again-after-a-wait": {STEP: "0+60x90 5400x30", TRAINING: "1x90 0x23 1x10", WAITING: "0x90 1x23 0x10"},
