@@ -232,7 +232,7 @@ class Run:
         """Return what the run has cost so far."""
         seconds, steps = now - self.requested_at, self.progress.steps
         recoveries = [*self.incidents.recoveries, *self.incidents.unformed(now)]
-        reforming = sum(one.formed_at - one.failed_at for one in recoveries)
+        reforming = sum([one.formed_at - one.failed_at for one in recoveries], 0.0)
         setups = [self._setup_seconds(one, now) for one in recoveries]
         setup = sum(filter(None, setups), 0.0)
         costs = Costs(seconds, len(recoveries), reforming + setup, reforming, None if None in setups else setup)

@@ -212,6 +212,7 @@ class _Run:
         machine, bounds = self.coordinator, self.schedule.spec.bounds
         self.fired_when_requested = len(self.faults.fired)
         warm = machine.cluster.bundle_states[BundleState.USABLE] == bounds.max_units and not machine.pings.needed
+        warm &= not any(worker.pinned for worker in machine.cluster.workers.values())  # those may be replaced
         allowed = self.schedule.runs[number].max_restarts
         spec = replace(self.schedule.spec, run_id=f"simulated-{number + 1}", max_restarts=allowed)
         self._handle(e.RunRequested(self.cluster.clock.now, spec))
