@@ -9,7 +9,7 @@ from pathlib import Path
 
 from raylaunch import torch_private
 from raylaunch.context import step_loop
-from raylaunch.protocol.control_page import STACKS_SIGNAL, ControlPage, control_page_path, inspector_path, trace_path
+from raylaunch.protocol.control_page import STACKS_SIGNAL, control_page_path, inspector_path, trace_path
 from raylaunch.rank.imports.hooks import when_imported
 from raylaunch.rank.inspector import start_inspector
 from raylaunch.rank.profiler import TraceRecorder
@@ -24,16 +24,21 @@ def publish_progress(exit_record: Path) -> None:
     faulthandler.register(STACKS_SIGNAL, 2, all_threads=True)
     with contextlib.suppress(OSError):  # a rank can train without it, on a full disk for example
         start_inspector(inspector_path(exit_record))
-        path = control_page_path(exit_record)
-        page = step_loop(path).page  # this process is the rank; forks of it don't take part in its agreements
-        when_imported("torch", lambda: _hook_into_torch(page, trace_path(path)))
+    path = control_page_path(exit_record)
+    step_loop(path)  # now: this process is the rank, and forks of it don't take part in its agreements
+    when_imported("torch", lambda: _hook_into_torch(path))
 
 
-def _hook_into_torch(page: ControlPage, trace: Path) -> None:
+def _hook_into_torch(path: Path) -> None:
     torch_private.enable_flight_recorder()
     torch_private.separate_store_keys()
+    _count_steps(path)
+
+
+def _count_steps(path: Path) -> None:
+    page = step_loop(path).page
     _register_hook(StepCounter(page).after_step)
-    after_each_step(TraceRecorder(page, trace).after_step)
+    after_each_step(TraceRecorder(page, trace_path(path)).after_step)
 
 
 def after_each_step(call: Callable[[], None]) -> None:

@@ -45,7 +45,7 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
 
     async def story() -> None:
         agent._background, agent._run, agent._failed = Background(), SimpleNamespace(run_id="run"), {}
-        agent._deaths = NoDeaths()
+        agent._deaths, agent._sessions = NoDeaths(), SimpleNamespace(report_older=lambda *_: asyncio.sleep(0))
         agent._workers = {7: SimpleNamespace(join=join)}
         agent._promote(Promote((6, 7), Assignment(1, 0, 0, 0, 2, 2, 1, "", 0, 0), ((), ()), ((), ())), None)
         del agent._workers[7]  # which was reported

@@ -77,7 +77,12 @@ class Client:
         rank = self.worker._rank_process
         self.worker._rank_request = replace(order, env={"TORCHELASTIC_ERROR_FILE": "", **order.env})
         self.worker._session = self.node.do(self.node.sessions.add, rank, generation).result()
-        self.ended = self.node.do(self.worker.run)
+
+        async def run():
+            await self.node.sessions.end_older(generation)  # as `join` does
+            return await self.worker.run()
+
+        self.ended = self.node.do(run)
         return rank.pid
 
     def wait(self):

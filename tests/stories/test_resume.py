@@ -54,8 +54,8 @@ os.listdir = listdir
 
 @pytest.mark.slow
 def test_a_run_can_be_stopped_while_the_file_system_hangs(one_node, command, tmp_path):
-    (tmp_path / "hanging.py").write_text(HANGS)
-    line = "LOGS --num-workers=2 --preload=hanging --shutdown-timeout=1000 train.py --resume={latest:hangs/*}"
+    (tmp_path / "sitecustomize.py").write_text(HANGS)
+    line = "LOGS --num-workers=2 --shutdown-timeout=1000 train.py --resume={latest:hangs/*}"
     run = command(line, "say('started')", PYTHONPATH=str(tmp_path))
     run.wait_for("listing")
     run.signal(signal.SIGTERM)

@@ -47,7 +47,7 @@ def test_a_script_has_torchruns_environment_and_output(one_node, command, tmp_pa
         seen = said(run, f"sees-{rank}")
         assert seen["argv"] == ["train.py", "--lr", "0.1", "--nproc-per-node"]
         assert (seen["cwd"], seen["name"]) == (str(tmp_path), "__main__")
-        assert seen["torch"]  # it was imported before the fork
+        assert not seen["torch"], "the script doesn't import it"
         env = seen["env"]
         assert {name: env[name] for name in ("RANK", "LOCAL_RANK", "ROLE_RANK")} == dict.fromkeys(
             ("RANK", "LOCAL_RANK", "ROLE_RANK"), rank

@@ -38,7 +38,10 @@ def test_ranks_and_spares_are_actors(one_node, start, gate, capfd):
     def train():
         context = ray.get_runtime_context()
         assert ray.util.get_current_placement_group().bundle_count == 2
-        assert ("torch._dynamo" in sys.modules) == (raylaunch.get_context().generation == 2), "spares have time for it"
+        assert ("shtab" in sys.modules) == (raylaunch.get_context().generation == 2), "spares import what ranks have"
+        import shtab  # noqa: F401 - a small library
+
+        raylaunch.get_context().progress(1)
         while not end.exists():
             time.sleep(0.01)
         try:
