@@ -305,6 +305,8 @@ def _log_waiting(state: State, room: int, left: float) -> None:
         ready = sum(spare.state is WorkerState.READY for spare in spares)
         processes = f"{len(spares)} process{'es'[: 2 * (len(spares) != 1)]}"
         text = f"starting {processes} on {nodes} node{'s'[: nodes != 1]}: {ready} of them are ready"
+        if any(spare.imported_as and spare.state is WorkerState.WARMING for spare in spares):
+            text += ", and spares are still importing the program's libraries"
         late = [spare for spare in spares if spare.state is not WorkerState.READY]
         if rendezvous.reminder.count and late and late[0].process:
             text += f" (process {late[0].process.pid} on node {short_id(late[0].node)} isn't)"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
+
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.commands import Level, Log
 from raylaunch.coordinator.costs import describe_parts, duration
@@ -15,7 +17,11 @@ def end_at_step(state: State, generation: int, at: float) -> None:
     if recovered is not None and generation == state.generation.number:
         one = state.run.recovery(recovered, state.now)
         parts = describe_parts(one.reforming_seconds, one.setup_seconds)
-        _warn(state, f"training again {duration(one.seconds)} after the failure ({parts})")
+        text = f"training again {duration(one.seconds)} after the failure ({parts})"
+        before = [other for other in state.run.incidents.recoveries if other.failed_at < recovered.failed_at]
+        if chain := list(takewhile(lambda other: not other.stepped_in, reversed(before))):
+            text += f", and {duration(at - chain[-1].failed_at)} after the first of {len(chain) + 1} failures in a row"
+        _warn(state, text)
 
 
 def is_setting_up(state: State) -> bool:

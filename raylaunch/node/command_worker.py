@@ -75,8 +75,12 @@ class CommandWorker(ForkWorker):
             return ()
         env = {**self._config.worker_env(), "RAYLAUNCH_TOKEN": token_of(self._config.token, self._process)}
         self._rank_client.send(ImportRequest(record, env))
-        pinned: tuple[str, ...] | Ending = await self._rank_client.next_answer()
-        return pinned
+        answer: asyncio.Future[tuple[str, ...] | Ending] = self._rank_client.next_answer()
+        while not answer.done():
+            with Watch(self._rank_process) as watch:
+                watch.kill(SIGCONT)  # it sends no heartbeats, and the next generation would wait for it
+            await asyncio.wait([answer], timeout=1.0)
+        return answer.result()
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """See `NodeWorker`. The rank joins the process group itself; here its files and port are checked.

@@ -95,6 +95,8 @@ class Forkserver:
         """
         add_code_path(self._config.code_path)
         before = dict(os.environ)
+        with contextlib.suppress(OSError):  # torch opens TORCH_LOGS_OUT when it is imported, which may be relative
+            os.chdir(self._config.command.cwd)
         try:
             with self._time_limit():
                 for name in self._config.preload:
@@ -106,6 +108,7 @@ class Forkserver:
             traceback.print_exc()
             reason = cannot_import(self._config.preload, error)
             self._failed = self._failed or reason  # a second import may fail only because of the first
+        os.chdir("/")
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if a module ignores it, there are no exit statuses
         if self._config.calls_function:
             self.early.variables.update(difference(before, os.environ))

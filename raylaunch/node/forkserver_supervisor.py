@@ -76,6 +76,7 @@ def start_forkservers(config: WorkerConfig, give_up: Callable[[], None]) -> list
     if config.actors:
         return []
     environ = {**config.process_env(), **import_env(use_gpu=config.use_gpu)}
+    config = replace(config, command=replace(config.command, cwd=config.cwd))  # a forkserver has another directory
     for_stores = ("torch.distributed", "raylaunch.rank.step_loop", "encodings.idna")
     if config.calls_function:
         preload = () if config.command.fresh_interpreter else tuple(dict.fromkeys((*config.preload, *for_stores)))
@@ -84,8 +85,7 @@ def start_forkservers(config: WorkerConfig, give_up: Callable[[], None]) -> list
         wanted = [ForkserverSettings(replace(config, preload=for_stores, code_path=()))]
     if config.forks_scripts:
         head = 0 if config.command.entry is Entry.MODULE else sys.maxsize
-        command = replace(config.command, cwd=config.cwd)  # the forkserver has another working directory
-        wanted.append(ForkserverSettings(replace(config, command=command, code_path=()), FOR_SCRIPTS, head))
+        wanted.append(ForkserverSettings(replace(config, code_path=()), FOR_SCRIPTS, head))
     with ThreadPoolExecutor() as executor:
         return list(executor.map(lambda settings: ForkserverSupervisor(settings, environ, give_up), wanted))
 

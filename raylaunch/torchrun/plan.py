@@ -238,7 +238,9 @@ def _preload(args: argparse.Namespace) -> tuple[str, ...]:
     invalid = [name for name in names if not re.fullmatch(r"[^\W\d]\w*(\.[^\W\d]\w*)*", name)]
     if invalid:
         raise ConfigError(f"--preload={args.preload}: {invalid[0]!r} is not the name of a module")
-    return () if args.no_preload else names
+    if names and args.no_preload:
+        raise ConfigError(f"--preload={args.preload} contradicts --no-preload: leave one of them out")
+    return names
 
 
 def _timeouts(args: argparse.Namespace, environ: Mapping[str, str]) -> Timeouts:

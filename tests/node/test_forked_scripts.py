@@ -129,12 +129,16 @@ CASES = {
         "import own" + SHOW, more={"own": "import os; os.environ['SETTING'] = 'x'"}
     ),
     "a variable that is set again": Case(
-        "import os\nprint(os.getenv('SETTING'))\nos.environ.update(SETTING='1')\nimport lib\ndel os.environ['SETTING']"
+        "import os\nprint(os.getenv('SETTING'))\nos.environ['SETTING'] = '1'\nimport lib\ndel os.environ['SETTING']"
         + SHOW
     ),
     "a variable from the rank": Case(
-        "import os\nos.environ['SETTING'] = '01'[int(os.environ['RANK'])]" + SHOW, pinned=("rank",)
+        "import os\nos.environ['SETTING'] = '01'[int(os.environ['RANK'])]" + SHOW, early=False
     ),
+    "a variable that only a restart sets": Case(
+        "import os\nif os.environ['RAYLAUNCH_GENERATION'] > '1':\n    os.environ['SETTING'] = '1'" + SHOW, early=False
+    ),
+    "a computed variable that no library reads": Case("import os\nos.environ['OTHER'] = str(os.getpid())" + SHOW),
     "a variable from the restart count": Case(
         "import os\nos.environ['SETTING'] = '01'[int(os.environ['TORCHELASTIC_RESTART_COUNT'])]" + SHOW, early=False
     ),
@@ -230,13 +234,6 @@ def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
     assert not {*in_head, *in_spare} - {"lib", "lib_b"}, "the user's code has run early"
     assert "lib" in in_head + in_spare if case.early else "lib" not in in_spare
     assert tuple(name for name in pinned if name != "run") == case.pinned
-
-
-def test_a_computed_value_is_replayed_once_it_has_been_seen_twice(project):
-    made = project({"train": "import os\nos.environ['SETTING'] = os.environ['WORLD_SIZE']" + SHOW, "lib": SETTING})
-    assert [made.fork(0, generation) for generation in (1, 2, 3)] == [("2\n", ())] * 2 + [
-        ("2\n", ("run", "world_size"))
-    ]
 
 
 def test_forks_draw_other_numbers_from_a_librarys_generator_unless_it_has_a_seed(project):

@@ -35,8 +35,6 @@ SCRIPTS = {
         """,
     "a variable for a lazy import, and a relative path": """
         import os
-        os.environ["TORCH_LOGS"] = "recompiles"
-        os.environ["TORCH_LOGS_OUT"] = "out/torch.log"
         import logging, torch
         os.environ["TORCHDYNAMO_VERBOSE"] = str(1)
         torch.optim.SGD([torch.ones(1)])
@@ -85,7 +83,8 @@ def printed(cluster, folder, script, *options, ours):
     (folder / "settings.py").write_text(SETTINGS)
     (folder / "train.py").write_text(textwrap.dedent(script) + END)
     line = ["--nproc-per-node=2", "--max-restarts=1", "--tee=1", "--log-dir=logs", *options, "train.py"]
-    run = CommandLine(cluster, folder, line, module=("raylaunch", "run") if ours else ("torch.distributed.run",))
+    module = ("raylaunch", "run") if ours else ("torch.distributed.run",)
+    run = CommandLine(cluster, folder, line, module=module, TORCH_LOGS="recompiles", TORCH_LOGS_OUT="out/torch.log")
     try:
         run.wait_for("0"), run.wait_for("1")
         eventually(lambda: run.stdout.count("end of attempt") == 2, "the output has arrived")

@@ -310,6 +310,7 @@ def test_torchrun_ignores_the_masters_port_then_too(line):
         ("--env=NOPE t.py", "--env=NOPE: ... set"),
         ("--spares=some t.py", "--spares=some: ... whole number"),
         ("--spares=-1 t.py", "--spares=-1: ... whole number"),
+        ("--preload=torch --no-preload t.py", "--preload ... --no-preload"),
         ("--preload=torch,2x t.py", "'2x' ... module"),
     ],
 )

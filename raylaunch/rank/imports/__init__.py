@@ -4,6 +4,7 @@
     record.py    a rank records which libraries its program imports until the first step, and under which conditions
     early.py     later generations: a spare replays that record
     effects.py   what an import depends on and changes, by which all three decide where to stop
+    assignments.py   which variables the user's code may change
     hooks.py     import hooks
 
 The user's own code never runs early. Only the standard library is imported here.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import importlib
-import itertools
 import logging
 import os
 import sys
@@ -27,8 +26,6 @@ class EarlyImports:
     def __init__(self) -> None:
         #: The variables that libraries have changed.
         self.variables: Changes = {}
-        #: The variables to which the script's head assigns literals.
-        self.constants: Changes = {}
         self._replayed: list[Import] = []
         #: What libraries have written to stdout and stderr.
         self._output = {1: b"", 2: b""}
@@ -62,14 +59,14 @@ class EarlyImports:
         pinned: set[str] = set()
         packages, had_driver = _packages(), cuda_driver.device_count()
         with gc_paused():
-            for one in itertools.takewhile(lambda one: one.reproducible, imports):
+            for one in imports:
                 if one.module not in sys.modules and (problem := self._import(one, own)):
                     return problem
                 self._replayed.append(one)
                 pinned.update(*(RANK_VARIABLES[name] for name in one.depends_on))
         if cuda_driver.device_count() != had_driver:  # CUDA reads its mask only once
             pinned.update(RANK_VARIABLES["CUDA_VISIBLE_DEVICES"])
-        if _packages() - packages or any(one.used for one in self._replayed):
+        if _packages() - packages or any(one.uses_changed for one in self._replayed):
             pinned.add("run")
         return tuple(sorted(pinned))
 
@@ -83,7 +80,7 @@ class EarlyImports:
         for number, output in self._output.items():
             with contextlib.suppress(OSError), open(number, "wb", closefd=False) as file:  # the disk may be full
                 file.write(output)
-        return Recorder(directory, self._replayed, self.constants, script)
+        return Recorder(directory, self._replayed, script)
 
     def _import(self, one: Import, rank_variables: Mapping[str, str]) -> Ending | None:
         handler = logging.NullHandler()

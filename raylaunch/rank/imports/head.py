@@ -12,13 +12,13 @@ import importlib.util
 import os
 import random
 import sys
-import warnings
 from collections.abc import Iterator
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
 from raylaunch.protocol.command import Entry, RankCommand
 from raylaunch.protocol.env import GENERATION_VARIABLES, RANK_VARIABLES
+from raylaunch.rank.imports.assignments import constants_of, parse
 from raylaunch.rank.imports.early import EarlyImports
 from raylaunch.rank.imports.effects import Changes, changed_parts, process_state, watch_environ
 from raylaunch.rank.imports.hooks import Observer, Owner, load_within, owner_of
@@ -39,6 +39,7 @@ class Head:
         self._cwd, self._argv = cwd, [command.target, *command.args]
         self._early, self._use_gpu = early, use_gpu
         self._done: list[str] = []
+        self._constants: Changes = {}
         self._state: dict[str, Any] = {}
         #: The libraries' own generators that have a random seed. Each fork needs another one.
         self.generators: set[random.Random] = set()
@@ -47,13 +48,13 @@ class Head:
         """Yield the statements that `run` is to import with. Each must have been run before the next is requested."""
         if shadowed_modules(self._folder):
             return
-        for statement in _parse(self._path):
+        for statement in parse(self._path):
             if isinstance(statement, _IMPORTS):
                 if not self._imports_only_libraries(statement):
                     return
                 yield statement
             elif (assigned := self._assignments(statement)) is not None:
-                self._early.constants.update(assigned)
+                self._constants.update(assigned)
             else:
                 return
             self._done.append(ast.dump(statement))
@@ -65,13 +66,13 @@ class Head:
         with self.importing(), contextlib.closing(Observer(self._check)), self._watching():
             exec(code, {"__name__": "__main__", "__file__": self._path})  # noqa: S102 - an import statement
             self._check(None)
-        overwritten = self._early.constants.keys() & dict(self._early.variables.items() - before.items())
+        overwritten = self._constants.keys() & dict(self._early.variables.items() - before.items())
         if changed := changed_parts(self._state, process_state()) | overwritten:
             raise UnshareableError(f"changes {min(changed)}")
 
     def is_outdated(self) -> bool:
         """Return whether the script no longer begins with the statements that have been run."""
-        return bool(self._done) and list(map(ast.dump, _parse(self._path)[: len(self._done)])) != self._done
+        return bool(self._done) and list(map(ast.dump, parse(self._path)[: len(self._done)])) != self._done
 
     def _check(self, spec: ModuleSpec | None) -> None:
         """Give up as early as possible: the time for the rest of the import would be wasted."""
@@ -111,7 +112,7 @@ class Head:
     def importing(self) -> contextlib.AbstractContextManager[None]:
         """Return a context in which imports work as they would after the statements so far."""
         path = [self._folder, *sys.path] if self._folder else list(sys.path)
-        return self._early.importing(self._cwd, path, self._argv, self._early.constants)
+        return self._early.importing(self._cwd, path, self._argv, self._constants)
 
     def _imports_only_libraries(self, statement: ast.Import | ast.ImportFrom) -> bool:
         if isinstance(statement, ast.ImportFrom):
@@ -125,17 +126,15 @@ class Head:
 
     def _assignments(self, statement: ast.stmt) -> Changes | None:
         """Return the variables that a statement sets to literals, or None if it does anything else."""
-        match statement:
-            case ast.Pass() | ast.Expr(ast.Constant()):
-                return {}
-            case ast.Assign(targets, ast.Constant(str(value))):
-                names = [_variable(target) for target in targets]
-                return dict.fromkeys(names, value) if all(names) and "\0" not in value else None
-            case ast.Expr(ast.Call(function, [ast.Constant(str(name)), ast.Constant(str(value))], [])):
-                if ast.unparse(function) == "os.environ.setdefault" and name.isidentifier() and "\0" not in value:
-                    known = (*os.environ, *self._early.constants, *RANK_VARIABLES, *GENERATION_VARIABLES)
-                    return {} if name in known else {name: value}
-        return None
+        if isinstance(statement, ast.Pass) or (
+            isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+        ):
+            return {}
+        if not (constants := constants_of(statement)):
+            return None
+        is_default = isinstance(statement, ast.Expr)
+        known = (*os.environ, *self._constants, *RANK_VARIABLES, *GENERATION_VARIABLES) if is_default else ()
+        return {name: value for name, value in constants.items() if name not in known}
 
 
 def script_folder(path: str) -> str:
@@ -155,23 +154,6 @@ def shadowed_modules(folder: str) -> list[str]:
         if found and loaded and found.has_location and loaded.has_location and found.origin != loaded.origin:
             shadowed.append(name)
     return shadowed
-
-
-def _parse(path: str) -> list[ast.stmt]:
-    """Return a script's statements, or none if it can't be read. The ranks report the reason."""
-    with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError), warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        if os.path.isfile(path):  # reading a pipe would consume it
-            return ast.parse(SourceFileLoader("__main__", path).get_data(path)).body
-    return []
-
-
-def _variable(target: ast.expr) -> str:
-    """Return the name in `os.environ["NAME"]`, or ""."""
-    match target:
-        case ast.Subscript(ast.Attribute(ast.Name("os"), "environ"), ast.Constant(str(name))) if name.isidentifier():
-            return name
-    return ""
 
 
 def _is_users(spec: ModuleSpec) -> bool:

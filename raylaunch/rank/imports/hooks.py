@@ -30,11 +30,14 @@ class Owner(enum.Enum):
 
 def owner_of(spec: ModuleSpec) -> Owner:
     """Return whose code a module is."""
-    if not spec.has_location or not spec.origin:
-        return Owner.PYTHON
-    if spec.origin.startswith(_LIBRARY_FOLDERS) or {"site-packages", "dist-packages"} & {*spec.origin.split(os.sep)}:
+    return owner_of_file(spec.origin) if spec.has_location and spec.origin else Owner.PYTHON
+
+
+def owner_of_file(path: str) -> Owner:
+    """Return whose code a file is."""
+    if path.startswith(_LIBRARY_FOLDERS) or {"site-packages", "dist-packages"} & {*path.split(os.sep)}:
         return Owner.LIBRARY
-    return Owner.PYTHON if spec.origin.startswith(_STANDARD_FOLDERS) else Owner.USER
+    return Owner.PYTHON if path.startswith((*_STANDARD_FOLDERS, "<")) else Owner.USER
 
 
 class Observer:
