@@ -33,6 +33,7 @@ from raylaunch.errors import (
     RunFailedError,
     RunInUseError,
     RunStoppedError,
+    StateError,
 )
 from raylaunch.options import Timeouts
 from raylaunch.protocol.versions import __version__
@@ -41,6 +42,7 @@ from raylaunch.result import RunResult
 if TYPE_CHECKING:
     from raylaunch import elastic as elastic
     from raylaunch.elastic import ElasticLauncher, get_current_launcher
+    from raylaunch.state import State
 
 __all__ = [
     "ConfigError",
@@ -61,6 +63,8 @@ __all__ = [
     "RunInUseError",
     "RunResult",
     "RunStoppedError",
+    "State",
+    "StateError",
     "Timeouts",
     "__version__",
     "get_context",
@@ -70,7 +74,9 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Import `raylaunch.elastic` on first use: it would double the import time of this package."""
+    """Import on first use what needs torch, or would double the import time of this package."""
+    if name == "State":
+        return importlib.import_module("raylaunch.state").State
     if name in ("elastic", "ElasticLauncher", "get_current_launcher"):
         module = importlib.import_module("raylaunch.elastic")
         return module if name == "elastic" else getattr(module, name)

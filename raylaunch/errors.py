@@ -166,6 +166,10 @@ class RunInUseError(ConfigError):
     """A run with this id is already active in the cluster."""
 
 
+class StateError(RaylaunchError, RuntimeError):
+    """A `State` can't be saved or restored. Training never continues as if it had been."""
+
+
 class LauncherClosedError(RaylaunchError, RuntimeError):
     """A launcher was used before its with block was entered or after it was left."""
 

@@ -129,3 +129,9 @@ def bind_backend(group: Any, device: Any) -> None:
     """Bind a group's NCCL backend to a device, as `device_id` does, but without initialising NCCL eagerly."""
     with contextlib.suppress(AttributeError):
         group._get_backend(device).bound_device_id = device
+
+
+def shard_offsets(tensor: Any) -> tuple[int, ...]:
+    """Return where this rank's shard begins in a DTensor, as `torch.distributed.checkpoint` finds out."""
+    (chunk,) = tensor.__create_chunk_list__()
+    return tuple(chunk.offsets)

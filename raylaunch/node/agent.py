@@ -307,6 +307,7 @@ class NodeAgent:
         assert self._run is not None, "a run is going on"
         config, generation, run = self._config, command.first.generation, self._run
         self._failed = {number: one for number, one in self._failed.items() if one[0] >= generation - 1}
+        self._requests.snapshots.begin_run(run.run_id)
         root = config.log_dir
         for number, assignment in command.assignments():
             if number in self._workers:  # otherwise its exit has already been reported

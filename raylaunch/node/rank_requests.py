@@ -18,7 +18,17 @@ import ray.exceptions
 
 from raylaunch.coordinator.events import CountersRaised
 from raylaunch.node.background import Background
-from raylaunch.protocol.agent_socket import AGENT_SOCKET, HEARTBEAT, IS_CURRENT, NOTICE, PROGRESS, REQUEST
+from raylaunch.node.snapshots import Snapshots
+from raylaunch.protocol.agent_socket import (
+    AGENT_SOCKET,
+    DROP_SNAPSHOTS,
+    HEARTBEAT,
+    IS_CURRENT,
+    KEEP_SNAPSHOT,
+    NOTICE,
+    PROGRESS,
+    REQUEST,
+)
 from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.linux import is_own_user
 from raylaunch.protocol.messages import AgentEvent, ProgressUpdate, UserMessage
@@ -47,7 +57,10 @@ class RankRequests:
             REQUEST: lambda payload: self._forward(CountersRaised(0.0, *payload)),
             PROGRESS: lambda payload: self._forward(ProgressUpdate(*payload)),
             NOTICE: lambda text: self._forward(UserMessage(text)),
+            KEEP_SNAPSHOT: self._keep_snapshot,
+            DROP_SNAPSHOTS: self._drop_snapshots,
         }
+        self.snapshots = Snapshots(config.directory)
         self._listener = _listen(config.directory)
         self._server: asyncio.Task[asyncio.AbstractServer] | None = None
         self._background = Background()
@@ -73,6 +86,13 @@ class RankRequests:
 
     async def _forward(self, event: AgentEvent) -> bool:
         self._emit(event)
+        return True
+
+    async def _keep_snapshot(self, name_and_path: list[str]) -> bool:
+        return self.snapshots.keep(*name_and_path)
+
+    async def _drop_snapshots(self, names: list[str]) -> bool:
+        self.snapshots.drop(names)
         return True
 
     async def _is_current(self, generation: int) -> bool:

@@ -18,6 +18,10 @@ REQUEST = "request"
 PROGRESS = "progress"
 #: Carries a message for the user.
 NOTICE = "notice"
+#: Carry the name and the path of a memfd that the agent is to hold, and the names of those that it is to release.
+KEEP_SNAPSHOT, DROP_SNAPSHOTS = "keep_snapshot", "drop_snapshots"
+#: The folder with links to those memfds, next to the socket.
+SNAPSHOTS = "snapshots"
 
 
 @contextlib.contextmanager

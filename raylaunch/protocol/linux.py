@@ -139,3 +139,19 @@ def is_own_user(connection: socket.socket) -> bool:
     """Return whether the other end of a Unix socket belongs to a process of this user."""
     _, uid, _ = _UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
     return bool(uid == os.geteuid())
+
+
+def free_memory() -> tuple[int, int]:
+    """Return the available and the total memory in bytes: of the machine, or of the container if that has less left."""
+    with open("/proc/meminfo", encoding="ascii") as file:
+        machine = {name: int(value) * 1024 for name, value, *_ in map(str.split, file)}
+    found = [(machine["MemAvailable:"], machine["MemTotal:"])]
+    for folder, limit, usage, cache in (
+        ("/sys/fs/cgroup", "memory.max", "memory.current", "inactive_file"),
+        ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),  # v1
+    ):
+        with contextlib.suppress(OSError, ValueError, KeyError):  # the limit may be "max"
+            total, used, stat = (Path(folder, name).read_text() for name in (limit, usage, "memory.stat"))
+            reclaimable = dict(map(str.split, stat.splitlines()))[cache]
+            found.append((int(total) - int(used) + int(reclaimable), int(total)))
+    return min(found)

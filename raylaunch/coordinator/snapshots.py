@@ -1,0 +1,77 @@
+"""Decides which snapshot or checkpoint a generation of `State` loads (ADR 32).
+
+All ranks call these pure functions with the same arguments, so they load the same step.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+
+class Snapshot(NamedTuple):
+    """Identifies a snapshot. A later generation's is newer at any step: it has abandoned what it didn't load."""
+
+    generation: int
+    step: int
+    world_size: int
+
+
+class Checkpoint(NamedTuple):
+    """A committed folder in storage."""
+
+    step: int
+    name: str
+
+
+class Label(NamedTuple):
+    """Identifies a part of a snapshot.
+
+    Each rank writes two. One has what only this rank has, and is mirrored to the next node: `node_rank` is -1, and
+    `index` is the rank. The other has a share of the replicated tensors, which each node keeps once: `index` counts the
+    node's ranks.
+    """
+
+    snapshot: Snapshot
+    node_rank: int
+    index: int  # type: ignore[assignment]  # hides a method of tuple
+    #: The number of parts with this `node_rank`.
+    parts: int
+
+
+def is_complete(labels: Collection[Label]) -> bool:
+    """Return whether these parts of one snapshot have all ranks' own state, and one node's replicated tensors."""
+    found: dict[tuple[int, int], set[int]] = defaultdict(set)
+    for label in labels:
+        found[label.node_rank, label.parts].add(label.index)
+    whole = {node_rank for (node_rank, parts), indices in found.items() if len(indices) == parts}
+    return -1 in whole and len(whole) > 1
+
+
+def candidates(labels: Collection[Label], checkpoints: Collection[Checkpoint]) -> list[Snapshot | Checkpoint]:
+    """Return what can be loaded, in the order in which to try it. At the same step, memory comes first."""
+    parts: dict[Snapshot, list[Label]] = defaultdict(list)
+    for label in labels:
+        parts[label.snapshot].append(label)
+    stored = sorted(checkpoints)
+    order: list[Snapshot | Checkpoint] = []
+    for snapshot in sorted((one for one in parts if is_complete(parts[one])), reverse=True):
+        while stored and stored[-1].step > snapshot.step:
+            order.append(stored.pop())
+        order.append(snapshot)
+    return [*order, *reversed(stored)]
+
+
+def mirror_targets(node_ranks: Sequence[int]) -> list[int]:
+    """Return, for each rank, the rank on the next node that keeps its mirror; nothing if there is only one node.
+
+    `node_ranks`: each rank's node. The nodes form a ring, so there may be any number of them, of any sizes.
+    """
+    ranks: dict[int, list[int]] = defaultdict(list)
+    for rank, node in enumerate(node_ranks):
+        ranks[node].append(rank)
+    nodes, targets = list(ranks.values()), {}
+    for own, following in zip(nodes, [*nodes[1:], *nodes[:1]], strict=True):
+        targets.update({rank: following[position % len(following)] for position, rank in enumerate(own)})
+    return [targets[rank] for rank in range(len(node_ranks))] if len(nodes) > 1 else []

@@ -1,0 +1,50 @@
+"""Collectives of `State`, in a gloo group of their own. One thread at a time may use a `Peers`."""
+
+from __future__ import annotations
+
+import datetime as dt
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+
+from raylaunch.rank.step_loop import AGREEMENT_GROUP, AGREEMENT_TIMEOUT
+
+T = TypeVar("T")
+
+
+class Peers:
+    """All ranks of the default group. They must create it together. Without other ranks, nothing is sent."""
+
+    def __init__(self) -> None:
+        joined = dist.is_available() and dist.is_initialized()
+        self.rank: int = dist.get_rank() if joined else 0
+        self.size: int = dist.get_world_size() if joined else 1
+        self.group: Any = None
+        if self.size > 1:  # with this description, hang detection doesn't take its timeout for the program's
+            timeout = dt.timedelta(seconds=AGREEMENT_TIMEOUT)
+            self.group = dist.new_group(backend="gloo", timeout=timeout, group_desc=AGREEMENT_GROUP)
+
+    def gather(self, value: T) -> list[T]:
+        """Return each rank's value."""
+        values = [value] * self.size
+        if self.size > 1:
+            dist.all_gather_object(values, value, group=self.group)
+        return values
+
+    def maximum(self, numbers: Sequence[float]) -> list[float]:
+        """Return the element-wise maximum over all ranks."""
+        tensor = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        if self.size > 1:
+            dist.all_reduce(tensor, op=dist.ReduceOp.MAX, group=self.group)
+        return list(tensor.tolist())
+
+    def send(self, tensor: torch.Tensor, rank: int, tag: int = 0) -> Any:
+        """Start to send a tensor, and return the work to wait for."""
+        return dist.isend(tensor, rank, group=self.group, tag=tag)
+
+    def receive(self, tensor: torch.Tensor, rank: int, tag: int = 0) -> torch.Tensor:
+        """Fill a tensor with what a rank sends, and return it."""
+        dist.recv(tensor, rank, group=self.group, tag=tag)
+        return tensor

@@ -1,0 +1,200 @@
+"""Checkpoints in a folder or at an fsspec URL, in the plain format of `torch.distributed.checkpoint` (DCP).
+
+Each is a new folder, so nothing is overwritten. `OWNER` marks it as written by `State`, and nothing else is ever
+deleted. `COMMITTED` is written last, and only by the live generation.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import itertools
+import pickle
+import re
+import secrets
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import cloudpickle
+import fsspec  # type: ignore[import-untyped]
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
+from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, WriteItem, WriteItemType
+
+from raylaunch.coordinator.snapshots import Checkpoint
+from raylaunch.errors import StateError
+from raylaunch.protocol.request_client import wait_until
+from raylaunch.state.contents import (
+    DIFFERENT_TENSORS,
+    Capture,
+    Chunk,
+    Structure,
+    first_non_finite,
+    plain_values,
+    rank_key,
+)
+from raylaunch.state.peers import Peers
+
+OWNER, COMMITTED = ".raylaunch", ".committed"
+#: How long a file that rank 0 has written may take to appear on other nodes, in seconds.
+VISIBLE_SECONDS = 10.0
+_FOLDER = re.compile(r"step-(\d+)-\w+")
+
+
+class Storage:
+    """The checkpoints at one path. All ranks call each method together, unless it says otherwise."""
+
+    def __init__(self, path: str, keep: int, is_current: Callable[[], bool]) -> None:
+        self._keep, self._is_current = keep, is_current
+        self._peers = Peers()
+        warnings.filterwarnings("ignore", "torch.distributed is disabled")  # DCP says so for each `no_dist=True`
+        self._files, self._root = fsspec.url_to_fs(path, use_listings_cache=False, skip_instance_cache=True)
+        #: Absolute, in case the program changes its working directory.
+        self.path = path.rstrip("/") if "://" in path and not path.startswith("file://") else self._root
+
+    def check(self) -> None:
+        """Raise `StateError` unless rank 0 can write to the path, and all ranks see the same folder."""
+        probe = self._on_rank_0(lambda: self._create(f"{OWNER}-{secrets.token_hex(4)}"))
+        seen = self._peers.gather(wait_until(lambda: self._files.exists(probe), VISIBLE_SECONDS))
+        self._on_rank_0(lambda: self._files.rm_file(probe))
+        if not all(seen):
+            raise StateError(f"rank {seen.index(False)} doesn't see rank 0's files in {self.path}: use shared storage")
+
+    def checkpoints(self) -> list[Checkpoint]:
+        """Return the committed checkpoints."""
+        return list(self._on_rank_0(lambda: self._folders(COMMITTED)))
+
+    def write(self, capture: Capture, chunks: list[Chunk]) -> str:
+        """Write a checkpoint with each rank's chunks, unless one isn't finite. Returns that one's key, or "".
+
+        Raises `StateError` on all ranks.
+        """
+        step, structure = capture.step, capture.structure
+        if len(set(self._peers.gather(capture.signature()))) > 1:
+            raise StateError(DIFFERENT_TENSORS)
+        if key := max(self._peers.gather(first_non_finite(chunks))):
+            return key
+        name = f"step-{step:09d}-{self._peers.gather(secrets.token_hex(4))[0]}"
+        self._on_rank_0(lambda: self._create(f"{name}/{OWNER}"))
+        values: dict[str, Any] = {rank_key(self._peers.rank, "structure"): structure}
+        if self._peers.rank == 0:
+            values |= {
+                **dict(plain_values(structure)),
+                "raylaunch.step": step,
+                "raylaunch.world_size": self._peers.size,
+            }
+        try:
+            group, planner = self._peers.group, _Planner(chunks, values)
+            dcp.save({}, checkpoint_id=self.url(name), planner=planner, process_group=group, no_dist=group is None)
+        except dcp.CheckpointException as error:
+            rank, (cause, _) = min(error.failures.items(), key=lambda failure: failure[0])
+            raise StateError(f"rank {rank} can't write to {self.url(name)}: {cause!r}") from None
+        self._on_rank_0(lambda: self._commit(Checkpoint(step, name)))
+        return ""
+
+    def loader(self, checkpoint: Checkpoint) -> tuple[Structure, Callable[[dict[str, torch.Tensor]], None]]:
+        """Return the arguments of `Contents.load`. Each rank reads on its own, so any of them may raise anything."""
+
+        def fill(targets: dict[str, Any]) -> None:
+            try:
+                dcp.load(targets, checkpoint_id=self.url(checkpoint.name), no_dist=True)
+            except dcp.CheckpointException as error:  # not an `Exception`
+                raise next(iter(error.failures.values()))[0] from None
+
+        def read(key: str) -> Any:
+            values = {key: None}
+            fill(values)
+            return values[key]
+
+        rank = self._peers.rank if read("raylaunch.world_size") == self._peers.size else 0
+        return pickle.loads(read(rank_key(rank, "structure"))), fill  # noqa: S301 - as DCP does with its metadata
+
+    def url(self, name: str) -> str:
+        """Return where a checkpoint is. Any rank may call this."""
+        return f"{self.path}/{name}"
+
+    def _commit(self, new: Checkpoint) -> None:
+        """Commit a checkpoint. Then remove all but the last `keep`, and those that were never finished."""
+        if not self._is_current():
+            raise StateError("this generation has been replaced")
+        self._create(f"{new.name}/{COMMITTED}")
+        with contextlib.suppress(OSError):  # the next checkpoint tries again
+            # Those of later steps were skipped as damaged. They must not displace good ones, and may be repairable.
+            older = [one for one in self._folders(OWNER) if one.step <= new.step and one != new]
+            kept = sorted((one for one in self._folders(COMMITTED) if one.step < new.step), reverse=True)[
+                : self._keep - 1
+            ]
+            for old in set(older).difference(kept):
+                with contextlib.suppress(FileNotFoundError):
+                    self._files.rm_file(f"{self._root}/{old.name}/{COMMITTED}")  # first, in case this is interrupted
+                self._files.rm(f"{self._root}/{old.name}", recursive=True)
+
+    def _folders(self, marker: str) -> list[Checkpoint]:
+        names = [path.rstrip("/").rpartition("/")[2] for path in self._list()]
+        found = [Checkpoint(int(match[1]), match[0]) for match in map(_FOLDER.fullmatch, names) if match]
+        return [one for one in found if self._exists(f"{one.name}/{marker}")]
+
+    def _list(self) -> list[str]:
+        try:
+            return list(self._files.ls(self._root, detail=False))
+        except FileNotFoundError:  # an object store has no empty folders
+            return []
+
+    def _exists(self, name: str) -> bool:
+        """Unlike fsspec's `exists`, raise other errors: a checkpoint that can't be reached must not look absent."""
+        try:
+            self._files.info(f"{self._root}/{name}")
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
+
+    def _create(self, name: str) -> str:
+        path = f"{self._root}/{name}"
+        self._files.makedirs(path.rpartition("/")[0], exist_ok=True)
+        self._files.pipe_file(path, b"written by raylaunch.State\n")
+        return path
+
+    def _on_rank_0(self, call: Callable[[], Any]) -> Any:
+        """Return rank 0's result of a call on all ranks, or raise `StateError` on all."""
+        result, problem = None, ""
+        if self._peers.rank == 0:
+            try:
+                result = call()
+            except Exception as error:  # each file system has errors of its own
+                problem = f"{self.path} can't be used: {error!r}"
+        result, problem = self._peers.gather((result, problem))[0]
+        if problem:
+            raise StateError(problem)
+        return result
+
+
+class _Planner(dcp.DefaultSavePlanner):  # type: ignore[misc]
+    """Writes chunks and values instead of a state dict: the copy of a shard is no DTensor."""
+
+    def __init__(self, chunks: list[Chunk], values: dict[str, Any]) -> None:
+        super().__init__(flatten_state_dict=False)
+        # Empty shards have the offsets of others. An empty tensor still needs an entry.
+        chunks = [chunk for chunk in chunks if chunk.tensor.numel() or 0 in chunk.leaf.shape]
+        self._chunks, self._values = {chunk.leaf.key: chunk for chunk in chunks}, values
+
+    def create_local_plan(self) -> SavePlan:
+        values = (WriteItem(index=MetadataIndex(key), type=WriteItemType.BYTE_IO) for key in self._values)
+        self.plan = SavePlan(list(itertools.chain(map(_item, self._chunks.values()), values)))
+        return self.plan
+
+    def resolve_data(self, write_item: WriteItem) -> torch.Tensor | io.BytesIO:
+        if write_item.type is not WriteItemType.BYTE_IO:
+            return self._chunks[write_item.index.fqn].tensor.cpu()
+        data = io.BytesIO()
+        torch.save(self._values[write_item.index.fqn], data, pickle_module=cloudpickle)
+        return data
+
+
+def _item(chunk: Chunk) -> WriteItem:
+    leaf, offsets = chunk.leaf, torch.Size(chunk.offsets)
+    place = ChunkStorageMetadata(offsets, chunk.tensor.shape)
+    data = TensorWriteData(place, TensorProperties(dtype=leaf.dtype), torch.Size(leaf.shape))
+    kind = WriteItemType.SHARD if leaf.sharded else WriteItemType.TENSOR
+    return WriteItem(index=MetadataIndex(leaf.key, offsets), type=kind, tensor_data=data)

@@ -1,0 +1,146 @@
+"""Generations of real ranks on several nodes, without Ray: each node is a folder and the agent's `Snapshots`.
+
+The ranks are forks of one process that has imported torch, so a generation costs a fraction of a second.
+"""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import multiprocessing.connection
+import os
+import socketserver
+import tempfile
+import threading
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+import torch.distributed as dist
+
+from raylaunch.coordinator.commands import Assignment
+from raylaunch.node.snapshots import Snapshots
+from raylaunch.protocol.agent_socket import AGENT_SOCKET, DROP_SNAPSHOTS, IS_CURRENT, KEEP_SNAPSHOT, NOTICE, SNAPSHOTS
+from raylaunch.protocol.env import rank_env
+
+PRELOAD = [
+    "torch._dynamo",
+    "torch.distributed.fsdp",
+    "raylaunch.state.storage",
+    "raylaunch.state",
+    "trainings",
+    "nodes",
+]
+
+
+class Node(socketserver.ThreadingUnixStreamServer):
+    daemon_threads = True
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.folder = tempfile.TemporaryDirectory(prefix="node-")  # short, for the socket
+        self.snapshots, self.cluster, self.lock = Snapshots(self.folder.name), cluster, threading.Lock()
+        super().__init__(f"{self.folder.name}/{AGENT_SOCKET}", Requests)
+        threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
+
+    def parts(self) -> list[Path]:
+        return sorted(Path(self.folder.name, SNAPSHOTS).glob("*"))
+
+    def end(self) -> None:
+        self.shutdown()
+        self.server_close()
+        self.snapshots.begin_run("another")
+        self.folder.cleanup()
+
+
+class Requests(socketserver.StreamRequestHandler):
+    server: Node
+
+    def handle(self) -> None:
+        kind, _, payload = self.rfile.readline().decode().partition(" ")
+        node, value = self.server, json.loads(payload or "null")
+        with node.lock:
+            if kind == DROP_SNAPSHOTS:
+                node.snapshots.drop(value)
+            elif kind == NOTICE:
+                node.cluster.messages.append(value)
+            refused = (kind == KEEP_SNAPSHOT and not node.snapshots.keep(*value)) or (
+                kind == IS_CURRENT and node.cluster.fenced
+            )
+        self.wfile.write(b"no\n" if refused else b"yes\n")
+
+    def finish(self) -> None:
+        self.rfile.close()
+
+
+class Cluster:
+    """Nodes by letter. They are created when a generation first uses them."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.nodes: dict[str, Node] = {}
+        self.generation = 0
+        self.fenced = False
+        #: What the last generation has told the user.
+        self.messages: list[str] = []
+
+    def run(
+        self, ranks: str, function: Callable[..., Any], *args: Any, agents: bool = True, **kwargs: Any
+    ) -> list[Any]:
+        """Run a generation: "aab" has two ranks on one node, and one on another. When a rank dies, all are killed.
+
+        Returns each rank's value or exception; None for a killed one.
+        """
+        self.generation, self.messages = self.generation + 1, []
+        forks, names = multiprocessing.get_context("forkserver"), list(dict.fromkeys(ranks))
+        forks.set_forkserver_preload(PRELOAD)
+        store, processes = self.folder / f"store-{self.generation}", []
+        for rank, name in enumerate(ranks):
+            place = rank, ranks[:rank].count(name), names.index(name), len(ranks), ranks.count(name), len(names)
+            assignment = Assignment(self.generation, *place, "127.0.0.1", 1, 0)
+            env = rank_env(
+                assignment, run_id="r", max_restarts=9, error_file="", virtual_local_rank=False, use_gpu=False
+            )
+            if agents:
+                node = self.nodes[name] = self.nodes.get(name) or Node(self)
+                env |= {"RAYLAUNCH_AGENT": node.folder.name, "RAYLAUNCH_LEASE": "60"}
+                env["RAYLAUNCH_TOKEN"] = f"t-{self.generation}-{rank}"
+            call = cloudpickle.dumps((function, args, kwargs))
+            processes.append(forks.Process(target=_rank, args=(env, store, call)))
+            processes[-1].start()
+        running = {process.sentinel: process for process in processes}
+        try:
+            while running and not any(process.exitcode for process in processes):
+                ended = multiprocessing.connection.wait(running, 200)
+                assert ended, "the ranks hang"
+                running.pop(ended[0]).join()
+        finally:
+            for process in running.values():
+                process.kill()
+                process.join()
+        files = [store.with_suffix(f".{rank}") for rank in range(len(ranks))]
+        return [cloudpickle.loads(file.read_bytes()) if file.exists() else None for file in files]
+
+    def lose(self, names: str) -> None:
+        for name in list(names):
+            self.nodes.pop(name).end()
+
+
+def _rank(env: dict[str, str], store: Path, call: bytes) -> None:
+    import torch
+
+    os.environ.update(env, GLOO_SOCKET_IFNAME="lo")
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo", f"file://{store}", rank=int(env["RANK"]), world_size=int(env["WORLD_SIZE"]))
+    function, args, kwargs = cloudpickle.loads(call)
+    try:
+        result = function(*args, **kwargs)
+        dist.barrier()
+    except Exception as error:
+        traceback.print_exc()
+        result = error
+    unfinished = store.with_suffix(f".{env['RANK']}.part")
+    unfinished.write_bytes(cloudpickle.dumps(result))
+    unfinished.rename(store.with_suffix(f".{env['RANK']}"))
+    os._exit(isinstance(result, Exception))

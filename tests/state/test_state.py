@@ -1,0 +1,353 @@
+"""`State` with real ranks and collectives. The numbers refer to ADR 32's list of requirements."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import os
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from trainings import BATCH, SAMPLES, die, dies_at, train
+
+import raylaunch
+from raylaunch import ConfigError, StateError
+from raylaunch.state import memory, parts, storage
+from raylaunch.state.pace import Times, interval
+
+
+def first_step(outcomes) -> int:
+    assert not any(isinstance(one, Exception) or one is None for one in outcomes), outcomes
+    (first,) = {min(outcome.samples) for outcome in outcomes}
+    return first
+
+
+def error_of(outcomes) -> str:
+    errors = [str(one) for one in outcomes if isinstance(one, StateError)]
+    assert errors, outcomes
+    return errors[0]
+
+
+def steps_in(path: Path) -> list[int]:
+    return sorted(int(one.parent.name.split("-")[1]) for one in path.glob(f"*/{storage.COMMITTED}"))
+
+
+def killed_in(owner, method: str, call: int, kind: str, **options):
+    """Train, with rank 1 killed in this call of a method of `State`'s."""
+    calls, original = itertools.count(1), getattr(owner, method)
+    if dist.get_rank() == 1:
+        setattr(owner, method, lambda *args, **more: die() if next(calls) == call else original(*args, **more))
+    return train(kind, **options)
+
+
+@pytest.mark.parametrize("kind", [pytest.param("ddp", marks=pytest.mark.slow), "fsdp"])
+def test_1_2_6_a_killed_rank_changes_no_bit(cluster, tmp_path, kind):
+    """It dies in a step, and then in each phase of a snapshot, of a checkpoint and of the restoring."""
+    expected = cluster.run("ab", train, kind, 30, agents=False)
+    options = {"total": 20, "path": tmp_path / "run", "save_every": 0}
+    cluster.run("ab", train, kind, during=dies_at(4), **options)
+    phases = [
+        (parts.Part, "fill", 4),
+        (parts.Part, "seal", 4),
+        (memory.Memory, "mirror", 2),
+        (memory.Memory, "commit", 2),
+    ]
+    for phase in [*phases, (storage._Planner, "resolve_data", 2), (memory.Memory, "_fill", 1)]:
+        assert cluster.run("ab", killed_in, *phase, kind, **options)[1] is None
+    outcomes = cluster.run("ab", train, kind, **options | {"total": 30})
+    assert first_step(outcomes) > 0
+    assert [one.weights for one in outcomes] == [one.weights for one in expected]
+    assert len(list((tmp_path / "run").iterdir())) <= 3, "half-written checkpoints are removed"
+
+
+@pytest.mark.parametrize(
+    ("kind", "before", "lost", "after"),
+    [
+        ("fsdp", "aab", "a", "b"),
+        ("fsdp", "abbc", "b", "acdd"),
+        ("fsdp", "abcde", "e", "abcd"),
+        ("ddp", "aabb", "a", "ccb"),
+    ],
+)
+def test_3_the_state_survives_any_one_node(cluster, kind, before, lost, after):
+    saved = cluster.run(before, train, kind, 3)[0].weights
+    cluster.lose(lost)
+    outcomes = cluster.run(after, train, kind, 4)
+    assert first_step(outcomes) == 3
+    assert all(outcome.loaded.items() <= saved.items() and len(outcome.loaded) == 24 for outcome in outcomes)
+
+
+@pytest.mark.parametrize("stored", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_3_without_a_node_and_its_mirror_storage_is_used_with_a_message(cluster, tmp_path, stored):
+    path = tmp_path / "run" if stored else None
+    cluster.run("abc", train, "fsdp", 2, path=path)
+    cluster.run("abc", train, "fsdp", 90, path=path, during=dies_at(40))
+    cluster.lose("ab")
+    assert first_step(cluster.run("cd", train, "fsdp", 3, path=path)) == 2 * stored
+    assert "missing" in cluster.messages[0]
+
+
+@pytest.mark.parametrize("agents", [True, False], ids=["memory", "storage"])
+def test_4_other_world_sizes_lose_no_value_and_no_sample(cluster, tmp_path, agents):
+    samples, saved = [], {}
+    for number, ranks in enumerate(["aabb", "aab", "aabcc"], 1):
+        outcomes = cluster.run(
+            ranks, train, "fsdp", 2 * number, path=None if agents else tmp_path / "run", agents=agents
+        )
+        assert number == 1 or all(outcome.loaded.items() <= saved.items() for outcome in outcomes)
+        saved = outcomes[0].weights
+        for step in range(first_step(outcomes), 2 * number):
+            columns = itertools.zip_longest(*(outcome.samples[step] for outcome in outcomes))
+            samples += [sample for column in columns for sample in column if sample is not None]
+    assert len(samples) == 6 * BATCH
+    assert sorted(samples[:SAMPLES]) == sorted(samples[SAMPLES : 2 * SAMPLES]) == list(range(SAMPLES))
+    assert samples[:SAMPLES] != samples[SAMPLES : 2 * SAMPLES]
+
+
+def odd_tensors(path, total):
+    """Return the entries after the loop. Each step changes them."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2), nn.Linear(2, 2))
+    model[1].weight = model[0].weight
+    model[0].bias.requires_grad_(False)
+    optimizer = torch.optim.Adam(model.parameters())
+    state = raylaunch.State({"model": model, "optimizer": optimizer, "grows": torch.zeros(1)}, path=path, overhead=1.0)
+    for step in state.steps(total):
+        optimizer.zero_grad()
+        model[: 2 + (step > 1)](torch.ones(2)).sum().backward()  # the last layer is used late
+        optimizer.step()
+        model[1].bias.data = model[1].bias.data + 1
+        state["grows"].data = torch.arange(300_000.0 * (step + 1))
+        values = torch.arange(6.0).view(2, 3) + step
+        state["odd"] = [
+            values.bfloat16(),
+            values.to(torch.float8_e4m3fn),
+            values.t(),
+            values[0, 0],
+            values[:0],
+            values > 2,
+        ]
+        state["best"] = {"loss": math.inf, "at": (step, torch.tensor(math.inf))}
+    tensors = [*state["odd"], *model.state_dict().values(), state["grows"][-2:], state["best"]["at"][1]]
+    tensors += [value for some in optimizer.state.values() for value in some.values()]
+    return [(one.dtype, one.shape, one.float().tolist()) for one in tensors], state["best"]["at"][0]
+
+
+@pytest.mark.parametrize("agents", [True, False], ids=["memory", "storage"])
+def test_7_8_9_odd_tensors_return_exactly(cluster, tmp_path, agents):
+    expected = cluster.run("a", odd_tensors, None, 4, agents=False)
+    assert not isinstance(expected[0], Exception)
+    for total in (1, 3, 4, 4):
+        found = cluster.run("aa", odd_tensors, None if agents else tmp_path / "run", total, agents=agents)
+    assert found == expected * 2
+
+
+def test_9_what_cannot_be_saved_is_refused_at_once():
+    class Subclass(torch.Tensor):
+        pass
+
+    for value in (torch.ones(1).as_subclass(Subclass), torch.ones(1).to_sparse(), threading.Lock()):
+        with pytest.raises(StateError):
+            raylaunch.State({"value": value})
+
+
+@pytest.mark.parametrize(
+    "options", [{"keep": 0}, {"overhead": 2}, {"save_every": math.nan}, {"path": "nowhere://a"}, {"per_rank": {"a": 1}}]
+)
+def test_invalid_arguments_are_refused(options):
+    with pytest.raises(ConfigError):
+        raylaunch.State({"a": 0}, **options)
+
+
+def test_10_a_flipped_bit_in_a_mirror_is_found(cluster, tmp_path):
+    saved = cluster.run("ab", train, "fsdp", 3, path=tmp_path / "run")[0].weights
+    cluster.lose("a")
+    for mirror in [part for part in cluster.nodes["b"].parts() if "mirror" in part.name]:
+        with mirror.open("r+b") as file:
+            os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, 200)[0] ^ 1]), 200)
+    (outcome,) = cluster.run("b", train, "fsdp", 4, path=tmp_path / "run")
+    assert outcome.loaded.items() <= saved.items()
+    assert "checksum" in cluster.messages[0]
+    assert "checkpoint" in cluster.messages[-1]
+
+
+def test_11_non_finite_weights_are_never_saved(cluster, tmp_path):
+    def diverges(step, model):
+        if step == 20:
+            model[0].weight.data.mul_(math.nan)
+
+    cluster.run("ab", train, "fsdp", 24, during=diverges, path=tmp_path / "run", save_every=0)
+    assert len([message for message in cluster.messages if "NaN" in message]) == 1
+    assert max(steps_in(tmp_path / "run")) <= 20
+    assert 0 < first_step(cluster.run("ab", train, "fsdp", 21, path=tmp_path / "run")) <= 20
+
+
+def test_12_too_little_memory_means_storage_alone(cluster, tmp_path):
+    def on_a_full_node(**options):
+        if dist.get_rank() == 1:
+            memory.free_memory, memory.SLACK_BYTES = lambda: (0, 10**9), 0
+        return train("ddp", **options)
+
+    assert first_step(cluster.run("ab", on_a_full_node, path=tmp_path / "run", save_every=0)) == 0
+    assert len(cluster.messages) == 1
+    assert [node.parts() for node in cluster.nodes.values()] == [[], []]
+    assert steps_in(tmp_path / "run")[-1] == 8
+
+
+@pytest.mark.slow
+def test_13_memory_and_descriptors_stay_flat(cluster):
+    def counts(total):
+        state, open_files = raylaunch.State({"weight": torch.zeros(100)}, overhead=1.0), []
+        for _ in state.steps(total):
+            state._save_now()
+            open_files.append(len(os.listdir("/proc/self/fd")))
+        return open_files
+
+    for generation in range(1, 21):
+        open_files, _ = cluster.run("ab", counts, 3 * generation + 1000 * (generation == 20))
+        assert [len(node.parts()) for node in cluster.nodes.values()] == [6, 6]
+    assert len(open_files) > 1000
+    assert open_files[-1] == open_files[2]
+
+
+def test_14_a_replaced_generation_commits_no_checkpoint(cluster, tmp_path):
+    cluster.fenced = True
+    assert "replaced" in error_of(cluster.run("a", train, "ddp", 2, path=tmp_path / "run"))
+    assert steps_in(tmp_path / "run") == []
+
+
+def test_15_another_models_checkpoint_is_an_error(cluster, tmp_path):
+    cluster.run("a", train, "ddp", 2, path=tmp_path / "run", agents=False)
+    assert "another model" in error_of(cluster.run("a", train, "ddp", width=8, path=tmp_path / "run", agents=False))
+    assert steps_in(tmp_path / "run") == [2]
+
+
+def test_16_slow_or_full_storage_stops_no_step_and_fails_only_at_the_end(cluster, tmp_path):
+    def with_bad_storage():
+        released, steps = threading.Event(), []
+
+        def resolve_data(*_):
+            released.wait()
+            raise OSError("No space left on device")
+
+        def during(step, _):
+            steps.append(step)
+            if step == 30:
+                released.set()
+
+        storage._Planner.resolve_data = resolve_data
+        with pytest.raises(StateError, match="No space"):
+            train("ddp", 40, during=during, path=tmp_path / "run", save_every=0)
+        return len(steps)
+
+    assert cluster.run("aa", with_bad_storage) == [40, 40]
+    assert "No space" in cluster.messages[0]
+
+
+STOCK_LOAD = """
+import sys, torch, torch.distributed.checkpoint as dcp
+saved = {"model": {"0.weight": torch.zeros(7, 4)}, "optimizer": {"param_groups": [{"lr": 0}]}, "sum": 0}
+dcp.load(saved, checkpoint_id=sys.argv[1])
+print([saved["model"]["0.weight"].tolist(), saved["sum"], saved["optimizer"]["param_groups"][0]["lr"] > 0])
+"""
+
+
+def test_17_checkpoints_are_plain_and_damaged_ones_are_skipped(cluster, tmp_path):
+    path, options = tmp_path / "run", {"path": tmp_path / "run", "keep": 2, "agents": False}
+    (path / "step-000000000-mine").mkdir(parents=True)
+    weights = [cluster.run("ab", train, "fsdp", total, **options)[0].weights for total in (1, 2, 3)][-1]
+    mine, older, newest = sorted(path.iterdir())
+    printed = subprocess.run([sys.executable, "-c", STOCK_LOAD, newest], capture_output=True, text=True, check=False)
+    assert printed.stdout.strip() == str([weights["0.weight"], 3, True]), printed.stderr
+    (newest / "__1_0.distcp").write_bytes(b"")
+    assert first_step(cluster.run("ab", train, "fsdp", 3, **options)) == 2
+    for folder in set(path.iterdir()) - {mine}:
+        (folder / ".metadata").unlink()
+    assert older.name in error_of(cluster.run("ab", train, "fsdp", 3, **options))
+
+
+@pytest.mark.parametrize(
+    ("times", "overhead", "steps"),
+    [
+        (Times(1.0, 0.02, 0.5), 0.03, 1),
+        (Times(1.0, 0.1, 0.5), 0.03, 4),
+        (Times(1.0, 0.02, 13.0), 0.03, 13),
+        (Times(), 0.03, 1),
+        (Times(0.25), 0.0, 4),
+    ],
+)
+def test_18_snapshots_are_as_frequent_as_the_overhead_allows(times, overhead, steps):
+    assert interval(times, overhead) == steps
+
+
+@pytest.mark.parametrize("leaves", ["break", "raise"])
+def test_19_half_a_step_is_never_saved(cluster, tmp_path, leaves):
+    def counts():
+        state = raylaunch.State({"count": torch.zeros(1)}, path=tmp_path / "run", overhead=1.0)
+        loaded = state.step, state["count"].item()
+        for step in state.steps(9):
+            state["count"] += 0.5
+            if step == 2:
+                if leaves == "raise":
+                    raise ValueError
+                break
+            state["count"] += 0.5
+        return loaded, state.finished
+
+    cluster.run("a", counts)
+    leaves = "break"
+    (((step, count), finished),) = cluster.run("a", counts)
+    assert (count, finished) == (step, True)
+    assert step > 0
+
+
+def test_tensors_that_differ_between_ranks_are_an_error(cluster):
+    assert "0.bias" in error_of(cluster.run("ab", train, "unwrapped"))
+
+
+def test_a_tensor_that_only_one_rank_adds_is_an_error_and_spoils_nothing(cluster, tmp_path):
+    def adds(total):
+        state = raylaunch.State({"weight": torch.ones(9)}, path=tmp_path / "run", keep=1)
+        for step in state.steps(total):
+            if (step, dist.get_rank()) == (5, 0):
+                state["best"] = torch.ones(1)
+        return "best" in state
+
+    cluster.run("aa", adds, 2)
+    assert "all ranks" in error_of(cluster.run("aa", adds, 6))
+    assert steps_in(tmp_path / "run") == [2]
+    assert cluster.run("aa", adds, 5) == [False, False]
+
+
+def test_mutable_entries_are_restored_in_place(tmp_path):
+    def count(total):
+        ema, losses, generator, array = {"weight": torch.zeros(1)}, [], torch.Generator(), np.zeros(1)
+        entries = {"ema": ema, "losses": losses, "generator": generator, "array": array, "config": lambda: 1}
+        for _ in raylaunch.State(entries, path=tmp_path / "run").steps(total):
+            ema["weight"] += 1
+            array += 1
+            losses.append(torch.rand(1, generator=generator).item())
+        return ema["weight"].item(), array[0], len(set(losses))
+
+    assert [count(2), count(3)] == [(2, 2, 2), (3, 3, 3)]
+
+
+def test_per_rank_entries_return_to_their_ranks_only_at_the_same_size(cluster, tmp_path):
+    def own(total):
+        state = raylaunch.State({}, per_rank={"own": torch.zeros(1), "name": ""}, path=tmp_path / "run")
+        for _ in state.steps(total):
+            state["own"] += dist.get_rank() + 1
+            state["name"] += str(dist.get_rank())
+        return state["own"].item(), state["name"]
+
+    cluster.run("ab", own, 1)
+    assert cluster.run("ab", own, 2) == [(2, "00"), (4, "11")]
+    assert cluster.run("ab", own, 3, agents=False) == [(3, "000"), (6, "111")]
+    assert "per_rank" in error_of(cluster.run("a", own, 4))

@@ -1,0 +1,78 @@
+"""A training with dropout, a scheduler, buffers and a loader, whose result depends on every part of its state."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import time
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+from torch.utils.data import DataLoader
+
+import raylaunch
+
+SAMPLES, BATCH = 23, 10
+
+
+@dataclass
+class Outcome:
+    #: The whole parameters and optimizer state when the loop began, and when it had ended.
+    loaded: dict[str, Any]
+    weights: dict[str, Any] = field(default_factory=dict)
+    #: This rank's samples by step.
+    samples: dict[int, list[int]] = field(default_factory=dict)
+    finished: bool = False
+
+
+def die() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def whole(model: nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    tensors = dict(model.named_parameters())
+    for index, state in optimizer.state_dict()["state"].items():
+        tensors |= {f"{index}.{name}": value for name, value in state.items()}
+    return {name: (one.full_tensor() if isinstance(one, DTensor) else one).tolist() for name, one in tensors.items()}
+
+
+def train(kind: str, total: int = 8, *, during=lambda *_: None, width: int = 7, **options: Any) -> Outcome:
+    """`during(step, model)` is called in the middle of each step. With 5 ranks, the last layer has empty shards."""
+    torch.manual_seed(0)
+    data = torch.randn(SAMPLES, 4)
+    model = nn.Sequential(nn.Linear(4, width), nn.BatchNorm1d(width), nn.Dropout(0.3), nn.Linear(width, 2))
+    if kind == "fsdp":
+        fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+    trained = nn.parallel.DistributedDataParallel(model) if kind == "ddp" else model
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.7)
+    for seed in (torch.manual_seed, random.seed, np.random.seed):
+        seed(1 + dist.get_rank())
+    entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "sum": 0}
+    state = raylaunch.State(entries, **{"overhead": 1.0, **options})
+    outcome = Outcome(whole(model, optimizer))
+    loader = DataLoader(range(SAMPLES), batch_sampler=state.batches(SAMPLES, BATCH))
+    for step, indices in zip(state.steps(total), loader, strict=False):
+        outcome.samples[step] = indices.tolist()
+        optimizer.zero_grad()
+        (trained(data[indices]).square().mean() * (random.random() + np.random.rand())).backward()  # noqa: NPY002
+        optimizer.step()
+        time.sleep(0.01)
+        during(step, model)
+        scheduler.step()
+        state["sum"] += step
+    outcome.weights = {**whole(model, optimizer), "sum": state["sum"], "buffer": model[1].running_mean.tolist()}
+    outcome.finished = state.finished
+    return outcome
+
+
+def dies_at(deadly: int, rank: int = 0):
+    return lambda step, _: die() if (step, dist.get_rank()) == (deadly, rank) else None
