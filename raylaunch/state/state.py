@@ -1,4 +1,4 @@
-"""The class `State`."""
+"""`State`: restores a training, and decides when to take a snapshot or write a checkpoint."""
 
 from __future__ import annotations
 

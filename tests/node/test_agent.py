@@ -17,6 +17,7 @@ from raylaunch.node.agent import NodeAgent
 from raylaunch.node.background import Background
 from raylaunch.node.forkserver_client import WorkerGoneError
 from raylaunch.node.processes import end_process
+from raylaunch.node.snapshots import Snapshots
 from raylaunch.protocol.linux import start_time
 from raylaunch.protocol.messages import CommandBatch
 
@@ -46,6 +47,7 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
     async def story() -> None:
         agent._background, agent._run, agent._failed = Background(), SimpleNamespace(run_id="run"), {}
         agent._deaths, agent._sessions = NoDeaths(), SimpleNamespace(report_older=lambda *_: asyncio.sleep(0))
+        agent._requests = SimpleNamespace(snapshots=Snapshots("/nowhere"))
         agent._workers = {7: SimpleNamespace(join=join)}
         agent._promote(Promote((6, 7), Assignment(1, 0, 0, 0, 2, 2, 1, "", 0, 0), ((), ()), ((), ())), None)
         del agent._workers[7]  # which was reported

@@ -247,12 +247,13 @@ def test_a_fork_prints_what_a_fresh_interpreter_prints(node):
         assert printed == (fresh.stdout, fresh.stderr), text
 
 
+#: Without SIGHUP and SIGQUIT, which a new interpreter inherits as ignored under `nohup ... &`.
 ABOUT = """{
     "argv": sys.argv, "path": sys.path, "name": __name__, "file": __file__, "main": sorted(vars(__main__)),
     "module": sys.modules["__main__"].__dict__ is globals(), "cwd": os.getcwd(), "flags": list(sys.flags),
     "executable": sys.executable, "doc": __doc__, "package": __package__, "orig": sys.orig_argv[1:],
     "blocked": list(signal.pthread_sigmask(signal.SIG_BLOCK, [])),
-    "handlers": [repr(signal.getsignal(n))[:20] for n in range(1, 32)],
+    "handlers": [repr(signal.getsignal(n))[:20] for n in range(1, 32) if n not in (1, 3)],
     "write_through": sys.stdout.write_through, "encoding": [sys.stdout.encoding, sys.stdout.errors, sys.stderr.errors],
     "loader": type(__loader__).__name__,
 }"""
