@@ -84,7 +84,7 @@ core: $(READY)  ## only the coordinator's tests: without Ray and torch, in secon
 soak: $(READY)  ## a million random schedules for the coordinator, about an hour on 2 cores
 	PYTHONPATH=tests $(BIN)/python -m simulator
 
-proofs: $(PROOFS_READY)  ## training with Accelerate, Trainer, Lightning, DeepSpeed, DCP, FSDP2, and trackers: under 10 minutes on 2 cores
+proofs: $(PROOFS_READY)  ## training with Accelerate, Trainer, Lightning, DeepSpeed, DCP, FSDP2, and trackers: about 20 minutes on 2 cores
 	$(BIN)/pytest -m proof
 
 matrix:  ## the demo and some tests on every supported Python, torch and Ray: under an hour, downloads gigabytes

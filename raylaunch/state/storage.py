@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any
 
 import cloudpickle
-import fsspec  # type: ignore[import-untyped]
+import fsspec
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
