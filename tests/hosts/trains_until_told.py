@@ -13,13 +13,14 @@ import threading
 import time
 from pathlib import Path
 
+# At the top: this program reports no steps, so a script's spares have only the imports of its head.
+import torch
+import torch.distributed as dist
+
 import raylaunch
 
 
 def train(folder: Path) -> None:
-    import torch
-    import torch.distributed as dist
-
     context = raylaunch.get_context()
     threading.Thread(target=commit, args=(context, folder / "commits"), daemon=True).start()
     enough = torch.zeros(1)
@@ -45,9 +46,7 @@ def write_line(path: Path) -> None:
 if __name__ == "__main__":
     out = Path(sys.argv[1])
     if "RANK" in os.environ:
-        import torch.distributed
-
-        torch.distributed.init_process_group("gloo")
+        dist.init_process_group("gloo")
         train(out)
     else:
         logging.basicConfig(level=logging.INFO)
