@@ -326,6 +326,7 @@ def test_a_tensor_that_only_one_rank_adds_is_an_error_and_spoils_nothing(cluster
     assert cluster.run("aa", adds, 5) == [False, False]
 
 
+@pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")  # in torch 2.9
 def test_mutable_entries_are_restored_in_place(tmp_path):
     def count(total):
         ema, losses, generator, array = {"weight": torch.zeros(1)}, [], torch.Generator(), np.zeros(1)
