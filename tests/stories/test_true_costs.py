@@ -30,8 +30,9 @@ sys.exit(count == "0")
 """
 
 
-def test_a_script_that_begins_again_has_costs_and_a_warning(one_node, command, tmp_path):
-    run = command("LOGS --spares=0 --max-restarts=1 train.py", SCRIPT)
+@pytest.mark.parametrize("option", ["", pytest.param("--no-preload", marks=pytest.mark.slow)])
+def test_a_script_that_begins_again_has_costs_and_a_warning(one_node, command, tmp_path, option):
+    run = command(f"LOGS --spares=0 --max-restarts=1 {option} train.py", SCRIPT)
     assert run.exit_code() == 0, run.stderr
     (record,) = History(str(next((tmp_path / "runs").glob("*/journal.jsonl")))).runs
     (recovery,) = record.finish.recoveries
