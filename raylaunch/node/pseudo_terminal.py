@@ -182,7 +182,7 @@ class TerminalInput(PseudoTerminal):
 
     def write(self, keys: bytes) -> None:
         """Pass on what the user has typed."""
-        with contextlib.suppress(BlockingIOError):  # as any terminal, it drops what nobody reads
+        with contextlib.suppress(BlockingIOError):  # discard keys when the input buffer is full
             os.write(self.master, keys)
 
     def release(self) -> None:

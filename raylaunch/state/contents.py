@@ -26,7 +26,7 @@ DIFFERENT_TENSORS = "the ranks have different tensors in State: set an entry on 
 
 
 class Leaf(NamedTuple):
-    """Stands for a tensor in the structure."""
+    """A tensor's metadata, which replaces the tensor in the structure."""
 
     key: str
     dtype: torch.dtype

@@ -25,7 +25,7 @@ from raylaunch.errors import StateError
 from raylaunch.protocol.agent_socket import DROP_SNAPSHOTS, KEEP_SNAPSHOT, SNAPSHOTS, ask_agent
 from raylaunch.protocol.linux import free_memory, open_memory_file
 from raylaunch.state.contents import Capture, Chunk, Contents, Structure, first_non_finite, local_part
-from raylaunch.state.parts import HEADER_BYTES, Layout, Part, Row
+from raylaunch.state.parts import HEADER_BYTES, Layout, Part, StoredChunk
 from raylaunch.state.peers import Peers
 
 #: A new part has this many bytes to spare, for a structure that grows. Pages take memory only when they are written.
@@ -38,12 +38,12 @@ class NoMemoryError(Exception):
     """The node can't keep snapshots. The message says why."""
 
 
-class Source(NamedTuple):
+class ChunkSource(NamedTuple):
     """A saved chunk, and a rank that can read it."""
 
     rank: int
     label: Label
-    row: Row
+    row: StoredChunk
 
 
 class Memory:
@@ -158,7 +158,7 @@ class Memory:
         tables = self._peers.gather({label: table for label, part in parts.items() if (table := part.read())})
         if not is_complete({label for some in tables for label in some}):
             return None
-        sources: dict[str, dict[tuple[int, ...], Source]] = defaultdict(dict)
+        sources: dict[str, dict[tuple[int, ...], ChunkSource]] = defaultdict(dict)
         wanted = Label(snapshot, -1, self._peers.rank if snapshot.world_size == len(tables) else 0, snapshot.world_size)
         # Other nodes first, beginning at another one on each node, so that this node's own chunks replace theirs.
         for rank in sorted(
@@ -167,7 +167,7 @@ class Memory:
             for label, (rows, _) in tables[rank].items():
                 for row in rows:
                     if 0 not in row.sizes:
-                        sources[row.leaf.key][row.offsets] = Source(rank, label, row)
+                        sources[row.leaf.key][row.offsets] = ChunkSource(rank, label, row)
         structure = next(some[wanted][1] for some in tables if wanted in some)
         return pickle.loads(structure), functools.partial(self._fill, sources, contents)  # noqa: S301 - of this run
 
@@ -179,7 +179,10 @@ class Memory:
             self._ask(DROP_SNAPSHOTS, dropped)
 
     def _fill(
-        self, sources: dict[str, dict[tuple[int, ...], Source]], contents: Contents, targets: dict[str, torch.Tensor]
+        self,
+        sources: dict[str, dict[tuple[int, ...], ChunkSource]],
+        contents: Contents,
+        targets: dict[str, torch.Tensor],
     ) -> None:
         """Copy the saved chunks into the tensors that they overlap. Those on other nodes are sent by their ranks."""
         peers, parts = self._peers, {part.label(): part for part in self._earlier.values()}
@@ -229,7 +232,7 @@ def require_memory(size: int) -> None:
         raise NoMemoryError(f"a copy needs {size / 1e9:.2f} GB on a node that has {available / 1e9:.2f} GB left")
 
 
-def _overlap(row: Row, offsets: tuple[int, ...], sizes: torch.Size) -> tuple[tuple[slice, ...], ...] | None:
+def _overlap(row: StoredChunk, offsets: tuple[int, ...], sizes: torch.Size) -> tuple[tuple[slice, ...], ...] | None:
     """Return the common elements as indices into a saved chunk and into a local one, or None if there are none."""
     saved, local = [], []
     for saved_at, saved_size, at, size in zip(row.offsets, row.sizes, offsets, sizes, strict=True):

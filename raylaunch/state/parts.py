@@ -29,7 +29,7 @@ HEADER_BYTES = 128
 _ALIGNMENT = 64
 
 
-class Row(NamedTuple):
+class StoredChunk(NamedTuple):
     """Where a chunk lies in its tensor, and in its part."""
 
     leaf: Leaf
@@ -42,10 +42,10 @@ class Layout:
     """Where chunks lie in a part. `previous` saves pickling the table if that hasn't changed."""
 
     def __init__(self, chunks: list[Chunk], previous: Layout | None) -> None:
-        self.rows: list[Row] = []
+        self.rows: list[StoredChunk] = []
         self.table_at = HEADER_BYTES
         for chunk in chunks:
-            self.rows.append(Row(chunk.leaf, chunk.offsets, tuple(chunk.tensor.shape), self.table_at))
+            self.rows.append(StoredChunk(chunk.leaf, chunk.offsets, tuple(chunk.tensor.shape), self.table_at))
             self.table_at += -(-chunk.tensor.nbytes // _ALIGNMENT) * _ALIGNMENT
         self.table: bytes = previous.table if previous and previous.rows == self.rows else pickle.dumps(self.rows)
 
@@ -74,7 +74,7 @@ class Part:
         finally:
             os.close(descriptor)
 
-    def view(self, row: Row) -> torch.Tensor:
+    def view(self, row: StoredChunk) -> torch.Tensor:
         """Return a chunk, without a copy."""
         size = math.prod(row.sizes) * row.leaf.dtype.itemsize
         return self.bytes[row.position : row.position + size].view(row.leaf.dtype).view(row.sizes)
@@ -105,7 +105,7 @@ class Part:
         generation, step, world_size, node_rank, index, parts, _, size = _FIELDS.unpack_from(self._map)
         return Label(Snapshot(generation, step, world_size), node_rank, index, parts) if size else None
 
-    def read(self) -> tuple[list[Row], bytes] | None:
+    def read(self) -> tuple[list[StoredChunk], bytes] | None:
         """Return the table and the structure, or None if the part is damaged."""
         fields = self._map[: _FIELDS.size]
         table_at, size = _FIELDS.unpack(fields)[-2:]

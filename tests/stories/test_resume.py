@@ -40,7 +40,7 @@ def test_all_ranks_resume_from_what_an_old_rank_on_another_node_has_saved(two_no
     assert any("step-10" in line and "step-9" in line for line in run.stderr.splitlines())
 
 
-#: Stands in for a file system that hangs: the store's process is forked from one that has imported this.
+#: Simulates a file system that hangs. The store process imports it as `sitecustomize`.
 HANGS = """
 import os, pathlib, time
 def listdir(path=".", listdir=os.listdir):

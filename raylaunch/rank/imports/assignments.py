@@ -16,7 +16,7 @@ from typing import NamedTuple
 _CHANGING_CALLS = ("environ.setdefault", "environ.pop", "environ.update", "putenv", "unsetenv")
 
 
-class Assignment(NamedTuple):
+class VariableWrite(NamedTuple):
     """A statement that may change a variable."""
 
     name: str
@@ -34,7 +34,7 @@ def parse(path: str) -> list[ast.stmt]:
     return []
 
 
-def assignments_in(path: str) -> list[Assignment]:
+def assignments_in(path: str) -> list[VariableWrite]:
     """Return a file's assignments to variables whose names are literals."""
     with contextlib.suppress(OSError):
         if os.path.isfile(path) and b"env" in SourceFileLoader("__main__", path).get_data(path):
@@ -54,13 +54,15 @@ def constants_of(statement: ast.stmt) -> dict[str, str]:
     return {}
 
 
-def _assignments(statements: list[ast.stmt]) -> Iterator[Assignment]:
+def _assignments(statements: list[ast.stmt]) -> Iterator[VariableWrite]:
     for statement in statements:
         if constants := constants_of(statement):
-            yield from (Assignment(name, statement.lineno, value) for name, value in constants.items())
+            yield from (VariableWrite(name, statement.lineno, value) for name, value in constants.items())
         else:
             yield from (
-                Assignment(name, statement.lineno, None) for node in ast.walk(statement) for name in _changed_by(node)
+                VariableWrite(name, statement.lineno, None)
+                for node in ast.walk(statement)
+                for name in _changed_by(node)
             )
 
 

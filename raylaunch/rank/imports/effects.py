@@ -106,7 +106,7 @@ def bindings() -> dict[tuple[str, str], int]:
     """Return identities of what programs replace before they import a library, by module and name.
 
     These are the public attributes of top-level packages, the built-ins, the standard streams, `os.environ`, and
-    torch's default dtype. The name "" stands for an entry of `sys.modules` that no import has made.
+    torch's default dtype. An entry of `sys.modules` without a spec has the name "".
     """
     found = {("sys", "stdout"): id(sys.stdout), ("sys", "stderr"): id(sys.stderr), ("os", "environ"): id(os.environ)}
     for package, module in sys.modules.copy().items():

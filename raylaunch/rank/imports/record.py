@@ -165,7 +165,7 @@ class Recorder:
         yield
         read, nested = effects.watch_environ(False), self._nested or []
         by_library = effects.difference(before, effects.environ())
-        # Nobody knows which variables C code reads.
+        # An extension module may read any variable with getenv, which is not counted.
         native = any(isinstance(one.loader, ExtensionFileLoader) and owner_of(one) is Owner.LIBRARY for one in nested)
         used = {name: value for name, value in changed.items() if native or name in read}
         runs_users_code = any(owner_of(one) is Owner.USER and one.name in sys.modules for one in nested)
