@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator import journal
 from raylaunch.coordinator.commands import Finish, Promote
-from raylaunch.coordinator.costs import Costs, Recovery
+from raylaunch.coordinator.costs import Costs, Recovery, Saved
 from raylaunch.coordinator.generation import Shortage
 from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.phase import Phase
@@ -116,6 +116,8 @@ class RunRecord:
     #: The highest step, and the total number that the program has reported; -1 and 0: not known.
     step: int = -1
     total_steps: int = 0
+    #: None: the program has no `State`.
+    saved: Saved | None = None
 
 
 class History:
@@ -235,6 +237,7 @@ class History:
         progress, generation = self._coordinator.run.progress, self.generations[-1]
         self.runs[-1].step = progress.steps.highest if progress.steps.known else -1
         self.runs[-1].total_steps = progress.total_steps
+        self.runs[-1].saved = progress.steps.saved()
         if event.generation == generation.number and progress.steps.report is event:
             generation.step = event.step
             self.curve.append((self.ended, event.step))

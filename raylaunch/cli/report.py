@@ -20,7 +20,7 @@ import jinja2
 from raylaunch.cli.history import FailureRecord, GenerationRecord, History, NodeRecord, RunRecord, Stage
 from raylaunch.cli.timeline import Timeline
 from raylaunch.coordinator.commands import Outcome
-from raylaunch.coordinator.costs import Recovery, describe_parts, duration
+from raylaunch.coordinator.costs import Recovery, Saved, describe_parts, duration
 from raylaunch.errors import EndKind, short_id
 from raylaunch.protocol.paths import rank_folder
 
@@ -130,6 +130,20 @@ def _figures(history: History, sizes: Sequence[int]) -> list[tuple[str, str, str
         ("recoveries", f"{recoveries:,}", took if recoveries else ""),
         ("repeated steps", repeated, f"took {again}" if known else ""),
         ("generations", f"{len([one for one in history.generations if one.formed]):,}", ""),
+        *([] if run.saved is None else _saved_figures(run.saved)),
+    ]
+
+
+def _saved_figures(saved: Saved) -> list[tuple[str, str, str]]:
+    snapshot, checkpoint = (
+        NONE if step is None else f"step {step:,}" for step in (saved.snapshot_step, saved.checkpoint_step)
+    )
+    overhead = UNKNOWN if saved.overhead is None else f"{100 * saved.overhead:.1f} %"
+    return [
+        ("last snapshot", snapshot, "in memory, until the run ends"),
+        ("last checkpoint", checkpoint, ""),
+        ("steps at risk", f"{saved.steps_at_risk:,}", f"{saved.steps_since_checkpoint:,} not in storage"),
+        ("overhead", overhead, "blocked by State"),
     ]
 
 

@@ -10,7 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 
-from raylaunch.coordinator.costs import duration
+from raylaunch.coordinator.costs import Saved, duration
 from raylaunch.coordinator.root_cause import ranges
 from raylaunch.coordinator.run_status import ENDED, Activity, NodeRanks, RunStatus
 from raylaunch.errors import short_id
@@ -60,6 +60,8 @@ def details(status: RunStatus, now: float) -> str:
     lines = [("run", f"{status.run}: {_state(status, now)}")]
     if status.step >= 0:
         lines.append(("step", _steps(status)))
+    if status.saved is not None:
+        lines.append(("saved", _saved(status.saved, ended=ended)))
     size = f"{status.ranks} of {status.max_ranks}"
     if status.nodes and not ended:
         size += f" on {_count(len(status.nodes), 'node')}"
@@ -107,6 +109,16 @@ def _steps(status: RunStatus) -> str:
         if left := max(0, status.total_steps - status.step):
             text += f", about {duration(left / status.steps_per_second)} left"
     return text
+
+
+def _saved(saved: Saved, *, ended: bool) -> str:
+    steps = {"snapshot": saved.snapshot_step, "checkpoint": saved.checkpoint_step}
+    text = ", ".join(f"no {what}" if step is None else f"{what} of step {step}" for what, step in steps.items())
+    if ended:  # its snapshots are gone
+        text += f"; {_count(saved.steps_since_checkpoint, 'step')} not in storage"
+    else:
+        text += f"; {_count(saved.steps_at_risk, 'step')} at risk, {saved.steps_since_checkpoint} not in storage"
+    return text if saved.overhead is None else f"{text}; overhead {100 * saved.overhead:.1f} %"
 
 
 def _allowed(status: RunStatus) -> str:

@@ -71,12 +71,27 @@ class Costs:
             parts.append(f"{recoveries} cost {total} ({describe_parts(self.reforming_seconds, self.setup_seconds)})")
         if self.repeated_steps:
             steps = f"{self.repeated_steps} repeated step{'s'[: self.repeated_steps != 1]}"
-            parts.append(f"{steps} cost {duration(self.repeated_seconds or 0.0)}")
+            seconds = self.repeated_seconds  # a generation's first step is part of its set-up
+            parts.append(f"{steps} cost {duration(seconds)}" if seconds else f"{steps} during the set-up")
         if self.goodput is None and self.recoveries:
             parts.append("repeated steps and goodput unknown")
         elif self.goodput or self.repeated_steps:  # otherwise there was only one step
             parts.append(f"goodput {100 * (self.goodput or 0.0):.1f} %")
         return "; ".join(parts)
+
+
+@dataclass(frozen=True)
+class Saved:
+    """What a run's `raylaunch.State` has saved, at the last reported step."""
+
+    #: The steps of the last committed snapshot and checkpoint; None: there is none.
+    snapshot_step: int | None
+    checkpoint_step: int | None
+    #: The finished steps that a failure would cost, and those that it would cost if the snapshots were lost too.
+    steps_at_risk: int
+    steps_since_checkpoint: int
+    #: The measured share of its loop's time for which it has blocked training, in all generations. None: no step yet.
+    overhead: float | None
 
 
 def describe_parts(reforming: float, setup: float | None) -> str:
@@ -95,6 +110,8 @@ class StepCount:
         #: Whether all generations number their steps alike. Not so if one of several only counts its own.
         self.comparable = True
         self._repeated, self._repeated_seconds, self._new_seconds = 0, 0.0, 0.0
+        #: The sums of the earlier generations' `StateReport`s.
+        self._blocked, self._loop_seconds = 0.0, 0.0
 
     def record(self, report: StepReached) -> bool:
         """Record a report, and return whether it is news. Several nodes report the same steps."""
@@ -108,6 +125,9 @@ class StepCount:
                 self._repeated, self._repeated_seconds, self._new_seconds = self.totals()
                 self.highest_before = self.highest
                 self.comparable &= last.source is not StepSource.COUNT
+                if last.saved is not None:
+                    self._blocked += last.saved.blocked
+                    self._loop_seconds += last.saved.seconds
         self.report = report
         return True
 
@@ -134,6 +154,20 @@ class StepCount:
             return 0
         return max(
             0, min(report.step, self.highest_before) - (report.first if report.loaded is None else report.loaded)
+        )
+
+    def saved(self) -> Saved | None:
+        """Return what the program's `State` has saved, or None if it has none."""
+        if self.report is None or (last := self.report.saved) is None:
+            return None
+        step, seconds = self.report.step, self._loop_seconds + last.seconds
+        return Saved(
+            snapshot_step=None if last.snapshot < 0 else last.snapshot,
+            checkpoint_step=None if last.checkpoint < 0 else last.checkpoint,
+            # A step may be saved just before it is reported.
+            steps_at_risk=max(0, step - max(0, last.snapshot, last.checkpoint)),
+            steps_since_checkpoint=max(0, step - max(0, last.checkpoint)),
+            overhead=(self._blocked + last.blocked) / seconds if seconds else None,
         )
 
     def totals(self) -> tuple[int, float, float]:

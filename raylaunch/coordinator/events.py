@@ -343,6 +343,18 @@ class StepSource(str, enum.Enum):
     COUNT = "count"  # the optimizer's steps in this generation: it isn't known which step was loaded
 
 
+@dataclass(frozen=True, order=True)
+class StateReport:
+    """What a rank's `raylaunch.State` has saved, and what that has cost in this generation."""
+
+    #: The steps of the last committed snapshot and checkpoint; -1: none.
+    snapshot: int = -1
+    checkpoint: int = -1
+    #: The seconds for which it has blocked training, and those of its loop, which include them.
+    blocked: float = 0.0
+    seconds: float = 0.0
+
+
 @dataclass
 class StepReached(Event):
     """Training has reached `step`. `total` is the planned number of steps, or 0."""
@@ -356,10 +368,18 @@ class StepReached(Event):
     #: The step at which this generation began. None, in older journals: `first`.
     loaded: int | None = None
     source: StepSource = StepSource.PROGRAM
+    #: None: the program has no `State`.
+    saved: StateReport | None = None
 
     def is_beyond(self, other: StepReached) -> bool:
-        """Return whether this replaces another report: by its generation, as the program's own, or by its step."""
-        own, others = ((one.generation, one.source is StepSource.PROGRAM, one.step) for one in (self, other))
+        """Return whether this replaces another report: by its generation, as the program's own, or by its step.
+
+        At the same step, the one that has saved more does, and then that of the rank that was blocked for longer.
+        """
+        own, others = (
+            (one.generation, one.source is StepSource.PROGRAM, one.step, one.saved or StateReport())
+            for one in (self, other)
+        )
         return own > others
 
 

@@ -58,14 +58,21 @@ def warn_if_begun_again(state: State) -> None:
     report, lost = steps.report, steps.highest_before
     if report is None or report.loaded is None or report.loaded > 0 or lost <= 0 or not steps.known:
         return
+    if report.saved is not None and lost == 1:  # State may have loaded its snapshot of step 0
+        return
     # Some programs make one step to create the optimizer's state, and then load it.
     if report.step < 2 or not state.run.progress.record_begun_again():
         return
     who = "its optimizer" if report.source is e.StepSource.OPTIMIZER else "it"
+    advice = (
+        "To resume, save checkpoints with the optimizer's state, and load the newest at the start. If a script"
+        " takes it as an argument, pass for example '--resume={latest:out/checkpoint-*}'"
+        if report.saved is None
+        else "Its State found no snapshot and no checkpoint: give it a path, or a shorter save_every"
+    )
     state.log(
         f"{lost} step{'s were' if lost > 1 else ' was'} lost: in generation {report.generation}, {who} began at step 0"
-        " again. To resume, save checkpoints with the optimizer's state, and load the newest at the start. If a script"
-        " takes it as an argument, pass for example '--resume={latest:out/checkpoint-*}'",
+        f" again. {advice}",
         Level.WARNING,
     )
 

@@ -10,7 +10,7 @@ import enum
 from collections import defaultdict
 from dataclasses import dataclass
 
-from raylaunch.coordinator.costs import Costs
+from raylaunch.coordinator.costs import Costs, Saved
 from raylaunch.coordinator.generation import Shortage
 from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.recovery import is_setting_up
@@ -117,6 +117,8 @@ class RunStatus:
     hang: str = ""
     #: Whether `step` counts from the last restart, because it isn't known which step the program has loaded.
     step_is_relative: bool = False
+    #: What the program's `State` has saved; None: it has none.
+    saved: Saved | None = None
     # The driver fills in the rest.
     #: When this status was written.
     written: float = 0.0
@@ -160,6 +162,7 @@ def status_of(state: State, epoch: float) -> RunStatus:
         started=state.run.requested_at + epoch,
         hang=state.generation.hang,
         step_is_relative=state.run.progress.steps.is_relative,
+        saved=state.run.progress.steps.saved(),
     )
 
 

@@ -28,6 +28,9 @@ GAUGES = {
     "raylaunch_last_step_timestamp_seconds": ("When it was reported, in seconds since the epoch", ""),
     "raylaunch_steps_per_second": ("Average speed of the newest group; 0 if the run doesn't train", ""),
     "raylaunch_repeated_steps": ("Steps that were made again after restarts; NaN: unknown", ""),
+    "raylaunch_steps_at_risk": ("Steps that State has in no snapshot and no checkpoint", ""),
+    "raylaunch_steps_since_checkpoint": ("Steps that State has in no checkpoint", ""),
+    "raylaunch_state_overhead": ("Share of the time for which State has blocked training, from 0 to 1", ""),
     "raylaunch_spent_seconds": ("Time spent on: new steps, repeated steps, re-forming, set-up after it, other", "on"),
 }
 
@@ -61,6 +64,11 @@ def _values(status: RunStatus) -> Iterator[tuple[str, str, float]]:
         yield "raylaunch_step", "", status.step
         yield "raylaunch_last_step_timestamp_seconds", "", status.step_time
         yield "raylaunch_steps_per_second", "", status.steps_per_second if status.state is Activity.TRAINING else 0
+    if (saved := status.saved) is not None:
+        yield "raylaunch_steps_at_risk", "", saved.steps_at_risk
+        yield "raylaunch_steps_since_checkpoint", "", saved.steps_since_checkpoint
+        if saved.overhead is not None:
+            yield "raylaunch_state_overhead", "", saved.overhead
     costs = status.costs
     # A gauge keeps its last value, so one that has become unknown must be set.
     if status.step >= 0:

@@ -18,7 +18,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylaunch.coordinator.commands import Process
-from raylaunch.coordinator.events import Event, FirstStep, RankAbsent, RankActive, RankIdle, StepReached, StepSource
+from raylaunch.coordinator.events import (
+    Event,
+    FirstStep,
+    RankAbsent,
+    RankActive,
+    RankIdle,
+    StateReport,
+    StepReached,
+    StepSource,
+)
 from raylaunch.node.activity import Usage, usage_of
 from raylaunch.node.processes import Watch
 from raylaunch.protocol.control_page import STACKS_SIGNAL, RankSteps, control_page_path, read_steps
@@ -249,7 +258,9 @@ class HangWatch:
 def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
     """Return how far a rank is: by its program's reports, or else by its optimizer. None: it has made no step."""
     if steps.reached >= 0:
-        return StepReached(0.0, steps.reached, generation, steps.total, steps.first, steps.seconds, steps.loaded)
+        report = StepReached(0.0, steps.reached, generation, steps.total, steps.first, steps.seconds, steps.loaded)
+        report.saved = None if steps.saved is None else StateReport(*steps.saved)
+        return report
     if not steps.made:
         return None
     source = StepSource.OPTIMIZER if steps.state_first else StepSource.COUNT

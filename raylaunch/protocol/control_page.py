@@ -62,6 +62,8 @@ class RankSteps:
     #: The steps of the optimizer that is counted, and the number of the first by its state; 0: unknown.
     made: int = 0
     state_first: int = 0
+    #: The fields of a `StateReport`; None: no loop of a `raylaunch.State` has begun.
+    saved: tuple[int, int, float, float] | None = None
 
 
 class ControlPage(ctypes.Structure):
@@ -81,6 +83,11 @@ class ControlPage(ctypes.Structure):
         ("made", ctypes.c_uint64),
         ("state_first", ctypes.c_uint64),
         ("reported", ctypes.c_uint64),  # `count` at the last report
+        ("saves", ctypes.c_uint64),  # whether a `State` writes the next four fields (`state/pace.py`)
+        ("snapshot", ctypes.c_int64),
+        ("checkpoint", ctypes.c_int64),
+        ("blocked", ctypes.c_double),
+        ("loop_seconds", ctypes.c_double),
         ("asks", ctypes.c_uint64),  # whether the program polls for notices
         ("left", ctypes.c_uint64),
         ("profile", ctypes.c_double),  # the duration of the requested trace; set by `raylaunch profile`
@@ -142,6 +149,7 @@ def read_steps(path: Path) -> RankSteps:
         page.loaded,
         page.made,
         page.state_first,
+        (page.snapshot, page.checkpoint, page.blocked, page.loop_seconds) if page.saves else None,
     )
 
 

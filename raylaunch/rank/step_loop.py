@@ -127,6 +127,12 @@ class StepLoop:
         page.reached = step + 1
         page.reported = page.count
 
+    def loaded(self, step: int, total: int) -> None:
+        """Report the step that the program has loaded, so that it isn't inferred from the optimizer's steps."""
+        if not self.page.reached:
+            self.reached(step, total, before_step=True)
+            self.page.loaded, self._first_report = step, None
+
     def between(
         self, step: int | None, save: Callable[[], Any] | None, rank: int, world_size: int, generation: int
     ) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import hashlib
 import importlib.util
@@ -10,7 +9,6 @@ import itertools
 import json
 import logging
 import math
-import operator
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -24,11 +22,12 @@ from raylaunch.coordinator.snapshots import Checkpoint, Snapshot, candidates
 from raylaunch.errors import ConfigError, StateError
 from raylaunch.protocol.agent_socket import NOTICE, ask_agent
 from raylaunch.protocol.request_client import wait_until
+from raylaunch.state.arguments import check_arguments, integer
 from raylaunch.state.batches import Batches
 from raylaunch.state.contents import DIFFERENT_TENSORS, Capture, Chunk, Contents, Structure, digests
 from raylaunch.state.generators import seed_generators, set_generators
 from raylaunch.state.memory import Memory, NoMemoryError, require_memory
-from raylaunch.state.pace import Pace, Times, interval
+from raylaunch.state.pace import Meter, Pace, Times, interval
 from raylaunch.state.peers import Peers
 
 if TYPE_CHECKING:
@@ -91,8 +90,8 @@ class State:
         keep: int = 3,
         overhead: float = 0.03,
     ) -> None:
-        _check_arguments(entries, per_rank or {}, path, save_every, overhead)
-        keep = _integer("keep", keep, 1)
+        check_arguments(entries, per_rank or {}, path, save_every, overhead)
+        keep = integer("keep", keep, 1)
         self._context = context = get_context()
         self._peers = peers = Peers()
         if peers.size == 1 < context.world_size:
@@ -109,7 +108,7 @@ class State:
             ordinal = next(_ORDINALS)
             name = str(ordinal) if path is None else hashlib.sha256(os.fsencode(path)).hexdigest()[:16]
             self._memory = Memory(self._agent, name, ordinal, context, peers)
-        self._pace, self._warned = Pace(), set[str]()
+        self._pace, self._meter, self._warned = Pace(), Meter(context.rank_file), set[str]()
         self._threads = ThreadPoolExecutor(2, "raylaunch-state", _selects_current_gpu())
         self._sealing: Future[Verdict] | None = None
         self._writing: Future[None] | None = None
@@ -119,6 +118,9 @@ class State:
         self._restore_generators: Callable[[], None] = lambda: None
         self._contents.capture(0)  # refuses what can't be saved
         self._restore()
+        if path is None and not (self.step or context.restart_count):
+            kept = "it is kept only in memory, and ends with the run" if self._agent else "nothing is saved"
+            self._warn(f"without a path, {kept}")
         #: Replicated tensors are compared after a step: before, they may not have been synchronised.
         self._compare_after: float = self.step
         self._signature = 0
@@ -152,8 +154,8 @@ class State:
             ConfigError: an argument is invalid, or a rank would get no sample.
         """
         rank, size = self._peers.rank, self._peers.size
-        length, batch = _integer("length", length, 1), _integer("global_batch_size", global_batch_size, size)
-        return Batches(length, batch, shuffle, _integer("seed", seed, 0), rank, size, lambda: self.step)
+        length, batch = integer("length", length, 1), integer("global_batch_size", global_batch_size, size)
+        return Batches(length, batch, shuffle, integer("seed", seed, 0), rank, size, lambda: self.step)
 
     def steps(self, total: int) -> Iterator[int]:
         """Yield the numbers of the steps that remain, counted from 0. Between them, the state is saved.
@@ -165,20 +167,24 @@ class State:
             ConfigError: `total` is invalid.
             StateError: tensors differ between ranks, or the last checkpoint can't be written.
         """
-        return self._steps(_integer("total", total, 0))
+        return self._steps(integer("total", total, 0))
 
     def _steps(self, total: int) -> Iterator[int]:
         self._restore_generators()  # only now: creating a loader's iterator draws a number
         self._restore_generators, self.finished = lambda: None, True
+        self._meter.begin(self.step, total)
+        save = self._meter.blocking()(self._save_now)
         try:
             while self.step < total:
                 if self.step >= self._next_snapshot:
-                    self._take_turn()
-                if not self._context.between_steps(self.step, total, save=self._save_now):
+                    with self._meter.blocking():
+                        self._take_turn()
+                if not self._context.between_steps(self.step, total, save=save):
                     self.finished = False
                     break
                 yield self.step
                 self.step += 1
+                self._meter.stepped()
         except GeneratorExit:  # the program may destroy its process groups next
             jobs: list[Future[Any]] = [job for job in (self._sealing, self._writing) if job is not None]
             wait(jobs, LEAVING_SECONDS)
@@ -208,6 +214,7 @@ class State:
         if loaded is not None:
             self._warn(f"continuing from {self._describe(loaded)}")
         self._checkpoint_step = self.step if any(one.step == self.step for one in checkpoints) and not problems else -1
+        self._meter.record_checkpoint(max((one.step for one in checkpoints if one.step <= self.step), default=-1))
 
     def _load(self, candidate: Snapshot | Checkpoint) -> str:
         """Load a snapshot or a checkpoint. Returns why that has failed on any rank, or ""."""
@@ -219,6 +226,7 @@ class State:
                     return "its checksum is wrong"
                 self._apply(*loader)
                 self._contents.saved_at = loader[0].saved_at
+                self._meter.record_snapshot(self.step)
                 return ""
             assert self._storage is not None, "it has found it"
             try:
@@ -310,6 +318,7 @@ class State:
                 memory.mirror()
                 self._peers.maximum([0])  # all ranks have sealed, and have their mirrors
                 memory.commit()
+                self._meter.record_snapshot(step)
                 self._pace.backgrounds.append(time.monotonic() - began)
         except NoMemoryError as error:
             self._give_up_memory(str(error))
@@ -321,6 +330,7 @@ class State:
 
     def _give_up_memory(self, why: str) -> None:
         assert self._memory is not None, "it has been used"
+        self._meter.record_snapshot(-1)
         self._memory.release()
         self._memory = None
         rest = "a failure now costs the steps since the last checkpoint" if self._storage else "set State's path"
@@ -365,6 +375,7 @@ class State:
             self._warn(f"{key} has NaN or infinity after {capture.step} steps, so it isn't saved", once="non-finite")
         else:
             self._contents.saved_at = self._checkpoint_at
+            self._meter.record_checkpoint(capture.step)
 
     def _wait_for_checkpoint(self, *, must_succeed: bool) -> None:
         writing, self._writing = self._writing, None
@@ -408,24 +419,3 @@ def _open_storage(path: str, keep: int, is_current: Callable[[], bool]) -> Stora
         raise ConfigError(f"path={path!r}: {error}") from error
     storage.check()
     return storage
-
-
-def _check_arguments(entries: Any, per_rank: Any, path: Any, save_every: Any, overhead: Any) -> None:
-    for name, some in (("entries", entries), ("per_rank", per_rank)):
-        if not isinstance(some, Mapping) or not all(isinstance(key, str) and key != "raylaunch" for key in some):
-            raise ConfigError(f"{name}: must be a dict by name, such as {{'model': model}}, without 'raylaunch'")
-    if both := entries.keys() & per_rank.keys():
-        raise ConfigError(f"{min(both)!r} is in both entries and per_rank")
-    if path is not None and not (isinstance(path, str | os.PathLike) and os.fspath(path)):
-        raise ConfigError(f"path={path!r}: must be a folder, a URL or None")
-    if not (isinstance(save_every, int | float) and save_every >= 0):
-        raise ConfigError(f"save_every={save_every!r}: must be a number of seconds")
-    if not (isinstance(overhead, int | float) and 0 <= overhead <= 1):
-        raise ConfigError(f"overhead={overhead!r}: must be a share of the training time, from 0 to 1")
-
-
-def _integer(name: str, value: Any, least: int) -> int:
-    with contextlib.suppress(TypeError):
-        if not isinstance(value, bool) and operator.index(value) >= least:
-            return operator.index(value)
-    raise ConfigError(f"{name}={value!r}: must be a whole number, at least {least}")

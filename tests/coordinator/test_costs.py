@@ -7,6 +7,7 @@ from story_driver import Story
 
 from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
+from raylaunch.coordinator.costs import Saved
 from raylaunch.coordinator.run_status import Activity, status_of
 
 
@@ -139,6 +140,26 @@ def test_repeated_steps_lower_the_goodput():
     assert (costs.recoveries, costs.recovery_seconds) == (2, pytest.approx(4))
     assert costs.repeated_steps == 10 + 20
     assert costs.goodput == pytest.approx(200 / story.now)
+
+
+def test_the_status_has_what_a_state_has_saved():
+    story = Story(1, spares=0).run("a")
+
+    def reports(step: int, loaded: int, *saved: float) -> Saved | None:
+        story.send(e.StepReached, step, story.generation, loaded=loaded, saved=e.StateReport(*saved))
+        return status_of(story.coordinator, 0).saved
+
+    assert status_of(story.coordinator, 0).saved is None
+    assert reports(0, 0) == Saved(None, None, 0, 0, None)
+    assert reports(1, 0, 0, -1, 1.0, 2.0) == Saved(0, None, 1, 1, 0.5)
+    restart(story)
+    assert reports(100, 0, 98, 60, 1.0, 98.0) == Saved(98, 60, 2, 40, 0.02), "the overhead is that of the whole run"
+    assert "lost" not in story.logged()
+    assert reports(100, 0, 100, 100, 1.0, 98.0) == Saved(100, 100, 0, 0, 0.02), "saved after the last step"
+    assert reports(100, 0, 100, 60, 1.0, 98.0).checkpoint_step == 100, "another node's report is late"
+    restart(story)
+    assert reports(30, 0, -1, 20).steps_at_risk == 10, "without memory"
+    assert "give it a path" in story.logged()
 
 
 def test_without_steps_there_is_no_goodput():

@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 import numpy as np
@@ -19,6 +20,9 @@ from trainings import BATCH, SAMPLES, die, dies_at, train
 
 import raylaunch
 from raylaunch import ConfigError, StateError
+from raylaunch.context import step_loop
+from raylaunch.protocol.control_page import read_steps
+from raylaunch.rank.step_counter import StepCounter
 from raylaunch.state import memory, parts, storage
 from raylaunch.state.pace import Times, interval
 
@@ -287,6 +291,41 @@ def test_18_snapshots_are_as_frequent_as_the_overhead_allows(times, overhead, st
     assert interval(times, overhead) == steps
 
 
+def timed(overhead: float, snapshots: int):
+    """Make steps of 10 ms, with 16 MB on each rank: too much for a snapshot at every step.
+
+    Returns the steps of the snapshots, the seconds in and between all steps, and what State has measured.
+    """
+    state = raylaunch.State({}, per_rank={"weight": torch.zeros(4_000_000)}, overhead=overhead)
+    taken, seal = [], memory.Memory.seal
+    memory.Memory.seal = lambda self, step: (taken.append(step), seal(self, step))
+    inside, between, ended = [], [], time.monotonic()
+    for _ in state.steps(10**6):
+        began, enough = time.monotonic(), torch.tensor([len(taken) >= snapshots], dtype=torch.int32)
+        dist.all_reduce(enough)
+        if enough:
+            break
+        time.sleep(0.01)
+        between.append(began - ended)
+        ended = time.monotonic()
+        inside.append(ended - began)
+    return taken, inside, between, read_steps(raylaunch.get_context().rank_file).saved
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("overhead", [0.03, 0.2])
+def test_18_the_measured_overhead_is_within_the_budget_and_the_ranks_agree(cluster, overhead):
+    """The tolerance is a factor of two: the pace follows the last five snapshots, and a machine's load changes."""
+    outcomes = cluster.run("ab", timed, overhead, 30)
+    assert outcomes[0][0] == outcomes[1][0]
+    for taken, inside, between, (snapshot, _, blocked, seconds) in outcomes:
+        settled = taken[5]  # the first snapshots allocate memory, and measure
+        assert overhead / 4 < sum(between[settled:]) / sum(inside[settled:]) < 2 * overhead
+        assert snapshot == taken[-1]
+        assert seconds == pytest.approx(sum(inside) + sum(between), rel=0.05)
+        assert sum(between) / 2 < blocked <= sum(between)
+
+
 @pytest.mark.parametrize("leaves", ["break", "raise"])
 def test_19_half_a_step_is_never_saved(cluster, tmp_path, leaves):
     def counts():
@@ -306,6 +345,26 @@ def test_19_half_a_step_is_never_saved(cluster, tmp_path, leaves):
     (((step, count), finished),) = cluster.run("a", counts)
     assert (count, finished) == (step, True)
     assert step > 0
+
+
+def test_the_loaded_step_is_reported_exactly_and_a_missing_path_is_mentioned_once(cluster):
+    """Neither steps for warming up nor a loop that has nothing left to do count as repeated steps."""
+
+    def warms_up(total):
+        optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+        loop = step_loop(raylaunch.get_context().rank_file)
+        loop._is_child = False  # these ranks are started by multiprocessing
+        counter = StepCounter(loop.page)
+        optimizer.register_step_post_hook(lambda *_: counter.after_step(optimizer))
+        optimizer.step()
+        for _ in raylaunch.State({"optimizer": optimizer}).steps(total):
+            optimizer.step()
+        steps = read_steps(raylaunch.get_context().rank_file)
+        return steps.loaded, steps.reached, steps.saved[:2]
+
+    for loaded, total in ((0, 3), (3, 5), (5, 5)):
+        assert cluster.run("aa", warms_up, total) == [(loaded, total, (total, -1))] * 2
+        assert ["path" in message for message in cluster.messages] == [not loaded]
 
 
 def test_tensors_that_differ_between_ranks_are_an_error(cluster):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import time
@@ -11,10 +12,15 @@ import psutil
 import pytest
 import torch
 from command_lines import said
-from harness import eventually
+from harness import cli, eventually
 
 import raylaunch
 from raylaunch import Timeouts
+from raylaunch.cli.history import History
+from raylaunch.cli.report import page
+from raylaunch.cli.status import details
+from raylaunch.coordinator.journal import decode
+from raylaunch.coordinator.run_status import RunStatus
 
 SCRIPT = """
 import torch, torch.distributed as dist, raylaunch
@@ -58,6 +64,35 @@ def test_a_script_resumes_from_memory_and_saves_when_it_is_stopped(one_node, com
     assert not finished
     assert [path.parent.name.split("-")[1] for path in tmp_path.glob("checkpoints/*/.committed")] == [f"{last:09d}"]
     eventually(lambda: not snapshots_held(), "the memory is free")
+    assert run.stderr.count("continuing from") == 1
+
+    status = decode(RunStatus, json.loads(cli(one_node, "status", "--json").communicate()[0])[-1])
+    saved = status.saved
+    assert (status.step, saved.snapshot_step, saved.checkpoint_step, saved.steps_at_risk) == (last, last, last, 0)
+    assert 0 < saved.overhead < 1
+    assert status.costs.repeated_steps in (10 - step, 11 - step), "rank 0 may have finished step 10"
+    assert f"checkpoint of step {last}" in details(status, time.time())
+    assert History(status.journal).runs[-1].saved == saved
+
+
+def fails_in_step_5() -> None:
+    for step in raylaunch.State({"count": torch.zeros(1)}).steps(9):
+        if step == 5:
+            raise ValueError
+
+
+@pytest.mark.slow
+def test_the_report_of_a_failed_function_has_the_last_snapshot(one_node, start, tmp_path, caplog):
+    run = start(fails_in_step_5, num_workers=1, max_restarts=1, spares=0)
+    history = History(run.error().journal)
+    saved = history.runs[-1].saved
+    assert (saved.checkpoint_step, saved.steps_since_checkpoint) == (None, 5)
+    assert 0 < saved.snapshot_step == 5 - saved.steps_at_risk
+    assert f"step {saved.snapshot_step}" in page(history)
+    assert [caplog.text.count(text) for text in ("only in memory", "continuing from")] == [
+        1,
+        len(history.generations) - 1,
+    ]
 
 
 def count_to(total: int) -> int:
