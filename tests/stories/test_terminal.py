@@ -95,6 +95,7 @@ import getpass, readline
 if RANK == "0":
     sys.exit()
 say("terminal", [os.isatty(0), os.isatty(1), os.isatty(2), os.get_terminal_size().columns])
+wait_for("go")
 for number in range(200):
     print(number, file=sys.stderr if number % 2 else sys.stdout)
 print("\\x1b[?25l\\r\\x1b[32m 1%\\x1b[0m", end="")
@@ -113,6 +114,8 @@ def test_a_rank_on_another_node_has_the_terminal(shell):
     found = shell.flags()
     shell.run(DRAWS_AND_ASKS, "--nnodes=2")
     assert shell.said("terminal") == [True, True, True, 123]
+    shell.expect("formed 2/2")  # otherwise this line may come between the rank's
+    (shell.folder / "go").touch()
     numbers = "".join(f"{number}\n" for number in range(200))
     shell.expect(numbers)
     shell.expect("\x1b[32m 1%")
