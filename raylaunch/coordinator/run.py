@@ -152,6 +152,29 @@ class Latest:
 
 
 @dataclass(slots=True, eq=False)
+class Holders:
+    """The nodes whose memory may have the newest snapshot of `raylaunch.State`. See `donors.py`."""
+
+    #: The last generation in which each node has had ranks.
+    nodes: dict[str, int] = field(default_factory=dict)
+    #: The last generation in which State has made a step. 0: the program may have no State.
+    resumed_in: int = 0
+
+    def record_generation(self, generation: int, nodes: list[str]) -> None:
+        """Record the nodes of a new generation."""
+        self.nodes.update(dict.fromkeys(nodes, generation))
+
+    def are_one_ring(self) -> bool:
+        """Return whether the nodes are known to have one snapshot, and each other's mirrors."""
+        return len(self.nodes) > 1 and set(self.nodes.values()) == {self.resumed_in}
+
+    def record_resumed(self, generation: int) -> None:
+        """Forget the nodes of the generations before this one."""
+        self.resumed_in = generation
+        self.nodes = {node: last for node, last in self.nodes.items() if last >= generation}
+
+
+@dataclass(slots=True, eq=False)
 class SaveRequest:
     """A request that the ranks save a checkpoint and continue."""
 
@@ -176,6 +199,7 @@ class Run:
     incidents: Incidents = field(default_factory=Incidents)
     hangs: HangHistory = field(default_factory=HangHistory)
     latest: Latest = field(default_factory=Latest)
+    holders: Holders = field(default_factory=Holders)
     save_request: SaveRequest | None = None
     #: The request counters that aren't 0. `requests.py` owns them.
     requests: dict[str, int] = field(default_factory=dict)

@@ -42,11 +42,24 @@ class Label(NamedTuple):
 
 def is_complete(labels: Collection[Label]) -> bool:
     """Return whether these parts of one snapshot have all ranks' own state, and one node's replicated tensors."""
+    whole = _whole(labels)
+    return -1 in whole and len(whole) > 1
+
+
+def missing(snapshot: Snapshot, held: Collection[Label], donated: Collection[Label]) -> set[Label]:
+    """Return the donors' parts that complete a snapshot. `held`: the parts on the generation's own nodes."""
+    own = {label for label in held if label.snapshot == snapshot}
+    others = {label for label in donated if label.snapshot == snapshot} - own
+    replicas = [] if _whole(own) - {-1} else sorted(_whole(own | others) - {-1})[:1]
+    return {label for label in others if label.node_rank in (-1, *replicas)}
+
+
+def _whole(labels: Collection[Label]) -> set[int]:
+    """Return the values of `node_rank` for which all parts are there."""
     found: dict[tuple[int, int], set[int]] = defaultdict(set)
     for label in labels:
         found[label.node_rank, label.parts].add(label.index)
-    whole = {node_rank for (node_rank, parts), indices in found.items() if len(indices) == parts}
-    return -1 in whole and len(whole) > 1
+    return {node_rank for (node_rank, parts), indices in found.items() if len(indices) == parts}
 
 
 def candidates(labels: Collection[Label], checkpoints: Collection[Checkpoint]) -> list[Snapshot | Checkpoint]:

@@ -79,6 +79,8 @@ class Executor:
         self._placed: dict[int, tuple[str, ...]] = {}
         #: Nodes with released bundles, on which workers may still live.
         self._released: set[str] = set()
+        #: See `KeepAgents`.
+        self._kept: frozenset[str] = frozenset()
         #: Nodes that have had bundles of the run, and nodes whose agents were started before their first bundle.
         self._ever_used: set[str] = set()
         self._awaited: set[str] = set()
@@ -135,6 +137,7 @@ class Executor:
     def carry_out(self, commands: Sequence[do.Command]) -> None:
         """Carry out commands, with one message to each node."""
         by_node: dict[str, list[do.Command]] = {}
+        kept = self._kept
         releases = [command for command in commands if isinstance(command, do.ReleaseBundles)]
         for command in commands:
             if isinstance(command, do.RequestBundles):
@@ -150,6 +153,8 @@ class Executor:
                 by_node.setdefault(self._workers[command.worker], []).append(command)
             elif isinstance(command, do.KeepStacks):  # before the agents kill the ranks
                 self._keep_stacks(command)
+            elif isinstance(command, do.KeepAgents):
+                self._kept = frozenset(command.nodes)
             elif isinstance(command, do.CollectResult):
                 self._background.start(self._collect(command))
             elif isinstance(command, _FOR_WORKERS):
@@ -159,6 +164,8 @@ class Executor:
             self._send(node, for_node)
         for release in releases:  # last: the same decision may have started and killed workers in them
             self._release_bundles(release)
+        if kept - self._kept:
+            self._leave_unused()
 
     def _send(self, node: str, commands: list[do.Command]) -> None:
         groups = {one.group: self._groups[one.group].result() for one in commands if isinstance(one, do.StartWorker)}
@@ -265,10 +272,10 @@ class Executor:
         self._leave_unused()
 
     def _leave_unused(self) -> None:
-        """End the agents of nodes without bundles and workers: an autoscaler may release idle nodes."""
+        """End the agents that the run no longer needs: an autoscaler may release idle nodes."""
         used = {node for nodes in self._placed.values() for node in nodes} | set(self._workers.values())
         for node in self._nodes:
-            if self._placed and node not in used and node not in self._awaited:
+            if self._placed and node not in used and node not in self._awaited and node not in self._kept:
                 self._nodes.leave(node)
         self._released &= used
 

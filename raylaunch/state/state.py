@@ -20,7 +20,7 @@ import torch
 from raylaunch.context import get_context
 from raylaunch.coordinator.snapshots import Checkpoint, Snapshot, candidates
 from raylaunch.errors import ConfigError, StateError
-from raylaunch.protocol.agent_socket import NOTICE, ask_agent
+from raylaunch.protocol.agent_socket import NOTICE, STATE_RESUMED, ask_agent
 from raylaunch.protocol.request_client import wait_until
 from raylaunch.state.arguments import check_arguments, integer
 from raylaunch.state.batches import Batches
@@ -121,6 +121,7 @@ class State:
         if path is None and not (self.step or context.restart_count):
             kept = "it is kept only in memory, and ends with the run" if self._agent else "nothing is saved"
             self._warn(f"without a path, {kept}")
+        self._restored_step = self.step
         #: Replicated tensors are compared after a step: before, they may not have been synchronised.
         self._compare_after: float = self.step
         self._signature = 0
@@ -222,6 +223,8 @@ class State:
         try:
             if isinstance(candidate, Snapshot):
                 assert self._memory is not None, "it has found it"
+                if problem := self._memory.fetch(candidate):
+                    return problem
                 if (loader := self._memory.loader(candidate, self._contents)) is None:
                     return "its checksum is wrong"
                 self._apply(*loader)
@@ -261,6 +264,8 @@ class State:
         if self._snapshot_step >= 0:
             self._pace.steps.append((time.monotonic() - self._resumed_at) / max(1, self.step - self._snapshot_step))
         verdict = self._wait_for_verdict()
+        if self._agent and self._peers.rank == 0 and self._snapshot_step == self._restored_step:
+            ask_agent(self._agent, f"{STATE_RESUMED} {self._context.generation}", LEAVING_SECONDS)
         copies = self._memory is not None and self._overhead > 0
         if verdict.checkpoint_is_due:
             self._begin_checkpoint()

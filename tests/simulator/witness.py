@@ -316,6 +316,10 @@ class Witness:
             assert not self.workers[worker].killed, f"worker {worker} was killed twice"
             self.workers[worker].killed = True
 
+    def _see_KeepAgents(self, command: c.KeepAgents, _: e.Event) -> None:
+        unknown = set(command.nodes).difference(seen.node for seen in self.workers.values())
+        assert not unknown, f"the agents of {unknown} are kept, although they have had no workers"
+
     def _see_FindLatest(self, command: c.FindLatest, _: e.Event) -> None:
         assert command.workers == (self.members[0],), "only rank 0's worker looks for matches"
 

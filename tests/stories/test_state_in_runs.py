@@ -12,7 +12,7 @@ import psutil
 import pytest
 import torch
 from command_lines import said
-from harness import cli, eventually
+from harness import actor_pids, cli, eventually
 
 import raylaunch
 from raylaunch import Timeouts
@@ -153,3 +153,46 @@ def test_3_5_shards_survive_a_lost_node_growth_and_a_drain_without_storage(chang
     assert values == [last + index for index in range(5)]
     assert steps(alone)[0] > 0
     assert steps(alone) + steps(grown) + steps(drained) == list(range(steps(alone)[0], last))
+
+
+def train_large(folder: str) -> tuple[int, bool]:
+    """Add 1 to a replicated tensor of several blocks, and to a sharded one, until a file appears."""
+    import torch.distributed as dist
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.tensor import Shard, distribute_tensor
+
+    context, first = raylaunch.get_context(), torch.arange(10.0**7)
+    shards = distribute_tensor(first[:5].clone(), init_device_mesh("cpu", (context.world_size,)), [Shard(0)])
+    state = raylaunch.State({"replicated": first.clone(), "shards": shards})
+    Path(folder, f"loaded-{context.generation}-{state.step}").touch()
+    for _ in state.steps(10**6):
+        over = torch.tensor([float(Path(folder, "enough").exists())])
+        dist.all_reduce(over)
+        if over.item():
+            break
+        state["replicated"] += 1
+        shards += 1
+        Path(folder, f"made-{context.generation}-{state.step + 1}").touch()
+        time.sleep(0.05)
+    end = first + state.step
+    return state.step, state["replicated"].equal(end) and shards.full_tensor().equal(end[:5])
+
+
+@pytest.mark.slow
+def test_5_the_state_follows_a_run_that_leaves_all_of_its_nodes(changing_nodes, start, tmp_path):
+    cluster, options = changing_nodes, {"timeouts": Timeouts(min_generation_age=0), "isolation": "process"}
+    run = start(train_large, args=(str(tmp_path),), num_workers=2, resources_per_worker={"CPU": 2}, spares=0, **options)
+
+    def steps(what: str) -> list[int]:
+        return [int(path.name.split("-")[2]) for path in tmp_path.glob(f"{what}-*")]
+
+    run.wait_until(lambda: len(steps("made-1")) > 3, "steps")
+    old = list(cluster.nodes)
+    for node in old:
+        cluster.drain_node(node, seconds=600)
+    cluster.add_node(cpus=4)
+    run.wait_until(lambda: steps("made-2"), "steps on the new node")
+    assert steps("loaded-2") == [max(steps("made-1"))]
+    eventually(lambda: not any(actor_pids(node, "NodeAgent") for node in old), "the old nodes are free")
+    (tmp_path / "enough").touch()
+    assert [equal for _, equal in run.result()] == [True, True]
