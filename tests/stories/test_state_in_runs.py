@@ -180,19 +180,21 @@ def train_large(folder: str) -> tuple[int, bool]:
 
 @pytest.mark.slow
 def test_5_the_state_follows_a_run_that_leaves_all_of_its_nodes(changing_nodes, start, tmp_path):
-    cluster, options = changing_nodes, {"timeouts": Timeouts(min_generation_age=0), "isolation": "process"}
-    run = start(train_large, args=(str(tmp_path),), num_workers=2, resources_per_worker={"CPU": 2}, spares=0, **options)
+    cluster, options = changing_nodes, {"timeouts": Timeouts(min_generation_age=0), "isolation": "process", "spares": 0}
+    run = start(train_large, args=(str(tmp_path),), num_workers=(1, 3), resources_per_worker={"CPU": 2}, **options)
 
     def steps(what: str) -> list[int]:
         return [int(path.name.split("-")[2]) for path in tmp_path.glob(f"{what}-*")]
 
-    run.wait_until(lambda: len(steps("made-1")) > 3, "steps")
+    run.wait_until(lambda: len(run.running().members) == 2, "two ranks")
+    first = run.running().generation
+    run.wait_until(lambda: len(steps(f"made-{first}")) > 3, "steps")
     old = list(cluster.nodes)
     for node in old:
         cluster.drain_node(node, seconds=600)
-    cluster.add_node(cpus=4)
-    run.wait_until(lambda: steps("made-2"), "steps on the new node")
-    assert steps("loaded-2") == [max(steps("made-1"))]
+    cluster.add_node()
+    run.wait_until(lambda: steps(f"made-{first + 1}"), "steps on the new node")
+    assert steps(f"loaded-{first + 1}") == [max(steps(f"made-{first}"))]
     eventually(lambda: not any(actor_pids(node, "NodeAgent") for node in old), "the old nodes are free")
     (tmp_path / "enough").touch()
-    assert [equal for _, equal in run.result()] == [True, True]
+    assert [equal for _, equal in run.result()] == [True]
