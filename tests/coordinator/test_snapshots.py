@@ -5,7 +5,15 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylaunch.coordinator.snapshots import Checkpoint, Label, Snapshot, candidates, is_complete, mirror_targets, missing
+from raylaunch.coordinator.snapshots import (
+    Checkpoint,
+    Label,
+    Snapshot,
+    candidates,
+    is_complete,
+    mirror_targets,
+    missing,
+)
 
 #: How far a rank has got with a snapshot.
 NOT_BEGUN, COPYING, SEALED, MIRRORING, MIRRORED = range(5)
