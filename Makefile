@@ -13,7 +13,7 @@ DOCS_READY := $(VENV)/.ready-docs
 CUDA_VENV := .venv-cuda
 CUDA_READY := $(CUDA_VENV)/.ready
 
-.PHONY: help demo examples test test-slow test-all test-hosts test-cuda core soak proofs matrix bench bench-quick gpu-check lint types docs diagram recording clean
+.PHONY: help demo examples test test-slow test-all test-hosts test-cuda core soak proofs proofs-quick matrix bench bench-quick gpu-check lint types docs diagram recording clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 12
@@ -86,6 +86,9 @@ soak: $(READY)  ## a million random schedules for the coordinator, about an hour
 
 proofs: $(PROOFS_READY)  ## training with Accelerate, Trainer, Lightning, DeepSpeed, DCP, FSDP2, and trackers: about 20 minutes on 2 cores
 	$(BIN)/pytest -m proof
+
+proofs-quick: $(PROOFS_READY)  ## one proof for each library, as in CI
+	$(BIN)/pytest -m "proof and quick"
 
 matrix:  ## the demo and some tests on every supported Python, torch and Ray: under an hour, downloads gigabytes
 	$(PYTHON) -m tests.matrix

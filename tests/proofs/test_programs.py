@@ -17,7 +17,7 @@ pytestmark = pytest.mark.proof
 #: The numbers of programs/training.py, which imports torch: 8 steps, killed in the 5th, last checkpoint after the 4th.
 STEPS, SAVED, DEADLY_STEP = 8, 4, 5
 
-forms = pytest.mark.parametrize("form", [AsFunction, AsScript], ids=["function", "script"])
+FORMS = {"function": AsFunction, "script": AsScript}
 #: For each library: what is preloaded for a script, and a checkpoint that was broken off. Lightning 2.6 moves a file to
 #: its place when it is whole, so it has none.
 LIBRARIES = {
@@ -28,8 +28,15 @@ LIBRARIES = {
 }
 
 
-@forms
-@pytest.mark.parametrize("library", LIBRARIES)
+def cases(libraries, quick: set[str]) -> list:
+    """Return each library as a function and as a script. `quick`: the ids of those that CI runs."""
+    named = {f"{library}-{name}": (library, form) for library in libraries for name, form in FORMS.items()}
+    return [pytest.param(*case, id=id_, marks=[pytest.mark.quick] * (id_ in quick)) for id_, case in named.items()]
+
+
+@pytest.mark.parametrize(
+    ("library", "form"), cases(LIBRARIES, {"accelerate-function", "lightning-script", "deepspeed-function"})
+)
 def test_a_killed_worker_costs_steps_since_the_checkpoint(program, tmp_path, library, form):
     module, broken_off = LIBRARIES[library]
     if broken_off:
@@ -40,7 +47,7 @@ def test_a_killed_worker_costs_steps_since_the_checkpoint(program, tmp_path, lib
         survives(program, tmp_path, f"with_{library}", form, victim=0, preload=f"torch,{module}")
 
 
-@pytest.mark.parametrize("half_written", [False, True])
+@pytest.mark.parametrize("half_written", [pytest.param(False, marks=pytest.mark.quick), True])
 def test_an_unmodified_trainer_resumes_from_the_latest_checkpoint(program, tmp_path, half_written):
     args = "--output_dir out --save_steps 2 --resume_from_checkpoint {latest:out/checkpoint-*}"
     args += " --num_train_epochs 1 --per_device_train_batch_size 4 --report_to none"
@@ -92,8 +99,7 @@ def test_accelerate_trains_alone_without_raylaunchs_variables(one_node, start):
     assert run.result(PATIENCE_SECONDS).values == (1, 1)
 
 
-@forms
-@pytest.mark.parametrize("library", ["dcp", "fsdp2"])
+@pytest.mark.parametrize(("library", "form"), cases(["dcp", "fsdp2"], {"fsdp2-function"}))
 def test_a_checkpoint_of_two_ranks_loads_anywhere(program, tmp_path, library, form):
     (tmp_path / "unfinished").mkdir()  # a checkpoint that was broken off
     name = f"with_{library}"
@@ -105,6 +111,7 @@ def test_a_checkpoint_of_two_ranks_loads_anywhere(program, tmp_path, library, fo
         assert [told["weights"] for told in loaded] == [saved] * ranks
 
 
+@pytest.mark.quick
 def test_trackers_show_one_curve_over_all_generations(program, tmp_path, monkeypatch):
     monkeypatch.setenv("MLFLOW_TRACKING_URI", f"file://{tmp_path}/mlflow")  # the ranks get it, too
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")  # mlflow-skinny 3.18 has no database
