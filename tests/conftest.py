@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from harness import CommandRun, Run, eventually, nothing_is_left
 from hypothesis import settings
+from s3_server import Bucket, S3Server
 
 # An example's time depends on what else runs on the machine.
 settings.register_profile("raylaunch", deadline=None)
@@ -93,6 +94,19 @@ def _starter(request: pytest.FixtureRequest, tmp_path: Path, kind: Any) -> Itera
     for run in runs:
         eventually(run.done, f"run {run.id} is over")
     nothing_is_left(tmp_path / "runs")
+
+
+@pytest.fixture(scope="session")
+def s3_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    """An S3 server, for all tests."""
+    with S3Server(tmp_path_factory.mktemp("s3")) as server:
+        yield server
+
+
+@pytest.fixture
+def bucket(s3_server: S3Server) -> Bucket:
+    """A new bucket, on a server that works."""
+    return s3_server.new_bucket()
 
 
 @pytest.fixture

@@ -197,7 +197,10 @@ class State:
 
     def _restore(self) -> None:
         labels = self._memory.labels() if self._memory else []
-        checkpoints = self._storage.checkpoints() if self._storage else []
+        try:
+            checkpoints, outage = self._storage.checkpoints() if self._storage else [], None
+        except StateError as error:  # a run that has a snapshot outlives an outage, also if a rank fails meanwhile
+            checkpoints, outage = [], error
         loaded, problems = None, []
         for candidate in candidates(labels, checkpoints):
             if not (problem := self._load(candidate)):
@@ -205,6 +208,10 @@ class State:
                 break
             problems.append(f"{self._describe(candidate)} can't be loaded: {problem}")
             self._warn(f"{problems[-1]}; it is skipped")
+        if outage is not None:
+            if loaded is None:
+                raise outage
+            self._warn(f"{outage}. The next checkpoint tries again")
         if loaded is None and checkpoints:
             raise StateError(f"{problems[-1]}, nor can any newer one. To begin at step 0, choose another path")
         newest = max((label.snapshot.step for label in labels), default=0)
@@ -419,8 +426,6 @@ def _open_storage(path: str, keep: int, is_current: Callable[[], bool]) -> Stora
     from raylaunch.state.storage import Storage  # DCP takes a second to import
 
     try:
-        storage = Storage(path, keep, is_current)
+        return Storage(path, keep, is_current)
     except (ImportError, ValueError) as error:  # fsspec names the package that a URL needs
         raise ConfigError(f"path={path!r}: {error}") from error
-    storage.check()
-    return storage

@@ -17,7 +17,6 @@ from collections.abc import Callable
 from typing import Any
 
 import cloudpickle
-import fsspec
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
@@ -35,6 +34,7 @@ from raylaunch.state.contents import (
     plain_values,
     rank_key,
 )
+from raylaunch.state.files import Files
 from raylaunch.state.peers import Peers
 
 OWNER, COMMITTED = ".raylaunch", ".committed"
@@ -50,20 +50,15 @@ class Storage:
         self._keep, self._is_current = keep, is_current
         self._peers = Peers()
         warnings.filterwarnings("ignore", "torch.distributed is disabled")  # DCP says so for each `no_dist=True`
-        self._files, self._root = fsspec.url_to_fs(path, use_listings_cache=False, skip_instance_cache=True)
+        self._files = Files(path)
+        self._root: str = self._files.root
         #: Absolute, in case the program changes its working directory.
-        self.path = path.rstrip("/") if "://" in path and not path.startswith("file://") else self._root
-
-    def check(self) -> None:
-        """Raise `StateError` unless rank 0 can write to the path, and all ranks see the same folder."""
-        probe = self._on_rank_0(lambda: self._create(f"{OWNER}-{secrets.token_hex(4)}"))
-        seen = self._peers.gather(wait_until(lambda: self._files.exists(probe), VISIBLE_SECONDS))
-        self._on_rank_0(lambda: self._files.rm_file(probe))
-        if not all(seen):
-            raise StateError(f"rank {seen.index(False)} doesn't see rank 0's files in {self.path}: use shared storage")
+        self.path = self._root if self._files.is_local else path.rstrip("/")
+        self._checked = False
 
     def checkpoints(self) -> list[Checkpoint]:
-        """Return the committed checkpoints."""
+        """Return the committed checkpoints. Raises `StateError` on all ranks if the path can't be used."""
+        self._check()
         return list(self._on_rank_0(lambda: self._folders(COMMITTED)))
 
     def write(self, capture: Capture, chunks: list[Chunk]) -> str:
@@ -76,6 +71,7 @@ class Storage:
             raise StateError(DIFFERENT_TENSORS)
         if key := max(self._peers.gather(first_non_finite(chunks))):
             return key
+        self._check()
         name = f"step-{step:09d}-{self._peers.gather(secrets.token_hex(4))[0]}"
         self._on_rank_0(lambda: self._create(f"{name}/{OWNER}"))
         values: dict[str, Any] = {rank_key(self._peers.rank, "structure"): structure}
@@ -86,8 +82,8 @@ class Storage:
                 "raylaunch.world_size": self._peers.size,
             }
         try:
-            group, planner = self._peers.group, _Planner(chunks, values)
-            dcp.save({}, checkpoint_id=self.url(name), planner=planner, process_group=group, no_dist=group is None)
+            group, planner, writer = self._peers.group, _Planner(chunks, values), self._files.writer(name)
+            dcp.save({}, storage_writer=writer, planner=planner, process_group=group, no_dist=group is None)
         except dcp.CheckpointException as error:
             rank, (cause, _) = min(error.failures.items(), key=lambda failure: failure[0])
             raise StateError(f"rank {rank} can't write to {self.url(name)}: {cause!r}") from None
@@ -99,7 +95,7 @@ class Storage:
 
         def fill(targets: dict[str, Any]) -> None:
             try:
-                dcp.load(targets, checkpoint_id=self.url(checkpoint.name), no_dist=True)
+                dcp.load(targets, storage_reader=self._files.reader(checkpoint.name), no_dist=True)
             except dcp.CheckpointException as error:  # not an `Exception`
                 raise next(iter(error.failures.values()))[0] from None
 
@@ -115,12 +111,33 @@ class Storage:
         """Return where a checkpoint is. Any rank may call this."""
         return f"{self.path}/{name}"
 
+    def _check(self) -> None:
+        """Raise `StateError` unless rank 0 has been able to write to the path, and all ranks see the same folder."""
+        if self._checked:
+            return
+        probe, problem = self._on_rank_0(lambda: self._create(f"{OWNER}-{secrets.token_hex(4)}")), ""
+        try:
+            if not wait_until(lambda: self._files.exists(probe), VISIBLE_SECONDS):
+                problem = f"rank {self._peers.rank} doesn't see rank 0's files in {self.path}: use shared storage"
+        except Exception as error:  # each file system has errors of its own
+            problem = self._explain(error)
+        problems = self._peers.gather(problem)
+        self._on_rank_0(lambda: self._files.rm_file(probe))
+        if any(problems):
+            raise StateError(next(filter(None, problems)))
+        self._checked = True
+
+    def _explain(self, error: Exception) -> str:
+        problem = f"rank {self._peers.rank} can't use {self.path}: {error!r}"
+        advice = "The bucket must exist, and each rank needs credentials: from its node, or through env or copy_env"
+        return problem if self._files.is_local or self._checked else f"{problem}. {advice}"
+
     def _commit(self, new: Checkpoint) -> None:
         """Commit a checkpoint. Then remove all but the last `keep`, and those that were never finished."""
         if not self._is_current():
             raise StateError("this generation has been replaced")
         self._create(f"{new.name}/{COMMITTED}")
-        with contextlib.suppress(OSError):  # the next checkpoint tries again
+        with contextlib.suppress(Exception):  # the next checkpoint tries again; botocore's errors aren't OSErrors
             # Those of later steps were skipped as damaged. They must not displace good ones, and may be repairable.
             older = [one for one in self._folders(OWNER) if one.step <= new.step and one != new]
             kept = sorted((one for one in self._folders(COMMITTED) if one.step < new.step), reverse=True)[
@@ -129,31 +146,23 @@ class Storage:
             for old in set(older).difference(kept):
                 with contextlib.suppress(FileNotFoundError):
                     self._files.rm_file(f"{self._root}/{old.name}/{COMMITTED}")  # first, in case this is interrupted
-                self._files.rm(f"{self._root}/{old.name}", recursive=True)
+                self._files.fs.rm(f"{self._root}/{old.name}", recursive=True)
 
     def _folders(self, marker: str) -> list[Checkpoint]:
         names = [path.rstrip("/").rpartition("/")[2] for path in self._list()]
         found = [Checkpoint(int(match[1]), match[0]) for match in map(_FOLDER.fullmatch, names) if match]
-        return [one for one in found if self._exists(f"{one.name}/{marker}")]
+        return [one for one in found if self._files.exists(f"{self._root}/{one.name}/{marker}")]
 
     def _list(self) -> list[str]:
         try:
-            return list(self._files.ls(self._root, detail=False))
+            return list(self._files.fs.ls(self._root, detail=False))
         except FileNotFoundError:  # an object store has no empty folders
             return []
 
-    def _exists(self, name: str) -> bool:
-        """Unlike fsspec's `exists`, raise other errors: a checkpoint that can't be reached must not look absent."""
-        try:
-            self._files.info(f"{self._root}/{name}")
-        except (FileNotFoundError, NotADirectoryError):
-            return False
-        return True
-
     def _create(self, name: str) -> str:
         path = f"{self._root}/{name}"
-        self._files.makedirs(path.rpartition("/")[0], exist_ok=True)
-        self._files.pipe_file(path, b"written by raylaunch.State\n")
+        self._files.mkdir(path.rpartition("/")[0])
+        self._files.fs.pipe_file(path, b"written by raylaunch.State\n")
         return path
 
     def _on_rank_0(self, call: Callable[[], Any]) -> Any:
@@ -163,7 +172,7 @@ class Storage:
             try:
                 result = call()
             except Exception as error:  # each file system has errors of its own
-                problem = f"{self.path} can't be used: {error!r}"
+                problem = self._explain(error)
         result, problem = self._peers.gather((result, problem))[0]
         if problem:
             raise StateError(problem)

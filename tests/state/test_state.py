@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 import numpy as np
+import psutil
 import pytest
 import torch
 import torch.distributed as dist
@@ -212,6 +213,9 @@ def test_13_memory_and_descriptors_stay_flat(cluster):
         for _ in state.steps(total):
             state._save_now()
             open_files.append(len(os.listdir("/proc/self/fd")))
+            if len(open_files) == 100:
+                early = psutil.Process().memory_info().rss
+        assert len(open_files) < 100 or psutil.Process().memory_info().rss < early + 5e6  # a snapshot has 10 kB
         return open_files
 
     for generation in range(1, 21):
@@ -257,6 +261,7 @@ def test_16_slow_or_full_storage_stops_no_step_and_fails_only_at_the_end(cluster
 
 STOCK_LOAD = """
 import sys, torch, torch.distributed.checkpoint as dcp
+sys.modules["raylaunch"] = None
 saved = {"model": {"0.weight": torch.zeros(7, 4)}, "optimizer": {"param_groups": [{"lr": 0}]}, "sum": 0}
 dcp.load(saved, checkpoint_id=sys.argv[1])
 print([saved["model"]["0.weight"].tolist(), saved["sum"], saved["optimizer"]["param_groups"][0]["lr"] > 0])
