@@ -267,8 +267,10 @@ class Memory:
 
     def _open_earlier(self) -> Iterator[tuple[str, Part]]:
         for path in sorted(Path(self._directory, SNAPSHOTS).glob(f"{self._name}.*")):
-            with contextlib.suppress(OSError):
-                yield path.name, Part.open(path)
+            # A replaced rank that wakes would otherwise free the snapshots of its successors.
+            if int(path.name.split(".")[1].partition("-")[0]) <= self._generation:
+                with contextlib.suppress(OSError):
+                    yield path.name, Part.open(path)
 
 
 def require_memory(size: int) -> None:

@@ -17,6 +17,8 @@ from trainings import die
 import raylaunch
 from raylaunch.state import parts, storage
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("owner", "method"), [(raylaunch.State, "__init__"), (parts.Part, "fill"), (storage._Planner, "resolve_data")]
@@ -32,9 +34,9 @@ def test_14_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(clus
         original = getattr(owner, method)
 
         def frozen(*args, **more):
-            setattr(owner, method, original)
-            (tmp_path / f"pid-{os.getpid()}").touch()
-            os.kill(os.getpid(), signal.SIGSTOP)
+            if not (file := tmp_path / f"pid-{os.getpid()}").exists():
+                file.touch()
+                os.kill(os.getpid(), signal.SIGSTOP)
             return original(*args, **more)
 
         setattr(owner, method, frozen)
@@ -63,7 +65,6 @@ def test_14_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(clus
     assert "in memory" in cluster.messages[-1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 2])
 def test_a_stateful_data_loader_continues_from_memory_and_from_storage(cluster, tmp_path, workers):
     """The runs end in the first epoch, with its last batch, and in the third."""
