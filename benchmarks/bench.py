@@ -97,7 +97,7 @@ def turns(scenario: Scenario, chosen: Sequence[str], number: int) -> list[str]:
 
 def session(name: str, peer: str, number: int, folder: str, options: argparse.Namespace) -> list[Sample]:
     """Run one session, and print its results."""
-    kills = options.kills or (1 if options.quick else PEERS[peer].kills)
+    kills = options.kills or (1 if options.quick else SCENARIOS[name].kills or PEERS[peer].kills)
     place = os.path.join(folder, f"{number}-{name}-{peer.replace('/', '-')}")
     started = time.monotonic()
     samples: list[Sample] = []

@@ -12,9 +12,11 @@ from benchmarks.scenarios import (
     ALL,
     COMMAND,
     LAUNCHED,
+    PARALLEL,
     PROCESS,
     PROGRAMS,
     RAY_TRAIN,
+    SAVING,
     SCRIPTED,
     TORCHRUN,
     TRAINING_SECONDS,
@@ -122,7 +124,43 @@ LAUNCHER_ROWS = (
         factor=1e3,
     ),
 )
-ROWS = PROGRAM_ROWS + LAUNCHER_ROWS
+STATE_ROWS = (
+    *(
+        row
+        for name, title in PARALLEL.items()
+        for row in (
+            Row(
+                f"state-{name}",
+                f"{title}: SIGKILL of a rank -> the step count is back",
+                "s",
+                SAVING,
+                {OURS: (Goal(0.2, of=UNSHARED), Goal(0.2, of=RAY_TRAIN))},
+            ),
+            Row(f"state-{name}-steps", f"{title}: repeated", "steps", SAVING, {}, digits=1),
+            Row(
+                f"state-{name}-blocked",
+                f"{title}: a save blocks training",
+                "ms",
+                (OURS, "copy_", "dcp.async_save", "dcp.save"),
+                {OURS: (Goal(2, of="copy_"),)},
+                digits=0,
+                factor=1e3,
+            ),
+            Row(
+                f"state-{name}-overhead",
+                f"{title}: saving slows training",
+                "%",
+                (OURS, "dcp.async_save"),
+                {OURS: (Goal(3),)},
+                digits=1,
+                factor=100,
+            ),
+        )
+    ),
+    Row("state-node", "FSDP2: one of two nodes killed -> the step count is back", "s", (OURS,), {}),
+    Row("state-node-steps", "FSDP2: repeated after that", "steps", (OURS,), {}, digits=1),
+)
+ROWS = PROGRAM_ROWS + STATE_ROWS + LAUNCHER_ROWS
 
 
 def write_pages(root: str, samples: Sequence[Sample]) -> None:
@@ -131,6 +169,8 @@ def write_pages(root: str, samples: Sequence[Sample]) -> None:
     if programs := _samples_of(PROGRAM_ROWS, samples):
         write_between(page, "programs", report(programs))
         write_between(os.path.join(root, "README.md"), "programs", summary(programs))
+    if state := _samples_of(STATE_ROWS, samples):
+        write_between(page, "state", report(state))
     if launchers := _samples_of(LAUNCHER_ROWS, samples):
         write_between(page, "launchers", report(launchers))
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import subprocess
 import sys
 import time
@@ -44,6 +45,13 @@ PROGRAMS = {
     "transformers": ("Transformers' `Trainer`", 0.35),
     "lightning": ("Lightning", 0.35),
 }
+#: The ways in which `benchmarks.transformer` is distributed, and their titles.
+PARALLEL = {"ddp": "DDP", "fsdp2": "FSDP2"}
+#: A run with `State` is killed within this time, in seconds. That is several of its intervals between snapshots.
+SNAPSHOTS_SECONDS = 4.0
+#: A group has made this many steps before it is killed. At first, `State` takes a snapshot at every step.
+SETTLING_STEPS = 8
+COSTS_SECONDS = 300.0
 
 
 @dataclass(frozen=True)
@@ -106,6 +114,71 @@ def train_and_kill(peer: Peer, number: int, folder: str, *, program: str) -> Ite
                 yield Sample(what, peer.name, number, max(note.at for note in group) - at)
         except Failed as failed:
             yield Sample(what, peer.name, number, None, str(failed))
+
+
+def lose_work(peer: Peer, number: int, folder: str, *, what: str, parallel: str, nodes: int = 1) -> Iterator[Sample]:
+    """Train the transformer, and kill a rank or the second node. Measure until the step count is back where it was."""
+    options = {**peer.options, "parallel": parallel, "state": peer.name.startswith(OURS)}
+    workers = (PROGRAM_RANKS // nodes, PROGRAM_RANKS)
+    order = Order(folder, "transformer", workers, nodes, RESTARTS_PER_KILL * peer.kills, options)
+    kills, moment = peer.kills if nodes == 1 else 1, random.Random(number).random()
+    with Session(peer.module, order, peer.environ) as session:
+        try:
+            group = session.wait_for_group("the start of training", PROGRAM_RANKS, START_SECONDS)
+            for count in range(kills):
+                armed = session.wait_until_armed(group, ARMED_SECONDS)
+                # A round's kills are spread evenly over the interval, in the same way for all peers.
+                _wait_within_interval(session, group, (count + moment) / kills, has_state=options["state"])
+                rank = group[(number + count) % PROGRAM_RANKS]
+                at = kill([rank.pid] if nodes == 1 else [*tree(armed["victim"]), *armed["there"]])
+                reached = min([steps for steps, end in session.steps(note.rank) if end < at][-1] for note in group)
+                group = session.wait_for_group("the new group", workers[0], START_SECONDS, at)
+                if not group[0].step:
+                    yield Sample(what, peer.name, number, None, "it began at step 0 again")
+                    return
+                back = max(_wait_for_step(session, note, reached) for note in group)
+                yield Sample(what, peer.name, number, back - at)
+                yield Sample(f"{what}-steps", peer.name, number, max(0, reached - group[0].step))
+        except Failed as failed:
+            yield Sample(what, peer.name, number, None, str(failed))
+
+
+def _wait_within_interval(session: Session, group: list[Note], fraction: float, *, has_state: bool) -> None:
+    """Wait until this fraction of an interval between two saves has passed."""
+    if has_state:
+        _wait_for_step(session, group[0], group[0].step + SETTLING_STEPS)
+        time.sleep(fraction * SNAPSHOTS_SECONDS)
+        return
+    began = time.monotonic()
+    saving = session.wait_for(
+        "a checkpoint", lambda: at if (at := session.read("saving") or 0) > began else None, START_SECONDS
+    )
+    time.sleep(max(0.0, saving + fraction * session.read("interval")["seconds"] - time.monotonic()))
+
+
+def _wait_for_step(session: Session, note: Note, count: int) -> float:
+    """Wait until a rank has this step count, by loading or by training. Returns since when it has."""
+
+    def look() -> float | None:
+        counts = [(note.step, note.at), *session.steps(note.rank)]
+        return next((at for steps, at in counts if steps >= count and at >= note.at), None)
+
+    return session.wait_for("the steps", look, START_SECONDS)
+
+
+def saving_costs(peer: Peer, number: int, folder: str, *, parallel: str) -> Iterator[Sample]:
+    """Measure what the ways of saving cost the transformer. They take turns in the same ranks."""
+    options = {**peer.options, "spares": 0, "parallel": parallel}
+    order = Order(folder, "saving_costs", (PROGRAM_RANKS, PROGRAM_RANKS), restarts=0, options=options)
+    with Session(peer.module, order, peer.environ) as session:
+        try:
+            costs = session.wait_for("the costs", lambda: session.read("costs"), COSTS_SECONDS)
+        except Failed as failed:
+            yield Sample(f"state-{parallel}-blocked", peer.name, number, None, str(failed))
+            return
+    for cost, ways in costs.items():
+        for way, values in ways.items():
+            yield from (Sample(f"state-{parallel}-{cost}", way, number, value) for value in values)
 
 
 def start_and_kill(peer: Peer, number: int, folder: str) -> Iterator[Sample]:
@@ -285,17 +358,22 @@ def spare_memory(session: Session) -> Iterator[float]:
 
 @dataclass(frozen=True)
 class Scenario:
-    """A measurement and its peers. `rounds`: the largest number of rounds. `what`: the table rows that it fills."""
+    """A measurement and its peers. `rounds`: the largest number of rounds. `what`: the table rows that it fills.
+
+    `kills`: the number of kills in a session, if that must be the same for all peers.
+    """
 
     run: Callable[[Peer, int, str], Iterator[Sample]]
     peers: tuple[str, ...]
     what: tuple[str, ...]
     rounds: int = 1_000_000
+    kills: int = 0
 
 
 ALL = tuple(peer for peer in PEERS if peer != COMMAND)
 LAUNCHED = (OURS, PROCESS, TORCHRUN)
 SCRIPTED = (COMMAND, UNSHARED)
+SAVING = (OURS, UNSHARED, RAY_TRAIN)
 SCENARIOS = {
     **{
         name: Scenario(partial(train_and_kill, program=name), SCRIPTED, (f"{name}-start", f"{name}-kill"), rounds=2)
@@ -310,4 +388,26 @@ SCENARIOS = {
     "grow": Scenario(grow, (OURS, PROCESS), ("grow",)),
     "true": Scenario(end_at_once, (COMMAND, TORCHRUN), ("true",), rounds=2),
     "node": Scenario(lose_node, (OURS, TORCHRUN, UNSHARED, RAY_TRAIN), ("node",), rounds=2),
+    **{
+        f"state-{name}": Scenario(
+            partial(lose_work, what=f"state-{name}", parallel=name),
+            SAVING,
+            (f"state-{name}", f"state-{name}-steps"),
+            rounds=2,
+            kills=2,
+        )
+        for name in PARALLEL
+    },
+    "state-node": Scenario(
+        partial(lose_work, what="state-node", parallel="fsdp2", nodes=2),
+        (OURS,),
+        ("state-node", "state-node-steps"),
+        rounds=2,
+    ),
+    **{
+        f"state-{name}-costs": Scenario(
+            partial(saving_costs, parallel=name), (OURS,), (f"state-{name}-blocked", f"state-{name}-overhead"), rounds=2
+        )
+        for name in PARALLEL
+    },
 }

@@ -122,6 +122,14 @@ class Session:
         """Wait for a group; see `group`."""
         return self.wait_for(what, lambda: self.group(size, after), seconds)
 
+    def steps(self, rank: int) -> list[tuple[int, float]]:
+        """Return a rank's step counts, each with the time at which it was reached. See `benchmarks.transformer`."""
+        try:
+            *lines, _unfinished = _contents(os.path.join(self.folder, f"steps-{rank}.txt")).split(b"\n")
+        except FileNotFoundError:
+            return []
+        return [(int(count), float(at)) for count, at in map(bytes.split, lines)]
+
     def wait_until_armed(self, group: list[Note], seconds: float) -> dict[str, Any]:
         """Wait until the peer reports that it is ready for the loss of one of these ranks."""
         pids = sorted(note.pid for note in group)
@@ -162,12 +170,13 @@ class Session:
         return found
 
     def close(self) -> None:
-        """Kill every process of the run, and remove Ray's files."""
+        """Kill every process of the run, and remove Ray's files and the transformer's checkpoints."""
         while found := self.processes():  # repeated, because processes may be starting
             kill(found)
             time.sleep(0.02)
         self._process.wait()
         shutil.rmtree(self._ray_files, ignore_errors=True)
+        shutil.rmtree(os.path.join(self.folder, "checkpoints"), ignore_errors=True)
 
     def __enter__(self) -> Session:  # noqa: PYI034 - Self needs Python 3.11
         return self

@@ -15,7 +15,7 @@ import time
 import torch
 import torch.distributed as dist
 
-from benchmarks.peers import write
+from benchmarks.peers import Order, write
 
 #: The time between two all-reduces of `idle`, in seconds. It leaves the cores to the launcher.
 IDLE_SECONDS = 0.02
@@ -93,7 +93,23 @@ def digits(folder: str) -> None:
         time.sleep(IDLE_SECONDS)
 
 
-TASKS = {task.__name__: task for task in (idle, once, ddp, digits)}
+def transformer(folder: str) -> None:
+    """Train a transformer without end, and save it."""
+    from benchmarks.transformer import train
+
+    _form()
+    train(Order.load(folder), lambda step: note(folder, step))
+
+
+def saving_costs(folder: str) -> None:
+    """Measure what it costs to save that transformer."""
+    from benchmarks.transformer import costs
+
+    _form()
+    costs(Order.load(folder))
+
+
+TASKS = {task.__name__: task for task in (idle, once, ddp, digits, transformer, saving_costs)}
 
 
 def note(folder: str, step: int = 0) -> None:
