@@ -70,7 +70,7 @@ def names(allowed: Mapping[str, object]) -> Callable[[str], tuple[str, ...]]:
 
 def measure(options: argparse.Namespace) -> str:
     """Run all sessions. Returns the path of the samples."""
-    folder = os.path.join(options.out, time.strftime("%Y%m%d-%H%M%S"))
+    folder = os.path.abspath(os.path.join(options.out, time.strftime("%Y%m%d-%H%M%S")))
     os.makedirs(folder)
     path = os.path.join(folder, "samples.jsonl")
     print(f"samples and outputs: {folder}")

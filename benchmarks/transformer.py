@@ -36,8 +36,9 @@ SEQUENCES, TOKENS = 2, 32
 OVERHEAD = 0.03
 #: How often a duration is measured, and how many untimed saves come first: those allocate their memory.
 REPEATS, WARM_UPS = 3, 2
-#: The length of a window of `costs`, in steps.
-WINDOW_STEPS = 10
+#: The windows of `costs`, in steps. `State` takes the pause between its windows for a slow step, so each must have
+#: several snapshots: then its median ignores that.
+PLAIN_STEPS, STATE_STEPS = 8, 16
 ENDLESS = 10**9
 
 
@@ -62,7 +63,7 @@ class Training:
         tokens = torch.randint(VOCABULARY, (SEQUENCES, TOKENS), generator=generator)
         loss = nn.functional.cross_entropy(self.model(tokens).flatten(0, 1), tokens.flatten())
         self.optimizer.zero_grad()
-        loss.backward()  # type: ignore[no-untyped-call]
+        loss.backward()
         self.optimizer.step()
 
     def state(self, path: Path | None = None, overhead: float = OVERHEAD) -> Any:
@@ -100,7 +101,7 @@ class Checkpoints:
             self.state_dict(), checkpoint_id=folder, process_group=self._group, async_stager=self._stager
         )
         if dist.get_rank() == 0:
-            self._writing.add_done_callback(lambda _: [shutil.rmtree(old, True) for old in self._complete()[:-2]])
+            self._writing.add_done_callback(lambda _: self._remove_old())
 
     def wait(self) -> None:
         if self._writing is not None:
@@ -116,6 +117,10 @@ class Checkpoints:
         step, blocked, written = (statistics.median(some[WARM_UPS:]) for some in (stepping, blocking, writing))
         interval = math.ceil(max(blocked / OVERHEAD, written) / step)
         return {"steps": interval, "seconds": interval * step, "blocking": blocking[WARM_UPS:]}
+
+    def _remove_old(self) -> None:
+        for folder in self._complete()[:-2]:
+            shutil.rmtree(folder, ignore_errors=True)
 
     def _complete(self) -> list[Path]:
         return sorted(path.parent for path in self._folder.glob("*/.metadata"))
@@ -177,14 +182,14 @@ def costs(order: Order) -> None:
     every_step.close()
 
     def plain() -> int:
-        for _ in range(WINDOW_STEPS):
+        for _ in range(PLAIN_STEPS):
             training.step()
-        return WINDOW_STEPS
+        return PLAIN_STEPS
 
     def with_state() -> int:
-        for _ in itertools.islice(paced, WINDOW_STEPS):
+        for _ in itertools.islice(paced, STATE_STEPS):
             training.step()
-        return WINDOW_STEPS
+        return STATE_STEPS
 
     def with_checkpoints() -> int:
         checkpoints.save(next(numbers) + 1)
@@ -218,4 +223,4 @@ def _slowest(work: Callable[[], object]) -> float:
     work()
     seconds = torch.tensor(time.monotonic() - began)
     dist.all_reduce(seconds, op=dist.ReduceOp.MAX)
-    return seconds.item()
+    return float(seconds)
