@@ -84,9 +84,10 @@ class Meter:
 def interval(times: Times, overhead: float) -> int:
     """Return the fewest steps between snapshots for which these cost at most `overhead` of the steps' time.
 
-    A snapshot costs its copy, and the wait for the background work of the snapshot before it.
+    A snapshot costs its copy, and the wait for the background work of the snapshot before it. An overhead of
+    1 is no limit, so that a failure's cost doesn't depend on the machine's speed.
     """
-    if not times.step:
+    if not times.step or overhead == 1:
         return 1
     if not overhead:
         return max(1, int(POLL_INTERVAL / times.step))

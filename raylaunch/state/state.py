@@ -69,7 +69,8 @@ class State:
         per_rank: entries that differ between ranks. They can't be loaded at another world size.
         save_every: the time between two checkpoints, in seconds. They are written in the background.
         keep: how many checkpoints remain.
-        overhead: the share of the training time for which snapshots may block it, from 0 to 1.
+        overhead: the share of the training time for which snapshots may block it, from 0 to 1. With 1, there is a
+            snapshot after every step, whatever it costs.
 
     Attributes:
         step: the number of finished steps.

@@ -285,6 +285,7 @@ def test_17_checkpoints_are_plain_and_damaged_ones_are_skipped(cluster, tmp_path
 @pytest.mark.parametrize(
     ("times", "overhead", "steps"),
     [
+        (Times(step=0.01, copy=0.5, background=2.0), 1.0, 1),
         (Times(1.0, 0.02, 0.5), 0.03, 1),
         (Times(1.0, 0.1, 0.5), 0.03, 4),
         (Times(1.0, 0.02, 13.0), 0.03, 13),
