@@ -26,29 +26,20 @@ PATIENCE = 120.0
 def train(folder: Path) -> int:
     """Train until the day is over. Each rank logs its steps. Return the last step."""
     context = raylaunch.get_context()
-    checkpoint = folder / "checkpoint"
-    step = int(checkpoint.read_text()) if checkpoint.exists() else 0
     weights = torch.nn.Parameter(torch.zeros(1))
     optimizer = torch.optim.SGD([weights], lr=0.1)
-
-    def save() -> None:
-        if context.rank == 0:
-            checkpoint.write_text(str(step))
-
-    while context.between_steps(step, save=save):
+    state = raylaunch.State({"weights": weights, "optimizer": optimizer}, overhead=1)  # a snapshot after every step
+    for step in state.steps(10**9):
         in_trouble(context, folder)
         weights.grad = torch.tensor([float((folder / "evening").exists())])
         dist.all_reduce(weights.grad)
         if weights.grad.item():
             break
         optimizer.step()
-        step += 1
         with (folder / f"steps-{context.rank}").open("a") as log:
-            log.write(f"{context.generation} {step}\n")
-        if step % 20 == 0:
-            save()
+            log.write(f"{context.generation} {step + 1}\n")
         time.sleep(0.01)
-    return step
+    return state.step
 
 
 def in_trouble(context: raylaunch.Context, folder: Path) -> None:

@@ -1,24 +1,27 @@
 """Demonstrate fault-tolerant training in three acts, on a Ray cluster of two nodes on this machine: `make demo`.
 
-Act 1 kills a worker, act 2 kills a node, and act 3 adds a node. raylaunch's log messages are shown as they appear. At
-the end, the demo checks its claims. If one doesn't hold, it prints the claim and exits with 1.
+Act 1 kills a worker, act 2 kills a node, and act 3 adds a node. No checkpoint is written: `raylaunch.State` restores
+the training from memory. raylaunch's log messages are shown as they appear. At the end, the demo checks its claims. If
+one doesn't hold, it prints the claim and exits with 1.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
-import json
 import logging
 import os
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, NoReturn, TextIO
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TextIO
 
 import digits
 import torch
+import torch.distributed as dist
 
 import raylaunch
 
@@ -26,8 +29,8 @@ if TYPE_CHECKING:
     from raylaunch.coordinator.actor import Status
     from raylaunch.testing import LocalCluster
 
-#: The length of act 1's run in steps, and the pause after each step in seconds. The pause leaves time for the kill.
-STEPS = 240
+#: The fewest steps of a run, and a pause in each step in seconds, which stands for a larger network.
+STEPS = 120
 PAUSE = 0.05
 #: Warm processes in reserve on each node, one for each of its workers.
 SPARES = 2
@@ -57,46 +60,47 @@ def main() -> None:
             "Files:",
             f"journals           {folder}/*/journal.jsonl, for `raylaunch replay JOURNAL`",
             f"the ranks' output  {folder}/*/*/generation_*/*/std*.log",
-            f"step logs          {folder}/*/steps.jsonl",
+            f"step logs          {folder}/*/steps.txt",
             f"what Ray printed   {folder}/ray-notices.txt",
         )
 
 
 def act_1(stage: Stage) -> None:
-    """Kill a worker half-way. The run continues from its last checkpoint, and ends with exactly the same weights."""
+    """Kill a worker. The run continues from memory, and ends with exactly the same weights."""
     show = stage.show
-    show.title(f"Act 1: 4 workers train for {STEPS} steps; one is killed half-way")
-    run = Run(stage, "killed", num_workers=4, steps=STEPS, pause=PAUSE, spares=SPARES)
-    midway = STEPS // 2 + digits.SAVE_EVERY // 2  # between two checkpoints
-    latest = STEPS - 2 * digits.SAVE_EVERY  # on a slow machine, some spares may not be ready by then
-    run.wait_for(
-        f"{midway} steps, and spares",
-        lambda now: run.step >= midway and (now.ready_spares >= 2 * SPARES or run.step >= latest),
+    show.title("Act 1: 4 workers train with DDP; one is killed")
+    run = Run(stage, "killed", num_workers=4, sharded=False)
+    run.wait_for(  # on a slow machine, some spares may not be ready in time
+        "trained steps, and spares",
+        lambda now: run.step >= (STEPS // 2 if now.ready_spares >= 2 * SPARES else STEPS),
     )
-    show.line(f"step {run.step} of {STEPS}: SIGKILL to rank 2, pid {stage.cluster.member(run.id, 2).process.pid}")
+    show.line(f"step {run.step}: SIGKILL to rank 2, pid {stage.cluster.member(run.id, 2).process.pid}")
     stage.cluster.kill_worker(run.id, 2)
-    killed = run.result()
+    run.wait_for("steps after the kill", lambda now: now.generation > 1 and run.has_trained(now))
+    killed = run.finish()
 
-    show.line("the same run again without a failure, for comparison")
-    again = Run(stage, "undisturbed", num_workers=4, steps=STEPS, pause=0.0, spares=0)
-    undisturbed = again.result()
+    steps = killed[0]["steps"]
+    show.line(f"the same {steps} steps without a failure, for comparison")
+    undisturbed = stage.cluster.start_run(
+        digits.train,
+        args=stage.data,
+        kwargs={"steps": steps},
+        num_workers=4,
+        spares=0,
+        run_id="undisturbed",
+        log_dir=stage.folder,
+    ).result(PATIENCE)
 
     history = run.history()
     stage.check(len(killed.recoveries) == 1 and len(history) == 2, "act 1: one failure, one recovery")
-    recovery, first, second = killed.recoveries[0], history[0], history[1]
-    resumed, reached = second[0]["step"], first[-1]["step"]
-    last_saved = max(line["step"] for line in first if line["event"] == "saved")
-    pause = second[1]["at"] - first[-1]["at"]
+    recovery, (before, after) = killed.recoveries[0], history
     stage.check("rank 2" in recovery.cause and "killed" in recovery.cause, f"act 1: cause found: {recovery.cause}")
     stage.check(
         recovery.world_size == killed.world_size == 4,
-        f"act 1: re-formed 4/4 in {recovery.reforming_seconds:.2f} s; {pause:.2f} s between the last step"
-        " before and the first step after",
+        f"act 1: re-formed 4/4 in {recovery.reforming_seconds:.2f} s; {after[0].at - before[-1].at:.2f} s between the"
+        " last step before and the first step after",
     )
-    stage.check(
-        resumed == last_saved > 0,
-        f"act 1: continued from the checkpoint of step {resumed}; steps {resumed + 1} to {reached} were repeated",
-    )
+    stage.check_resumed("act 1", before, after)
     stage.check_accuracy("act 1", killed)
     stage.check(
         undisturbed.generation == 1 and not undisturbed.recoveries, "act 1: the run for comparison had no failure"
@@ -111,11 +115,11 @@ def act_1(stage: Stage) -> None:
 def acts_2_and_3(stage: Stage) -> None:
     """Kill a node of a run of 2 to 4 workers, which continues with 2. Add a node, and the run grows back to 4."""
     show, cluster = stage.show, stage.cluster
-    show.title("Act 2: 2 to 4 workers train; a node is killed")
-    run = Run(stage, "elastic", num_workers=(2, 4), steps=None, pause=PAUSE, spares=SPARES)
+    show.title("Act 2: 2 to 4 workers train with FSDP2; a node is killed, with half of the shards")
+    run = Run(stage, "elastic", num_workers=(2, 4), sharded=True)
     run.wait_for(
-        "4 workers, a checkpoint, and spares",
-        lambda now: len(now.members) == 4 and run.step > digits.SAVE_EVERY and now.ready_spares >= 2 * SPARES,
+        "steps of 4 workers, and spares",
+        lambda now: len(now.members) == 4 and run.has_trained(now) and now.ready_spares >= 2 * SPARES,
     )
     victim = cluster.nodes[1]
     show.line(f"step {run.step}: SIGKILL to node {victim.node_id[:8]}, its raylet and every worker on it")
@@ -124,7 +128,7 @@ def acts_2_and_3(stage: Stage) -> None:
         "steps of 2 workers, and a message about the node",
         lambda now: (
             len(now.members) == 2
-            and run.steps_of(now.generation) >= 10
+            and run.has_trained(now)
             and any(victim.node_id[:8] in sentence for sentence in show.heard)
         ),
     )
@@ -132,26 +136,50 @@ def acts_2_and_3(stage: Stage) -> None:
     show.title("Act 3: a node is added")
     show.line(f"step {run.step}: adding a node")
     added = cluster.add_node()
-    run.wait_for(
-        "steps of 4 workers",
-        lambda now: len(now.members) == 4 and run.steps_of(now.generation) >= 10 and run.step >= STEPS,
-    )
-    show.line(f"step {run.step}: stopping the training")
-    open(os.path.join(run.folder, "stop"), "w", encoding="ascii").close()
-    result = run.result()
+    run.wait_for("steps of 4 workers", lambda now: len(now.members) == 4 and run.has_trained(now))
+    result = run.finish()
 
-    sizes = [lines[0]["world_size"] for lines in run.history()]
-    shrunk = [(before, after) for before, after in itertools.pairwise(sizes) if after < before]
+    history = run.history()
+    sizes = [steps[0].world_size for steps in history]
+    changes = list(itertools.pairwise(history))
+    shrunk = [(before, after) for before, after in changes if after[0].world_size < before[0].world_size]
     # On a slow machine, the run may start with 2 workers, and grow before the node is killed.
-    stage.check(shrunk == [(4, 2)] and sizes[-1] == 4, f"acts 2, 3: the world sizes were {', '.join(map(str, sizes))}")
+    stage.check(len(shrunk) == 1 and sizes[-1] == 4, f"acts 2, 3: the world sizes were {', '.join(map(str, sizes))}")
     stage.check(len(result.recoveries) == 1, "acts 2, 3: one failure, one recovery")
     recovery = result.recoveries[0]
     stage.check(victim.node_id[:8] in recovery.cause, f"act 2: cause found: {recovery.cause}")
     stage.check(recovery.world_size == 2, f"act 2: re-formed 2/4 in {recovery.reforming_seconds:.2f} s")
+    stage.check_resumed("act 2", *shrunk[0])
     nodes = {worker.node for worker in run.last_members.values()}
     stage.check(added.node_id in nodes, f"act 3: grew back to 4/4 with node {added.node_id[:8]}")
+    before, after = changes[-1]
+    stage.check(
+        after[0].number == before[-1].number + 1,
+        f"act 3: left after step {before[-1].number}, continued from memory with step {after[0].number}",
+    )
     stage.check(result.restarts == 1, "acts 2, 3: the lost node counted as 1 restart; growth counted as none")
     stage.check_accuracy("acts 2, 3", result)
+
+
+class Step(NamedTuple):
+    """A step that rank 0 has begun. `at` is in seconds since the epoch."""
+
+    generation: int
+    world_size: int
+    number: int
+    at: float
+
+
+def begin_step(folder: Path, step: int) -> bool:
+    """Log a step, and return whether the demo wants the training to stop. Runs in each rank."""
+    context = raylaunch.get_context()
+    if context.rank == 0:
+        with (folder / "steps.txt").open("a") as log:
+            log.write(f"{context.generation} {context.world_size} {step} {time.time()}\n")
+    time.sleep(PAUSE)
+    stop = torch.tensor(step >= STEPS and (folder / "stop").exists())
+    dist.broadcast(stop, src=0)  # all ranks stop at the same step
+    return bool(stop)
 
 
 class Stage:
@@ -170,6 +198,18 @@ class Stage:
             fail(f"this claim does not hold: {claim}")
         self.held.append(claim)
 
+    def check_resumed(self, act: str, before: list[Step], after: list[Step]) -> None:
+        """Check that a failure has cost at most one step, besides the one that it has interrupted.
+
+        That holds at any speed: with `overhead=1`, no rank begins step n before the snapshot of step n - 1 is complete.
+        """
+        interrupted, resumed = before[-1].number, after[0].number
+        self.check(
+            resumed >= interrupted - 1,
+            f"{act}: interrupted in step {interrupted}, continued from memory with step {resumed}: at most one finished"
+            " step was repeated",
+        )
+
     def check_accuracy(self, act: str, result: raylaunch.RunResult) -> None:
         """Check that all ranks have the same accuracy, and that it is high enough."""
         accuracies = {value["accuracy"] for value in result}
@@ -178,29 +218,21 @@ class Stage:
 
 
 class Run:
-    """One run of `digits.train`, in the background."""
+    """One run of `digits.train`, in the background. Its State has no path, so it can only be restored from memory."""
 
-    def __init__(
-        self,
-        stage: Stage,
-        name: str,
-        *,
-        num_workers: int | tuple[int, int],
-        steps: int | None,
-        pause: float,
-        spares: int,
-    ) -> None:
+    def __init__(self, stage: Stage, name: str, *, num_workers: int | tuple[int, int], sharded: bool) -> None:
         self.id = name
-        self.folder = os.path.join(stage.folder, name)
+        self.folder = Path(stage.folder, name)
         self.last_members: dict[int, Any] = {}
-        self._stage = stage
-        os.mkdir(self.folder)
+        self.folder.mkdir()
+        (self.folder / "steps.txt").touch()
+        should_stop = functools.partial(begin_step, self.folder)
         self._run = stage.cluster.start_run(
             digits.train,
-            args=(*stage.data, self.folder),
-            kwargs={"steps": steps, "pause": pause},
+            args=stage.data,
+            kwargs={"steps": 10**9, "sharded": sharded, "should_stop": should_stop, "overhead": 1},
             num_workers=num_workers,
-            spares=spares,
+            spares=SPARES,
             preload=("torch", "digits"),
             timeouts=raylaunch.Timeouts(min_generation_age=3.0),  # 10 by default, to re-form less often
             run_id=self.id,
@@ -219,32 +251,29 @@ class Run:
         except (AssertionError, TimeoutError) as error:
             fail(str(error))
 
-    def result(self) -> raylaunch.RunResult:
-        """Wait for the run's end, and return its result."""
+    def finish(self) -> raylaunch.RunResult:
+        """Stop the training once it has made `STEPS` steps, and return the run's result."""
+        (self.folder / "stop").touch()
         try:
             return self._run.result(PATIENCE)
         except Exception as error:
             fail(f"run {self.id}: {error}")
 
-    def history(self) -> list[list[dict[str, Any]]]:
-        """Return the lines of the step log, by generation."""
-        generations: dict[int, list[dict[str, Any]]] = {}
-        with contextlib.suppress(FileNotFoundError), open(os.path.join(self.folder, "steps.jsonl"), "rb") as file:
-            for line in file:
-                if line.endswith(b"\n"):
-                    entry = json.loads(line)
-                    generations.setdefault(entry["generation"], []).append(entry)
-        return list(generations.values())
+    def history(self) -> list[list[Step]]:
+        """Return the logged steps, by generation."""
+        *lines, _unfinished = (self.folder / "steps.txt").read_text().split("\n")
+        steps = [Step(int(a), int(b), int(c), float(at)) for a, b, c, at in map(str.split, lines)]
+        return [list(some) for _, some in itertools.groupby(sorted(steps), lambda step: step.generation)]
 
     @property
     def step(self) -> int:
         """The latest step."""
         history = self.history()
-        return int(history[-1][-1]["step"]) if history else 0
+        return history[-1][-1].number if history else 0
 
-    def steps_of(self, generation: int) -> int:
-        """Return how many steps a generation has trained."""
-        return sum(line["event"] == "step" and line["generation"] == generation for g in self.history() for line in g)
+    def has_trained(self, now: Status) -> bool:
+        """Return whether the current generation has begun ten steps."""
+        return any(steps[0].generation == now.generation and len(steps) >= 10 for steps in self.history())
 
 
 class Show(logging.Handler):

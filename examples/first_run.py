@@ -1,4 +1,4 @@
-"""A plain PyTorch script, for `torchrun` and for `raylaunch run`. docs/start.md kills one of its ranks."""
+"""A script for `raylaunch run` that continues after a failure. docs/start.md kills one of its ranks."""
 
 import os
 import time
@@ -8,34 +8,26 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-STEPS, CHECKPOINT = 400, "checkpoint.pt"
+import raylaunch
 
 dist.init_process_group("gloo")
 rank, ranks = dist.get_rank(), dist.get_world_size()
 model = DistributedDataParallel(nn.Linear(10, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.003)
-step = 0
-if os.path.exists(CHECKPOINT):  # this is a restart: continue from the last checkpoint
-    saved = torch.load(CHECKPOINT)
-    model.load_state_dict(saved["model"])
-    step = saved["step"]
+state = raylaunch.State({"model": model, "optimizer": optimizer})  # after a restart, this restores both
 
-processes = torch.zeros(ranks, dtype=torch.int64)
-processes[rank] = os.getpid()
-dist.all_reduce(processes)
+processes = [0] * ranks
+dist.all_gather_object(processes, os.getpid())
 if rank == 0:
-    print(f"step {step}: {ranks} ranks train, in the processes {processes.tolist()}", flush=True)
+    print(f"step {state.step}: {ranks} ranks train, in the processes {processes}", flush=True)
 
-while step < STEPS:
+for step in state.steps(400):
     inputs = torch.randn(64, 10)
     loss = nn.functional.mse_loss(model(inputs), inputs.sum(dim=1, keepdim=True))
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()
-    step += 1
     time.sleep(0.1)  # a real model takes longer, too
-    if rank == 0 and step % 50 == 0:
-        torch.save({"model": model.state_dict(), "step": step}, "unfinished.pt")
-        os.replace("unfinished.pt", CHECKPOINT)
-        print(f"step {step}: loss {loss.item():.4f}", flush=True)
+    if rank == 0 and (step + 1) % 50 == 0:
+        print(f"step {step + 1}: loss {loss.item():.4f}", flush=True)
 dist.destroy_process_group()

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
 
 import digits  # next to this file: workers find it in the job's working directory, or in their image
 
@@ -35,11 +34,10 @@ def main() -> None:
     chosen = parse()
     logging.basicConfig(format="%(asctime)s %(message)s")
     logging.getLogger("raylaunch").setLevel(logging.INFO)
-    os.makedirs(chosen.checkpoints, exist_ok=True)
     result = raylaunch.run(
         digits.train,
-        args=(*digits.load(), chosen.checkpoints),
-        kwargs={"steps": chosen.steps},
+        args=digits.load(),
+        kwargs={"steps": chosen.steps, "path": chosen.checkpoints},
         num_workers=chosen.workers,
         workers_per_node=chosen.per_node,
         timeouts=raylaunch.Timeouts(stop=2),  # `ray job stop` gives a driver three seconds

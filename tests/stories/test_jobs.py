@@ -185,7 +185,7 @@ def test_the_example_for_clusters_succeeds_as_a_job(cluster, tmp_path):
     assert info["driver_exit_code"] == 0
     assert "of the images recognised" in job.log().splitlines()[-1]
     assert "journal" in job.log()
-    assert (checkpoints / "checkpoint.pt").exists()
+    assert list(checkpoints.glob("step-*100-*"))
     nothing_is_left(job, until)
 
 
