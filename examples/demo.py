@@ -152,7 +152,7 @@ def acts_2_and_3(stage: Stage) -> None:
     stage.check_resumed("act 2", *shrunk[0])
     nodes = {worker.node for worker in run.last_members.values()}
     stage.check(added.node_id in nodes, f"act 3: grew back to 4/4 with node {added.node_id[:8]}")
-    before, after = changes[-1]
+    before, after = changes[changes.index(shrunk[0]) + 1]
     stage.check(
         after[0].number == before[-1].number + 1,
         f"act 3: left after step {before[-1].number}, continued from memory with step {after[0].number}",
