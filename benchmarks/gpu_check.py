@@ -139,6 +139,15 @@ def barrier_first(real: bool) -> None:
     one.item()
 
 
+def train_with_state(real: bool) -> dict[str, Any]:
+    """Recover from a kill with `State`, and time its snapshots."""
+    from benchmarks.gpu_check_state import recover, time_copies
+
+    device = "cuda" if real else "cpu"
+    resumed, different = recover(device)
+    return {"resumed": resumed, "different": different, **time_copies(device, 256 << 20 if real else 16 << 20)}
+
+
 def note(folder: str, name: str, what: Any) -> None:
     """Write a file for the driver, atomically."""
     Path(folder, f"{name}.new").write_text(json.dumps(what))
@@ -328,6 +337,16 @@ def backward(stage: Stage) -> Found:
     return seconds, "a run with one step of DDP; its tensors arrive on the CPU"
 
 
+def state(stage: Stage) -> Found:
+    """Check that DDP and FSDP2 continue from snapshots in memory after a kill, and end with the same weights."""
+    _, ranks = stage.call(train_with_state, stage.gpus, max_restarts=1)
+    assert all(one["resumed"] for one in ranks), f"no snapshot was loaded: {ranks}"
+    assert not any(one["different"] for one in ranks), f"other weights than without the kill: {ranks}"
+    slowest = max(ranks, key=lambda one: one["snapshot"])
+    what = f"a snapshot of {slowest['bytes'] >> 20} MiB per rank, {slowest['snapshot'] / slowest['plain']:.2f} times"
+    return slowest["snapshot"], f"{what} a plain `copy_`; DDP and FSDP2 end with the same weights after a kill"
+
+
 def script(stage: Stage) -> Found:
     """Run the same step in a script."""
     path = Path(stage.folder, "train.py")
@@ -384,6 +403,7 @@ CHECKS: tuple[dict[str, Callable[[Stage], Found]], ...] = (
     {"device masks": masks},
     {"fork safety": forks},
     {"backward": backward},
+    {"State": state},
     {"script": script},
     {"barrier": barrier},
     {"sleeping rank": sleeping_rank},

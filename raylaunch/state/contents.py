@@ -21,6 +21,7 @@ import torch
 from raylaunch import torch_private
 from raylaunch.errors import StateError
 from raylaunch.state.generators import get_generators
+from raylaunch.state.gpus import wait_for_gpus
 
 DIFFERENT_TENSORS = "the ranks have different tensors in State: set an entry on all ranks, or put it into per_rank"
 
@@ -92,10 +93,13 @@ class Contents:
         self._rank, self._world_size = rank, world_size
         #: When the last checkpoint was written, or else training began, in seconds since the epoch.
         self.saved_at = time.time()
+        #: The GPUs on which tensors have been found.
+        self.gpus: set[torch.device] = set()
         self._offsets: dict[Any, tuple[int, ...]] = {}
 
     def capture(self, step: int) -> Capture:
-        """Return the state as it is now. Raises `StateError` for what can't be saved exactly."""
+        """Return the state once the GPUs' pending work is done. Raises `StateError` for what can't be saved exactly."""
+        wait_for_gpus(self.gpus)  # a `state_dict` may read tensors
         capture = Capture(step)
         entries, per_rank = (
             {name: self._capture_entry(name, value, capture, per_rank=own) for name, value in some.items()}
@@ -105,6 +109,8 @@ class Contents:
             capture.replicated + capture.own
         ):
             raise StateError("two tensors of State have the same name when its levels are joined by dots: rename one")
+        self.gpus |= {chunk.tensor.device for chunk in (*capture.replicated, *capture.own) if chunk.leaf.on_gpu}
+        wait_for_gpus(self.gpus)  # and it may compute some
         objects = frozenset(name for name, value in self.entries.items() if _is_stateful(value))
         try:
             structure = Structure(step, self._world_size, entries, per_rank, objects, get_generators(), self.saved_at)

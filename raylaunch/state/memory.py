@@ -102,6 +102,10 @@ class Memory:
         """Return the key of a copied parameter or optimizer state that isn't finite, or ""."""
         return first_non_finite(self._copies)
 
+    def pin_error(self) -> int:
+        """Return CUDA's error code if a part couldn't be pinned, or 0."""
+        return max((part.copier.pin_error for part in self._parts.values()), default=0)
+
     def seal(self, step: int) -> None:
         """Seal the copy. Once all ranks have, it can be loaded."""
         snapshot, peers = Snapshot(self._generation, step, self._peers.size), self._peers

@@ -23,6 +23,7 @@ import torch
 from raylaunch.coordinator.snapshots import Label, Snapshot
 from raylaunch.protocol.agent_socket import HEADER_BYTES
 from raylaunch.state.contents import Chunk, Leaf
+from raylaunch.state.gpus import Copier
 
 #: The label, the position of the table, and the size. Then the checksum.
 _FIELDS, _CHECKSUM = struct.Struct("8q"), struct.Struct("q")
@@ -60,6 +61,7 @@ class Part:
     def __init__(self, descriptor: int) -> None:
         self._map = mmap.mmap(descriptor, 0)
         self.bytes = torch.frombuffer(self._map, dtype=torch.uint8)
+        self.copier = Copier(self.bytes)
         self._views: list[torch.Tensor] = []
         self._table = b""
         #: Where the table begins and the contents end, after `fill`.
@@ -88,8 +90,7 @@ class Part:
         self.clear()
         if layout.table != self._table:
             self._table, self._views = layout.table, [self.view(row) for row in layout.rows]
-        for view, chunk in zip(self._views, chunks, strict=True):
-            view.copy_(chunk.tensor)
+        self.copier.copy(self._views, [chunk.tensor for chunk in chunks])
         self._table_at, self.size = layout.table_at, layout.size(structure)
         self._map[self._table_at : self.size] = layout.table + structure
         return [chunk._replace(tensor=view) for view, chunk in zip(self._views, chunks, strict=True)]

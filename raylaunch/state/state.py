@@ -26,6 +26,7 @@ from raylaunch.state.arguments import check_arguments, integer
 from raylaunch.state.batches import Batches
 from raylaunch.state.contents import DIFFERENT_TENSORS, Capture, Chunk, Contents, Structure, digests
 from raylaunch.state.generators import seed_generators, set_generators
+from raylaunch.state.gpus import wait_for_gpus
 from raylaunch.state.memory import Memory, NoMemoryError, require_memory
 from raylaunch.state.pace import Meter, Pace, Times, interval
 from raylaunch.state.peers import Peers
@@ -179,6 +180,8 @@ class State:
         try:
             while self.step < total:
                 if self.step >= self._next_snapshot:
+                    if self._memory is not None and self._overhead > 0:
+                        wait_for_gpus(self._contents.gpus)  # that is the steps' time; then the GPUs wait for the host
                     with self._meter.blocking():
                         self._take_turn()
                 if not self._context.between_steps(self.step, total, save=save):
@@ -315,7 +318,10 @@ class State:
         began, step, memory = time.monotonic(), self._snapshot_step, self._memory if copied else None
         non_finite = memory.non_finite() if memory is not None and not problem else ""
         numbers = [bool(problem), bool(non_finite), no_checkpoint, signature, -signature, *self._pace.medians()]
-        fails, diverged, not_due, highest, lowest, *times = self._peers.maximum(numbers)
+        pin_error: float = 0 if memory is None else memory.pin_error()
+        pin_error, fails, diverged, not_due, highest, lowest, *times = self._peers.maximum([pin_error, *numbers])
+        if pin_error:
+            self._warn(f"memory can't be pinned (CUDA error {pin_error:.0f}), so snapshots are slower", once="pinning")
         if highest != -lowest:
             raise StateError(DIFFERENT_TENSORS)
         if signature != self._signature:  # the new tensors are compared at the next snapshot
@@ -377,8 +383,6 @@ class State:
             except NoMemoryError:
                 blocks = True
         self._checkpoint_step, self._checkpoint_at = self.step, time.time()
-        if torch.cuda.is_initialized():
-            torch.cuda.current_stream().synchronize()  # the thread reads on another stream
         self._writing = self._threads.submit(self._write, self._storage, capture, chunks)
         if blocks:
             wait_until(self._writing.done)

@@ -23,7 +23,7 @@ HEADERS = [Path(sysconfig.get_path("purelib"), "nvidia", name, "include") for na
 LIBRARIES = {
     "libnvidia-ml.so.1": (["nvml.c"], []),
     "libcuda.so.1": (["driver.c"], ["-ldl"]),
-    "libpreload.so": (["runtime.c", "nccl.c"], ["-l:libcuda.so.1"]),
+    "libpreload.so": (["runtime.c", "copies.c", "nccl.c"], ["-l:libcuda.so.1"]),
 }
 
 
@@ -55,7 +55,7 @@ class GpuNode:
     env: dict[str, str]
 
     def inject(self, call: str, error: int) -> None:
-        """Let `cuInit` or `ncclCommGetAsyncError` report this error on the node, until the test ends."""
+        """Let `cuInit`, `cudaHostRegister` or `ncclCommGetAsyncError` report this error, until the test ends."""
         Path(self.env["SIMULATED_GPU_FAULTS"], call).write_text(str(error))
 
     def repair(self) -> None:

@@ -24,3 +24,86 @@ def test_a_gpus_state_survives_a_restart(script):
     run = script("--nproc-per-node=2 --max-restarts=1", SCRIPT, on=["two"])
     assert run.exit_code() == 0, run.stderr
     assert [said(run, f"value-1-{rank}") for rank in range(2)] == [[1.0, 7, True], [11.0, 8, True]]
+
+
+#: The steps run on a stream of their own, which neither waits for the default stream nor is waited for.
+OWN_STREAM = """
+import ctypes, gc, torch, torch.distributed as dist, raylaunch
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("gloo")
+def simulated(name):
+    return ctypes.c_long.in_dll(ctypes.CDLL(None), f"simulated_{name}").value
+value = torch.tensor([0.0]).cuda()
+state = raylaunch.State({}, per_rank={"value": value})
+if state.step:
+    say(f"loaded-{RANK}", [state.step, len(value), value.cpu().unique().tolist()])
+    sys.exit()
+results = [torch.full([size], 10.0 * int(RANK) + step + 1).cuda() for step, size in enumerate([1, 10**6, 10**6])]
+stream = torch.cuda.Stream()
+for step in state.steps(9):  # the first three steps begin with a snapshot, at any pace
+    with torch.cuda.stream(stream):
+        if step == 1:  # outgrows its slot
+            value.data = torch.empty(10**6, device="cuda")
+        value.copy_(results[step])
+    if step == 2:
+        stream.synchronize()
+        break
+if not (child := os.fork()):  # as a loader does
+    del state
+    gc.collect()
+    os._exit(0)
+seen = [os.waitpid(child, 0)[1], simulated("side_stream_bytes"), simulated("registered_ranges")]
+del state
+while gc.collect() or simulated("registered_ranges"):  # State's thread may still refer to it
+    time.sleep(0.01)
+say(f"seen-{RANK}", seen)
+dist.barrier()
+sys.exit(1)
+"""
+
+
+def test_a_snapshot_is_copied_to_pinned_memory_between_the_steps_of_any_stream(script):
+    run = script("--nproc-per-node=2 --max-restarts=1", OWN_STREAM, on=["two"])
+    assert run.exit_code() == 0, run.stderr
+    for rank in range(2):
+        assert said(run, f"loaded-{rank}") == [2, 10**6, [10.0 * rank + 2]]
+        childs_status, side_stream_bytes, pinned_slots = said(run, f"seen-{rank}")
+        assert (childs_status, side_stream_bytes, pinned_slots) == (0, 4 + 4 + 4 * 10**6, 2)
+
+
+#: Rank 0's host runs ahead of its GPU, which waits for rank 1.
+RUNS_AHEAD = """
+import torch, torch.distributed as dist, raylaunch
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("nccl")
+value, other = torch.tensor([0.0]).cuda(), torch.tensor([0.0]).cuda()
+state = raylaunch.State({}, per_rank={"value": value}, overhead=1.0)
+if state.step:
+    say(f"loaded-{RANK}", value.item())
+    sys.exit()
+dist.all_reduce(other)  # the first one blocks the host
+for step in state.steps(4):
+    value.copy_(torch.tensor([step + 1.0]))
+    other.add_(1)  # a kernel raises the last error of its thread
+    if RANK == "1":
+        wait_for(f"enqueued-{step}")
+        time.sleep(0.5)
+    dist.all_reduce(other)
+    if RANK == "0":
+        say(f"enqueued-{step}")
+page = state._meter._page
+say(f"times-{RANK}", {**state._pace.medians()._asdict(), "training": page.loop_seconds - page.blocked})
+wait_for(f"times-{1 - int(RANK)}")
+sys.exit(1)
+"""
+
+
+def test_snapshots_work_unpinned_and_the_pace_counts_the_gpus_work_as_the_steps(script, nodes):
+    nodes["two"].inject("cudaHostRegister", 2)
+    run = script("--nproc-per-node=2 --max-restarts=1", RUNS_AHEAD, on=["two"])
+    assert run.exit_code() == 0, run.stderr
+    assert [said(run, f"loaded-{rank}") for rank in range(2)] == [4.0, 4.0]
+    assert (run.stdout + run.stderr).count("can't be pinned") == 1
+    times = said(run, "times-0")
+    assert 0 < times["copy"] < 0.5 <= times["step"]
+    assert times["training"] >= 1.0

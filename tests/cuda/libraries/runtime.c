@@ -1,7 +1,6 @@
-// The calls of the CUDA runtime that torch makes. Device memory is host memory, so copies work. Kernels do nothing.
+// The calls of the CUDA runtime that torch makes, except those in copies.c. Kernels do nothing.
 #include <cuda.h>
 #include <cuda_runtime_api.h>
-#include <string.h>
 
 #include "simulation.h"
 
@@ -15,7 +14,7 @@
 // Each thread has its own current device.
 static _Thread_local int current_device;
 
-static int use_context(void) {
+int use_context(void) {
     CUcontext context;
     TRY(cuInit(0));
     TRY(cuDevicePrimaryCtxRetain(&context, current_device));
@@ -31,8 +30,6 @@ static cudaError_t spin_until(Position position) {
 
 // -- devices ---------------------------------------------------------------------------------------------------------
 
-cudaError_t cudaGetLastError(void) { return cudaSuccess; }
-cudaError_t cudaPeekAtLastError(void) { return cudaSuccess; }
 cudaError_t cudaDriverGetVersion(int *version) { return (cudaError_t)cuDriverGetVersion(version); }
 
 cudaError_t cudaGetDeviceCount(int *count) {
@@ -98,6 +95,7 @@ cudaError_t cudaMalloc(void **pointer, size_t size) {
 }
 
 cudaError_t cudaFree(void *pointer) {
+    copy_all();
     free(pointer);
     return use_context();
 }
@@ -107,20 +105,6 @@ cudaError_t cudaFreeHost(void *pointer) { return cudaFree(pointer); }
 
 cudaError_t cudaPointerGetAttributes(struct cudaPointerAttributes *attributes, const void *pointer) {
     *attributes = (struct cudaPointerAttributes){.type = cudaMemoryTypeUnregistered};
-    return cudaSuccess;
-}
-
-cudaError_t cudaMemcpy(void *to, const void *from, size_t size, enum cudaMemcpyKind kind) {
-    memmove(to, from, size);
-    return use_context();
-}
-
-cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, enum cudaMemcpyKind kind, cudaStream_t stream) {
-    return cudaMemcpy(to, from, size, kind);
-}
-
-cudaError_t cudaMemsetAsync(void *to, int value, size_t size, cudaStream_t stream) {
-    memset(to, value, size);
     return cudaSuccess;
 }
 
@@ -137,9 +121,15 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t *stream, unsigned flags, i
     return use_context();
 }
 
-cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned flags) { return cudaSuccess; }
-cudaError_t cudaStreamSynchronize(cudaStream_t stream) { return spin_until(current_position()); }
-cudaError_t cudaDeviceSynchronize(void) { return spin_until(current_position()); }
+cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+    copy_until(end_of(stream));
+    return spin_until(current_position());
+}
+
+cudaError_t cudaDeviceSynchronize(void) {
+    copy_all();
+    return spin_until(current_position());
+}
 
 // No stream is ever captured into a CUDA graph.
 cudaError_t cudaThreadExchangeStreamCaptureMode(enum cudaStreamCaptureMode *mode) { return cudaSuccess; }
@@ -160,6 +150,7 @@ cudaError_t cudaStreamGetCaptureInfo(
 
 struct CUevent_st {
     Position recorded;
+    Mark copies;
 };
 
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t *event, unsigned flags) {
@@ -174,6 +165,7 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
     event->recorded = current_position();
+    event->copies = end_of(stream);
     return cudaSuccess;
 }
 
@@ -181,8 +173,20 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, uns
     return cudaEventRecord(event, stream);
 }
 
-cudaError_t cudaEventQuery(cudaEvent_t event) { return is_reached(event->recorded) ? cudaSuccess : cudaErrorNotReady; }
-cudaError_t cudaEventSynchronize(cudaEvent_t event) { return spin_until(event->recorded); }
+cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned flags) {
+    copy_after(stream, event->copies);
+    return cudaSuccess;
+}
+
+cudaError_t cudaEventQuery(cudaEvent_t event) {
+    copy_until(event->copies);
+    return is_reached(event->recorded) ? cudaSuccess : cudaErrorNotReady;
+}
+
+cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+    copy_until(event->copies);
+    return spin_until(event->recorded);
+}
 
 cudaError_t cudaEventElapsedTime(float *milliseconds, cudaEvent_t start, cudaEvent_t end) {
     *milliseconds = 0;

@@ -2,7 +2,8 @@
 //
 //   libnvidia-ml.so.1   nvml.c              NVML, with which torch and Ray count GPUs
 //   libcuda.so.1        driver.c            the driver: CUDA_VISIBLE_DEVICES, contexts, forks
-//   libpreload.so       runtime.c, nccl.c   replaces the calls of libcudart and libnccl by LD_PRELOAD
+//   libpreload.so       runtime.c, nccl.c,  replaces the calls of libcudart and libnccl by LD_PRELOAD
+//                       copies.c
 //
 // The real libcudart can't run on driver.c, because it needs undocumented tables (cuGetExportTable).
 //
@@ -40,7 +41,22 @@ static inline int injected_error(const char *call) {
 // driver.c: the machine's index of a device, whose number is an index into CUDA_VISIBLE_DEVICES.
 int physical_gpu(int device);
 
-// A position in the work that a process has enqueued. All streams are one, and only collectives take time.
+// runtime.c: starts the driver, and creates the context of the thread's device. Returns an error code.
+int use_context(void);
+
+// A position in the copies of one stream.
+typedef struct {
+    void *stream;
+    long number;
+} Mark;
+
+// copies.c: the mark after a stream's copies; let a stream's later copies wait for a mark; make the pending copies.
+Mark end_of(void *stream);
+void copy_after(void *stream, Mark mark);
+void copy_until(Mark mark);
+void copy_all(void);
+
+// A position in the collectives that a process has enqueued. For them, all streams are one. Nothing else takes time.
 typedef struct {
     struct ncclComm *comm;  // NULL: before the first collective
     long collectives;       // how many have been enqueued on `comm`
