@@ -64,7 +64,7 @@ class Ballast:
 
 
 def recover(device: str) -> tuple[int, list[str]]:
-    """Train, with a kill in generation 1. Returns the resumed step, and the models that differ from undisturbed ones."""
+    """Train, with a kill in generation 1. Returns the resumed step, and the models that the kill has changed."""
     context, training = raylaunch.get_context(), Training(device)
     state = raylaunch.State({**training.models, **training.optimizers}, overhead=1.0)
     resumed = state.step
