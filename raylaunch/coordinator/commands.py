@@ -152,6 +152,11 @@ class KeepAgents(Command):
 
 
 @dataclass(frozen=True)
+class DropSnapshots(Command):
+    """Free the snapshots on all nodes, and keep no agent for their sake."""
+
+
+@dataclass(frozen=True)
 class FindLatest(Command):
     """Find the matches of `RunSpec.latest` in rank 0's worker. Response: `LatestFound`, or a failure."""
 

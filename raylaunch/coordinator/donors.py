@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from raylaunch.coordinator.commands import KeepAgents, Promote
+from raylaunch.coordinator.commands import DropSnapshots, KeepAgents, Promote
 from raylaunch.coordinator.events import StateResumed
 from raylaunch.coordinator.state import State
 
@@ -40,6 +40,6 @@ def state_resumed(state: State, event: StateResumed) -> None:
 
 
 def release(state: State) -> None:
-    """Release all donors: the run ends."""
+    """Free all snapshots: the run ends, and a launcher's agents stay."""
     if state.run.holders.resumed_in:
-        state.output.add(KeepAgents(()))
+        state.output.add(DropSnapshots())

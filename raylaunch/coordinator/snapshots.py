@@ -16,6 +16,8 @@ class Snapshot(NamedTuple):
     generation: int
     step: int
     world_size: int
+    #: Orders the snapshots of one step: the program may change its state between two loops.
+    serial: int = 0
 
 
 class Checkpoint(NamedTuple):

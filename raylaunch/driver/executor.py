@@ -155,6 +155,9 @@ class Executor:
                 self._keep_stacks(command)
             elif isinstance(command, do.KeepAgents):
                 self._kept = frozenset(command.nodes)
+            elif isinstance(command, do.DropSnapshots):
+                self._kept = frozenset()
+                by_node.update({node: [*by_node.get(node, ()), command] for node in self._nodes})
             elif isinstance(command, do.CollectResult):
                 self._background.start(self._collect(command))
             elif isinstance(command, _FOR_WORKERS):

@@ -121,6 +121,7 @@ class NodeAgent:
             do.Promote: self._promote,
             do.FindLatest: lambda command, _: self._background.start(self._find_latest(command)),
             do.UseLatest: self._use_latest,
+            do.DropSnapshots: lambda *_: self._requests.snapshots.drop_all(),
             do.Notify: self._notify,
             do.StopWorkers: self._stop,
             do.KillWorkers: self._kill,

@@ -26,7 +26,11 @@ class Snapshots:
         """Free the snapshots of a launcher's previous run."""
         if run_id != self._run_id:
             self._run_id = run_id
-            self.drop(list(self._descriptors))
+            self.drop_all()
+
+    def drop_all(self) -> None:
+        """Release all memfds."""
+        self.drop(list(self._descriptors))
 
     def keep(self, name: str, path: str) -> bool:
         """Hold the memfd at `path`, instead of an earlier one with this name. Returns whether that has worked."""

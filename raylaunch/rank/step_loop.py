@@ -127,7 +127,7 @@ class StepLoop:
         page.reached = step + 1
         page.reported = page.count
 
-    def loaded(self, step: int, total: int) -> None:
+    def loaded(self, step: int, total: int | None) -> None:
         """Report the step that the program has loaded, so that it isn't inferred from the optimizer's steps."""
         if not self.page.reached:
             self.reached(step, total, before_step=True)

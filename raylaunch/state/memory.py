@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import json
 import os
 import pickle
@@ -79,10 +80,13 @@ class Memory:
         self._parts: dict[tuple[int, str], Part] = {}
         self._layouts: dict[str, Layout] = {}
         self._free_slot = 0
+        self._serials = itertools.count(ordinal << 40)  # a later State of this process may have the same name
         self._copies: list[Chunk] = []
         #: The parts of earlier generations on this node, by name.
         self._earlier = dict(self._open_earlier())
-        #: The labels of those on all nodes.
+        #: The names of those that were loaded, until a newer snapshot is committed.
+        self._loaded: list[str] = []
+        #: The labels of the earlier parts on all nodes.
         self._held: list[Label] = []
         #: The parts on nodes that the run has left.
         self._donated: dict[Label, DonatedPart] = {}
@@ -108,7 +112,7 @@ class Memory:
 
     def seal(self, step: int) -> None:
         """Seal the copy. Once all ranks have, it can be loaded."""
-        snapshot, peers = Snapshot(self._generation, step, self._peers.size), self._peers
+        snapshot, peers = Snapshot(self._generation, step, self._peers.size, next(self._serials)), self._peers
         self._parts[self._free_slot, "own"].seal(Label(snapshot, -1, peers.rank, peers.size))
         self._parts[self._free_slot, "shared"].seal(Label(snapshot, self._node_rank, self._index, len(self._local)))
 
@@ -141,12 +145,13 @@ class Memory:
     def commit(self) -> None:
         """Record that all ranks have sealed and mirrored the copy. That frees everything older."""
         self._free_slot = 1 - self._free_slot
-        self.keep_only(None)
+        if self._loaded:
+            self._ask(DROP_SNAPSHOTS, self._loaded)
+            self._loaded = []
 
     def release(self) -> None:
         """Free all snapshots."""
-        self.keep_only(None)
-        self._ask(DROP_SNAPSHOTS, [self._name_of(*key) for key in self._parts])
+        self._ask(DROP_SNAPSHOTS, [*self._loaded, *(self._name_of(*key) for key in self._parts)])
         self._parts, self._copies = {}, []
 
     def _part(self, role: str, size: int) -> Part:
@@ -182,8 +187,15 @@ class Memory:
 
     def fetch(self, snapshot: Snapshot) -> str:
         """Fetch the parts that only donors have. Returns why that has failed, or "". All ranks call it."""
-        if not (needed := missing(snapshot, self._held, self._donated)):
-            return ""
+        problem, asked = "", None
+        while (needed := missing(snapshot, self._held, self._donated)) and self._donated != asked:
+            asked = self._donated
+            if not (problem := self._fetch(needed)):
+                break
+            self.labels()  # if a donor has ended, another may have the mirror
+        return problem
+
+    def _fetch(self, needed: set[Label]) -> str:
         parts, problem = [self._donated[one] for one in needed if self._donated[one].rank == self._peers.rank], ""
         try:
             require_memory(sum(part.size for part in parts))
@@ -215,10 +227,11 @@ class Memory:
         return pickle.loads(structure), functools.partial(self._fill, sources, contents)  # noqa: S301 - of this run
 
     def keep_only(self, snapshot: Snapshot | None) -> None:
-        """Free the parts of earlier generations, except those of this snapshot."""
+        """Free the parts of earlier generations, except those of this snapshot, which `commit` frees."""
         labels = {name: part.label() for name, part in self._earlier.items()}
-        if dropped := [name for name, label in labels.items() if label is None or label.snapshot != snapshot]:
-            self._earlier = {name: part for name, part in self._earlier.items() if name not in dropped}
+        self._loaded = [name for name, label in labels.items() if label is not None and label.snapshot == snapshot]
+        self._earlier = {}  # unmaps them: forked loader workers would keep them for the whole generation
+        if dropped := list(labels.keys() - self._loaded):
             self._ask(DROP_SNAPSHOTS, dropped)
 
     def _fill(

@@ -51,7 +51,7 @@ class Meter:
         #: When the last step ended, and for how long training has been blocked since.
         self._stepped_at, self._blocked = 0.0, 0.0
 
-    def begin(self, step: int, total: int) -> None:
+    def begin(self, step: int, total: int | None) -> None:
         """Record that a loop begins at this step. The page may have the figures of another State."""
         self._page.snapshot, self._page.checkpoint, self._page.saves = self._snapshot, self._checkpoint, 1
         self._stepped_at, self._blocked = time.monotonic(), 0.0

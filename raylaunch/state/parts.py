@@ -26,7 +26,7 @@ from raylaunch.state.contents import Chunk, Leaf
 from raylaunch.state.gpus import Copier
 
 #: The label, the position of the table, and the size. Then the checksum.
-_FIELDS, _CHECKSUM = struct.Struct("8q"), struct.Struct("q")
+_FIELDS, _CHECKSUM = struct.Struct("9q"), struct.Struct("q")
 _ALIGNMENT = 64
 
 
@@ -120,5 +120,5 @@ class Part:
 
 def read_header(header: bytes) -> tuple[Label | None, int]:
     """Return the label and the size of a part. No label: it isn't sealed."""
-    generation, step, world_size, node_rank, index, parts, _, size = _FIELDS.unpack_from(header)
-    return Label(Snapshot(generation, step, world_size), node_rank, index, parts) if size else None, size
+    *snapshot, node_rank, index, parts, _, size = _FIELDS.unpack_from(header)
+    return Label(Snapshot(*snapshot), node_rank, index, parts) if size else None, size

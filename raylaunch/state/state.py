@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from raylaunch.context import get_context
+from raylaunch.context import STEPS_LIMIT, get_context
 from raylaunch.coordinator.snapshots import Checkpoint, Snapshot, candidates
 from raylaunch.errors import ConfigError, StateError
 from raylaunch.protocol.agent_socket import NOTICE, STATE_RESUMED, ask_agent
@@ -175,8 +175,15 @@ class State:
     def _steps(self, total: int) -> Iterator[int]:
         self._restore_generators()  # only now: creating a loader's iterator draws a number
         self._restore_generators, self.finished = lambda: None, True
-        self._meter.begin(self.step, total)
-        save = self._meter.blocking()(self._save_now)
+        planned, saved_at = total if total < STEPS_LIMIT else None, -1
+        self._meter.begin(self.step, planned)
+
+        def save() -> None:
+            nonlocal saved_at
+            with self._meter.blocking():
+                self._save_now()
+            saved_at = self.step
+
         try:
             while self.step < total:
                 if self.step >= self._next_snapshot:
@@ -184,7 +191,7 @@ class State:
                         wait_for_gpus(self._contents.gpus)  # that is the steps' time; then the GPUs wait for the host
                     with self._meter.blocking():
                         self._take_turn()
-                if not self._context.between_steps(self.step, total, save=save):
+                if not self._context.between_steps(self.step, planned, save=save):
                     self.finished = False
                     break
                 yield self.step
@@ -195,7 +202,8 @@ class State:
             wait(jobs, LEAVING_SECONDS)
             raise
         self._context.progress(self.step)
-        self._save_now(must_succeed=True)
+        if saved_at != self.step:  # a storage outage must not turn a planned change into a failure
+            self._save_now(must_succeed=True)
 
     # -- restoring ---------------------------------------------------------------------------------------------------
 
@@ -213,7 +221,7 @@ class State:
             problems.append(f"{self._describe(candidate)} can't be loaded: {problem}")
             self._warn(f"{problems[-1]}; it is skipped")
         if outage is not None:
-            if loaded is None:
+            if loaded is None or not self._overhead:  # then the snapshot may be much older than a checkpoint
                 raise outage
             self._warn(f"{outage}. The next checkpoint tries again")
         if loaded is None and checkpoints:
@@ -280,8 +288,9 @@ class State:
         copies = self._memory is not None and self._overhead > 0
         if verdict.checkpoint_is_due:
             self._begin_checkpoint()
-        self._begin_snapshot(copies=copies)
-        self._next_snapshot = self.step + interval(verdict.times, self._overhead if copies else 0.0)
+        steps = interval(verdict.times, self._overhead if copies else 0.0)
+        self._begin_snapshot(copies=copies, next_turn_in=steps * verdict.times.step)
+        self._next_snapshot = self.step + steps
         self._resumed_at = time.monotonic()
 
     def _save_now(self, *, must_succeed: bool = False) -> None:
@@ -295,8 +304,11 @@ class State:
             self._begin_checkpoint(in_background=False)
             self._wait_for_checkpoint(must_succeed=must_succeed)
 
-    def _begin_snapshot(self, *, copies: bool) -> None:
-        """Copy the state to memory, and leave the rest to a thread. Without `copies`, the ranks only agree."""
+    def _begin_snapshot(self, *, copies: bool, next_turn_in: float = 0.0) -> None:
+        """Copy the state to memory, and leave the rest to a thread. Without `copies`, the ranks only agree.
+
+        They agree on whether a checkpoint is due at the next turn, which is expected in `next_turn_in` seconds.
+        """
         problem, signature = "", self._signature
         if copies and self._memory is not None:
             began, compares = time.monotonic(), self.step > self._compare_after
@@ -309,7 +321,7 @@ class State:
                 problem = str(error)
         if self._writing is not None and self._writing.done():
             self._wait_for_checkpoint(must_succeed=False)
-        early = self._storage is None or time.time() < self._checkpoint_at + self._save_every
+        early = self._storage is None or time.time() + next_turn_in < self._checkpoint_at + self._save_every
         self._snapshot_step = self.step
         self._sealing = self._threads.submit(self._seal, copies, problem, signature, early or self._writing is not None)
 
@@ -405,7 +417,7 @@ class State:
             step, self._checkpoint_step = self._checkpoint_step, -1
             if must_succeed:
                 raise
-            self._warn(f"the checkpoint of step {step} has failed: {error}. Training continues")
+            self._warn(f"the checkpoint of step {step} has failed: {error}")
 
     def _warn(self, text: str, once: str = "") -> None:
         """Have rank 0 tell the user. `once`: a topic that isn't repeated."""

@@ -68,6 +68,7 @@ class FakeCluster:
             c.WakeAt: self._wake_at,
             c.Log: lambda _: None,
             c.KeepAgents: self.memory.keep,
+            c.DropSnapshots: lambda _: self.memory.keep(c.KeepAgents(())),
             c.Finish: self.memory.finish,
         }
         for slots in schedule.nodes:

@@ -93,7 +93,7 @@ def test_3_16_training_outlives_an_outage_and_a_node_that_is_lost_in_it(cluster,
         return next(steps) - 1
 
     assert cluster.run("ab", in_an_outage) == [30, 30]
-    assert "Training continues" in cluster.messages[0]
+    assert "checkpoint" in cluster.messages[0]
     cluster.lose("a")
     outcomes = cluster.run("b", train_at, bucket, 33, during=lambda *_: bucket.outage.unlink(missing_ok=True))
     assert first_step(outcomes) == 30

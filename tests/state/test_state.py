@@ -417,3 +417,37 @@ def test_per_rank_entries_return_to_their_ranks_only_at_the_same_size(cluster, t
     assert cluster.run("ab", own, 2) == [(2, "00"), (4, "11")]
     assert cluster.run("ab", own, 3, agents=False) == [(3, "000"), (6, "111")]
     assert "per_rank" in error_of(cluster.run("a", own, 4))
+
+
+def test_1_two_snapshots_of_one_step_are_never_mixed(cluster):
+    """The program changes its state between two loops, and only rank 0 seals the changed one."""
+
+    def two_loops(dies):
+        state = raylaunch.State({}, per_rank={"phase": torch.zeros(1)}, overhead=1.0)
+        if not dies:
+            return state.step, state["phase"].item()
+        list(state.steps(2))
+        state["phase"] += 1
+        seal = memory.Memory.seal
+
+        def seal_on_rank_0(self, step):
+            if dist.get_rank() == 0:
+                seal(self, step)
+            dist.barrier()
+            die()
+
+        memory.Memory.seal = seal_on_rank_0
+        return list(state.steps(sys.maxsize))
+
+    cluster.run("aa", two_loops, True)
+    assert cluster.run("aa", two_loops, False) == [(2, 0.0), (2, 0.0)]
+
+
+def test_13_the_loaded_snapshot_is_unmapped_before_a_loader_forks(cluster):
+    def mapped(total):
+        state = raylaunch.State({"count": torch.zeros(1)})
+        found = Path("/proc/self/maps").read_text().count("raylaunch-snapshot")
+        return found, list(state.steps(total))
+
+    cluster.run("a", mapped, 2)
+    assert cluster.run("a", mapped, 3) == [(0, [2])]

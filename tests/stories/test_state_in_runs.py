@@ -104,6 +104,7 @@ def count_to(total: int) -> int:
 def test_15_a_launchers_runs_have_their_own_memory(one_node, tmp_path):
     with raylaunch.Launcher(num_workers=1, spares=0, isolation="process", log_dir=tmp_path) as launcher:
         assert [launcher.run(count_to, args=(total,))[0] for total in (3, 5)] == [3, 5]
+        eventually(lambda: not snapshots_held(), "an idle launcher holds no snapshots")
 
 
 def train_sharded(folder: str) -> tuple[int, list[float]]:
@@ -192,9 +193,11 @@ def test_5_the_state_follows_a_run_that_leaves_all_of_its_nodes(changing_nodes, 
     old = list(cluster.nodes)
     for node in old:
         cluster.drain_node(node, seconds=600)
-    cluster.add_node()
-    run.wait_until(lambda: steps(f"made-{first + 1}"), "steps on the new node")
-    assert steps(f"loaded-{first + 1}") == [max(steps(f"made-{first}"))]
+    added = cluster.add_node()
+    run.wait_until(lambda: {one.node for one in run.running().members.values()} == {added.node_id}, "the new node")
+    last = run.running().generation
+    run.wait_until(lambda: steps(f"made-{last}"), "steps on the new node")
+    assert steps(f"loaded-{last}") == [max(step for one in range(first, last) for step in steps(f"made-{one}"))]
     eventually(lambda: not any(actor_pids(node, "NodeAgent") for node in old), "the old nodes are free")
     (tmp_path / "enough").touch()
     assert [equal for _, equal in run.result()] == [True]
