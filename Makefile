@@ -93,7 +93,7 @@ proofs-quick: $(PROOFS_READY)  ## one proof for each library, as in CI
 matrix:  ## the demo and some tests on every supported Python, torch and Ray: under an hour, downloads gigabytes
 	$(PYTHON) -m tests.matrix
 
-bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and bare actors: 50 to 80 minutes on 2 idle cores
+bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and bare actors: about 2 hours on 2 idle cores
 	$(BIN)/python -m benchmarks.bench --write
 
 bench-quick: $(BENCH_READY)  ## one short round of the benchmarks, to check that they work

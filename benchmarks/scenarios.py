@@ -47,7 +47,7 @@ PROGRAMS = {
 }
 #: The ways in which `benchmarks.transformer` is distributed, and their titles.
 PARALLEL = {"ddp": "DDP", "fsdp2": "FSDP2"}
-#: A run with `State` is killed within this time, in seconds. That is several of its intervals between snapshots.
+#: A run with `State` is killed within this time, in seconds. Its snapshots are 2 to 3 s apart on 2 cores.
 SNAPSHOTS_SECONDS = 4.0
 #: A group has made this many steps before it is killed. At first, `State` takes a snapshot at every step.
 SETTLING_STEPS = 8
