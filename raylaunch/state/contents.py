@@ -58,6 +58,8 @@ class Structure(NamedTuple):
     objects: frozenset[str]
     generators: dict[str, Any]
     saved_at: float
+    #: The lengths and global batch sizes with which `State.batches` has been called.
+    batch_sizes: frozenset[tuple[int, int]]
 
 
 @dataclass
@@ -93,6 +95,7 @@ class Contents:
         self._rank, self._world_size = rank, world_size
         #: When the last checkpoint was written, or else training began, in seconds since the epoch.
         self.saved_at = time.time()
+        self.batch_sizes: frozenset[tuple[int, int]] = frozenset()
         #: The GPUs on which tensors have been found.
         self.gpus: set[torch.device] = set()
         self._offsets: dict[Any, tuple[int, ...]] = {}
@@ -113,7 +116,9 @@ class Contents:
         wait_for_gpus(self.gpus)  # and it may compute some
         objects = frozenset(name for name, value in self.entries.items() if _is_stateful(value))
         try:
-            structure = Structure(step, self._world_size, entries, per_rank, objects, get_generators(), self.saved_at)
+            structure = Structure(
+                step, self._world_size, entries, per_rank, objects, get_generators(), self.saved_at, self.batch_sizes
+            )
             capture.structure = cloudpickle.dumps(structure)
         except Exception as error:  # a pickler may raise anything
             raise StateError(f"an entry of State can't be pickled: {error}") from error

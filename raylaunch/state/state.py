@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from raylaunch.context import STEPS_LIMIT, get_context
+from raylaunch.context import STEPS_LIMIT, Context, get_context
 from raylaunch.coordinator.snapshots import Checkpoint, Snapshot, candidates
 from raylaunch.errors import ConfigError, StateError
 from raylaunch.protocol.agent_socket import NOTICE, STATE_RESUMED, ask_agent
@@ -103,7 +103,7 @@ class State:
         self.step, self.finished = 0, True
         self._contents = Contents(dict(entries), dict(per_rank or {}), peers.rank, peers.size)
         self._save_every, self._overhead = save_every, overhead
-        self._storage = None if path is None else _open_storage(os.fspath(path), keep, context.is_current)
+        self._storage = None if path is None else _open_storage(os.fspath(path), keep, context)
         self._memory: Memory | None = None
         self._agent = "" if context.rank_file is None else str(context.rank_file.parent)
         if self._agent:
@@ -158,6 +158,13 @@ class State:
         """
         rank, size = self._peers.rank, self._peers.size
         length, batch = integer("length", length, 1), integer("global_batch_size", global_batch_size, size)
+        earlier = sorted(one for of, one in self._contents.batch_sizes if of == length)
+        if earlier and batch not in earlier and self.step == self._restored_step > 0:
+            self._warn(
+                f"global_batch_size was {earlier[0]}, and is {batch} now, so samples are repeated or skipped once: the"
+                " position is the step times that size. Don't derive it from the world size"
+            )
+        self._contents.batch_sizes |= {(length, batch)}
         return Batches(length, batch, shuffle, integer("seed", seed, 0), rank, size, lambda: self.step)
 
     def steps(self, total: int) -> Iterator[int]:
@@ -213,6 +220,9 @@ class State:
             checkpoints, outage = self._storage.checkpoints() if self._storage else [], None
         except StateError as error:  # a run that has a snapshot outlives an outage, also if a rank fails meanwhile
             checkpoints, outage = [], error
+        if labels and (storage := self._storage):  # what another run has written since is of another training
+            newest = max(label.snapshot.step for label in labels)
+            checkpoints = [one for one in checkpoints if one.step <= newest or storage.is_own(one)]
         loaded, problems = None, []
         for candidate in candidates(labels, checkpoints):
             if not (problem := self._load(candidate)):
@@ -263,7 +273,7 @@ class State:
 
     def _apply(self, structure: Structure, fill: Callable[[dict[str, torch.Tensor]], None]) -> None:
         self._contents.load(structure, fill, "cuda" if torch.cuda.is_available() else "cpu")
-        self.step = structure.step
+        self.step, self._contents.batch_sizes = structure.step, structure.batch_sizes
         if structure.world_size == self._peers.size:
             self._restore_generators = functools.partial(set_generators, structure.generators)
         else:
@@ -405,6 +415,12 @@ class State:
         else:
             self._contents.saved_at = self._checkpoint_at
             self._meter.record_checkpoint(capture.step)
+        if storage.foreign:
+            other = storage.url(max(storage.foreign).name)
+            self._warn(
+                f"another run has written {other}. Give each run its own path, or a new one may continue either",
+                once="foreign",
+            )
 
     def _wait_for_checkpoint(self, *, must_succeed: bool) -> None:
         writing, self._writing = self._writing, None
@@ -439,10 +455,10 @@ def _selects_current_gpu() -> Callable[[], None] | None:
     )
 
 
-def _open_storage(path: str, keep: int, is_current: Callable[[], bool]) -> Storage:
+def _open_storage(path: str, keep: int, context: Context) -> Storage:
     from raylaunch.state.storage import Storage  # DCP takes a second to import
 
     try:
-        return Storage(path, keep, is_current)
+        return Storage(path, keep, context.run_id, context.is_current)
     except (ImportError, ValueError) as error:  # fsspec names the package that a URL needs
         raise ConfigError(f"path={path!r}: {error}") from error

@@ -13,6 +13,7 @@ import pickle
 import re
 import secrets
 import warnings
+import zlib
 from collections.abc import Callable
 from typing import Any
 
@@ -46,8 +47,13 @@ _FOLDER = re.compile(r"step-(\d+)-\w+")
 class Storage:
     """The checkpoints at one path. All ranks call each method together, unless it says otherwise."""
 
-    def __init__(self, path: str, keep: int, is_current: Callable[[], bool]) -> None:
+    def __init__(self, path: str, keep: int, run_id: str, is_current: Callable[[], bool]) -> None:
         self._keep, self._is_current = keep, is_current
+        #: The names of this run's checkpoints end with it.
+        self._tag = f"_{zlib.crc32(run_id.encode()):08x}"
+        #: On rank 0: the folders that were there at the start; None: unknown. And those of a concurrent run.
+        self._inherited: set[Checkpoint] | None = None
+        self.foreign: set[Checkpoint] = set()
         self._peers = Peers()
         warnings.filterwarnings("ignore", "torch.distributed is disabled")  # DCP says so for each `no_dist=True`
         self._files = Files(path)
@@ -59,7 +65,13 @@ class Storage:
     def checkpoints(self) -> list[Checkpoint]:
         """Return the committed checkpoints. Raises `StateError` on all ranks if the path can't be used."""
         self._check()
-        return list(self._on_rank_0(lambda: self._folders(COMMITTED)))
+        committed, owned = self._on_rank_0(lambda: (self._folders(COMMITTED), self._folders(OWNER)))
+        self._inherited = set(owned)
+        return list(committed)
+
+    def is_own(self, checkpoint: Checkpoint) -> bool:
+        """Return whether a run with this run's id has written a checkpoint. Any rank may call this."""
+        return checkpoint.name.endswith(self._tag)
 
     def write(self, capture: Capture, chunks: list[Chunk]) -> str:
         """Write a checkpoint with each rank's chunks, unless one isn't finite. Returns that one's key, or "".
@@ -72,7 +84,7 @@ class Storage:
         if key := max(self._peers.gather(first_non_finite(chunks))):
             return key
         self._check()
-        name = f"step-{step:09d}-{self._peers.gather(secrets.token_hex(4))[0]}"
+        name = f"step-{step:09d}-{self._peers.gather(secrets.token_hex(4))[0]}{self._tag}"
         self._on_rank_0(lambda: self._create(f"{name}/{OWNER}"))
         values: dict[str, Any] = {rank_key(self._peers.rank, "structure"): structure}
         if self._peers.rank == 0:
@@ -138,12 +150,14 @@ class Storage:
             raise StateError("this generation has been replaced")
         self._create(f"{new.name}/{COMMITTED}")
         with contextlib.suppress(Exception):  # the next checkpoint tries again; botocore's errors aren't OSErrors
+            owned = set(self._folders(OWNER))
+            if self._inherited is not None:
+                self.foreign = {one for one in owned - self._inherited if not self.is_own(one)}
             # Those of later steps were skipped as damaged. They must not displace good ones, and may be repairable.
-            older = [one for one in self._folders(OWNER) if one.step <= new.step and one != new]
-            kept = sorted((one for one in self._folders(COMMITTED) if one.step < new.step), reverse=True)[
-                : self._keep - 1
-            ]
-            for old in set(older).difference(kept):
+            older = {one for one in owned - self.foreign if one.step <= new.step and one != new}
+            committed = [one for one in self._folders(COMMITTED) if one in older and one.step < new.step]
+            kept = sorted(committed, reverse=True)[: self._keep - 1]
+            for old in older.difference(kept):
                 with contextlib.suppress(FileNotFoundError):
                     self._files.rm_file(f"{self._root}/{old.name}/{COMMITTED}")  # first, in case this is interrupted
                 self._files.fs.rm(f"{self._root}/{old.name}", recursive=True)

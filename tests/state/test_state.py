@@ -25,6 +25,7 @@ from raylaunch.context import step_loop
 from raylaunch.protocol.control_page import read_steps
 from raylaunch.rank.step_counter import StepCounter
 from raylaunch.state import memory, parts, storage
+from raylaunch.state.contents import Contents
 from raylaunch.state.pace import Times, interval
 
 
@@ -451,3 +452,35 @@ def test_13_the_loaded_snapshot_is_unmapped_before_a_loader_forks(cluster):
 
     cluster.run("a", mapped, 2)
     assert cluster.run("a", mapped, 3) == [(0, [2])]
+
+
+def test_15_a_concurrent_run_at_the_same_path_is_reported_and_neither_loaded_nor_deleted(cluster, tmp_path):
+    path = tmp_path / "run"
+
+    def another_run_writes(steps):
+        other = storage.Storage(str(path), 9, "another", lambda: True)
+        for step in steps:
+            capture = Contents({"count": torch.tensor([-1.0])}, {}, 0, 1).capture(step)
+            other.write(capture, capture.replicated)
+
+    def counts(total, others=()):
+        state = raylaunch.State({"count": torch.zeros(1)}, path=path, keep=1)
+        another_run_writes(others)
+        for _ in state.steps(total):
+            state["count"] += 1
+        return state["count"].item()
+
+    assert cluster.run("a", counts, 3, (1, 50)) == [3]
+    assert sorted(steps_in(path)) == [1, 3, 50]
+    assert len([message for message in cluster.messages if str(path) in message]) == 1
+    assert cluster.run("a", counts, 4) == [4]
+
+
+def test_another_global_batch_size_is_reported(cluster):
+    def counts(total, size):
+        state = raylaunch.State({})
+        return list(zip(state.steps(total), state.batches(10, size), strict=False))
+
+    for total, size, warns in ((2, 4, False), (3, 4, False), (4, 2, True)):
+        cluster.run("a", counts, total, size)
+        assert any("global_batch_size" in message for message in cluster.messages) == warns

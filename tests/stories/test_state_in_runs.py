@@ -198,6 +198,7 @@ def test_5_the_state_follows_a_run_that_leaves_all_of_its_nodes(changing_nodes, 
     last = run.running().generation
     run.wait_until(lambda: steps(f"made-{last}"), "steps on the new node")
     assert steps(f"loaded-{last}") == [max(step for one in range(first, last) for step in steps(f"made-{one}"))]
-    eventually(lambda: not any(actor_pids(node, "NodeAgent") for node in old), "the old nodes are free")
+    # The other one still has the minimum's bundle.
+    eventually(lambda: not all(actor_pids(node, "NodeAgent") for node in old), "a donor is released")
     (tmp_path / "enough").touch()
     assert [equal for _, equal in run.result()] == [True]
