@@ -36,6 +36,7 @@ from raylaunch.errors import (
     StateError,
 )
 from raylaunch.options import Timeouts
+from raylaunch.protocol.reports import Report
 from raylaunch.protocol.versions import __version__
 from raylaunch.result import RunResult
 
@@ -59,6 +60,7 @@ __all__ = [
     "PlacementTimeout",
     "RaylaunchError",
     "Recovery",
+    "Report",
     "RunFailedError",
     "RunInUseError",
     "RunResult",

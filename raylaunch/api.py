@@ -12,7 +12,7 @@ from dataclasses import fields
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, get_type_hints
 
-from raylaunch.errors import LauncherClosedError
+from raylaunch.errors import ConfigError, LauncherClosedError
 from raylaunch.options import LauncherArguments, RunArguments, RunOptions, plain, random_id, spelling_checked
 from raylaunch.result import RunResult
 
@@ -76,6 +76,7 @@ def run(arguments: RunArguments) -> RunResult:
         PlacementTimeout: the cluster had no room for the run within `timeouts.placement`, at its start or after a
             failure.
         KeyboardInterrupt: Ctrl-C; the run was stopped first.
+        BaseException: whatever `on_report` has raised; the run was stopped first.
     """
     from raylaunch.driver.session import launch  # after the checks, because it imports Ray
 
@@ -134,7 +135,12 @@ class Launcher:
         Runs are executed in the order of their submission. The future's `cancel` withdraws a run that hasn't begun.
         Leaving the with block waits for all runs. If an exception leaves the block, the current run is stopped, and the
         others fail with `LauncherClosedError`.
+
+        Raises:
+            ConfigError: `on_report` is set. It needs a thread that waits for the run.
         """
+        if call.on_report is not None:
+            raise ConfigError("on_report: is called in the thread that waits for the run, so use `run`, not `submit`")
         run, _ = self._request(call)
         return run.future
 
@@ -148,7 +154,7 @@ class Launcher:
                 f"launcher {self.name} {why}: call it inside `with raylaunch.Launcher(...) as ...:`"
             )
         packed = pack(call, self._options.isolation)
-        run = session.request(packed, f"{self.name}-{next(self._numbers)}", call.max_restarts)
+        run = session.request(packed, f"{self.name}-{next(self._numbers)}", call.max_restarts, on_report=call.on_report)
         self._requested.add(run)
         run.future.add_done_callback(lambda _: self._requested.discard(run))
         return run, session

@@ -143,6 +143,27 @@ class Context:
         elif loop is not None:
             loop.moved()
 
+    def report(self, metrics: Mapping[str, Any]) -> None:
+        """Send metrics to the run's `on_report` and to `raylaunch status`, such as `{"loss": 0.3}`.
+
+        Any rank may call it, also from its threads and child processes. It isn't a barrier, and waits neither for the
+        driver nor for the callback. Outside of a run it only checks its argument.
+
+        Args:
+            metrics: values by name: numbers (also NaN), strings, None, and lists and dictionaries of these; at most
+                1 MiB as JSON. Of a tensor or an array with one element, `item()` is sent, which waits for its GPU.
+
+        Raises:
+            ConfigError: a name or a value is invalid. The message says which.
+        """
+        from raylaunch.rank.reports import append_report, encode_report  # keeps `import raylaunch` fast
+
+        loop = self._loop
+        step = loop.page.reached - 1 if loop is not None and loop.page.reached else None
+        line = encode_report(self.run_id, self.rank, self.generation, step, metrics)
+        if self.rank_file is not None:
+            append_report(self.rank_file.parent, line)
+
     @property
     def _loop(self) -> StepLoop | None:
         return None if self.rank_file is None else step_loop(self.rank_file)

@@ -247,6 +247,18 @@ def _check_health_check(name: str, check: Any) -> None:
         raise ConfigError(f"{shown}: must not be a coroutine function, which would check nothing")
 
 
+def _check_on_report(name: str, callback: Any) -> None:
+    _must("be a function that takes a Report", callable)(name, callback)
+    if _is(inspect.iscoroutinefunction, callback) or _is(inspect.isgeneratorfunction, callback):
+        raise ConfigError(f"{name}={callback!r}: must be an ordinary function; calling this one would run nothing")
+    try:
+        inspect.signature(callback, follow_wrapped=False).bind(None)
+    except ValueError:  # some builtins have no signature
+        return
+    except TypeError as error:
+        raise ConfigError(f"{name}={callback!r}: must take one argument, a Report: {error}") from None
+
+
 def _check_args(name: str, args: Any) -> None:
     if not isinstance(args, (tuple, list)):
         raise ConfigError(f"{name}={args!r}: must be a tuple of the positional arguments, as ({args!r},)")
@@ -498,6 +510,12 @@ class RunOptions:
         (),
         _must("be a tuple of exception types, as (ValueError,)", _are_exception_types),
         "exception types that end the run at once.",
+    )
+    on_report: Callable[[Any], object] | None = option(
+        None,
+        _optional(_check_on_report),
+        "a function that is called with a `Report` for each call of `Context.report`, in the caller's thread. An"
+        " exception in it stops the run, and reaches the caller.",
     )
 
     def __post_init__(self) -> None:

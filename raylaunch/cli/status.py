@@ -18,7 +18,7 @@ from raylaunch.errors import short_id
 #: How many ended runs the list of runs shows.
 SHOWN_ENDED = 5
 #: In the details of a run: the largest number of lines about idle ranks, nodes, and messages.
-IDLE_LINES, NODE_LINES, MESSAGE_LINES = 4, 5, 5
+IDLE_LINES, NODE_LINES, MESSAGE_LINES = 4, 5, 4
 #: Shown for an idle launcher.
 NO_RUN = "no run at the moment"
 #: Longer lines are truncated.
@@ -60,6 +60,8 @@ def details(status: RunStatus, now: float) -> str:
     lines = [("run", f"{status.run}: {_state(status, now)}")]
     if status.step >= 0:
         lines.append(("step", _steps(status)))
+    if status.metrics:
+        lines.append(("metrics", f"rank {status.metrics_rank}: {_metrics(status)}"))
     if status.saved is not None:
         lines.append(("saved", _saved(status.saved, ended=ended)))
     size = f"{status.ranks} of {status.max_ranks}"
@@ -109,6 +111,11 @@ def _steps(status: RunStatus) -> str:
         if left := max(0, status.total_steps - status.step):
             text += f", about {duration(left / status.steps_per_second)} left"
     return text
+
+
+def _metrics(status: RunStatus) -> str:
+    values = {name: f"{value:.6g}" if isinstance(value, float) else value for name, value in status.metrics.items()}
+    return " ".join(", ".join(f"{name}={value}" for name, value in values.items()).split())  # on one line
 
 
 def _saved(saved: Saved, *, ended: bool) -> str:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import enum
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
 from raylaunch.coordinator.costs import Costs, Saved
 from raylaunch.coordinator.generation import Shortage
@@ -120,6 +121,9 @@ class RunStatus:
     #: What the program's `State` has saved; None: it has none.
     saved: Saved | None = None
     # The driver fills in the rest.
+    #: The metrics of the last `Context.report`, with NaN and the infinities as strings, and its rank; -1: none.
+    metrics: dict[str, Any] = field(default_factory=dict)
+    metrics_rank: int = -1
     #: When this status was written.
     written: float = 0.0
     #: The name of the launcher that the run belongs to. Otherwise the run's id.

@@ -32,7 +32,7 @@ from raylaunch.node.background import Background
 from raylaunch.node.ray_errors import RefusedError, ending_from, is_loss
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.env import without_values
-from raylaunch.protocol.messages import AgentEvent, ProgressUpdate, UserMessage
+from raylaunch.protocol.messages import AgentEvent, ProgressUpdate, ReportBatch, UserMessage
 from raylaunch.protocol.paths import log_root, rank_folder
 from raylaunch.protocol.terminal import Keys, Prompt, Resize
 
@@ -59,7 +59,7 @@ class Executor:
         config: WorkerConfig,
         post: Callable[[e.Event], None],
         console: Console,
-        on_progress: Callable[[ProgressUpdate], None],
+        on_progress: Callable[[ProgressUpdate | ReportBatch], None],
     ) -> None:
         self._spec = config.spec
         self._config = config
@@ -321,7 +321,7 @@ class Executor:
     def _on_event(self, event: AgentEvent) -> None:
         if isinstance(event, UserMessage):
             return logger.warning("%s", event.text)
-        if isinstance(event, ProgressUpdate):
+        if isinstance(event, (ProgressUpdate, ReportBatch)):
             return self._on_progress(event)
         if isinstance(event, Prompt):
             return self.terminal.record(event)

@@ -37,7 +37,7 @@ from raylaunch.driver.status_publisher import StatusPublisher
 from raylaunch.errors import SIGTERM, ConfigError, EndKind, InternalError, LauncherClosedError
 from raylaunch.node.background import Background
 from raylaunch.protocol.config import WorkerConfig
-from raylaunch.protocol.messages import ProgressUpdate
+from raylaunch.protocol.messages import ProgressUpdate, ReportBatch
 
 logger = logging.getLogger("raylaunch")
 
@@ -174,9 +174,13 @@ class DriverLoop:
         if run is self._run and counters:
             self.post(e.CountersRaised(time.monotonic(), counters))
 
-    def _on_progress(self, progress: ProgressUpdate) -> None:
-        if self._run is not None:
+    def _on_progress(self, progress: ProgressUpdate | ReportBatch) -> None:
+        if self._run is None:
+            return
+        if isinstance(progress, ProgressUpdate):
             self._run.client.progress = progress.iteration, progress.total, progress.generation
+        elif (last := self._run.reports.put(progress)) is not None:
+            self._status.reported(last)
 
     def _post_preemption(self, reason: str) -> None:
         if self._run is not None:

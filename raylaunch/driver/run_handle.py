@@ -11,6 +11,7 @@ from typing import Any
 import ray.cloudpickle
 
 from raylaunch.coordinator.commands import Finish, Outcome
+from raylaunch.driver.reports import ReportQueue
 from raylaunch.errors import NoProgressError, PlacementTimeout, RunFailedError, RunStoppedError, run_failed
 from raylaunch.options import RunSpec
 from raylaunch.protocol.config import RunConfig
@@ -26,6 +27,7 @@ class RunHandle:
     config: RunConfig
     #: The journal's path.
     journal: str
+    reports: ReportQueue
     #: Makes the driver's requests to the ranks, and gets their acknowledgements and progress.
     client: RequestClient = field(default_factory=RequestClient)
     future: Future[RunResult] = field(default_factory=Future)

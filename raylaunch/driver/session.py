@@ -31,6 +31,7 @@ from raylaunch.driver import placement
 from raylaunch.driver.admission import admitted
 from raylaunch.driver.console_logging import announce, flush_messages
 from raylaunch.driver.loop import DriverLoop
+from raylaunch.driver.reports import ReportQueue
 from raylaunch.driver.run_handle import RunHandle
 from raylaunch.driver.serialization import pack
 from raylaunch.driver.signals import preemption_noticed, requests_counted, signal_for_ranks
@@ -44,6 +45,7 @@ from raylaunch.protocol.env import without_values
 from raylaunch.protocol.latest import patterns_in
 from raylaunch.protocol.paths import log_root, make_as_rays_user, session_folder
 from raylaunch.protocol.pickled_call import PickledCall
+from raylaunch.protocol.reports import Report
 from raylaunch.protocol.request_client import RequestClient
 from raylaunch.protocol.terminal import TerminalStreams
 from raylaunch.protocol.user_env import copied_env, machine_env
@@ -73,7 +75,7 @@ def launch(
     if command is None:  # otherwise `torchrun/execution.py` has announced the run before it connected
         announce("run", plain(run_id))
     with Session(options, run_id, held=False, command=command, logs=logs) as session:
-        return session.result(session.request(packed, run_id, call.max_restarts))
+        return session.result(session.request(packed, run_id, call.max_restarts, on_report=call.on_report))
 
 
 def launch_command(options: Options, run_id: str, max_restarts: int, command: RankCommand, logs: Logs) -> RunResult:
@@ -133,7 +135,13 @@ class Session:
             on_error.pop_all()
 
     def request(
-        self, packed: PickledCall | None, run_id: str, max_restarts: int, client: RequestClient | None = None
+        self,
+        packed: PickledCall | None,
+        run_id: str,
+        max_restarts: int,
+        client: RequestClient | None = None,
+        *,
+        on_report: Callable[[Report], object] | None = None,
     ) -> RunHandle:
         """Queue a run of a function, or with None of the session's command. Runs are carried out in this order."""
         if not ray.is_initialized():  # otherwise ray.put would start a new Ray session (2.60)
@@ -141,17 +149,19 @@ class Session:
         spec = replace(self._spec, run_id=plain(run_id), max_restarts=plain(max_restarts))
         function = None if packed is None else ray.put(packed)
         config = RunConfig(spec.run_id, function, spec.max_restarts)
-        run = RunHandle(spec, config, self._journal, client or RequestClient())
+        run = RunHandle(spec, config, self._journal, ReportQueue(spec.run_id, on_report), client or RequestClient())
         self._loop.request(run)
         return run
 
     def result(self, run: RunHandle, before_stop: Callable[[], None] | None = None) -> RunResult:
         """Wait for a run's result. On Ctrl-C or SIGTERM (which Ray turns into SystemExit), stop the run first.
 
+        Meanwhile this thread calls `on_report`, whose exceptions also stop the run.
         `before_stop` is called before the run is stopped; it must not block for long.
         """
         with requests_counted(), preemption_noticed(self._loop.announce_preemption):
             try:
+                run.reports.deliver_until(run.future)
                 return run.future.result()
             except BaseException as interrupt:
                 if not run.future.done():

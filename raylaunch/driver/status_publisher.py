@@ -26,6 +26,7 @@ from raylaunch.coordinator.machine import Coordinator
 from raylaunch.coordinator.run_status import ENDED, Activity, RunStatus, status_of
 from raylaunch.driver.metrics import set_gauges
 from raylaunch.options import RunSpec
+from raylaunch.protocol.reports import Report
 
 #: The shortest time between two publications, in seconds. It is longer for runs on many nodes.
 PERIOD_SECONDS = 1.0
@@ -56,6 +57,7 @@ class StatusPublisher:
         }
         self._run = ""  # the current run's id; "": there is none
         self._last: RunStatus | None = None
+        self._report: Report | None = None  # the current run's last one
         self._changed = asyncio.Event()
         self._storing = asyncio.Lock()
 
@@ -78,7 +80,12 @@ class StatusPublisher:
 
     def begin(self, run: str) -> None:
         """Publish the status of this run from now on."""
-        self._run = run
+        self._run, self._report = run, None
+
+    def reported(self, report: Report) -> None:
+        """Publish the current run's status with these metrics soon."""
+        self._report = report
+        self.changed()
 
     def changed(self) -> None:
         """Publish the current run's status soon."""
@@ -105,9 +112,9 @@ class StatusPublisher:
     def _publish(self, finish: Finish | None = None) -> Coroutine[Any, Any, None]:
         # Ask the coordinator now, not in the coroutine: the launcher's next run may begin before that.
         answer = self._coordinator.run_status.remote(time.time() - time.monotonic())
-        return self._store(answer, self._run, finish)
+        return self._store(answer, self._run, finish, self._report)
 
-    async def _store(self, answer: Any, run: str, finish: Finish | None) -> None:
+    async def _store(self, answer: Any, run: str, finish: Finish | None, report: Report | None) -> None:
         async with self._storing:
             try:
                 status = await asyncio.wait_for(asyncio.wrap_future(answer.future()), ANSWER_SECONDS)
@@ -116,6 +123,8 @@ class StatusPublisher:
             if status is None or status.run != run or (finish is None and run != self._run):
                 return
             status = replace(status, written=time.time(), **self._about)
+            if report is not None:
+                status = replace(status, metrics=report.metrics, metrics_rank=report.rank)
             if finish is not None:
                 state = _ENDS.get(finish.outcome, Activity.FAILED)
                 status = replace(status, state=state, ranks=finish.world_size, costs=finish.costs)

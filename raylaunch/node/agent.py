@@ -50,6 +50,7 @@ from raylaunch.node.rank_output import Output, sources
 from raylaunch.node.rank_requests import RankRequests
 from raylaunch.node.ray_errors import ending_from
 from raylaunch.node.reaper import start_reaper
+from raylaunch.node.reports import ReportRelay
 from raylaunch.node.terminals import Terminals
 from raylaunch.node.worker import NodeWorker
 from raylaunch.options import excluded_as
@@ -86,7 +87,8 @@ class NodeAgent:
         self._directory, raylet, timeouts = config.directory, config.raylet, config.spec.timeouts
         claim_folder(self._directory, own)
         self._driver = DriverLink(self._execute)
-        self._emit = self._driver.emit
+        self._reports = ReportRelay(self._directory, self._driver)
+        self._emit = self._reports.emit
         self._node, self._host = node, config.host
         with ThreadPoolExecutor(1) as executor:  # each start takes 0.1 s of CPU time, and ranks wait for the forkserver
             reaper = executor.submit(start_reaper, config, own)
@@ -334,6 +336,7 @@ class NodeAgent:
                 self._emit(e.WorkerJoined(0.0, number, generation))
                 self._follow(number, worker, assignment, run)
                 self._watch_progress(number, assignment, run)
+                self._reports.follow(assignment.num_nodes)
                 ending = await worker.run()
             else:
                 ending = failed

@@ -33,6 +33,11 @@ class DriverLink:
             self.last_applied += 1
             self._execute(*self._pending.pop(self.last_applied))
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the driver has acknowledged all events."""
+        return not self._events
+
     def emit(self, event: AgentEvent) -> None:
         """Queue an event for the driver."""
         self._events.append(event)

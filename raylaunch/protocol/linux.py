@@ -1,4 +1,4 @@
-"""What psutil doesn't provide about Linux processes: pidfds, exact start times, raw fields of /proc, and titles.
+"""What psutil and `os` don't provide on Linux: pidfds, exact start times, raw fields of /proc, titles, holes in files.
 
 A pidfd is a file descriptor that refers to one process, even if its pid is reused, and becomes readable when the
 process ends. conda's Python has no `os.pidfd_open` and `signal.pidfd_send_signal`, because it is built with the headers
@@ -23,6 +23,7 @@ from setproctitle import setproctitle
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 #: From Linux's headers.
 _MFD_CLOEXEC, _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 1, 0xC040FF0B, 1 << 3
+_FALLOC_FL_KEEP_SIZE, _FALLOC_FL_PUNCH_HOLE = 1, 2
 #: `struct pidfd_info`: its mask and its exit code.
 _PIDFD_INFO = struct.Struct("Q52xi")
 _HIGH_DESCRIPTOR = 100
@@ -53,6 +54,13 @@ def reaped_status(pidfd: int) -> int | None:
 def open_memory_file(name: str) -> int:
     """Return the descriptor of a new file in memory, like `os.memfd_create`. Raises OSError."""
     return _checked(_libc.memfd_create(name.encode(), _MFD_CLOEXEC))
+
+
+def punch_hole(path: Path, size: int) -> None:
+    """Free the space of a file's first `size` bytes. The offsets of the rest don't change. Raises OSError."""
+    mode = _FALLOC_FL_KEEP_SIZE | _FALLOC_FL_PUNCH_HOLE
+    with path.open("r+b") as file:
+        _checked(_libc.fallocate(file.fileno(), mode, ctypes.c_int64(0), ctypes.c_int64(size)))
 
 
 def _call(number: int, *arguments: int) -> int:

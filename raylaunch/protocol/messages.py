@@ -44,8 +44,17 @@ class ProgressUpdate:
     generation: int
 
 
+@dataclass(frozen=True)
+class ReportBatch:
+    """Reports of a node's ranks, oldest first (`reports.py`). Too frequent for the journal, so not an event."""
+
+    lines: tuple[bytes, ...]
+    #: Whether the agent has dropped older ones.
+    dropped: bool
+
+
 #: What an agent reports. The driver sets the events' times, since the nodes' clocks differ.
-AgentEvent = Event | UserMessage | ProgressUpdate | Prompt
+AgentEvent = Event | UserMessage | ProgressUpdate | ReportBatch | Prompt
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,95 @@
+"""Metrics travel from the ranks of real runs to `on_report` and to the status."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+
+import pytest
+from harness import cli, eventually, nothing_is_left
+
+import raylaunch
+from raylaunch.cli.status import details
+from raylaunch.driver.status_publisher import published
+
+
+def count(steps: int, ending: str = "return") -> None:
+    context = raylaunch.get_context()
+    for step in range(steps):
+        context.progress(step)
+        context.report({"secret_loss": step / 2})
+    if ending == "raise":
+        raise ValueError("diverged")
+    if ending == "die" and context.restart_count == 0:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def forever() -> None:
+    while True:
+        raylaunch.get_context().report({"loss": math.nan})
+        time.sleep(0.01)
+
+
+def status_of(run_id: str):
+    return next((one for one in published() if one.run == run_id), None)
+
+
+def test_all_reports_arrive_in_the_callers_thread_although_it_is_slow(one_node, tmp_path):
+    reports, threads = [], set()
+
+    def on_report(report: raylaunch.Report) -> None:
+        if not reports:
+            eventually(lambda: (now := status_of("counts")) and now.state == "finished", "the end of the training")
+        threads.add(threading.current_thread())
+        reports.append(report)
+
+    options = {"num_workers": 2, "spares": 0, "log_dir": tmp_path, "run_id": "counts"}
+    result = raylaunch.run(count, args=(500,), on_report=on_report, **options)
+    assert threads == {threading.current_thread()}
+    for rank in (0, 1):
+        expected = [raylaunch.Report({"secret_loss": step / 2}, rank, 1, step) for step in range(500)]
+        assert [one for one in reports if one.rank == rank] == expected
+    assert "secret_loss=249.5" in details(status_of("counts"), time.time())
+    assert "secret_loss" not in Path(result.journal).read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("isolation", ["actor", "process"])
+def test_the_last_reports_arrive_however_a_rank_ends(one_node, tmp_path, isolation):
+    with raylaunch.Launcher(log_dir=tmp_path, isolation=isolation) as launcher:
+        reports = []
+        with pytest.raises(ValueError, match="diverged"):
+            launcher.run(count, args=(3, "raise"), max_restarts=0, on_report=reports.append)
+        assert [one.step for one in reports] == [0, 1, 2]
+        with pytest.raises(ZeroDivisionError):
+            launcher.run(forever, on_report=lambda _: 1 / 0)
+        reports.clear()
+        last = launcher.run(count, args=(2, "die"), on_report=reports.append).generation
+        assert [(one.generation, one.step) for one in reports] == [(last - 1, 0), (last - 1, 1), (last, 0), (last, 1)]
+    nothing_is_left(tmp_path)
+
+
+@pytest.mark.slow
+def test_an_exit_in_the_callback_stops_the_run(one_node, tmp_path):
+    """Ray Tune ends a trial in this way."""
+    with pytest.raises(SystemExit, match="enough"):
+        raylaunch.run(forever, spares=0, log_dir=tmp_path, run_id="exits", on_report=lambda _: sys.exit("enough"))
+    nothing_is_left(tmp_path)
+    assert status_of("exits").state == "stopped"
+
+
+@pytest.mark.slow
+def test_the_status_shows_the_metrics_of_a_running_script(one_node, command):
+    script = "import raylaunch\nraylaunch.get_context().report({'loss': float('inf'), 'epoch': 3})\nwait_for('enough')"
+    line = command("--nproc-per-node 1 --rdzv-id reporting LOGS train.py", script)
+    eventually(lambda: (now := status_of("reporting")) and now.metrics, "metrics in the status")
+    status = json.loads(cli(one_node, "status", "reporting", "--json").communicate()[0])
+    assert (status["metrics"], status["metrics_rank"]) == ({"loss": "Infinity", "epoch": 3}, 0)
+    (line.out / "enough").touch()
+    assert line.exit_code() == 0
