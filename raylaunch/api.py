@@ -154,7 +154,13 @@ class Launcher:
                 f"launcher {self.name} {why}: call it inside `with raylaunch.Launcher(...) as ...:`"
             )
         packed = pack(call, self._options.isolation)
-        run = session.request(packed, f"{self.name}-{next(self._numbers)}", call.max_restarts, on_report=call.on_report)
+        run = session.request(
+            packed,
+            f"{self.name}-{next(self._numbers)}",
+            call.max_restarts,
+            on_report=call.on_report,
+            datasets=call.datasets,
+        )
         self._requested.add(run)
         run.future.add_done_callback(lambda _: self._requested.discard(run))
         return run, session

@@ -66,6 +66,7 @@ class Context:
     _is_current: Callable[[], bool] = field(default=_always, repr=False, compare=False)
     #: The control page that this rank shares with its node's agent. Internal.
     rank_file: Path | None = field(default=None, repr=False, compare=False)
+    _shards: Callable[[str, int], Any] | None = field(default=None, repr=False, compare=False)
 
     def is_current(self) -> bool:
         """Return whether this process's generation is the live one. Call it before committing a checkpoint.
@@ -163,6 +164,26 @@ class Context:
         line = encode_report(self.run_id, self.rank, self.generation, step, metrics)
         if self.rank_file is not None:
             append_report(self.rank_file.parent, line)
+
+    def dataset_shard(self, name: str) -> Any:
+        """Return this rank's shard of one of the run's `datasets`, as a `ray.data.DataIterator`.
+
+            for batch in context.dataset_shard("train").iter_torch_batches(batch_size=64, device=context.device):
+                train_step(batch)
+
+        Each loop over it is one epoch, which starts when all ranks have begun their loops. All shards have the same
+        number of rows; up to `world_size - 1` rows are dropped for that. After a restart, reading starts from the
+        beginning.
+
+        Raises:
+            ConfigError: the run has no dataset of this name, or this is a child process of the rank.
+        """
+        if self._shards is None:
+            raise ConfigError(
+                f"dataset_shard({name!r}): this process has no datasets; pass datasets={{{name!r}: dataset}} to"
+                " raylaunch.run, and call this in the rank's own process"
+            )
+        return self._shards(name, self.rank)
 
     @property
     def _loop(self) -> StepLoop | None:

@@ -19,6 +19,7 @@ import math
 import numbers
 import os
 import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, ParamSpec, TypeVar
@@ -264,6 +265,18 @@ def _check_args(name: str, args: Any) -> None:
         raise ConfigError(f"{name}={args!r}: must be a tuple of the positional arguments, as ({args!r},)")
 
 
+def _check_datasets(name: str, datasets: Any) -> None:
+    if not _are_keywords(datasets):  # the message leaves out the value: showing a dataset may start to read it
+        raise ConfigError(f"{name}: must map names to Ray Data's datasets, as {{'train': dataset}}")
+    ray_data = sys.modules.get("ray.data")  # whoever has a dataset has imported it
+    for key, dataset in datasets.items():
+        if ray_data is None or not isinstance(dataset, ray_data.Dataset):
+            raise ConfigError(
+                f"{name}[{key!r}]: must be a ray.data.Dataset, but is a {type(dataset).__name__}; pass other data in"
+                " args"
+            )
+
+
 def _check_runtime_env(name: str, value: Any) -> None:
     if not isinstance(value, Mapping):  # the message leaves out the value, which may hold secrets
         raise ConfigError(f"{name}: must be a dictionary, as in Ray, but is a {type(value).__name__}")
@@ -499,6 +512,11 @@ class RunOptions:
         None,
         _optional(_must("map argument names to values", _are_keywords)),
         "its keyword arguments.",
+    )
+    datasets: Mapping[str, Any] | None = option(
+        None,
+        _optional(_check_datasets),
+        "Ray Data's datasets by name. Each generation's ranks get equal shards of them from `Context.dataset_shard`.",
     )
     max_restarts: int = option(
         3,

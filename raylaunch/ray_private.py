@@ -190,6 +190,18 @@ def delete(key: bytes, namespace: str) -> None:
     _store().internal_kv_del(key, False, namespace.encode())
 
 
+# -- Ray Data --------------------------------------------------------------------------------------------------------
+
+
+@_optional("stop Ray Data gracefully")
+def stop_reading(shards: list[Any]) -> None:
+    """Stop the executions behind these results of `streaming_split`, as Ray Train does.
+
+    One that is only killed keeps its share of the cluster's CPUs, and its demand for nodes, for three minutes (2.60).
+    """
+    ray.get([shard._coord_actor.shutdown_executor.remote() for shard in shards])
+
+
 # -- patches (ADR 22) ------------------------------------------------------------------------------------------------
 
 

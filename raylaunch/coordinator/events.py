@@ -38,6 +38,8 @@ class RunRequested(Event):
     """
 
     spec: RunSpec
+    #: Whether the ranks read with Ray Data, which needs CPUs outside the run's bundles.
+    reads_data: bool = False
 
 
 @dataclass
@@ -249,6 +251,8 @@ class ClusterMeasured(Event):
     #: Whether the cluster's total resources could hold the minimum.
     enough: bool
     growth: Growth
+    #: The CPUs of all nodes that aren't draining.
+    cpus: float = 0.0
 
 
 @dataclass

@@ -194,6 +194,9 @@ class Run:
     requested_at: float = 0.0
     #: The number of its first generation. In a launcher, the numbers continue from run to run.
     first_generation: int = 1
+    #: See `RunRequested.reads_data`, and the size of the cluster, in CPUs, that `reading.log_limit` has last judged.
+    reads_data: bool = False
+    _noticed_cpus: float | None = None
     progress: Progress = field(default_factory=Progress)
     restarts: Restarts = field(default_factory=Restarts)
     incidents: Incidents = field(default_factory=Incidents)
@@ -227,6 +230,11 @@ class Run:
         """Record that training has made progress."""
         self.progress.advance(now)
         self.outcome = Outcome.FAILED  # a late report refutes NO_PROGRESS, although the run still fails
+
+    def first_notice_of(self, cpus: float) -> bool:
+        """Record the cluster's CPUs, and return whether they have changed."""
+        known, self._noticed_cpus = self._noticed_cpus, cpus
+        return cpus != known
 
     def request_save(self, reason: str) -> None:
         """Record that the ranks should save a checkpoint."""

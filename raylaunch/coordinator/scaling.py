@@ -7,7 +7,7 @@ spares are ready and the ranks have left (`leaving.py`). So it takes no longer t
 
 from __future__ import annotations
 
-from raylaunch.coordinator import exclusion, failures, formation, leaving
+from raylaunch.coordinator import exclusion, failures, formation, leaving, reading
 from raylaunch.coordinator.cluster_state import Bundle, BundleState, WorkerState
 from raylaunch.coordinator.commands import Level
 from raylaunch.coordinator.generation import PlannedChange
@@ -35,6 +35,8 @@ def request_growth(state: State) -> None:
     growth requests are withdrawn while any of those are pending.
     """
     _release_colocated(state)
+    reading.log_limit(state)
+    reading.release_surplus(state)
     if _is_complete(state):
         return
     exclusion.review(state)
@@ -59,6 +61,7 @@ def request_growth(state: State) -> None:
     cluster.clear_nodes_changed()
     max_pending = 1 if state.spec.placement_strategy == "STRICT_SPREAD" else MAX_PENDING_GROWTH
     room = min(bounds.max_units - cluster.requested + exclusion.replaceable(state), max_pending - pending)
+    room = int(min(room, reading.room(state)))
     if blocked or room <= 0:
         return
     avoid, only = nodes
@@ -133,6 +136,9 @@ def decide(state: State) -> None:
     if generation.collected:  # ranks that have finished aren't started again
         generation.plan_change(None)
         return _save_before_losses(state)
+    if reading.must_shrink(state):
+        leaving.begin(state, reading.SHRINK_REASON, graceful=False, seconds=state.spec.timeouts.stop)
+        return leaving.set_deadline(state, state.spec.timeouts.stop)  # ranks that wait for a batch see no notice
     if plan is None:
         draining = _reason_to_leave(state)
         reason = draining or _reason_to_grow(state)
@@ -220,7 +226,8 @@ def _next_size(state: State) -> int:
         and (bundle.state is BundleState.USABLE or not state.cluster.nodes[bundle.node].suspect)
         for bundle in state.cluster.bundles()
     )
-    return min(staying + state.cluster.unoccupied[BundleState.USABLE], state.spec.bounds.max_units)
+    available = staying + state.cluster.unoccupied[BundleState.USABLE]
+    return int(min(available, state.spec.bounds.max_units, reading.limit(state)))
 
 
 def _batch_is_complete(state: State, plan: PlannedChange) -> bool:

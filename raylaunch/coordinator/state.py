@@ -164,10 +164,10 @@ class State:
         """Release the placement groups when the current run ends."""
         self.held = False
 
-    def begin_run(self, spec: RunSpec) -> None:
+    def begin_run(self, spec: RunSpec, *, reads_data: bool) -> None:
         """Begin a run. Of the last generation, only the number remains."""
         self.spec = spec
-        self.run = Run(self.now, first_generation=self.generation.number + 1)
+        self.run = Run(self.now, first_generation=self.generation.number + 1, reads_data=reads_data)
         self.generation = Generation(self.generation.number)
 
     def begin_rendezvous(self, *, backoff: float, expected: int) -> None:

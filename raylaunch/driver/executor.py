@@ -24,6 +24,7 @@ from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
 from raylaunch.driver import placement
 from raylaunch.driver.console import Console
+from raylaunch.driver.datasets import Datasets
 from raylaunch.driver.mask_warning import MaskWarning
 from raylaunch.driver.nodes import RETRY_SECONDS, Nodes
 from raylaunch.driver.terminal import LauncherTerminal
@@ -71,6 +72,7 @@ class Executor:
         self._on_progress = on_progress
         self._mask_warning = MaskWarning(os.environ, config.home[0])
         self._nodes = Nodes(config, self._on_event, self._agent_lost, console)
+        self.datasets = Datasets(config)
         self.exception = self._nodes.exception
         self.terminal = LauncherTerminal(config.terminal, self._from_terminal)
         self._loop: asyncio.AbstractEventLoop
@@ -140,6 +142,9 @@ class Executor:
         kept = self._kept
         releases = [command for command in commands if isinstance(command, do.ReleaseBundles)]
         for command in commands:
+            self.datasets.follow(command)
+            if isinstance(command, do.Promote) and command.first.rank == 0:
+                self._split_datasets([one for one in commands if isinstance(one, do.Promote)])
             if isinstance(command, do.RequestBundles):
                 self._request_bundles(command)
             elif isinstance(command, do.StartWorker):
@@ -186,6 +191,14 @@ class Executor:
             elif worker in self._workers:
                 found.setdefault(self._workers[worker], []).append(worker)
         return found
+
+    def _split_datasets(self, promotions: Sequence[do.Promote]) -> None:
+        """Put a new generation's shards into the run's config, which the agents get with the promotions."""
+        assert self.run is not None, "a run is going on"
+        workers = [worker for one in sorted(promotions, key=lambda one: one.first.rank) for worker in one.workers]
+        shards = self.datasets.split(workers, [self._workers.get(worker, "") for worker in workers])
+        if shards is not None:
+            self.run = replace(self.run, shards=shards)
 
     def _promoted(self, node: str, command: do.Promote) -> None:
         if command.first.rank == 0:
@@ -398,6 +411,7 @@ class Executor:
         await self._nodes.end(at_once=self.at_once)
         for number in list(self._groups):
             self._releases.start(self._release(self._groups.pop(number)))
+        await self.datasets.end()
         self._background.cancel()
         await self._background.finish(FINISH_SECONDS)
         await self._releases.finish(FINISH_SECONDS)

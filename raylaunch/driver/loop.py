@@ -160,8 +160,9 @@ class DriverLoop:
             if run.future.set_running_or_notify_cancel():
                 self._run = run
                 self._executor.begin(run.config)
+                self._executor.datasets.begin_run(run.datasets, reads_data=run.reads_data)
                 self._status.begin(run.spec.run_id)
-                self.post(e.RunRequested(time.monotonic(), run.spec))
+                self.post(e.RunRequested(time.monotonic(), run.spec, run.reads_data))
                 run.client.post = functools.partial(self._soon, self._post_counters, run)
                 self._post_counters(run, run.client.page.counters())  # requests that were made before the launch
 
@@ -379,6 +380,7 @@ class DriverLoop:
                 continue
             took = time.monotonic() - began
             self._executor.prestart(seen)
+            self._executor.datasets.warn_if_starved(seen)
             for node in seen.dead - dead:
                 self.post(e.NodeLost(time.monotonic(), node))
             for node in seen.draining.keys() - draining:
@@ -387,8 +389,8 @@ class DriverLoop:
                     self._post_preemption("the driver's node is being drained, and the run ends with it")
             if bool(seen.others_waiting) != bool(waiting):
                 self.post(e.OthersWaiting(time.monotonic(), bool(seen.others_waiting), seen.others_waiting))
-            if size != (seen.nodes, seen.enough, seen.growth):
-                size = (seen.nodes, seen.enough, seen.growth)
+            if size != (seen.nodes, seen.enough, seen.growth, seen.cpus):
+                size = (seen.nodes, seen.enough, seen.growth, seen.cpus)
                 self.post(e.ClusterMeasured(time.monotonic(), *size))
             dead, draining, waiting = seen.dead, frozenset(seen.draining), seen.others_waiting
             # Ray's table also has all groups that were ever removed, so the survey of an old cluster may take long.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import difflib
 import re
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -171,6 +171,9 @@ class Survey:
     growth: Growth
     #: See `needed_nodes`.
     needed: frozenset[str]
+    #: The CPUs of the nodes that aren't draining, and whether one of them is in no placement group.
+    cpus: float = 0.0
+    has_unreserved_cpu: bool = True
 
 
 def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
@@ -187,6 +190,7 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
     infeasible = [info for info in pending if info["stats"]["scheduling_state"] == "INFEASIBLE"]
     fits = sum(count_fitting(spec.bundle_resources, node["Resources"]) for node in usable)
     draining = _ask(ray_private.draining_nodes)
+    cpus = {node["NodeID"]: node["Resources"].get("CPU", 0.0) for node in living if node["NodeID"] not in draining}
     return Survey(
         dead=frozenset(node["NodeID"] for node in nodes if not node["Alive"]),
         draining={node: max(0.0, ends / 1000 - time.time()) if ends else None for node, ends in draining.items()},
@@ -199,7 +203,18 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
         enough=fits >= spec.bounds.min_units and not any(info["name"].startswith(minimum) for info in infeasible),
         growth=_growth_of(usable),
         needed=needed_nodes(spec, [node for node in usable if node["NodeID"] not in draining]),
+        cpus=round(sum(cpus.values()), 4),
+        has_unreserved_cpu=_has_unreserved_cpu(cpus, groups),
     )
+
+
+def _has_unreserved_cpu(cpus: Mapping[str, float], groups: Iterable[Mapping[str, Any]]) -> bool:
+    """Return whether one of the nodes with these CPUs has a whole one outside of all placement groups."""
+    reserved: dict[str, float] = defaultdict(float)
+    for info in groups:
+        for index, node in info["bundles_to_node_id"].items() if info["state"] != "REMOVED" else ():
+            reserved[node] += info["bundles"][index].get("CPU", 0.0)
+    return any(round(total - reserved[node], 4) >= 1 for node, total in cpus.items())
 
 
 def _fits(group: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> bool:

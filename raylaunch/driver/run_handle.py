@@ -30,6 +30,9 @@ class RunHandle:
     reports: ReportQueue
     #: Makes the driver's requests to the ranks, and gets their acknowledgements and progress.
     client: RequestClient = field(default_factory=RequestClient)
+    #: A reference to `datasets`, or None. `reads_data`: see `PickledCall`.
+    datasets: Any = None
+    reads_data: bool = False
     future: Future[RunResult] = field(default_factory=Future)
 
     def finish(self, finish: Finish, values: Sequence[Any], exception: bytes | None, shortage: str) -> None:

@@ -12,7 +12,7 @@ import signal
 import sys
 import sysconfig
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent import futures
 from dataclasses import replace
 from types import TracebackType
@@ -33,7 +33,7 @@ from raylaunch.driver.console_logging import announce, flush_messages
 from raylaunch.driver.loop import DriverLoop
 from raylaunch.driver.reports import ReportQueue
 from raylaunch.driver.run_handle import RunHandle
-from raylaunch.driver.serialization import pack
+from raylaunch.driver.serialization import pack, put_datasets
 from raylaunch.driver.signals import preemption_noticed, requests_counted, signal_for_ranks
 from raylaunch.driver.terminal import terminal_streams
 from raylaunch.errors import ConfigError
@@ -75,7 +75,9 @@ def launch(
     if command is None:  # otherwise `torchrun/execution.py` has announced the run before it connected
         announce("run", plain(run_id))
     with Session(options, run_id, held=False, command=command, logs=logs) as session:
-        return session.result(session.request(packed, run_id, call.max_restarts, on_report=call.on_report))
+        return session.result(
+            session.request(packed, run_id, call.max_restarts, on_report=call.on_report, datasets=call.datasets)
+        )
 
 
 def launch_command(options: Options, run_id: str, max_restarts: int, command: RankCommand, logs: Logs) -> RunResult:
@@ -142,6 +144,7 @@ class Session:
         client: RequestClient | None = None,
         *,
         on_report: Callable[[Report], object] | None = None,
+        datasets: Mapping[str, Any] | None = None,
     ) -> RunHandle:
         """Queue a run of a function, or with None of the session's command. Runs are carried out in this order."""
         if not ray.is_initialized():  # otherwise ray.put would start a new Ray session (2.60)
@@ -149,7 +152,9 @@ class Session:
         spec = replace(self._spec, run_id=plain(run_id), max_restarts=plain(max_restarts))
         function = None if packed is None else ray.put(packed)
         config = RunConfig(spec.run_id, function, spec.max_restarts)
-        run = RunHandle(spec, config, self._journal, ReportQueue(spec.run_id, on_report), client or RequestClient())
+        reports, reads_data = ReportQueue(spec.run_id, on_report), packed is not None and packed.reads_data
+        client = client or RequestClient()
+        run = RunHandle(spec, config, self._journal, reports, client, put_datasets(datasets), reads_data)
         self._loop.request(run)
         return run
 

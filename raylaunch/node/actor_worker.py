@@ -72,7 +72,8 @@ class ActorWorker(NodeWorker):
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
         """See `NodeWorker`. Also calls `run`, so that train_fn starts right after joining."""
-        joined = self._reply(self._actor.join.remote(self._rank(assignment, run), run.function))
+        shards = [run.shards]  # in a list, or Ray would wait for them before the call
+        joined = self._reply(self._actor.join.remote(self._rank(assignment, run), run.function, shards))
         name = f"{run.run_id} rank {assignment.rank} of {assignment.world_size}"  # for `ps` and `ray list tasks`
         self._ended = self._reply(self._actor.run.options(name=name).remote())
         log_path(self._directory, self._log).unlink(missing_ok=True)  # the rank has logs of its own

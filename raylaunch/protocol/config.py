@@ -112,3 +112,5 @@ class RunConfig:
     #: reference that is itself an argument by its value.
     function: Any
     max_restarts: int
+    #: A reference to the newest generation's shards, by dataset and rank. None: the run has no `datasets`.
+    shards: Any = None

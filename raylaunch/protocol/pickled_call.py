@@ -25,6 +25,8 @@ class PickledCall:
     data: bytes
     #: The call's ObjectRefs, by their persistent ids. They stay outside the pickle so that Ray counts them.
     references: tuple[Any, ...] = ()
+    #: Whether Ray Data will need CPUs for a dataset in `datasets`, in the arguments or in the function's closure.
+    reads_data: bool = False
 
 
 class PickledValue:

@@ -20,6 +20,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import ModuleType
 from typing import IO, Any
@@ -61,6 +62,8 @@ class FunctionRank(WorkerProcess):
         self._call: Callable[[], Any] | None = None
         self._no_retry: NoRetry = ()
         self._value: Any = None
+        #: See `Context.dataset_shard`. Only an actor has shards.
+        self._shards: Callable[[str, int], Any] | None = None
         self._early = EarlyImports()
         self._training = False
         #: The default process group, if train_fn has made a step.
@@ -104,7 +107,7 @@ class FunctionRank(WorkerProcess):
         self._exit_record.record_stderr()
         if rank.cpus:
             os.sched_setaffinity(0, rank.cpus)
-        enter_context(context_in(os.environ))
+        enter_context(replace(context_in(os.environ), _shards=self._shards))
         after_each_step(self._early.start_program(config.directory).stop)
         try:
             call, self._no_retry = load(pickled, references)

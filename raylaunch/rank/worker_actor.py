@@ -12,6 +12,7 @@ import io
 import os
 import signal
 import sys
+from typing import Any
 
 import ray
 import ray.cloudpickle
@@ -25,6 +26,7 @@ from raylaunch.protocol.exit_record import record_session
 from raylaunch.protocol.linux import start_time
 from raylaunch.protocol.pickled_call import PickledCall, PickledValue
 from raylaunch.protocol.worker_calls import RankSettings, own_process
+from raylaunch.rank.dataset_shards import DatasetShards
 from raylaunch.rank.function_rank import FunctionRank
 
 
@@ -53,8 +55,9 @@ class WorkerActor(FunctionRank):
         """Return this process, and the GPUs that Ray has assigned to it."""
         return own_process(), tuple(ray.get_runtime_context().get_accelerator_ids()["GPU"])
 
-    def join(self, rank: RankSettings, call: PickledCall) -> Ending | None:
-        """Become a rank. Returns why that failed, or None."""
+    def join(self, rank: RankSettings, call: PickledCall, shards: list[Any]) -> Ending | None:
+        """Become a rank. Returns why that failed, or None. `shards` has one item: `RunConfig.shards`."""
+        self._shards = None if shards[0] is None else DatasetShards(shards[0])
         return self._join(rank, io.BytesIO(call.data), call.references)
 
     def collect(self) -> tuple[Ending | None, tuple[PickledValue] | None]:

@@ -50,12 +50,16 @@ class Story:
         self.ready: set[int] = set()
         self.devices: dict[tuple[int, int], tuple[str, ...]] = {}
         versions, latest = spec.pop("versions", {}), spec.pop("latest", ())
+        reads_data = spec.pop("reads_data", False)
         self.spec = make_spec(num_workers=num_workers, timeouts=timeouts, **{"run_id": "story", **spec})
         self.spec = replace(self.spec, versions=versions, latest=latest)
         self.runs = 0
         #: Whether the program asks for notices. The driver answers for one that doesn't.
         self.asks = False
-        self.send(e.HoldRequested if held else e.RunRequested, self.spec)
+        if held:
+            self.send(e.HoldRequested, self.spec)
+        else:
+            self.send(e.RunRequested, self.spec, reads_data)
 
     # -- events ------------------------------------------------------------------------------------------------------
 
@@ -76,12 +80,12 @@ class Story:
             return self.send(e.NoticeIgnored, self.generation)
         return decision
 
-    def request(self, *, max_restarts: int = 3, after: float = 0.0) -> Decision:
+    def request(self, *, max_restarts: int = 3, after: float = 0.0, reads_data: bool = False) -> Decision:
         """Request the launcher's next run."""
         self.runs += 1
         self.mark()
         spec = replace(self.spec, run_id=f"story-{self.runs}", max_restarts=max_restarts)
-        return self.send(e.RunRequested, spec, after=after)
+        return self.send(e.RunRequested, spec, reads_data, after=after)
 
     def wait(self, seconds: float) -> None:
         """Let time pass, and wake the coordinator when it has asked for that."""

@@ -1,0 +1,94 @@
+"""Leaves CPUs for Ray Data, whose tasks run outside the run's bundles, and wait forever if these have all CPUs.
+
+This applies to a run with a dataset that has yet to be read (`Run.reads_data`). Draining nodes start no tasks, so
+neither their CPUs nor their bundles count. `scaling.py` calls this module.
+"""
+
+from __future__ import annotations
+
+import math
+
+from raylaunch.coordinator.cluster_state import Bundle
+from raylaunch.coordinator.commands import Level
+from raylaunch.coordinator.phase import Phase
+from raylaunch.coordinator.state import State
+from raylaunch.options import RunSpec
+
+#: Growth leaves one in this many of the cluster's CPUs, rounded up. Chosen, not measured.
+ONE_CPU_IN = 10
+#: `Notice.reason` before the group shrinks.
+SHRINK_REASON = "no CPU is left for Ray Data"
+
+
+def leaves_a_cpu(spec: RunSpec, bundles: int, cpus: float) -> bool:
+    """Return whether so many bundles leave one of `cpus`, which a task of Ray Data needs by default."""
+    return round(cpus - bundles * spec.bundle_resources.get("CPU", 0.0), 4) >= 1
+
+
+def limit(state: State) -> float:
+    """Return how many bundles the run may hold on nodes that aren't draining; infinite if it needn't leave CPUs."""
+    if not _applies(state):
+        return math.inf
+    cpus = state.placement.capacity.cpus if state.placement.capacity else 0.0
+    fitting = round((cpus - math.ceil(cpus / ONE_CPU_IN)) / state.spec.bundle_resources["CPU"], 4)
+    return max(state.spec.bounds.min_units, math.floor(fitting))
+
+
+def room(state: State) -> float:
+    """Return how many more bundles the run may request. It is negative if the run has too many."""
+    return limit(state) - state.cluster.requested + len(_draining(state)) if _applies(state) else math.inf
+
+
+def release_surplus(state: State) -> None:
+    """Release unused growth bundles above the limit: first the pending ones, then the newest."""
+    if (surplus := -room(state)) <= 0:
+        return
+    unused = [
+        group
+        for group in state.cluster.groups.values()
+        if not (group.minimum or group.bundles[0].occupied or group.bundles[0].node in state.cluster.draining)
+    ]
+    state.release_groups(sorted(unused, key=lambda group: (group.bundles[0].placed, -group.id))[: int(surplus)])
+
+
+def must_shrink(state: State) -> bool:
+    """Return whether the ranks have all CPUs, and fewer would leave some. The node with the free CPUs may be gone."""
+    capacity, bundles = state.placement.capacity, state.generation.world_size // state.spec.bounds.unit
+    return (
+        capacity is not None
+        and bundles > limit(state)
+        and not leaves_a_cpu(state.spec, bundles, capacity.cpus)
+        and leaves_a_cpu(state.spec, state.spec.bounds.min_units, capacity.cpus)
+        and not any(bundle.occupied for bundle in _draining(state))
+    )
+
+
+def log_limit(state: State) -> None:
+    """Warn if the minimum takes all CPUs, or else log that the run stays below its maximum. Once per cluster size.
+
+    The run goes on: nodes may join, and a dataset's tasks may need less than a CPU.
+    """
+    capacity, bounds = state.placement.capacity, state.spec.bounds
+    if not _applies(state) or capacity is None or not capacity.enough or not state.run.first_notice_of(capacity.cpus):
+        return
+    each = state.spec.resources_per_worker["CPU"]
+    if not leaves_a_cpu(state.spec, bounds.min_units, capacity.cpus):
+        state.log(
+            f"Ray Data will wait for a free CPU: the run's minimum reserves {bounds.min_workers} x {each:g} of the"
+            f" cluster's {capacity.cpus:g} CPUs. Ask for fewer workers, let each reserve less, as with"
+            f" resources_per_worker={{'CPU': {each / 2:g}}}, add nodes, or pass `dataset.materialize()`",
+            Level.WARNING,
+        )
+    elif (bundles := limit(state)) < bounds.max_units:
+        state.log(
+            f"with the cluster's {capacity.cpus:g} CPUs, the run grows to at most {bundles * bounds.unit} of"
+            f" {bounds.max_workers} workers, to leave CPUs for Ray Data"
+        )
+
+
+def _applies(state: State) -> bool:
+    return state.run.reads_data and state.phase is not Phase.HELD and "CPU" in state.spec.resources_per_worker
+
+
+def _draining(state: State) -> list[Bundle]:
+    return [bundle for node in state.cluster.draining for bundle in state.cluster.nodes[node].bundles.values()]

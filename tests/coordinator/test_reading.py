@@ -1,0 +1,108 @@
+"""A run that reads with Ray Data leaves CPUs for it."""
+
+from __future__ import annotations
+
+import pytest
+from story_driver import Story
+
+from raylaunch.coordinator import commands as c
+from raylaunch.coordinator import events as e
+
+
+def measure(story: Story, cpus: float) -> None:
+    story.send(e.ClusterMeasured, 1, True, e.Growth.BY_HAND, cpus)
+
+
+def growth(story: Story) -> list[int]:
+    """Return the growth groups that are requested and not released."""
+    released = {group for command in story.all(c.ReleaseBundles) for group in command.groups}
+    return [one.group for one in story.all(c.RequestBundles) if not one.minimum and one.group not in released]
+
+
+def warnings(story: Story) -> list[str]:
+    return [one.text for one in story.all(c.Log) if one.level is c.Level.WARNING]
+
+
+@pytest.mark.parametrize(
+    ("cpus", "resources", "per_node", "bundles"),
+    [
+        (4, {"CPU": 1}, None, 3),
+        (4, {"CPU": 2}, None, 1),
+        (2, {"CPU": 0.2}, None, 5),
+        (20, {"CPU": 2.5}, None, 7),
+        (96, {"CPU": 1}, None, 8),
+        (4, {"CPU": 1}, 2, 1),
+        (1, {"CPU": 0, "seat": 1}, None, 8),
+    ],
+)
+def test_growth_leaves_cpus(cpus, resources, per_node, bundles):
+    story = Story((per_node or 1, 8), reads_data=True, resources_per_worker=resources, workers_per_node=per_node)
+    story.place(1, "a")
+    measure(story, cpus)
+    assert 1 + len(growth(story)) == bundles
+    assert not warnings(story)
+
+
+def test_growth_waits_until_the_cpus_are_known_and_follows_them():
+    story = Story((1, 8), reads_data=True)
+    story.place(1, "a")
+    assert not growth(story)
+    for cpus, more in ((4, 2), (8, 6), (3, 1)):
+        measure(story, cpus)
+        assert len(growth(story)) == more
+
+
+def test_a_minimum_that_takes_all_cpus_is_reported_at_once_and_only_once():
+    story = Story(4, reads_data=True)
+    measure(story, 4)
+    (warning,) = warnings(story)
+    assert "resources_per_worker={'CPU': 0.5}" in warning
+    story.run("a", "a", "a", "a")
+    assert warnings(story) == [warning]
+    assert story.succeed().outcome is c.Outcome.SUCCEEDED
+
+
+def test_a_launcher_gives_cpus_back_only_for_the_run_that_reads():
+    story = Story((1, 4), held=True).hold("a")
+    measure(story, 4)
+    for group in growth(story):
+        story.place(group, "a")
+    story.start()
+    story.request(reads_data=True)
+    story.join()
+    assert (len(story.ranks()), len(growth(story))) == (3, 2)
+    story.succeed()
+    assert len(growth(story)) == 3
+
+
+@pytest.mark.parametrize("asks", [False, True])
+def test_the_run_shrinks_when_the_node_with_the_free_cpus_is_lost(asks):
+    story = Story((1, 4), reads_data=True)
+    story.asks = asks
+    story.place(1, "a")
+    measure(story, 6)
+    for group in growth(story):
+        story.place(group, "a")
+    story.start()
+    story.join()
+    assert len(story.ranks()) == 4
+    story.warm()
+    measure(story, 4)
+    story.wait(story.spec.timeouts.stop + 1)
+    story.join()
+    assert (story.generation, len(story.ranks()), len(growth(story))) == (2, 3, 2)
+    assert story.succeed().restarts == 0
+
+
+def test_a_draining_node_can_be_replaced():
+    story = Story((1, 8), reads_data=True)
+    story.place(1, "a")
+    measure(story, 3)
+    story.place(*growth(story), "b")
+    story.start()
+    story.join()
+    story.send(e.NodeDraining, "b")
+    story.mark()
+    measure(story, 3)  # another node has joined
+    assert sum(not group.bundles[0].placed for group in story.coordinator.cluster.groups.values()) == 1
+    assert not story.killed()
