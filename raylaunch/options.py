@@ -547,11 +547,10 @@ class RunOptions:
         fn, name = self.train_fn, function_name(self.train_fn)
         if type(fn).__module__ == "ray.remote_function":  # without importing Ray
             raise ConfigError(f"train_fn={name}: is a Ray task; pass the function without `ray.remote`")
-        if _is(inspect.iscoroutinefunction, fn) or _is(inspect.isasyncgenfunction, fn):
-            raise ConfigError(
-                f"train_fn={name}: is a coroutine function; pass `lambda: asyncio.run({name}())` or the like"
-            )
-        if _is(inspect.isgeneratorfunction, fn):
+        if _is(inspect.iscoroutinefunction, fn):
+            wrapped = f"lambda *args, **kwargs: asyncio.run({name}(*args, **kwargs))"
+            raise ConfigError(f"train_fn={name}: is a coroutine function; pass `{wrapped}`")
+        if _is(inspect.isgeneratorfunction, fn) or _is(inspect.isasyncgenfunction, fn):
             raise ConfigError(f"train_fn={name}: is a generator function; calling it would run nothing")
         try:
             # The wrapper's own signature, not the wrapped function's: hydra.main's wrapper takes no arguments.

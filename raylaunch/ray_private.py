@@ -15,6 +15,7 @@ import os
 import re
 import signal
 import subprocess
+import tempfile
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -200,6 +201,29 @@ def stop_reading(shards: list[Any]) -> None:
     One that is only killed keeps its share of the cluster's CPUs, and its demand for nodes, for three minutes (2.60).
     """
     ray.get([shard._coord_actor.shutdown_executor.remote() for shard in shards])
+
+
+# -- uploads ---------------------------------------------------------------------------------------------------------
+
+
+@_optional("upload the folders of a runtime_env")
+def upload(runtime_env: dict[str, Any]) -> dict[str, Any] | None:
+    """Upload `working_dir` and `py_modules` as `ray.init` does, and return a runtime_env with their URIs."""
+    from ray._private.runtime_env.py_modules import upload_py_modules_if_needed
+    from ray._private.runtime_env.working_dir import upload_working_dir_if_needed
+
+    gitignore = os.environ.get("RAY_RUNTIME_ENV_IGNORE_GITIGNORE") != "1"
+    remote = dict(runtime_env)
+    with tempfile.TemporaryDirectory() as scratch:
+        remote = upload_py_modules_if_needed(remote, include_gitignore=gitignore, scratch_dir=scratch)
+        remote = upload_working_dir_if_needed(remote, include_gitignore=gitignore, scratch_dir=scratch)
+    return {key: value for key, value in remote.items() if key != "excludes"}
+
+
+@_optional("keep uploaded folders for nodes that join later")
+def pin_upload(uri: str, seconds: int) -> None:
+    """Keep an upload in the cluster for at least this many seconds from now."""
+    _store().pin_runtime_env_uri(uri, seconds, STORE_SECONDS)
 
 
 # -- patches (ADR 22) ------------------------------------------------------------------------------------------------

@@ -21,7 +21,8 @@ def dump(
         parts += [(f"kwargs[{key!r}]", value) for key, value in kwargs.items()]
         culprit = next((name for name, part in parts if not _is_picklable(part, dumps)), "train_fn and its arguments")
         raise ConfigError(
-            f"{culprit}: can't be sent to the workers ({type(error).__name__}: {error}). Create it inside train_fn"
+            f"{culprit}: can't be sent to the workers ({type(error).__name__}: {error}). Create that object inside"
+            " train_fn"
         ) from error
 
 

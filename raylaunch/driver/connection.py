@@ -130,7 +130,7 @@ def _check_address(name: str, where: str) -> None:
         kind = "a Ray Client address" if where.startswith("ray://") else "the address of Ray's dashboard"
         raise ConfigError(
             f"{name}={where}: a run can't use {kind}, because the launcher must be in the cluster; use"
-            " `ray job submit -- raylaunch run ...`"
+            " `ray job submit --working-dir . -- raylaunch run ...`"
         )
     host, _, port = where.rpartition(":")
     if where not in ("", "auto") and not (host and re.fullmatch("[0-9]{1,5}", port) and 0 < int(port) < 1 << 16):

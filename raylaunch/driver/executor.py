@@ -136,6 +136,10 @@ class Executor:
         self.run, self.at_once = run, False
         self._nodes.send_run(run)
 
+    def release_call(self, run: RunConfig) -> None:
+        """Make the agents drop their references to the function and arguments of a run that has ended."""
+        self._nodes.send_run(RunConfig(run.run_id, None, run.max_restarts))
+
     def carry_out(self, commands: Sequence[do.Command]) -> None:
         """Carry out commands, with one message to each node."""
         by_node: dict[str, list[do.Command]] = {}

@@ -205,6 +205,8 @@ class DriverLoop:
         values = [self._executor.values.get(worker) for worker in command.workers]
         self._executor.values.clear()  # a launcher may stay open for long, and the values may be large
         self._executor.run = None
+        if self._held and not self._released:  # otherwise the agents end
+            self._executor.release_call(run.config)
         shortage, self._shortage = self._shortage, ""
         self._deliveries.start(self._status.end(command))
         self._deliveries.start(self._deliver(run, command, values, shortage))

@@ -35,6 +35,10 @@ class RunHandle:
     reads_data: bool = False
     future: Future[RunResult] = field(default_factory=Future)
 
+    def __post_init__(self) -> None:
+        config = self.config  # the user may keep the future, but Ray should release the arguments
+        self.future.add_done_callback(lambda _: setattr(config, "function", None))
+
     def finish(self, finish: Finish, values: Sequence[Any], exception: bytes | None, shortage: str) -> None:
         """Set the future's result from the values by rank, or its error from the root cause's pickled exception."""
         with contextlib.suppress(InvalidStateError):  # the launcher failed in the meantime

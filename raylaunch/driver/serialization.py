@@ -10,22 +10,27 @@ from typing import Any
 
 import cloudpickle
 import ray
+import ray.actor
 import ray.cloudpickle
 
 from raylaunch.driver.call import dump
 from raylaunch.errors import ConfigError
 from raylaunch.options import RunOptions, plain
+from raylaunch.protocol.main_module import WithDefinitions
 from raylaunch.protocol.pickled_call import PickledCall
+
+#: Arrays of at least this many bytes are shared by the actors of a node, and so are read-only. Others are copied.
+SHARED_BYTES = 2**20
 
 
 def pack(call: RunOptions, isolation: str) -> PickledCall:
     """Pickle a call. This needs no connection to Ray, so bad arguments are refused before anything starts.
 
     Actors get a pickle of Ray's cloudpickle, which has the serializers that the user has registered with Ray. Forks
-    would have to import Ray to load that.
+    would have to import Ray to load that. Large arrays aren't copied until the result is put into the object store.
 
     Raises:
-        ConfigError: the call can't be pickled, or it has an ObjectRef or `datasets` and the ranks aren't actors.
+        ConfigError: the call can't be pickled, or it has a reference of Ray or `datasets` and the ranks aren't actors.
     """
     actors = isolation == "actor"
     if call.datasets and not actors:
@@ -34,32 +39,30 @@ def pack(call: RunOptions, isolation: str) -> PickledCall:
             " isolation='actor', the default"
         )
     references: list[Any] = []
-    data_module = sys.modules.get("ray.data")  # it is optional, and slow to import
-    data_types = (data_module.Dataset, data_module.DataIterator) if data_module else ()
     datasets = list((call.datasets or {}).values())
-    base: Any = ray.cloudpickle.CloudPickler if actors else cloudpickle.CloudPickler
+    buffers: list[pickle.PickleBuffer] = []
 
-    class Pickler(base):  # type: ignore[misc]
-        def persistent_id(self, value: Any) -> int | None:
-            if isinstance(value, data_types):
-                datasets.append(value)
-            if not isinstance(value, ray.ObjectRef):
-                return None
-            references.append(value)
-            return len(references) - 1
+    def in_band(buffer: pickle.PickleBuffer) -> bool:
+        if not actors or buffer.raw().nbytes < SHARED_BYTES:
+            return True
+        buffers.append(pickle.PickleBuffer(buffer.raw()))
+        return False
 
     def dumps(value: Any) -> bytes:
         file = io.BytesIO()
-        Pickler(file).dump(value)
+        pickler = (_ActorPickler if actors else _ForkPickler)(file, protocol=5, buffer_callback=in_band)
+        pickler.references, pickler.datasets, pickler.root = references, datasets, WithDefinitions(value)
+        pickler.dump(pickler.root)
         return file.getvalue()
 
     data = dump(call.train_fn, call.args, call.kwargs, dumps, tuple(call.no_retry))
     if references and not actors:
         raise ConfigError(
-            "args, kwargs: contain an ObjectRef, but Ray isn't available with isolation='process': pass its value"
+            f"train_fn, args, kwargs: contain an {type(references[0]).__name__}, but Ray isn't available with"
+            " isolation='process': pass values, or use isolation='actor'"
         )
     reads_data = any(type(dataset).__name__ != "MaterializedDataset" for dataset in datasets)
-    return PickledCall(data, tuple(references), reads_data=reads_data)
+    return PickledCall(data, tuple(references), tuple(buffers), reads_data=reads_data)
 
 
 def put_datasets(datasets: Mapping[str, Any] | None) -> Any:
@@ -68,3 +71,35 @@ def put_datasets(datasets: Mapping[str, Any] | None) -> Any:
         return ray.put({plain(name): dataset for name, dataset in datasets.items()}) if datasets else None
     except (TypeError, pickle.PicklingError) as error:
         raise ConfigError(f"datasets: can't be pickled, with the functions that transform them: {error}") from error
+
+
+class _Collecting:
+    """Makes a cloudpickler collect Ray's references, its datasets, and the definitions of `__main__`.
+
+    Ray never releases a reference that was pickled by anything but its own serialization.
+    """
+
+    references: list[Any]
+    datasets: list[Any]
+    root: WithDefinitions
+
+    def persistent_id(self, value: Any) -> int | None:
+        if not isinstance(value, (ray.ObjectRef, ray.actor.ActorHandle)):
+            return None
+        self.references.append(value)
+        return len(self.references) - 1
+
+    def reducer_override(self, value: Any) -> Any:
+        self.root.note(value)
+        data = sys.modules.get("ray.data")  # it is optional, and slow to import
+        if data and isinstance(value, (data.Dataset, data.DataIterator)):
+            self.datasets.append(value)
+        return super().reducer_override(value)  # type: ignore[misc]
+
+
+class _ActorPickler(_Collecting, ray.cloudpickle.CloudPickler):  # type: ignore[misc]
+    pass
+
+
+class _ForkPickler(_Collecting, cloudpickle.CloudPickler):  # type: ignore[misc]
+    pass

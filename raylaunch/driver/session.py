@@ -36,6 +36,7 @@ from raylaunch.driver.run_handle import RunHandle
 from raylaunch.driver.serialization import pack, put_datasets
 from raylaunch.driver.signals import preemption_noticed, requests_counted, signal_for_ranks
 from raylaunch.driver.terminal import terminal_streams
+from raylaunch.driver.uploads import uploaded, with_paths
 from raylaunch.errors import ConfigError
 from raylaunch.node.health_check import pack_check
 from raylaunch.options import Options, RunOptions, RunSpec, plain
@@ -120,6 +121,8 @@ class Session:
         for node in placement.unknown_names(spec.exclude_nodes):
             logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
         with contextlib.ExitStack() as on_error:
+            self._uploads = on_error.enter_context(contextlib.ExitStack())
+            options = replace(options, runtime_env=self._uploads.enter_context(uploaded(options.runtime_env)))
             coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
             on_error.callback(ray.kill, coordinator)
             config = _worker_config(spec, options, coordinator, command, logs or Logs())
@@ -211,6 +214,7 @@ class Session:
             self._abandon()
             raise
         finally:
+            self._uploads.close()
             flush_messages()
 
     def _abandon(self) -> None:
@@ -275,7 +279,7 @@ def check_with_ray(options: Options) -> None:
     except Exception as error:
         shown = f"label_selector={spec.label_selector!r}, resources_per_worker={spec.resources_per_worker!r}"
         raise ConfigError(f"{shown}: Ray refuses them: {error}") from error
-    runtime_env = dict(options.runtime_env or {})
+    runtime_env = with_paths(options.runtime_env)
     try:
         RuntimeEnv(**runtime_env)
     except Exception as error:
@@ -290,7 +294,7 @@ def connect() -> None:
     if by_address or ray.util.client.ray.is_connected():
         raise ConfigError(
             "a run can't use a Ray Client address (ray://), because its driver must be in the cluster; use"
-            " `ray job submit -- python your_script.py`"
+            " `ray job submit --working-dir . -- python your_script.py`"
         )
     if not ray.is_initialized():
         with admitted():

@@ -138,7 +138,7 @@ def resolve(devices: Devices, nodes: Sequence[Mapping[str, float]], min_nodes: i
     chosen = None if set(devices.entries) == {None} else tuple(sorted(given))
     sharing = next(iter(given.values()))
     if not (1.0 / sharing * len(wanted)).is_integer():  # the sum of 49 shares is less than one GPU in floating point
-        raise _refused(devices.text, f"a GPU can't be shared by {sharing} processes; use one more or one less")
+        raise _refused(devices.text, f"a GPU can't be shared by {sharing} processes; use another number")
     return NodeDevices(kind, len(wanted), sharing, chosen)
 
 

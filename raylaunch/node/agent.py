@@ -198,6 +198,8 @@ class NodeAgent:
     # -- commands ----------------------------------------------------------------------------------------------------
 
     def _execute(self, batch: CommandBatch, run: RunConfig | None) -> None:
+        if run is not None and run.function is None and self._run is not None:
+            self._run.function = None  # the run has ended, but tracebacks of failed calls still refer to this object
         self._run = run or self._run
         for command in batch.commands:
             try:

@@ -103,13 +103,13 @@ class WorkerConfig:
         return environ
 
 
-@dataclass(frozen=True)
+@dataclass
 class RunConfig:
     """The settings of one run, for workers that become its ranks."""
 
     run_id: str
-    #: A reference to the `PickledCall`. None: the run is a command. It is in this object because Ray would replace a
-    #: reference that is itself an argument by its value.
+    #: A reference to the `PickledCall`. None: the run is a command, or has ended. It is in this object because Ray
+    #: would replace a reference that is itself an argument by its value.
     function: Any
     max_restarts: int
     #: A reference to the newest generation's shards, by dataset and rank. None: the run has no `datasets`.

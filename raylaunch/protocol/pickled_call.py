@@ -23,8 +23,10 @@ class PickledCall:
     """A pickled tuple of function, arguments, keyword arguments and `no_retry` types."""
 
     data: bytes
-    #: The call's ObjectRefs, by their persistent ids. They stay outside the pickle so that Ray counts them.
+    #: The call's ObjectRefs and actor handles, by their persistent ids. They stay outside so that Ray counts them.
     references: tuple[Any, ...] = ()
+    #: The pickle's out-of-band buffers: the memory of large arrays, which a rank maps from the object store.
+    buffers: tuple[Any, ...] = ()
     #: Whether Ray Data will need CPUs for a dataset in `datasets`, in the arguments or in the function's closure.
     reads_data: bool = False
 
@@ -39,7 +41,9 @@ class PickledValue:
         return pickle.loads, (pickle.PickleBuffer(self._data),)
 
 
-def load(file: IO[bytes], references: Sequence[Any] = ()) -> tuple[Callable[[], Any], NoRetry]:
+def load(
+    file: IO[bytes], references: Sequence[Any] = (), buffers: Sequence[Any] = ()
+) -> tuple[Callable[[], Any], NoRetry]:
     """Unpickle the data of a `PickledCall`. Returns the call and the `no_retry` types. Raises `PayloadError`."""
 
     class Unpickler(pickle.Unpickler):
@@ -47,7 +51,7 @@ def load(file: IO[bytes], references: Sequence[Any] = ()) -> tuple[Callable[[], 
             return references[number]
 
     try:
-        fn, args, kwargs, no_retry = Unpickler(file).load()
+        fn, args, kwargs, no_retry = Unpickler(file, buffers=buffers).load()
     except ModuleNotFoundError as error:
         raise PayloadError(
             f"train_fn doesn't load here: {error}. Install {error.name!r} on every node, or ship it "

@@ -96,7 +96,9 @@ class FunctionRank(WorkerProcess):
         """See `EarlyImports.replay`."""
         return self._early.replay(record)
 
-    def _join(self, rank: RankSettings, pickled: IO[bytes], references: Sequence[Any] = ()) -> Ending | None:
+    def _join(
+        self, rank: RankSettings, pickled: IO[bytes], references: Sequence[Any] = (), buffers: Sequence[Any] = ()
+    ) -> Ending | None:
         """Set environment, device and function, and join the process group. Returns why that failed, or None."""
         config, assignment = self._config, rank.assignment
         try:
@@ -110,7 +112,7 @@ class FunctionRank(WorkerProcess):
         enter_context(replace(context_in(os.environ), _shards=self._shards))
         after_each_step(self._early.start_program(config.directory).stop)
         try:
-            call, self._no_retry = load(pickled, references)
+            call, self._no_retry = load(pickled, references, buffers)
             process_group.join(
                 assignment,
                 backend=config.spec.backend,

@@ -58,7 +58,7 @@ class WorkerActor(FunctionRank):
     def join(self, rank: RankSettings, call: PickledCall, shards: list[Any]) -> Ending | None:
         """Become a rank. Returns why that failed, or None. `shards` has one item: `RunConfig.shards`."""
         self._shards = None if shards[0] is None else DatasetShards(shards[0])
-        return self._join(rank, io.BytesIO(call.data), call.references)
+        return self._join(rank, io.BytesIO(call.data), call.references, call.buffers)
 
     def collect(self) -> tuple[Ending | None, tuple[PickledValue] | None]:
         """Return two objects: why train_fn's value can't be sent, and the value. One of them is None."""

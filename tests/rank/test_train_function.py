@@ -82,7 +82,7 @@ def test_a_call_that_fits(fn, args, kwargs):
     [
         ("train.py", (), None, "train_fn='train.py': must be callable"),
         (atrain, (), None, "train_fn=atrain:.*coroutine"),
-        (agenerator, (), None, "train_fn=agenerator:.*coroutine"),
+        (agenerator, (), None, "train_fn=agenerator:.*generator"),
         (AsyncCallable(), (), None, "train_fn=AsyncCallable:.*coroutine"),
         (functools.partial(atrain), (), None, "coroutine"),
         (generator, (), None, "train_fn=generator:.*generator"),

@@ -74,14 +74,11 @@ def test_a_failure_during_imports_ends_at_once(one_node, start, tmp_path, slow):
     assert run.error().root_cause.ending.kind is EndKind.TIMED_OUT
 
 
-@pytest.mark.parametrize(
-    ("working_dir", "told"), [("HERE", "can't start"), ("file:///no/such.zip", "runtime_env can't be")]
-)
-def test_an_impossible_runtime_env_ends_the_run(one_node, start, tmp_path, working_dir, told):
-    runtime_env = {"working_dir": working_dir.replace("HERE", str(tmp_path))}  # Ray takes a folder from ray.init only
+def test_an_impossible_runtime_env_ends_the_run(one_node, start):
+    runtime_env = {"working_dir": "file:///no/such.zip"}
     error = start(os.getpid, isolation="process", runtime_env=runtime_env).error()
     assert error.root_cause.ending.kind is EndKind.CANNOT_WORK
-    assert told in str(error)
+    assert "runtime_env can't be" in str(error)
 
 
 @pytest.mark.parametrize("isolation", ["actor", "process"])

@@ -258,8 +258,8 @@ def test_options_that_ray_refuses_fail_at_once(one_node, start, arguments):
     assert "90125" not in str(error)  # it may be a secret
 
 
-@pytest.mark.slow
-def test_a_late_runtime_env_refusal_is_shown(one_node, start, tmp_path):
+def test_a_missing_working_dir_is_refused(one_node, start, tmp_path):
     missing = str(tmp_path / "missing")
     error = start(lambda: None, num_workers=1, runtime_env={"working_dir": missing}).error(30)
+    assert isinstance(error, raylaunch.ConfigError)
     assert missing in str(error)
