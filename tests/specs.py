@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
+from raylaunch.coordinator.costs import Costs
+from raylaunch.coordinator.journal import user_name
+from raylaunch.coordinator.run_status import Activity, RunStatus
 from raylaunch.options import Options, RunSpec, random_id
 
 
 def make_spec(*, run_id: str | None = None, max_restarts: int = 3, **options: Any) -> RunSpec:
     """Return the spec of `raylaunch.run` with these arguments."""
     return Options(**options).spec(run_id or random_id(), max_restarts)
+
+
+def make_status(run: str, state: Activity = Activity.TRAINING, **fields: Any) -> RunStatus:
+    """Return the status of this user's run with two ranks, in its first generation."""
+    status = RunStatus(run, state, 2, 2, 2, 1, 0.0, "", None, 0, 0, 3, -1, 0.0, 0, 0.0, Costs(), (), (), (), 0.0)
+    return replace(status, launcher=run, driver_user=user_name(), **fields)

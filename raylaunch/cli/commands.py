@@ -2,7 +2,7 @@
 
 raylaunch run [options] PROGRAM [arguments ...]    run a program as `torchrun` does, on a Ray cluster
 raylaunch status [RUN]      show all runs, or one in detail
-raylaunch stop RUN          stop a run
+raylaunch stop [RUN]        stop a run
 raylaunch logs [RUN]        show the output of ranks
 raylaunch stacks [RUN]      show the current stacks of a run's ranks
 raylaunch profile [RUN]     record a trace of a running rank with torch's profiler
@@ -30,7 +30,7 @@ from raylaunch.coordinator import journal
 _JOURNAL_ARGUMENT: dict[str, Any] = {
     "metavar": "RUN|JOURNAL",
     "nargs": "?",
-    "help": "the run's id, or the path of its journal; default: the newest run",
+    "help": "the run's id, or the path of its journal; default: the only run that is going on, or else the newest",
 }
 
 
@@ -75,9 +75,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _add_status(commands: Any) -> None:
     status = commands.add_parser(
         "status",
-        help="show all runs of the cluster, or one in detail",
+        help="show all runs, or one in detail",
         description="Prints one line for each run, or everything about one run. Works on every node of the cluster, "
-        "also after the end of a run. Exit code: 0, or 2 if there is no such run.",
+        "also after the end of a run. Without RAY_ADDRESS it shows all clusters on this machine, also those that have "
+        "ended. Exit code: 0, or 2 if there is no such run.",
     )
     status.add_argument("run", metavar="RUN", nargs="?", help="the run's id")
     status.add_argument("--json", action="store_true", help="print JSON: one object with RUN, otherwise a list")
@@ -85,13 +86,14 @@ def _add_status(commands: Any) -> None:
 
 
 def _status(args: argparse.Namespace) -> int:
-    from raylaunch.cli.runs import connected, find
+    from raylaunch.cli.runs import Runs
     from raylaunch.cli.status import details, table
-    from raylaunch.driver.status_publisher import published
 
-    with connected():
-        one = find(args.run, ended=True) if args.run else None
-        runs = published() if one is None else []
+    with Runs() as search:
+        one = search.find(args.run, ended=True).status if args.run else None
+        runs = [run.status for run in search.known()] if one is None else []
+    for problem in search.unanswered:
+        _print_stderr(f"raylaunch status: {problem}")
     if args.json:
         _print(journal.encode(runs if one is None else one))
     else:
@@ -106,7 +108,7 @@ def _add_stop(commands: Any) -> None:
         description="Stops a run as Ctrl-C in its driver does, and waits for its end. Its ranks can save a checkpoint. "
         "Works on every node of the cluster. Exit code: 0, or 2 if there is no such run.",
     )
-    stop.add_argument("run", metavar="RUN", help="the run's id")
+    stop.add_argument("run", metavar="RUN", nargs="?", help="the run's id; it isn't needed if yours is the only run")
     stop.add_argument("--now", action="store_true", help="end it at once, without a checkpoint")
     stop.add_argument("--json", action="store_true", help="print one JSON object")
     stop.set_defaults(handler=_stop)
@@ -129,7 +131,9 @@ def _add_logs(commands: Any) -> None:
         "Works on every node of the cluster, also after the end of a run. Exit code: 0, or 2 if there is no such "
         "output.",
     )
-    logs.add_argument("run", metavar="RUN", nargs="?", help="the run's id; default: the only run, or the newest")
+    logs.add_argument(
+        "run", metavar="RUN", nargs="?", help="the run's id; default: the only active run, or else the newest"
+    )
     logs.add_argument("--rank", metavar="RANKS", help="ranks and ranges of ranks, such as 3,8-15")
     logs.add_argument("--generation", metavar="N", type=int, help="the generation's number; default: the newest")
     logs.add_argument(

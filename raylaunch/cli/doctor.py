@@ -20,13 +20,15 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private
 from raylaunch.api import run
+from raylaunch.cli.clusters import NO_CLUSTER, connected, named_address, running_clusters
 from raylaunch.cli.node_probe import TORCH_TIMEOUT, NodeInfo, NodeProbe
-from raylaunch.cli.runs import connected
 from raylaunch.coordinator.handlers import version_mismatch
+from raylaunch.driver import status_files
 from raylaunch.driver.status_publisher import forget
 from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, short_id
 from raylaunch.options import Timeouts
 from raylaunch.protocol import cuda_driver
+from raylaunch.protocol.paths import session_folder
 from raylaunch.protocol.versions import versions
 
 #: Timeout for all checks together, in seconds. On a healthy cluster they take about 15.
@@ -37,6 +39,8 @@ NODE_TIMEOUT = TORCH_TIMEOUT + cuda_driver.PROBE_TIMEOUT + 10
 PEERS = 8
 #: The timeouts of a test run.
 TIMEOUTS = Timeouts(placement=15, start=90, process_group=30, hang=30, stop=1)
+#: What a rank of a test run reserves. No CPU, because other runs may have all of them, but Ray refuses empty bundles.
+RESOURCES = {"CPU": 0, "memory": 1 << 20}
 #: The free memory, free disk and open files that a node should have: chosen values. Docker's /dev/shm has 64 MB.
 SHM_BYTES, DISK_BYTES, OPEN_FILES = 1 << 30, 5 << 30, 4096
 #: The memory that a worker must be able to lock for RDMA: a chosen value. Linux's default is 8 MiB, or 64 KiB.
@@ -82,11 +86,17 @@ def time_limit(seconds: float) -> Iterator[None]:
 def run_checks() -> Iterator[Check]:
     """Run all checks. Yields each result as soon as it is known."""
     logging.getLogger("raylaunch").addHandler(logging.NullHandler())  # hides the log messages of the test runs
+    clusters = running_clusters()
+    if not clusters:
+        remedy = "start one with `ray start --head`, or run this command on a node of your cluster"
+        yield Check("cluster", False, NO_CLUSTER, f"{remedy}. `raylaunch run --standalone` needs none")
+        return
+    lasting = [one for one in clusters if not one.session]  # the others end with their runs
     try:
-        with connected():
+        with connected((clusters if named_address() else lasting or clusters)[0].address):
             yield from _run_checks()
     except ConfigError as error:
-        yield Check("cluster", False, str(error))
+        yield Check("cluster", False, str(error), "see whether its head runs (`ray status`), or change RAY_ADDRESS")
 
 
 def _run_checks() -> Iterator[Check]:
@@ -113,8 +123,9 @@ def _run_checks() -> Iterator[Check]:
     yield from compare(list(facts.values()), versions())
     yield _connections({node: probes[node] for node in facts}, names)
     probes = {node: probes[node] for node in facts}
-    places = sum(bool(nodes[node]["Resources"].get("CPU")) for node in facts)
-    yield _all_reduce("gloo", max(2, places), "STRICT_SPREAD" if places > 1 else "PACK", probes, errors)
+    places = [node for node in facts if nodes[node]["Resources"].get("CPU")] or list(facts)
+    strategy = "STRICT_SPREAD" if len(places) > 1 else "PACK"
+    yield _all_reduce("gloo", max(2, len(places)), strategy, probes, nodes.keys() - places)
     gpus = sum(counts[node] for node in facts)
     if gpus:
         used = gpus - sum(int(free.get("GPU", 0)) for free in ray_private.free_resources().values())
@@ -245,7 +256,7 @@ def _all_reduce(backend: str, ranks: int, strategy: str, probes: Mapping[str, An
             count_ranks,
             num_workers=ranks,
             use_gpu=backend == "nccl",
-            resources_per_worker={"CPU": 0.001},
+            resources_per_worker=RESOURCES,
             placement_strategy=strategy,
             exclude_nodes=tuple(excluded),
             backend=backend,
@@ -265,6 +276,7 @@ def _all_reduce(backend: str, ranks: int, strategy: str, probes: Mapping[str, An
         return Check(name, False, str(error).splitlines()[0], remedy)
     finally:
         forget(run_id)
+        status_files.remove(session_folder(), run_id)
         _gather({node: probe.remove_logs.remote(run_id) for node, probe in probes.items()})
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from raylaunch.coordinator.journal import sessions
-from raylaunch.coordinator.run_status import Activity, RunStatus
+from raylaunch.coordinator.run_status import RunStatus
 from raylaunch.errors import ConfigError
 
 #: Timeout for fetching a journal from the driver's node.
@@ -22,42 +22,42 @@ NODE_TIMEOUT = 60.0
 def journal_of(run: str | None) -> Iterator[str]:
     """Provide the path of a run's journal on this machine. Raises `ConfigError`.
 
-    `run`: this path, a run's id, or its launcher's name; None: the newest run. The cluster knows the journals of its
-    runs. A journal on another node is copied for the duration of the context. Without a cluster, only those among Ray's
-    logs are found.
+    `run`: this path, a run's id, or its launcher's name; None: the only active run, or else the newest. A run's status
+    names its journal. A journal on another node is copied for the duration of the context. Without a status, only those
+    among Ray's logs are found.
     """
     if run is not None and os.path.isfile(run):
         yield run
         return
-    from raylaunch.cli.runs import connected
-    from raylaunch.driver.status_publisher import published  # a journal's path needs no Ray
+    from raylaunch.cli.runs import Runs, WhichRunError  # a journal's path needs no Ray
 
-    newest, data, no_cluster = None, None, ""
+    status, data, unknown = None, None, ""
     try:
-        with connected():
-            known = [
-                one for one in published() if run in (None, one.run, one.launcher) and one.state is not Activity.IDLE
-            ]
-            newest = known[-1] if known else None
-            if newest is not None and not os.path.exists(newest.journal):
-                data = _fetch(newest)
+        with Runs() as runs:
+            found = runs.find(run, ended=True)
+            status = found.status
+            if not found.cluster.session and not os.path.exists(status.journal):
+                runs.connect(found.cluster.address)
+                data = _fetch(status)
+    except WhichRunError:
+        raise
     except ConfigError as error:
-        no_cluster = f"; {error}"
+        unknown = f"; {error}"
     if data is not None:
         with tempfile.TemporaryDirectory() as folder:
             copy = Path(folder, "journal.jsonl")
             copy.write_bytes(data)
             yield str(copy)
-    elif newest is not None:
-        if not os.path.exists(newest.journal):
-            where = f"{newest.driver_host}, which doesn't send it: {newest.journal}"
-            raise ConfigError(f"run {newest.run}: its journal is on {where}")
-        yield newest.journal
-    elif found := _journals_on_disk(run):
-        yield found[-1]
+    elif status is not None:
+        if not os.path.exists(status.journal):
+            where = f"{status.journal} on {status.driver_host}"
+            raise ConfigError(f"run {status.run}: its journal was removed, or its node doesn't send it: {where}")
+        yield status.journal
+    elif journals := _journals_on_disk(run):
+        yield journals[-1]
     else:
         what = "no run is known here" if run is None else f"{run}: neither a journal nor a run that is known here"
-        raise ConfigError(what + no_cluster)
+        raise ConfigError(f"{what}{unknown}. A journal's path works too: LOG_DIR/RUN/journal.jsonl")
 
 
 def _fetch(run: RunStatus) -> bytes | None:

@@ -1,6 +1,7 @@
 """`raylaunch logs`: the output of a run's ranks, from any node of the cluster.
 
 Ranks write to files on their nodes. A small actor on each node finds and reads them, for the duration of the command.
+Those of a standalone run, or of a cluster that has ended, are read directly.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch.cli.runs import connected, find
+from raylaunch.cli.runs import Runs
 from raylaunch.cli.status import last_event
 from raylaunch.coordinator.root_cause import ranges
 from raylaunch.coordinator.run_status import ENDED, RunStatus
@@ -94,18 +95,22 @@ def show_logs(
         re.compile(selection.pattern.encode())
     except re.error as error:
         raise ConfigError(f"--grep {selection.pattern}: not a regular expression: {error}") from error
-    with connected():
-        status = find(run, ended=True)
+    with Runs() as runs:
+        found = runs.find(run, ended=True)
+        status = found.status
+        runs.connect("" if found.cluster.session else found.cluster.address)
         while follow and not status.generation and status.state not in ENDED:
             time.sleep(POLL_INTERVAL)
-            status = find(status.run, ended=True)
+            status = runs.refresh(found)
         generation, ranks = selection.of(status)
         if not generation:
             raise ConfigError(f"run {status.run} had no ranks yet: `raylaunch status {status.run}` shows why")
         lines = selection.lines
         if lines is None:
             lines = TAIL if len(ranks) == 1 else TAIL_OF_SEVERAL
-        nodes = _LogReaders(status, selection.pattern, log)
+        root = os.path.dirname(os.path.dirname(status.journal))
+        where = root, status.run, selection.pattern, status.started - MAX_CLOCK_SKEW
+        nodes = LogReader(*where) if found.cluster.session else _LogReaders(where, log)
         while True:
             log(f"run {status.run}, generation {generation}, {ranges(ranks)}:")
             missing = set(ranks)
@@ -119,7 +124,7 @@ def show_logs(
                     break
                 if not output:
                     time.sleep(POLL_INTERVAL)
-                    status = find(status.run, ended=True)
+                    status = runs.refresh(found)
             failed = status.failed
             if failed is not None and failed.generation == generation and failed.rank not in ranks:
                 log(f"rank {failed.rank} ended this generation: add --generation {generation} --rank {failed.rank}")
@@ -151,9 +156,8 @@ def ends_of(run: str, generation: int, rank: int, lines: int) -> dict[str, bytes
 class _LogReaders:
     """The readers on all nodes of the cluster."""
 
-    def __init__(self, status: RunStatus, pattern: str, log: Callable[[str], None]) -> None:
-        root = os.path.dirname(os.path.dirname(status.journal))
-        self._where = root, status.run, pattern, status.started - MAX_CLOCK_SKEW
+    def __init__(self, where: tuple[str, str, str, float], log: Callable[[str], None]) -> None:
+        self._where = where
         self._log = log
         self._readers: dict[str, Any] = {}
         #: The nodes that have output, with the first rank there.
@@ -205,12 +209,18 @@ class _LogReaders:
 
 
 class LogReader:
-    """Reads the output of ranks on one node. A Ray actor."""
+    """Reads the output of ranks on one node: in a Ray actor, or in the command's process."""
 
     def __init__(self, root: str, run: str, pattern: str, since: float) -> None:
         self._root, self._run, self._since = root, run, since
         self._pattern = re.compile(pattern.encode()) if pattern else None
         self._followers = Followers()
+
+    def open(self, generation: int, ranks: set[int], lines: int | None, *, prefixed: bool) -> set[int]:
+        """Begin to read the output of these ranks. Return the ranks that have none on this node."""
+        here = self.find(generation, ranks)
+        self.follow(generation, here, lines, prefixed=prefixed)
+        return ranks - here
 
     def find(self, generation: int, ranks: Iterable[int]) -> set[int]:
         """Return the ranks that have output on this node. Output of an earlier run with the same id doesn't count."""

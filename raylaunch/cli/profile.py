@@ -9,7 +9,7 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch.cli.runs import ask_coordinator, connected, find
+from raylaunch.cli.runs import Runs
 from raylaunch.cli.stacks import ranks_here
 from raylaunch.coordinator.actor import Status
 from raylaunch.coordinator.commands import Process
@@ -29,12 +29,13 @@ def record_trace(run: str | None, rank: int, seconds: float) -> bytes:
     """Return a trace of a rank, in Chrome's format. Raises `ConfigError`."""
     if not 0 < seconds <= LONGEST_SECONDS:
         raise ConfigError(f"--seconds {seconds:g}: must be above 0, and at most {LONGEST_SECONDS:g}")
-    with connected():
-        found = find(run)
-        status: Status = ask_coordinator(found, "status")
+    with Runs() as runs:
+        found = runs.find(run)
+        run = found.status.run
+        status: Status = runs.ask_coordinator(found, "status")
         member = status.members.get(rank)
         if member is None:
-            raise ConfigError(f"run {found.run} has no rank {rank} at the moment: it has {len(status.members)} ranks")
+            raise ConfigError(f"run {run} has no rank {rank} at the moment: it has {len(status.members)} ranks")
         where = NodeAffinitySchedulingStrategy(member.node, soft=False)
         task: Any = ray.remote(trace_here).options(num_cpus=0, max_retries=0, scheduling_strategy=where)
         try:
@@ -42,7 +43,7 @@ def record_trace(run: str | None, rank: int, seconds: float) -> bytes:
         except ray.exceptions.RayError as lost:
             trace, error = b"", f"its node doesn't answer: {type(lost).__name__}"
     if error:
-        raise ConfigError(f"run {found.run}, rank {rank}: {error}")
+        raise ConfigError(f"run {run}, rank {rank}: {error}")
     return bytes(trace)
 
 

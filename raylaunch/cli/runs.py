@@ -1,84 +1,141 @@
-"""Finds runs, for commands on any node of the cluster."""
+"""Finds the run that a command means, among those of all clusters that `clusters.py` finds."""
 
 from __future__ import annotations
 
 import contextlib
-import logging
-import os
-from collections.abc import Iterator
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import ray
 import ray.exceptions
 
-from raylaunch import ray_private
+from raylaunch.cli.clusters import NO_CLUSTER, Cluster, connected, ended_clusters, named_address, running_clusters
 from raylaunch.coordinator.actor import NAMESPACE, actor_name
 from raylaunch.coordinator.run_status import ENDED, Activity, RunStatus
-from raylaunch.driver.admission import admitted
-from raylaunch.driver.connection import check_listener
 from raylaunch.driver.status_publisher import published
 from raylaunch.errors import ConfigError
 
-#: Ray hides jobs in a namespace with this prefix from its list of jobs.
-_NAMESPACE = "_ray_internal_raylaunch"
 #: Timeout for a call to a coordinator.
 COORDINATOR_TIMEOUT = 30.0
 
 
-@contextlib.contextmanager
-def connected() -> Iterator[None]:
-    """Connect to the cluster in RAY_ADDRESS, or to the one on this machine. Raises `ConfigError` if there is none."""
-    named = os.environ.get("RAY_ADDRESS", "")
-    named = "" if named in ("auto", "local") else named  # with "local", Ray would start a new cluster, without runs
-    address = named or ray_private.running_cluster()
-    try:
-        if not address:
-            raise ConnectionError("no Ray runs here")
-        check_listener(address)
-        with admitted(address):
-            ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, namespace=_NAMESPACE)
-    except (OSError, ValueError) as error:
-        if named:
-            raise ConfigError(f"RAY_ADDRESS={named}: no Ray cluster answers there: {error}") from error
-        raise ConfigError(
-            "no Ray cluster runs on this machine: run this command on a node of your cluster, or set RAY_ADDRESS to"
-            " HOST:PORT of its head"
-        ) from error
-    with ray_private.no_notices():  # Ray would print them to stdout, between the command's output
+class WhichRunError(ConfigError):
+    """A command may mean several runs."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """A run, or an idle launcher, and its cluster."""
+
+    status: RunStatus
+    cluster: Cluster
+
+
+class Runs(contextlib.ExitStack):
+    """Looks for runs. A context manager, because it stays connected to the cluster that it has asked last."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        #: Why clusters couldn't be asked by `known`.
+        self.unanswered: list[str] = []
+        self._address = ""
+
+    def known(self) -> list[Run]:
+        """Return all runs, the newest last. Raises `ConfigError` if there is neither a run nor a cluster."""
+        named, clusters = named_address(), running_clusters()
+        found: list[Run] = []
+        for cluster in clusters:
+            try:
+                on_disk = cluster.session and cluster.address != named
+                found += [Run(one, cluster) for one in (cluster.runs_on_disk() if on_disk else self._ask(cluster))]
+            except ConfigError as error:
+                self.unanswered.append(str(error))
+        if not named:
+            # A cluster in another container answers, although its processes can't be seen.
+            seen = {one.status.journal for one in found}
+            for cluster in ended_clusters():
+                found += [Run(one, cluster) for one in cluster.runs_on_disk() if one.journal not in seen]
+        if not found and len(self.unanswered) == len(clusters):
+            raise ConfigError(
+                "; ".join(self.unanswered)
+                or f"{NO_CLUSTER}, and none has left a run here: run this command on a node of your cluster, or set"
+                " RAY_ADDRESS to HOST:PORT of its head. If the run had RAY_TMPDIR or TMPDIR, set the same"
+            )
+        return sorted(found, key=lambda one: one.status.started)
+
+    def find(self, run: str | None, *, ended: bool = False) -> Run:
+        """Return a run: see `choose`. Raises `ConfigError`."""
+        known = self.known()
         try:
-            yield
-        finally:
-            ray.shutdown()
+            return choose(known, run, ended=ended)
+        except ConfigError as error:
+            raise type(error)("; ".join([str(error), *self.unanswered])) from None
+
+    def refresh(self, run: Run) -> RunStatus:
+        """Return a run's present status. Raises `ConfigError`."""
+        if run.cluster.session:
+            self.connect("")
+        for one in run.cluster.runs_on_disk() if run.cluster.session else self._ask(run.cluster):
+            if run.status.run == one.run:
+                return one
+        raise ConfigError(f"run {run.status.run} isn't known any more")
+
+    def connect(self, address: str) -> None:
+        """Connect to this cluster instead of the last one; "": to none. Raises `ConfigError`."""
+        if address != self._address:
+            self.close()
+            self._address = ""
+            if address:
+                self.enter_context(connected(address))
+            self._address = address
+
+    def ask_coordinator(self, run: Run, method: str, **arguments: Any) -> Any:
+        """Connect to a run's cluster, and call a method of its coordinator. Raises `ConfigError` without an answer."""
+        self.connect(run.cluster.address)
+        try:
+            coordinator = ray.get_actor(actor_name(run.status.launcher), namespace=NAMESPACE)
+            return ray.get(getattr(coordinator, method).remote(**arguments), timeout=COORDINATOR_TIMEOUT)
+        except (ray.exceptions.RayError, TimeoutError, ValueError) as error:
+            text = f"run {run.status.run}: its coordinator doesn't answer: {type(error).__name__}"
+            raise ConfigError(text) from error
+
+    def _ask(self, cluster: Cluster) -> list[RunStatus]:
+        self.connect(cluster.address)
+        return published()
 
 
-def find(run: str | None, *, ended: bool = False) -> RunStatus:
-    """Return the status of a run, given by its id or its launcher's name. None: the only active one.
+def choose(known: Sequence[Run], run: str | None, *, ended: bool = False) -> Run:
+    """Return a run, given by its id or its launcher's name. None: the only active one.
 
-    With `ended`, the run may have ended; None is then the newest run if none is active. Raises `ConfigError` if there
-    is no such run.
+    With `ended`, the newest run that has ended is taken if none is active. Raises `ConfigError` if there is no such
+    run, and `WhichRunError` if there are several.
     """
-    known = published()
-    active = [one for one in known if one.state not in ENDED and one.state is not Activity.IDLE]
-    chosen = [one for one in (known if ended else active) if run in (one.run, one.launcher)]
-    if run is None:
-        chosen = active if active or not ended else [one for one in known if one.state in ENDED][-1:]
-    if chosen and (run is not None or len(chosen) == 1):
+    active = [one for one in known if one.status.state not in ENDED and one.status.state is not Activity.IDLE]
+    meant = [one for one in known if run in (None, one.status.run, one.status.launcher)]
+    chosen = [one for one in meant if one in active]
+    if len(chosen) > 1:
+        raise WhichRunError(f"which run? going on: {listed(chosen)}")
+    if ended and not chosen:
+        chosen = [one for one in meant if run is not None or one.status.state in ENDED]
+    if chosen:
         return chosen[-1]
-    there = f"going on: {', '.join(one.run for one in active)}" if active else "none is going on in this cluster"
-    over = [one.state for one in known if run in (one.run, one.launcher)]
-    if Activity.IDLE in over:
+    if run is None:
+        raise ConfigError("no run is going on")
+    states = [one.status.state for one in meant]
+    if Activity.IDLE in states:
         raise ConfigError(f"launcher {run!r} has no run at the moment")
-    if over:
-        raise ConfigError(f"run {run!r} has already ended: {over[-1].value}")
-    if run is not None:
-        there += f". If its cluster has ended, `raylaunch report {run}` finds the run's journal on this machine"
-    raise ConfigError(f"{'which run?' if run is None else f'no run {run!r};'} {there}")
+    if states:
+        raise ConfigError(f"run {run!r} has already ended: {states[-1].value}")
+    there = f"going on: {listed(active)}" if active else "none is going on"
+    more = ". Without RAY_ADDRESS, this machine's other clusters are searched too" if named_address() else ""
+    raise ConfigError(f"no run {run!r}; {there}{more}")
 
 
-def ask_coordinator(run: RunStatus, method: str, **arguments: Any) -> Any:
-    """Call a method of a run's coordinator. Raises `ConfigError` if it doesn't answer."""
-    try:
-        coordinator = ray.get_actor(actor_name(run.launcher), namespace=NAMESPACE)
-        return ray.get(getattr(coordinator, method).remote(**arguments), timeout=COORDINATOR_TIMEOUT)
-    except (ray.exceptions.RayError, TimeoutError, ValueError) as error:
-        raise ConfigError(f"run {run.run}: its coordinator doesn't answer: {type(error).__name__}") from error
+def listed(runs: Sequence[Run]) -> str:
+    """Return the ids of runs. Where clusters have the same one, add how to select the cluster."""
+    ids = [one.status.run for one in runs]
+    return ", ".join(
+        f"{name} (with RAY_ADDRESS={one.cluster.address})" if ids.count(name) > 1 else name
+        for name, one in zip(ids, runs, strict=True)
+    )

@@ -11,7 +11,7 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch.cli.runs import ask_coordinator, connected, find
+from raylaunch.cli.runs import Runs
 from raylaunch.coordinator.actor import Status
 from raylaunch.coordinator.commands import Process
 from raylaunch.coordinator.root_cause import ranges
@@ -26,9 +26,9 @@ UNKNOWN = "an unknown place: the node doesn't answer, or the process has ended o
 
 def show_stacks(run: str | None, *, as_json: bool) -> str:
     """Return the merged stacks of a run's ranks as text. Raises `ConfigError`."""
-    with connected():
-        found = find(run)
-        status: Status = ask_coordinator(found, "status")
+    with Runs() as runs:
+        found = runs.find(run)
+        status: Status = runs.ask_coordinator(found, "status")
         on_node: dict[str, dict[int, Process]] = defaultdict(dict)
         for rank, member in status.members.items():
             on_node[member.node][rank] = member.process
@@ -39,8 +39,8 @@ def show_stacks(run: str | None, *, as_json: bool) -> str:
         groups[one.place, bool(one.collectives), one.stack].append(rank)
     if as_json:
         merged = [{"ranks": ranks, "place": key[0], "waits": key[1], "stack": key[2]} for key, ranks in groups.items()]
-        return json.dumps({"run": found.run, "generation": status.generation, "groups": merged})
-    lines = [f"run {found.run}, generation {status.generation}: {len(status.members)} ranks"]
+        return json.dumps({"run": found.status.run, "generation": status.generation, "groups": merged})
+    lines = [f"run {found.status.run}, generation {status.generation}: {len(status.members)} ranks"]
     for (place, waits, stack), ranks in sorted(groups.items(), key=lambda group: group[0][1]):
         lines += ["", f"{ranges(ranks)} {'waiting in' if waits else 'in'} {place}", *([stack] if stack else [])]
     return "\n".join(lines)

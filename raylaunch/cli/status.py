@@ -30,7 +30,7 @@ def table(runs: Sequence[RunStatus], now: float) -> str:
     ended = [one for one in runs if one.state in ENDED]
     shown = [one for one in runs if one.state not in ENDED] + ended[-SHOWN_ENDED:]
     if not shown:
-        return "no run is known in this cluster"
+        return "no run is known"
     rows = [("RUN", "STATE", "RANKS", "STEP", "RESTARTS", "AGE", "LAST")]
     for one in shown:
         age = duration(now - one.started).split()[:2]  # the largest unit is enough

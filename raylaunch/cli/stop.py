@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
-from raylaunch.cli.runs import COORDINATOR_TIMEOUT, ask_coordinator, connected, find
+from raylaunch.cli.runs import COORDINATOR_TIMEOUT, Run, Runs, choose, listed
+from raylaunch.coordinator.journal import user_name
 from raylaunch.coordinator.run_status import ENDED, RunStatus
 from raylaunch.errors import ConfigError
 
@@ -13,19 +14,35 @@ from raylaunch.errors import ConfigError
 POLL_INTERVAL = 0.2
 
 
-def stop(run: str, *, at_once: bool, log: Callable[[str], None]) -> RunStatus:
-    """Stop a run, and wait for its end. Return its last status. Raises `ConfigError`.
+def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunStatus:
+    """Stop a run, and wait for its end. None: the only run. Return its last status. Raises `ConfigError`.
 
     Stopping has no timeout, because the ranks may save a checkpoint. Only the driver's acknowledgement has one.
     """
-    with connected():
-        status = find(run)
-        ask_coordinator(status, "request_stop", run_id=status.run, at_once=at_once)
+    with Runs() as runs:
+        found = only_run(runs.known(), runs.unanswered) if run is None else runs.find(run)
+        status = found.status
+        runs.ask_coordinator(found, "request_stop", run_id=status.run, at_once=at_once)
         log(f"run {status.run} is being stopped{'' if at_once else '; its ranks may save a checkpoint'}")
         deadline = time.monotonic() + COORDINATOR_TIMEOUT
-        while (now := find(status.run, ended=True)).state not in ENDED:
+        while (now := runs.refresh(found)).state not in ENDED:
             if now.written == status.written and time.monotonic() > deadline:
                 driver = f"process {now.driver_pid} on {now.driver_host}"
                 raise ConfigError(f"run {now.run}: its driver doesn't answer: end {driver} to end the run")
             time.sleep(POLL_INTERVAL)
         return now
+
+
+def only_run(known: Sequence[Run], unanswered: Sequence[str]) -> Run:
+    """Return the run to stop without an id. Raises `ConfigError` if the user may mean another one."""
+    found = choose(known, None)
+    others = [one for one in known if one.status.state not in ENDED and one is not found]
+    if unanswered:
+        doubt = f"there may be more runs ({'; '.join(unanswered)})"
+    elif others:
+        doubt = f"there are launchers between two runs too ({listed(others)})"
+    elif found.status.driver_user != user_name():
+        doubt = f"the only run belongs to the user {found.status.driver_user!r}"
+    else:
+        return found
+    raise ConfigError(f"{doubt}, so give the id: `raylaunch stop {found.status.run}`")

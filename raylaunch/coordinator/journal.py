@@ -57,11 +57,15 @@ class Header:
     @classmethod
     def here(cls, run_id: str, program: str) -> Header:
         """Return the header of a run that starts now. `program`: what its ranks run; "": functions of this process."""
-        try:
-            user = getpass.getuser()
-        except (KeyError, OSError):  # a container's user may have no name
-            user = str(os.geteuid())
-        return cls(run_id, time.time(), time.monotonic(), socket.gethostname(), user, program or sys.argv[0])
+        return cls(run_id, time.time(), time.monotonic(), socket.gethostname(), user_name(), program or sys.argv[0])
+
+
+def user_name() -> str:
+    """Return the name of this process's user."""
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # a container's user may have no name
+        return str(os.geteuid())
 
 
 Items = list[tuple[int, Event | Decision | Header | str]]
@@ -220,7 +224,8 @@ class JournalEntry:
 
 def sessions() -> str:
     """Return the path prefix of Ray's session directories on this machine."""
-    return os.path.join(os.environ.get("RAY_TMPDIR", "/tmp"), "ray", "session_")  # noqa: S108 - Ray's default
+    folder = os.environ.get("RAY_TMPDIR", os.environ.get("TMPDIR", "/tmp"))  # noqa: S108 - as Ray 2.60 chooses it
+    return os.path.join(folder, "ray", "session_")
 
 
 def short_name(path: str) -> str:

@@ -130,10 +130,11 @@ class RunStatus:
     launcher: str = ""
     #: The journal's path, on the driver's node. Its folder has the same path as those of the ranks' output.
     journal: str = ""
-    #: The driver's node, host and process.
+    #: The driver's node, host, process and user.
     driver_node: str = ""
     driver_host: str = ""
     driver_pid: int = 0
+    driver_user: str = ""
 
 
 def status_of(state: State, epoch: float) -> RunStatus:

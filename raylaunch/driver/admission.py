@@ -26,7 +26,7 @@ def admitted(address: str = "") -> Iterator[None]:
     `address`: the address that is passed to ray.init; "": none.
     """
     address = address or os.environ.get("RAY_ADDRESS") or ray_private.default_address() or "local"
-    sockets = [socket for _, socket in _raylets()]
+    sockets = [socket for _, socket in raylets()]
     sockets = [socket for socket in sockets if socket.exists()]  # a raylet in a container may use another file system
     if address != "local" and sockets:
         _check_user(sockets)
@@ -72,7 +72,7 @@ def _wants_token(address: str) -> bool:
     `ray start` (2.60) then sets RAY_AUTH_MODE for Ray's processes, but ray.init doesn't find out.
     """
     port = (ray_private.running_cluster() if address == "auto" else address).rpartition(":")[2]
-    for raylet, _ in _raylets():
+    for raylet, _ in raylets():
         with contextlib.suppress(psutil.Error):  # it has ended, or belongs to another user
             ours = any(word.startswith("--gcs-address=") and word.endswith(f":{port}") for word in raylet.cmdline())
             if ours and raylet.environ().get("RAY_AUTH_MODE") == "token":
@@ -80,7 +80,7 @@ def _wants_token(address: str) -> bool:
     return False
 
 
-def _raylets() -> Iterator[tuple[psutil.Process, Path]]:
+def raylets() -> Iterator[tuple[psutil.Process, Path]]:
     """Yield each raylet on this machine with its socket."""
     for process in psutil.process_iter(["cmdline"]):
         for word in process.info["cmdline"] or ():

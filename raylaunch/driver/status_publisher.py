@@ -1,6 +1,7 @@
 """The status of all runs, in Ray's key-value store: every node can read it, also after the driver's death.
 
-Each driver publishes the status of its run. The commands in `raylaunch/cli` read it.
+Each driver publishes the status of its run. The commands in `raylaunch/cli` read it. A copy on the disk
+outlives the cluster (`status_files.py`).
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import contextlib
 import json
 import os
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -21,11 +22,13 @@ from raylaunch import ray_private
 from raylaunch.coordinator.actor import NAMESPACE, actor_name
 from raylaunch.coordinator.commands import Finish, Outcome
 from raylaunch.coordinator.events import HoldRequested
-from raylaunch.coordinator.journal import decode, encode
+from raylaunch.coordinator.journal import decode, encode, user_name
 from raylaunch.coordinator.machine import Coordinator
 from raylaunch.coordinator.run_status import ENDED, Activity, RunStatus, status_of
+from raylaunch.driver import status_files
 from raylaunch.driver.metrics import set_gauges
 from raylaunch.options import RunSpec
+from raylaunch.protocol.paths import make_as_rays_user, session_folder
 from raylaunch.protocol.reports import Report
 
 #: The shortest time between two publications, in seconds. It is longer for runs on many nodes.
@@ -54,7 +57,10 @@ class StatusPublisher:
             "driver_node": ray.get_runtime_context().get_node_id(),
             "driver_host": ray.util.get_node_ip_address(),
             "driver_pid": os.getpid(),
+            "driver_user": user_name(),
         }
+        self._session = session_folder()
+        make_as_rays_user(self._session, str(status_files.folder_of(self._session)))
         self._run = ""  # the current run's id; "": there is none
         self._last: RunStatus | None = None
         self._report: Report | None = None  # the current run's last one
@@ -67,11 +73,19 @@ class StatusPublisher:
         launcher.handle(HoldRequested(time.monotonic(), spec))
         now = time.time()
         status = replace(status_of(launcher, 0.0), state=Activity.IDLE, started=now, written=now, **self._about)
-        await self._change_store(_put, status)
+        await self._change_store(self._write, status)
 
     async def remove_launcher(self) -> None:
         """Remove what `show_launcher` has published."""
-        await self._change_store(forget, self._about["launcher"])
+        await self._change_store(self._remove, self._about["launcher"])
+
+    def _write(self, status: RunStatus) -> None:
+        status_files.write(self._session, status)
+        _put(status)
+
+    def _remove(self, run: str) -> None:
+        status_files.remove(self._session, run)
+        forget(run)
 
     async def _change_store(self, change: Callable[[Any], None], what: Any) -> None:
         async with self._storing:
@@ -132,7 +146,7 @@ class StatusPublisher:
             self._show(status)
             with contextlib.suppress(Exception):  # Ray's GCS is being restarted, or the session has ended
                 set_gauges(status)
-                await asyncio.get_running_loop().run_in_executor(None, _put, status)
+                await asyncio.get_running_loop().run_in_executor(None, self._write, status)
 
 
 def _put(status: RunStatus) -> None:
@@ -156,16 +170,22 @@ def published() -> list[RunStatus]:
     A launcher is in the list while it has no run.
     """
     found = [status for key in ray_private.keys(_PREFIX, NAMESPACE) if (status := _get(key)) is not None]
-    found.sort(key=lambda one: one.started)
     coordinators = {actor["name"] for actor in ray.util.list_named_actors(all_namespaces=True)}
-    idle = [one for one in found if one.state is Activity.IDLE and actor_name(one.launcher) in coordinators]
+    return current(found, lambda one: actor_name(one.launcher) in coordinators, lambda run: _get(_key(run)))
+
+
+def current(
+    stored: Sequence[RunStatus], has_driver: Callable[[RunStatus], bool], reread: Callable[[str], RunStatus | None]
+) -> list[RunStatus]:
+    """Return what holds now of a cluster's stored statuses, the newest last: their drivers may have died."""
+    found = sorted(stored, key=lambda one: one.started)
+    idle = [one for one in found if one.state is Activity.IDLE and has_driver(one)]
     found = [one for one in found if one.state is not Activity.IDLE]
     newest = {one.launcher: one.run for one in found}  # only this run of a launcher can be going on
     for number, one in enumerate(found):
-        lives = actor_name(one.launcher) in coordinators and newest[one.launcher] == one.run
-        if one.state not in ENDED and not lives:
+        if one.state not in ENDED and not (newest[one.launcher] == one.run and has_driver(one)):
             # Either it has ended meanwhile, which is published before its coordinator ends, or its driver has died.
-            now = _get(_key(one.run)) or one
+            now = reread(one.run) or one
             found[number] = now if now.state in ENDED else replace(now, state=Activity.DIED)
     busy = {one.launcher for one in found if one.state not in ENDED}
     return sorted([*found, *[one for one in idle if one.launcher not in busy]], key=lambda one: one.started)

@@ -3,41 +3,89 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import sys
-from types import SimpleNamespace
+from pathlib import Path
 
 import pytest
 import ray
+from specs import make_status
 
-from raylaunch.cli import runs
-from raylaunch.coordinator.run_status import Activity
+from raylaunch import cli
+from raylaunch.cli import clusters
+from raylaunch.cli.clusters import Cluster
+from raylaunch.cli.runs import Run, choose
+from raylaunch.coordinator.run_status import Activity, FailedRank, StatusMessage
+from raylaunch.driver import status_files
 from raylaunch.errors import ConfigError
 
 
-def test_an_ended_run_is_not_called_unknown(monkeypatch):
-    known = [
-        SimpleNamespace(run="old", launcher="old", state=Activity.DIED),
-        SimpleNamespace(run="sweep", launcher="sweep", state=Activity.IDLE),
-        SimpleNamespace(run="new", launcher="new", state=Activity.TRAINING),
-    ]
-    monkeypatch.setattr(runs, "published", lambda: known)
-    assert runs.find("new").run == "new"
-    assert runs.find("old", ended=True).run == "old"
+def test_an_ended_run_is_not_called_unknown():
+    states = {"old": Activity.DIED, "sweep": Activity.IDLE, "new": Activity.TRAINING}
+    old, _, new = known = [Run(make_status(*one), Cluster("here:1")) for one in states.items()]
+    assert choose(known, "new") is choose(known, None) is choose(known, None, ended=True) is new
+    assert choose(known, "old", ended=True) is choose(known[:2], None, ended=True) is old
     with pytest.raises(ConfigError, match="run 'old' has already ended: died"):
-        runs.find("old")
+        choose(known, "old")
     with pytest.raises(ConfigError, match="no run 'other'; going on: new"):
-        runs.find("other")
+        choose(known, "other")
     with pytest.raises(ConfigError, match=r"'sweep'.*no run"):
-        runs.find("sweep")
+        choose(known, "sweep")
+    with pytest.raises(ConfigError, match="no run ''"):  # as in `raylaunch stop "$UNSET"`
+        choose(known, "")
+
+
+def test_clusters_may_have_runs_with_the_same_id():
+    first, second = (Run(make_status("job"), Cluster(f"here:{port}")) for port in (1, 2))
+    assert choose([first, Run(make_status("job", Activity.FAILED), Cluster())], "job", ended=True) is first
+    with pytest.raises(ConfigError, match=r"RAY_ADDRESS=here:1.*RAY_ADDRESS=here:2"):
+        choose([first, second], "job")
+
+
+@pytest.fixture
+def rays_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Ray's folder on a machine without a cluster, whatever runs on this one. A killed one has left its address."""
+    monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    (tmp_path / "ray").mkdir()
+    (tmp_path / "ray" / "ray_current_cluster").write_text("127.0.0.1:1")
+    return tmp_path / "ray"
+
+
+def test_without_a_cluster_there_is_a_remedy(rays_folder, capsys):
+    assert cli.main(["doctor", "--json"]) == 1
+    assert "ray start --head" in json.loads(capsys.readouterr().out)["remedy"]
+    assert cli.main(["status"]) == 2
+    assert "RAY_ADDRESS" in capsys.readouterr().err
+
+
+def test_runs_outlive_their_clusters(rays_folder, tmp_path, capsys):
+    """One has failed, and the launcher of the other was killed. Both had a --log-dir."""
+    why = StatusMessage(0.0, "run failed: rank 1 raised ValueError: no such column")  # isn't in the rank's output
+    ends = {"a": {"state": Activity.FAILED, "failed": FailedRank(1, 1, "node"), "messages": (why,)}, "b": {}}
+    for number, (run, end) in enumerate(ends.items()):
+        session, logs = rays_folder / f"session_2026-01-01_{number}", tmp_path / "logs" / run
+        session.mkdir()
+        status_files.write(str(session), make_status(run, started=number, journal=f"{logs}/journal.jsonl", **end))
+        for rank in "01":
+            (logs / "generation_1" / rank).mkdir(parents=True)
+            (logs / "generation_1" / rank / "stdout.log").write_text(f"rank {rank} of {run}\n")
+    assert cli.main(["status", "--json"]) == 0
+    assert [one["state"] for one in json.loads(capsys.readouterr().out)] == ["failed", "died"]
+    for arguments, output, reason in [(["a"], "rank 1 of a\n", "no such column"), (["-f"], "rank 0 of b\n", "died")]:
+        assert cli.main(["logs", *arguments]) == 0
+        shown = capsys.readouterr()
+        assert shown.out == output
+        assert reason in shown.err
+    assert cli.main(["stop"]) == 2
 
 
 def test_rays_notices_are_not_in_a_commands_output(monkeypatch, capsys):
     """`raylaunch status --json` prints only JSON, also when a node has just died."""
-    monkeypatch.setenv("RAY_ADDRESS", "10.0.0.1:6379")
-    monkeypatch.setattr(runs, "check_listener", lambda address: None)
-    monkeypatch.setattr(runs, "admitted", lambda address: contextlib.nullcontext())
+    monkeypatch.setattr(clusters, "check_listener", lambda address: None)
+    monkeypatch.setattr(clusters, "admitted", lambda address: contextlib.nullcontext())
     monkeypatch.setattr(ray, "init", lambda **options: None)
     monkeypatch.setattr(ray, "shutdown", lambda: None)
-    with runs.connected():
+    with clusters.connected("10.0.0.1:6379"):
         ray._private.worker.print_worker_logs({"ip": "", "pid": "raylet", "lines": ["a node died"]}, sys.stdout)
     assert capsys.readouterr().out == ""

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
-from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from raylaunch.cli import logs
 from raylaunch.cli.logs import LogReader, LogSelection, json_writer, parse_ranks, tail_offset
 from raylaunch.coordinator.costs import Costs
-from raylaunch.coordinator.run_status import Activity, FailedRank, RunStatus, StatusMessage
+from raylaunch.coordinator.run_status import Activity, RunStatus
 from raylaunch.errors import ConfigError
 from raylaunch.node.rank_output import Source
 
@@ -78,23 +75,6 @@ def test_the_search_of_large_files_is_bounded(tmp_path, monkeypatch):
     assert tail_offset(str(path), 1, re.compile(b"found")) == path.stat().st_size
     assert tail_offset(str(path), 2) == path.stat().st_size - 10
     assert tail_offset(str(path), 1000) == path.stat().st_size - 10
-
-
-def test_the_end_of_a_run_is_shown(monkeypatch):
-    """The exception of a function is raised in the driver, and isn't in the rank's output."""
-    status = RunStatus(
-        *("run", Activity.FAILED, 4, 2, 8, 3, 0.0, "", FailedRank(3, 1, "node"), 0, 0, 3, -1, 0.0, 0, 0.0, Costs(), ()),
-        *((StatusMessage(0.0, "run failed: rank 1 raised ValueError: no such column"),), (), 0.0),
-    )
-    monkeypatch.setattr(logs, "connected", contextlib.nullcontext)
-    monkeypatch.setattr(logs, "find", lambda run, ended: status)
-    silent = SimpleNamespace(open=lambda *_, **options: set(), read=lambda ended: [])
-    monkeypatch.setattr(logs, "_LogReaders", lambda *_: silent)
-    said: list[str] = []
-    for reason in ("no such column", "driver has died"):
-        logs.show_logs("run", LogSelection(), follow=False, show=lambda *_: None, log=said.append)
-        assert reason in said[-1]
-        status = replace(status, state=Activity.DIED)
 
 
 def test_json_has_an_object_per_line():

@@ -1,23 +1,41 @@
-"""`raylaunch stop` doesn't wait forever."""
+"""`raylaunch stop` stops no run that the user may not mean, and doesn't wait forever."""
 
 from __future__ import annotations
 
-import contextlib
-from types import SimpleNamespace
+from dataclasses import replace
 
 import pytest
+from specs import make_status
 
 from raylaunch.cli import stop
+from raylaunch.cli.clusters import Cluster
+from raylaunch.cli.runs import Run, Runs
 from raylaunch.coordinator.run_status import Activity
 from raylaunch.errors import ConfigError
+
+HERE = Cluster("10.0.0.7:6379")
+MINE = Run(make_status("mine", driver_pid=4711, driver_host="10.0.0.7"), HERE)
+
+
+def test_without_an_id_only_the_users_only_run_is_stopped():
+    old = Run(make_status("old", Activity.FAILED), Cluster())
+    assert stop.only_run([old, MINE], []) is MINE
+    for known, unanswered, said in [
+        ([old], [], "no run"),
+        ([MINE, Run(make_status("other", Activity.WAITING), Cluster("10.0.0.7:1"))], [], "mine, other"),
+        ([MINE, Run(make_status("sweep", Activity.IDLE), HERE)], [], "sweep.*stop mine"),
+        ([MINE], ["10.0.0.7:1 doesn't answer"], "10.0.0.7:1.*stop mine"),
+        ([old, Run(replace(MINE.status, driver_user="a colleague"), HERE)], [], "a colleague.*stop mine"),
+    ]:
+        with pytest.raises(ConfigError, match=said):
+            stop.only_run(known, unanswered)
 
 
 def test_a_driver_that_does_not_answer_is_named(monkeypatch):
     """It was suspended with Ctrl-Z, for example."""
-    run = SimpleNamespace(run="r", state=Activity.TRAINING, written=1.0, driver_pid=4711, driver_host="10.0.0.7")
-    monkeypatch.setattr(stop, "connected", contextlib.nullcontext)
-    monkeypatch.setattr(stop, "find", lambda run_id, ended=False: run)
-    monkeypatch.setattr(stop, "ask_coordinator", lambda *_, **arguments: None)
+    monkeypatch.setattr(Runs, "known", lambda self: [MINE])
+    monkeypatch.setattr(Runs, "refresh", lambda self, run: run.status)
+    monkeypatch.setattr(Runs, "ask_coordinator", lambda *_, **arguments: None)
     monkeypatch.setattr(stop, "COORDINATOR_TIMEOUT", 0.0)
     with pytest.raises(ConfigError, match=r"4711.*10\.0\.0\.7"):
-        stop.stop("r", at_once=False, log=lambda text: None)
+        stop.stop("mine", at_once=False, log=lambda text: None)

@@ -1,0 +1,142 @@
+"""Finds the Ray clusters that a command looks at, and connects to them. Each `--standalone` run has its own."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import logging
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+import ray
+
+from raylaunch import ray_private
+from raylaunch.coordinator.journal import sessions
+from raylaunch.coordinator.run_status import RunStatus
+from raylaunch.driver import status_files
+from raylaunch.driver.admission import admitted, raylets
+from raylaunch.driver.connection import check_listener
+from raylaunch.driver.status_publisher import current
+from raylaunch.errors import ConfigError
+from raylaunch.protocol.linux import stat_fields
+
+#: Ray hides jobs in a namespace with this prefix from its list of jobs.
+_NAMESPACE = "_ray_internal_raylaunch"
+NO_CLUSTER = "no Ray cluster runs on this machine"
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """A Ray cluster that runs, or one that has left its files on this machine."""
+
+    #: "": it has ended.
+    address: str = ""
+    #: Its session folder, if its runs are read from there: it has ended, or may end with its driver at any moment.
+    #: Ray 2.60 would block a connected process for a minute then, and abort it. "": the cluster is asked.
+    session: str = ""
+    #: With `session`, the pid of its only raylet.
+    raylet: int = 0
+
+    def runs_on_disk(self) -> list[RunStatus]:
+        """Return the status of the runs in its session folder, the newest last."""
+        return current(
+            status_files.read_all(self.session),
+            has_driver=lambda one: bool(self.address) and _lives(self.raylet) and _lives(one.driver_pid),
+            reread=lambda run: status_files.read(status_files.path_of(self.session, run)),
+        )
+
+
+def named_address() -> str:
+    """Return the address in RAY_ADDRESS, or "". With "local", Ray would start a new cluster, which has no runs."""
+    named = os.environ.get("RAY_ADDRESS", "")
+    return "" if named in ("auto", "local") else named
+
+
+def running_clusters() -> list[Cluster]:
+    """Return the cluster in RAY_ADDRESS, or else this user's clusters on this machine, that of `ray start` first.
+
+    With RAY_TMPDIR, only the clusters below it count. With RAY_ADDRESS, so do standalone runs that were started with
+    the same value: they have ignored it, and the user may mean them.
+    """
+    named, below = named_address(), os.environ.get("RAY_TMPDIR")
+    first = named or ray_private.default_address()
+    found = []
+    for address, nodes in _local_nodes().items():
+        raylet, session = nodes[0]
+        standalone = len(nodes) == 1 and _started_by_a_driver(session)
+        cluster = Cluster(address, session, raylet.pid) if standalone else Cluster(address)
+        if address == first or (not named and _port(address) == _port(first)):
+            found.insert(0, cluster)
+            first = ""
+        elif named:
+            with contextlib.suppress(psutil.Error):
+                if standalone and raylet.environ().get("RAY_ADDRESS") == named:
+                    found.append(cluster)
+        elif not below or Path(session).resolve().is_relative_to(Path(below).resolve()):
+            found.append(cluster)
+    if first and (named or _listens(first)):  # Ray's address file outlives a cluster that was killed
+        found.insert(0, Cluster(first))
+    return found
+
+
+def ended_clusters() -> list[Cluster]:
+    """Return the clusters in Ray's folder on this machine that have ended, and in which this user had runs."""
+    running = {os.path.basename(session) for nodes in _local_nodes().values() for _, session in nodes}
+    folders = glob.glob(f"{glob.escape(sessions())}2*")
+    return [Cluster(session=one) for one in folders if os.path.basename(one) not in running and status_files.own(one)]
+
+
+@contextlib.contextmanager
+def connected(address: str) -> Iterator[None]:
+    """Connect to a cluster for the duration of the block. Raises `ConfigError` if it doesn't answer."""
+    auth_mode = os.environ.get("RAY_AUTH_MODE")
+    try:
+        try:
+            check_listener(address)
+            with admitted(address):
+                ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, namespace=_NAMESPACE)
+        except (OSError, ValueError) as error:
+            where = f"RAY_ADDRESS={address}" if address == named_address() else address
+            raise ConfigError(f"{where}: no Ray cluster answers there: {error}") from error
+        with ray_private.no_notices():  # Ray would print them to stdout, between the command's output
+            try:
+                yield
+            finally:
+                ray.shutdown()
+    finally:
+        if os.environ.get("RAY_AUTH_MODE") != auth_mode:  # the next cluster may use no tokens
+            ray_private.set_auth_mode(auth_mode)
+
+
+def _local_nodes() -> dict[str, list[tuple[psutil.Process, str]]]:
+    """Return the raylets on this machine and their session folders, by cluster. Other users' can't be connected to."""
+    nodes: dict[str, list[tuple[psutil.Process, str]]] = {}
+    for raylet, socket in raylets():
+        options = {word.partition("=")[0]: word.partition("=")[2] for word in raylet.info["cmdline"]}
+        if (address := options.get("--gcs-address")) and os.access(socket, os.W_OK):
+            nodes.setdefault(address, []).append((raylet, options.get("--session_dir", "")))
+    return nodes
+
+
+def _started_by_a_driver(session: str) -> bool:
+    """Return whether the driver of a run has started this session, whose name ends with the pid of its starter."""
+    return any(session.endswith(f"_{one.driver_pid}") for one in status_files.read_all(session))
+
+
+def _port(address: str) -> str:
+    return address.rpartition(":")[2]
+
+
+def _listens(address: str) -> bool:
+    try:
+        check_listener(address)
+    except OSError:
+        return False
+    return True
+
+
+def _lives(pid: int) -> bool:
+    return stat_fields(pid)[:1] not in ([], [b"Z"])
