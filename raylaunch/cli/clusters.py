@@ -63,7 +63,7 @@ def running_clusters() -> list[Cluster]:
     """
     named, below = named_address(), os.environ.get("RAY_TMPDIR")
     first = named or ray_private.default_address()
-    found = []
+    found: list[Cluster] = []
     for address, nodes in _local_nodes().items():
         raylet, session = nodes[0]
         standalone = len(nodes) == 1 and _started_by_a_driver(session)
