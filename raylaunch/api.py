@@ -75,7 +75,7 @@ def run(arguments: RunArguments) -> RunResult:
             raised.
         PlacementTimeout: the cluster had no room for the run within `timeouts.placement`, at its start or after a
             failure.
-        KeyboardInterrupt: Ctrl-C; the run was stopped first.
+        KeyboardInterrupt: Ctrl-C, or `ray.cancel` of the calling task; the run was stopped first.
         BaseException: whatever `on_report` has raised; the run was stopped first.
     """
     from raylaunch.driver.session import launch  # after the checks, because it imports Ray
@@ -181,15 +181,14 @@ class Launcher:
     ) -> None:
         """Wait for the submitted runs, unless an exception leaves the block. Then release everything."""
         from raylaunch.driver.signals import requests_counted
+        from raylaunch.driver.waiting import wait
 
         session, self._session, self._left = self._session, None, True
         assert session is not None, "__exit__ without __enter__"
         with requests_counted():
             try:
                 if kind is None:
-                    from concurrent import futures
-
-                    futures.wait([run.future for run in list(self._requested)])
+                    wait([run.future for run in list(self._requested)])
             except BaseException as interrupt:
                 session.__exit__(type(interrupt), interrupt, interrupt.__traceback__)
                 raise

@@ -378,6 +378,8 @@ class RunSpec(SharedOptions):
     versions: dict[str, str] = field(default_factory=dict)
     #: The patterns of the command's `{latest:GLOB}` placeholders.
     latest: tuple[str, ...] = ()
+    #: For each of the run's bundles, its index in the caller's placement group. Empty: the run has its own groups.
+    borrowed: tuple[int, ...] = ()
 
     # Shared options whose type is narrower once they are resolved.
     num_workers: tuple[int, int] = field()

@@ -172,6 +172,12 @@ def put(key: bytes, value: bytes, namespace: str) -> None:
     _store().internal_kv_put(key, value, True, namespace.encode(), STORE_SECONDS)
 
 
+@_optional("use the bundles of the caller's placement group", bool)
+def put_new(key: bytes, value: bytes, namespace: str) -> bool:
+    """Write to the cluster's key-value store unless the key exists. Returns whether it has written."""
+    return bool(_store().internal_kv_put(key, value, False, namespace.encode(), STORE_SECONDS))
+
+
 @_optional("share the status of runs")
 def get(key: bytes, namespace: str) -> bytes | None:
     """Read from the cluster's key-value store. Returns None if there is no such key."""

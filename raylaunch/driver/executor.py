@@ -23,6 +23,7 @@ from raylaunch import ray_private
 from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
 from raylaunch.driver import placement
+from raylaunch.driver.caller import BorrowedBundles, Caller
 from raylaunch.driver.console import Console
 from raylaunch.driver.datasets import Datasets
 from raylaunch.driver.mask_warning import MaskWarning
@@ -58,6 +59,7 @@ class Executor:
     def __init__(
         self,
         config: WorkerConfig,
+        caller: Caller,
         post: Callable[[e.Event], None],
         console: Console,
         on_progress: Callable[[ProgressUpdate | ReportBatch], None],
@@ -77,6 +79,10 @@ class Executor:
         self.terminal = LauncherTerminal(config.terminal, self._from_terminal)
         self._loop: asyncio.AbstractEventLoop
         self._groups: dict[int, asyncio.Future[PlacementGroup]] = {}
+        #: If the run uses its caller's bundles, it has no groups of its own.
+        self._borrowed = (
+            BorrowedBundles(caller.group, config.spec.borrowed) if caller.group and config.spec.borrowed else None
+        )
         #: The nodes of each group's bundles, for placed groups.
         self._placed: dict[int, tuple[str, ...]] = {}
         #: Nodes with released bundles, on which workers may still live.
@@ -181,6 +187,8 @@ class Executor:
 
     def _send(self, node: str, commands: list[do.Command]) -> None:
         groups = {one.group: self._groups[one.group].result() for one in commands if isinstance(one, do.StartWorker)}
+        if self._borrowed:
+            commands = [self._borrowed.translate(command) for command in commands]
         try:
             self._nodes.send(node, commands, groups, self.run)
         except RefusedError as error:
@@ -246,7 +254,10 @@ class Executor:
     def _request_bundles(self, command: do.RequestBundles) -> None:
         """Request a group. `BundlesPlaced` or `BundlesLost` follows, unless the group is released before."""
         loop = asyncio.get_running_loop()
-        self._groups[command.group] = loop.run_in_executor(None, placement.create_group, self._spec, command)
+        if self._borrowed:
+            self._groups[command.group] = loop.create_task(self._borrowed.take(command))
+        else:
+            self._groups[command.group] = loop.run_in_executor(None, placement.create_group, self._spec, command)
         self._background.start(self._await_group(command.group))
 
     async def _await_group(self, number: int) -> None:
@@ -262,7 +273,7 @@ class Executor:
     async def _place(self, number: int) -> tuple[str, ...]:
         """Wait until Ray has placed all bundles of a group. Returns their nodes."""
         group = await self._groups[number]
-        nodes: tuple[str, ...] = ("",)
+        nodes = await self._borrowed.placed(number) if self._borrowed else ("",)
         while "" in nodes:  # a bundle that was lost again meanwhile has no node
             await group.ready()
             nodes = await asyncio.get_running_loop().run_in_executor(None, placement.nodes_of, group)
@@ -288,7 +299,7 @@ class Executor:
     def _release_bundles(self, command: do.ReleaseBundles) -> None:
         for number in command.groups:
             self._released.update(self._placed.pop(number, ()))
-            self._releases.start(self._release(self._groups.pop(number)))
+            self._release(number)
         self._leave_unused()
 
     def _leave_unused(self) -> None:
@@ -299,7 +310,15 @@ class Executor:
                 self._nodes.leave(node)
         self._released &= used
 
-    async def _release(self, group: asyncio.Future[PlacementGroup]) -> None:
+    def _release(self, number: int) -> None:
+        group = self._groups.pop(number)
+        if self._borrowed:
+            group.cancel()
+            self._borrowed.give_back(number)
+        else:
+            self._releases.start(self._remove(group))
+
+    async def _remove(self, group: asyncio.Future[PlacementGroup]) -> None:
         with contextlib.suppress(Exception):  # the group could not be created
             await asyncio.get_running_loop().run_in_executor(None, remove_placement_group, await group)
 
@@ -414,7 +433,7 @@ class Executor:
         self._first_survey.cancel()
         await self._nodes.end(at_once=self.at_once)
         for number in list(self._groups):
-            self._releases.start(self._release(self._groups.pop(number)))
+            self._release(number)
         await self.datasets.end()
         self._background.cancel()
         await self._background.finish(FINISH_SECONDS)

@@ -28,6 +28,7 @@ from raylaunch.coordinator import events as e
 from raylaunch.coordinator.journal import Journal, short_name
 from raylaunch.coordinator.phase import Phase
 from raylaunch.driver import placement
+from raylaunch.driver.caller import Caller
 from raylaunch.driver.console import Console
 from raylaunch.driver.coordinator_link import CoordinatorLink
 from raylaunch.driver.executor import Executor
@@ -65,13 +66,14 @@ PRESTART_SECONDS = 0.5
 class DriverLoop:
     """Carries out one run or, if `held`, the runs of a launcher, one after the other."""
 
-    def __init__(self, config: WorkerConfig, journal: Journal, *, held: bool) -> None:
+    def __init__(self, config: WorkerConfig, journal: Journal, caller: Caller, *, held: bool) -> None:
         self._spec = spec = config.spec
         self._held = held
+        self._caller = caller
         self._journal = journal
         self._coordinator = coordinator = config.coordinator
         self._console = Console(config.logs, os.path.dirname(journal.path))
-        self._executor = Executor(config, self.post, self._console, self._on_progress)
+        self._executor = Executor(config, caller, self.post, self._console, self._on_progress)
         self._link = CoordinatorLink(
             coordinator, config.coordinator_node, spec.timeouts.start, self._executor.without_secrets
         )
@@ -358,7 +360,7 @@ class DriverLoop:
 
     async def _describe_shortage(self) -> str:
         groups = self._executor.placement_groups()
-        describing = self._loop.run_in_executor(None, placement.shortage, self._spec, groups)
+        describing = self._loop.run_in_executor(None, placement.shortage, self._spec, groups, self._caller.describe)
         try:
             return await asyncio.wait_for(describing, SHORTAGE_SECONDS)
         except asyncio.TimeoutError:

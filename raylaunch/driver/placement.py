@@ -143,6 +143,11 @@ def _room(spec: RunSpec, nodes: Sequence[Mapping[str, Any]]) -> dict[str, int]:
     }
 
 
+def suitable_nodes(spec: RunSpec) -> set[str]:
+    """Return the living nodes that the run's options allow."""
+    return set(_room(spec, [one for one in _ask(ray.nodes) if one["Alive"] and not _excluded(spec.exclude_nodes, one)]))
+
+
 def _matches(label: str | None, condition: str) -> bool:
     """Return whether a label's value meets a condition of Ray: `a`, `!a`, `in(a,b)` or `!in(a,b)`."""
     values = condition.removeprefix("!").removeprefix("in(").removesuffix(")").split(",")
@@ -197,6 +202,7 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
         others_waiting=tuple(
             info["name"] or "(without a name)"
             for info in pending
+            if not spec.borrowed  # a run in its caller's bundles takes nothing from others
             if not info["name"].startswith(own) and not _is_for_growth(info["name"]) and _fits(info, living)
         ),
         nodes=len(usable),
@@ -253,13 +259,18 @@ def _is_for_growth(name: str) -> bool:
     return name.startswith("raylaunch:") and ":growth:" in name
 
 
-def shortage(spec: RunSpec, groups: list[PlacementGroup]) -> str:
-    """Return lines for the user: the wanted resources, each node's free resources, and pending groups."""
+def shortage(spec: RunSpec, groups: list[PlacementGroup], holder: Callable[[RunSpec, Mapping[str, float]], str]) -> str:
+    """Return lines for the user: the wanted resources, each node's free resources, and pending groups.
+
+    `holder` returns a line about what the run's caller holds, from the cluster's free resources.
+    """
     wanted = spec.bundle_resources
     available, draining = free_resources(), _ask(ray_private.draining_nodes)
     lines = [f"wanted: {spec.bounds.min_units} x {describe_resources(wanted)}, strategy {spec.placement_strategy}"]
     if spec.label_selector:
         lines[0] += f", labels {spec.label_selector}"
+    if held := holder(spec, _ask(ray.available_resources)):
+        lines.append(held)
     other = _ask(ray_private.other_cluster)
     if other:
         lines.append(

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
+from raylaunch.driver.waiting import raise_if_cancelled
 from raylaunch.protocol.messages import ReportBatch
 from raylaunch.protocol.reports import MAX_WAITING, MAX_WAITING_BYTES, Backlog, Report
 
@@ -55,6 +56,7 @@ class ReportQueue:
         future.add_done_callback(lambda _: ended.set())
         try:
             while not ended.is_set() or self._backlog:  # in this order: the last reports come before the end
+                raise_if_cancelled()
                 if not self._backlog:
                     ended.wait(POLL_INTERVAL)
                     continue

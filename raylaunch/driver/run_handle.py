@@ -12,6 +12,7 @@ import ray.cloudpickle
 
 from raylaunch.coordinator.commands import Finish, Outcome
 from raylaunch.driver.reports import ReportQueue
+from raylaunch.driver.waiting import InterruptibleFuture
 from raylaunch.errors import NoProgressError, PlacementTimeout, RunFailedError, RunStoppedError, run_failed
 from raylaunch.options import RunSpec
 from raylaunch.protocol.config import RunConfig
@@ -33,7 +34,7 @@ class RunHandle:
     #: A reference to `datasets`, or None. `reads_data`: see `PickledCall`.
     datasets: Any = None
     reads_data: bool = False
-    future: Future[RunResult] = field(default_factory=Future)
+    future: Future[RunResult] = field(default_factory=InterruptibleFuture)
 
     def __post_init__(self) -> None:
         config = self.config  # the user may keep the future, but Ray should release the arguments

@@ -29,12 +29,13 @@ from raylaunch.coordinator.journal import Journal
 from raylaunch.coordinator.reachability import raylet_addresses
 from raylaunch.driver import placement
 from raylaunch.driver.admission import admitted
+from raylaunch.driver.caller import Caller
 from raylaunch.driver.console_logging import announce, flush_messages
 from raylaunch.driver.loop import DriverLoop
 from raylaunch.driver.reports import ReportQueue
 from raylaunch.driver.run_handle import RunHandle
 from raylaunch.driver.serialization import pack, put_datasets
-from raylaunch.driver.signals import preemption_noticed, requests_counted, signal_for_ranks
+from raylaunch.driver.signals import interrupt_deferred, preemption_noticed, requests_counted, signal_for_ranks
 from raylaunch.driver.terminal import terminal_streams
 from raylaunch.driver.uploads import uploaded, with_paths
 from raylaunch.errors import ConfigError
@@ -116,15 +117,18 @@ class Session:
         check_with_ray(options)
         connect()
         latest = patterns_in(command.args if command else ())
-        self._spec = spec = replace(options.spec(name), versions=versions(), latest=latest)
+        spec = replace(options.spec(name), versions=versions(), latest=latest)
         placement.check_topology_label(spec)
         for node in placement.unknown_names(spec.exclude_nodes):
             logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
         with contextlib.ExitStack() as on_error:
             self._uploads = on_error.enter_context(contextlib.ExitStack())
             options = replace(options, runtime_env=self._uploads.enter_context(uploaded(options.runtime_env)))
-            coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
-            on_error.callback(ray.kill, coordinator)
+            with interrupt_deferred():  # a task's coordinator is detached: without its handle it would stay
+                coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
+                on_error.callback(ray.kill, coordinator)
+            caller = Caller.current()
+            self._spec = spec = caller.borrow(spec)
             config = _worker_config(spec, options, coordinator, command, logs or Logs())
             folder = os.path.join(config.log_dir or log_root(), spec.run_id)
             make_as_rays_user(session_folder(), folder)
@@ -134,7 +138,7 @@ class Session:
             self._journal = journal.path
             if not config.actors and (reason := _why_fresh_interpreter(options, config.command)):
                 journal.note(f"each worker starts a new interpreter: {reason}")
-            self._loop = DriverLoop(config, journal, held=held)
+            self._loop = DriverLoop(config, journal, caller, held=held)
             self._loop.start()
             on_error.push(self)
             on_error.pop_all()

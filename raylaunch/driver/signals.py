@@ -63,6 +63,22 @@ def requests_counted() -> Iterator[None]:
 
 
 @contextlib.contextmanager
+def interrupt_deferred() -> Iterator[None]:
+    """Call the handler of SIGINT, which `ray.cancel` calls too, only after the block."""
+    handler, frames = signal.getsignal(signal.SIGINT), []
+    if threading.current_thread() is not threading.main_thread() or not callable(handler):
+        yield
+        return
+    signal.signal(signal.SIGINT, lambda _, frame: frames.append(frame))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, handler)
+        if frames:
+            handler(signal.SIGINT, frames[0])
+
+
+@contextlib.contextmanager
 def preemption_noticed(announce: Callable[[], None]) -> Iterator[None]:
     """In the block, SIGUSR1 calls `announce`, unless the program handles that signal itself.
 

@@ -42,6 +42,7 @@ def test_the_starter_of_the_cluster_is_known(one_node):
 def test_the_key_value_store_returns_what_was_written(one_node):
     assert ray_private.get(b"raylaunch-test", "raylaunch") is None
     ray_private.put(b"raylaunch-test", b"1", "raylaunch")
+    assert not ray_private.put_new(b"raylaunch-test", b"2", "raylaunch")
     assert ray_private.get(b"raylaunch-test", "raylaunch") == b"1"
     assert ray_private.keys(b"raylaunch-t", "raylaunch") == [b"raylaunch-test"]
     ray_private.delete(b"raylaunch-test", "raylaunch")

@@ -1,0 +1,150 @@
+"""A run that a Ray task or actor starts: `ray.cancel`, and the caller's own resources and placement group."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import ray
+import ray.cloudpickle
+from harness import eventually, nothing_is_left
+from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
+from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+import raylaunch
+
+QUICK = {"spares": 0, "backend": None, "preload": ()}
+slow = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def gpu_node(clusters):
+    """A cluster of one node with two fake GPUs, for the module."""
+    ray.cloudpickle.register_pickle_by_value(sys.modules[__name__])  # Ray's tasks can't import this module
+    yield clusters.take({"nodes": 1, "cpus": 4, "gpus": 2})
+    ray.cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
+    clusters.give_back()
+
+
+@pytest.fixture
+def in_group(gpu_node):
+    """Call a function as a task in the first bundle of a new placement group, which must outlive it."""
+    groups = []
+
+    def call(function, bundles, *, capture=True):
+        groups.append(placement_group(bundles))
+        where = PlacementGroupSchedulingStrategy(groups[-1], 0, placement_group_capture_child_tasks=capture)
+        value = ray.get(ray.remote(num_cpus=1, scheduling_strategy=where)(function).remote())
+        assert placement_group_table(groups[-1])["state"] == "CREATED"
+        return value
+
+    yield call
+    for group in groups:
+        remove_placement_group(group)
+
+
+def sleeps(mark: Path) -> None:
+    mark.touch()
+    time.sleep(600)
+
+
+def calls(how: str, mark: Path, log_dir: Path) -> None:
+    options = {**QUICK, "log_dir": log_dir}
+    if how in ("run", "actor"):
+        raylaunch.run(sleeps, args=(mark,), **options)
+    elif how == "entering":
+        mark.touch()
+        raylaunch.run(time.sleep, args=(600,), **options)
+    else:
+        with raylaunch.Launcher(**options) as launcher:
+            future = launcher.submit(sleeps, args=(mark,))
+            if how == "future":
+                future.result()
+
+
+class Caller:
+    def call(self, *arguments) -> None:
+        calls(*arguments)
+
+
+@pytest.mark.parametrize(
+    "how", ["run", *(pytest.param(how, marks=slow) for how in ("entering", "future", "closing", "actor"))]
+)
+def test_ray_cancel_stops_the_run_and_frees_everything(gpu_node, tmp_path, how):
+    arguments = (how, tmp_path / "mark", tmp_path / "runs")
+    if how == "actor":
+        actor = ray.remote(Caller).remote()
+        task = actor.call.remote(*arguments)
+    else:
+        task = ray.remote(num_cpus=0)(calls).remote(*arguments)
+    eventually(lambda: (tmp_path / "mark").exists() or ray.wait([task], timeout=0)[0], "the task is there")
+    ray.cancel(task)
+    with pytest.raises(ray.exceptions.TaskCancelledError):
+        ray.get(task, timeout=60)
+    nothing_is_left(tmp_path / "runs")
+
+
+def place(crash: bool = False) -> tuple[str, str]:
+    context = raylaunch.get_context()
+    if crash and context.generation == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    gpus = ray.get_runtime_context().get_accelerator_ids()["GPU"]
+    return ray.util.get_current_placement_group().id.hex(), "".join(gpus)
+
+
+@slow
+def test_runs_use_the_callers_bundles_one_after_another(in_group, tmp_path):
+    def trial():
+        options = {**QUICK, "use_gpu": True, "log_dir": tmp_path, "timeouts": raylaunch.Timeouts(last_call=60)}
+        first = raylaunch.run(place, args=(True,), num_workers=2, **{**options, "spares": "auto"})
+        next_trial = placement_group([{"GPU": 2}])  # it waits, and must not block growth
+        second = raylaunch.run(place, num_workers=(1, 8), **options)
+        remove_placement_group(next_trial)
+        return ray.util.get_current_placement_group().id.hex(), first.restarts, sorted(first), sorted(second)
+
+    group, restarts, first, second = in_group(trial, [{"CPU": 1}] + [{"CPU": 1, "GPU": 1}] * 2)
+    assert restarts == 1
+    assert first == second == [(group, "0"), (group, "1")]
+    nothing_is_left(tmp_path)
+
+
+@slow
+def test_two_runs_at_once_get_different_bundles(in_group, tmp_path):
+    def meets(mine: str, other: str) -> str:
+        (tmp_path / mine).touch()
+        while not (tmp_path / other).exists():
+            time.sleep(0.05)
+        return os.environ["CUDA_VISIBLE_DEVICES"]
+
+    def trial():
+        options = {**QUICK, "use_gpu": True, "isolation": "process"}  # forks take none of a bundle's resources
+        with raylaunch.Launcher(**options) as one, raylaunch.Launcher(**options) as two:
+            runs = [one.submit(meets, args=("a", "b")), two.submit(meets, args=("b", "a"))]
+        return sorted(run.result()[0] for run in runs)
+
+    assert in_group(trial, [{"CPU": 1}] + [{"CPU": 1, "GPU": 1}] * 2) == ["0", "1"]
+
+
+@slow
+@pytest.mark.parametrize(("bundles", "capture"), [(1, True), (2, False)])
+def test_without_bundles_for_workers_a_run_reserves_its_own(in_group, bundles, capture):
+    def trial():
+        return ray.util.get_current_placement_group().id.hex(), raylaunch.run(place, **QUICK)[0][0]
+
+    callers, workers = in_group(trial, [{"CPU": 1}] * bundles, capture=capture)
+    assert callers != workers
+
+
+@slow
+def test_the_message_says_what_the_caller_holds(in_group):
+    def waits():
+        with pytest.raises(raylaunch.PlacementTimeout) as caught:
+            raylaunch.run(place, num_workers=4, timeouts=raylaunch.Timeouts(placement=0), **QUICK)
+        return str(caught.value)
+
+    assert "itself holds {CPU: 1}" in ray.get(ray.remote(num_cpus=1)(waits).remote())
+    assert "placement group holds {CPU: 2}" in in_group(waits, [{"CPU": 1}] * 2)
