@@ -175,3 +175,12 @@ def check_entrypoint(words: list[str], monkeypatch: pytest.MonkeyPatch) -> argpa
     chosen: argparse.Namespace = example.parse(words[words.index(script) + 1 :])
     make_spec(num_workers=chosen.workers, workers_per_node=chosen.per_node)
     return chosen
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not importlib.util.find_spec("pyarrow"), reason="needs ray[data,train,tune]")
+def test_the_sweep_survives_a_killed_rank_and_stops_a_bad_trial() -> None:
+    done = subprocess.run([sys.executable, EXAMPLES / "tune_sweep.py"], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "lr 0.1: 40 steps, 1 restarts" in done.stdout
+    assert "lr 0.001: 10 steps, 0 restarts" in done.stdout
