@@ -56,6 +56,7 @@ def trial(config: dict[str, float]) -> None:
         train,
         args=(config["lr"],),
         num_workers=(1, 2),
+        spares=0,  # fewer processes for a laptop, and slower recoveries
         datasets={"train": ray.data.range(4096, override_num_blocks=2).map_batches(points)},
         on_report=lambda report: tune.report(dict(report.metrics)),  # raises SystemExit if Tune stops the trial
     )

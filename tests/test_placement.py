@@ -92,6 +92,7 @@ def test_impossible_groups_do_not_block_growth(bundles, nodes, fits):
 def test_a_group_may_need_an_excluded_node(monkeypatch):
     node = {"NodeID": "a", "Alive": True, "NodeManagerAddress": "10.0.0.7", "NodeManagerHostname": "gpu-12"}
     group = {"name": "theirs", "state": "PENDING", "bundles": {0: {"CPU": 4.0}}, "stats": {"scheduling_state": ""}}
+    group["bundles_to_node_id"] = {0: ""}
     answers = {
         ray.nodes: [{**node, "Resources": {"CPU": 4.0}, "Labels": {}}],
         placement_group_table: {"theirs": group},
@@ -169,6 +170,7 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
     executor._spec, executor.run, executor._post = make_spec(), None, events.append
     executor._background, executor._groups, executor._placed, executor._workers = Background(), {}, {}, {}
     executor._ever_used, executor._awaited, executor._borrowed = set(), set(), None
+    executor._kept, executor.datasets = frozenset(), SimpleNamespace(follow=lambda _: None)
     executor._nodes = SimpleNamespace(send=lambda *order: orders.append(order))
 
     async def story() -> None:
