@@ -52,6 +52,7 @@ def train(lr: float) -> None:
 
 
 def trial(config: dict[str, float]) -> None:
+    ray.data.DataContext.get_current().enable_progress_bars = False
     raylaunch.run(
         train,
         args=(config["lr"],),
