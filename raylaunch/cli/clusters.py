@@ -98,7 +98,8 @@ def connected(address: str) -> Iterator[None]:
             check_listener(address)
             with admitted(address):
                 ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, namespace=_NAMESPACE)
-        except (OSError, ValueError) as error:
+        except (OSError, ValueError, RuntimeError) as error:  # the last: it has another version of Ray or Python
+            ray.shutdown()
             where = f"RAY_ADDRESS={address}" if address == named_address() else address
             raise ConfigError(f"{where}: no Ray cluster answers there: {error}") from error
         with ray_private.no_notices():  # Ray would print them to stdout, between the command's output

@@ -251,7 +251,7 @@ class ClusterMeasured(Event):
     #: Whether the cluster's total resources could hold the minimum.
     enough: bool
     growth: Growth
-    #: The CPUs of all nodes that aren't draining.
+    #: The CPUs of all nodes that aren't draining, without those of the task or actor that has started the run.
     cpus: float = 0.0
 
 

@@ -87,7 +87,8 @@ def log_limit(state: State) -> None:
 
 
 def _applies(state: State) -> bool:
-    return state.run.reads_data and state.phase is not Phase.HELD and "CPU" in state.spec.resources_per_worker
+    frees_cpus = "CPU" in state.spec.resources_per_worker and not state.spec.borrowed  # those stay reserved
+    return state.run.reads_data and state.phase is not Phase.HELD and frees_cpus
 
 
 def _draining(state: State) -> list[Bundle]:

@@ -91,7 +91,8 @@ class Datasets:
         """Warn once if placement groups have all CPUs. If the minimum alone has them, the coordinator has warned."""
         spec = self._config.spec
         starved = self._reads_data and self._ranks and not survey.has_unreserved_cpu
-        if starved and not self._warned and leaves_a_cpu(spec, len(self._ranks) // spec.bounds.unit, survey.cpus):
+        by_others = spec.borrowed or leaves_a_cpu(spec, len(self._ranks) // spec.bounds.unit, survey.cpus)
+        if starved and by_others and not self._warned:
             self._warned = True
             logger.warning(
                 "Ray Data will wait for a free CPU: placement groups have reserved those of every node. Let this run or"

@@ -383,6 +383,7 @@ class DriverLoop:
                 await asyncio.sleep(SURVEY_SECONDS)
                 continue
             took = time.monotonic() - began
+            seen = replace(seen, cpus=max(0.0, seen.cpus - self._caller.own_cpus(self._spec)))
             self._executor.prestart(seen)
             self._executor.datasets.warn_if_starved(seen)
             for node in seen.dead - dead:

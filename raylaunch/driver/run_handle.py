@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Sequence
 from concurrent.futures import Future, InvalidStateError
 from dataclasses import dataclass, field
@@ -37,8 +38,15 @@ class RunHandle:
     future: Future[RunResult] = field(default_factory=InterruptibleFuture)
 
     def __post_init__(self) -> None:
-        config = self.config  # the user may keep the future, but Ray should release the arguments
-        self.future.add_done_callback(lambda _: setattr(config, "function", None))
+        config, handle = self.config, weakref.ref(self)
+
+        def release(_: object) -> None:
+            """Let Ray free the arguments and the datasets: the user may keep the future."""
+            config.function = None
+            if (run := handle()) is not None:
+                object.__setattr__(run, "datasets", None)
+
+        self.future.add_done_callback(release)
 
     def finish(self, finish: Finish, values: Sequence[Any], exception: bytes | None, shortage: str) -> None:
         """Set the future's result from the values by rank, or its error from the root cause's pickled exception."""

@@ -23,7 +23,7 @@ from raylaunch.protocol.pickled_call import PickledCall
 SHARED_BYTES = 2**20
 
 
-def pack(call: RunOptions, isolation: str) -> PickledCall:
+def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> PickledCall:
     """Pickle a call. This needs no connection to Ray, so bad arguments are refused before anything starts.
 
     Actors get a pickle of Ray's cloudpickle, which has the serializers that the user has registered with Ray. Forks
@@ -43,7 +43,7 @@ def pack(call: RunOptions, isolation: str) -> PickledCall:
     buffers: list[pickle.PickleBuffer] = []
 
     def in_band(buffer: pickle.PickleBuffer) -> bool:
-        if not actors or buffer.raw().nbytes < SHARED_BYTES:
+        if not (actors and share_arrays) or buffer.raw().nbytes < SHARED_BYTES:
             return True
         buffers.append(pickle.PickleBuffer(buffer.raw()))
         return False

@@ -26,12 +26,14 @@ def path_of(session: str, run: str) -> Path:
 
 
 def write(session: str, status: RunStatus) -> None:
-    """Replace a run's status atomically. Does nothing if the disk refuses: the cluster still has the status."""
+    """Replace a run's status atomically. If the disk refuses, remove it, so that commands ask the cluster."""
     path = path_of(session, status.run)
-    with contextlib.suppress(OSError):
+    try:
         path.parent.mkdir(exist_ok=True)
         path.with_suffix(".part").write_text(encode(status), encoding="utf-8")
         path.with_suffix(".part").replace(path)
+    except OSError:
+        remove(session, status.run)
 
 
 def remove(session: str, run: str) -> None:

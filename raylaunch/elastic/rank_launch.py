@@ -70,7 +70,7 @@ def launch(
         call = RunOptions(
             Call(launcher, function), args=args, kwargs=kwargs, max_restarts=params.max_restarts, no_retry=no_retry
         )
-        packed = pack(call, options.isolation)
+        packed = pack(call, options.isolation, share_arrays=False)  # as with spawn, each rank may change its own
         check_with_ray(options)
         connect()
         if resolved.indices is not None:

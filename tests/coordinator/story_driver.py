@@ -50,9 +50,9 @@ class Story:
         self.ready: set[int] = set()
         self.devices: dict[tuple[int, int], tuple[str, ...]] = {}
         versions, latest = spec.pop("versions", {}), spec.pop("latest", ())
-        reads_data = spec.pop("reads_data", False)
+        reads_data, borrowed = spec.pop("reads_data", False), spec.pop("borrowed", ())
         self.spec = make_spec(num_workers=num_workers, timeouts=timeouts, **{"run_id": "story", **spec})
-        self.spec = replace(self.spec, versions=versions, latest=latest)
+        self.spec = replace(self.spec, versions=versions, latest=latest, borrowed=borrowed)
         self.runs = 0
         #: Whether the program asks for notices. The driver answers for one that doesn't.
         self.asks = False

@@ -106,3 +106,10 @@ def test_a_draining_node_can_be_replaced():
     measure(story, 3)  # another node has joined
     assert sum(not group.bundles[0].placed for group in story.coordinator.cluster.groups.values()) == 1
     assert not story.killed()
+
+
+def test_a_run_uses_all_borrowed_bundles_since_they_stay_reserved_anyway():
+    story = Story((1, 4), reads_data=True, borrowed=(1, 2, 3, 4))
+    story.place(1, "a")
+    measure(story, 4)
+    assert len(growth(story)) == 3

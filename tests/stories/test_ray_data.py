@@ -10,7 +10,7 @@ import pytest
 import ray
 import torch
 import torch.distributed as dist
-from harness import eventually
+from harness import LONGEST, eventually
 
 import raylaunch
 
@@ -114,3 +114,19 @@ def test_what_cannot_be_read_is_refused(one_node):
     for datasets in (ray.data.range(8), {"train": [1, 2]}):
         with pytest.raises(raylaunch.ConfigError, match="datasets"):
             raylaunch.run(print, datasets=datasets)
+
+
+def test_growth_counts_the_cpu_of_a_calling_task(one_node, tmp_path):
+    """Without that, the task has the one CPU that growth has left."""
+
+    def rows() -> int:
+        return sum(1 for _ in raylaunch.get_context().dataset_shard("train").iter_rows())
+
+    def caller(cpus: float) -> int:
+        import ray.data
+
+        options = {"num_workers": (1, 2), "resources_per_worker": {"CPU": (cpus - 1) / 2}, "spares": 0}
+        timeouts, datasets = raylaunch.Timeouts(last_call=60), {"train": ray.data.range(8)}
+        return sum(raylaunch.run(rows, datasets=datasets, timeouts=timeouts, log_dir=tmp_path, **options))
+
+    assert ray.get(ray.remote(num_cpus=1)(caller).remote(ray.cluster_resources()["CPU"]), timeout=LONGEST) == 8
