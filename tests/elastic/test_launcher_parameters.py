@@ -174,7 +174,7 @@ def test_every_option_of_a_run_can_be_given():
     of_run = set(inspect.signature(raylaunch.run).parameters)
     assert given_by_the_launcher <= of_run
     assert set(RUN_OPTIONS) & of_run == set(RUN_OPTIONS)
-    assert of_run - given_by_the_launcher - set(RUN_OPTIONS) == set()
+    assert of_run - given_by_the_launcher - set(RUN_OPTIONS) == {"datasets", "on_report"}  # only for `run`
 
 
 def test_it_pickles_with_its_parameters():
