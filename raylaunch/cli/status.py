@@ -115,7 +115,8 @@ def _steps(status: RunStatus) -> str:
 
 def _metrics(status: RunStatus) -> str:
     values = {name: f"{value:.6g}" if isinstance(value, float) else value for name, value in status.metrics.items()}
-    return " ".join(", ".join(f"{name}={value}" for name, value in values.items()).split())  # on one line
+    text = ", ".join(f"{name}={value}" for name, value in values.items())
+    return " ".join("".join(one if one.isprintable() else " " for one in text).split())  # one line, no escape codes
 
 
 def _saved(saved: Saved, *, ended: bool) -> str:

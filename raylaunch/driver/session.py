@@ -289,6 +289,8 @@ def check_with_ray(options: Options) -> None:
     except Exception as error:
         variables = runtime_env.pop("env_vars", {})
         message = without_values(str(error), variables if isinstance(variables, dict) else {"": variables})
+        if variables and isinstance(variables, dict):  # the values may be secrets
+            runtime_env["env_vars"] = {name: type(value) for name, value in variables.items()}
         raise ConfigError(f"runtime_env={runtime_env!r}: Ray refuses it: {message}") from None
 
 
