@@ -29,8 +29,9 @@ if TYPE_CHECKING:
     from raylaunch.coordinator.actor import Status
     from raylaunch.testing import LocalCluster
 
-#: The fewest steps of a run, and a pause in each step in seconds, which stands for a larger network.
+#: Each run makes at least this many steps.
 STEPS = 120
+#: Each step sleeps for this many seconds, to simulate a larger network.
 PAUSE = 0.05
 #: Warm processes in reserve on each node, one for each of its workers.
 SPARES = 2

@@ -268,7 +268,7 @@ def _check_args(name: str, args: Any) -> None:
 def _check_datasets(name: str, datasets: Any) -> None:
     if not _are_keywords(datasets):  # the message leaves out the value: showing a dataset may start to read it
         raise ConfigError(f"{name}: must map names to Ray Data's datasets, as {{'train': dataset}}")
-    ray_data = sys.modules.get("ray.data")  # whoever has a dataset has imported it
+    ray_data = sys.modules.get("ray.data")  # if it is not imported, no value can be a Dataset
     for key, dataset in datasets.items():
         if ray_data is None or not isinstance(dataset, ray_data.Dataset):
             raise ConfigError(

@@ -29,7 +29,7 @@ NO_CLUSTER = "no Ray cluster runs on this machine"
 
 
 @dataclass(frozen=True)
-class Cluster:
+class FoundCluster:
     """A Ray cluster that runs, or one that has left its files on this machine."""
 
     #: "": it has ended.
@@ -55,7 +55,7 @@ def named_address() -> str:
     return "" if named in ("auto", "local") else named
 
 
-def running_clusters() -> list[Cluster]:
+def running_clusters() -> list[FoundCluster]:
     """Return the cluster in RAY_ADDRESS, or else this user's clusters on this machine, that of `ray start` first.
 
     With RAY_TMPDIR, only the clusters below it count. With RAY_ADDRESS, so do standalone runs that were started with
@@ -63,11 +63,11 @@ def running_clusters() -> list[Cluster]:
     """
     named, below = named_address(), os.environ.get("RAY_TMPDIR")
     first = named or ray_private.default_address()
-    found: list[Cluster] = []
+    found: list[FoundCluster] = []
     for address, nodes in _local_nodes().items():
         raylet, session = nodes[0]
         standalone = len(nodes) == 1 and _started_by_a_driver(session)
-        cluster = Cluster(address, session, raylet.pid) if standalone else Cluster(address)
+        cluster = FoundCluster(address, session, raylet.pid) if standalone else FoundCluster(address)
         if address == first or (not named and _port(address) == _port(first)):
             found.insert(0, cluster)
             first = ""
@@ -78,15 +78,17 @@ def running_clusters() -> list[Cluster]:
         elif not below or Path(session).resolve().is_relative_to(Path(below).resolve()):
             found.append(cluster)
     if first and (named or _listens(first)):  # Ray's address file outlives a cluster that was killed
-        found.insert(0, Cluster(first))
+        found.insert(0, FoundCluster(first))
     return found
 
 
-def ended_clusters() -> list[Cluster]:
+def ended_clusters() -> list[FoundCluster]:
     """Return the clusters in Ray's folder on this machine that have ended, and in which this user had runs."""
     running = {os.path.basename(session) for nodes in _local_nodes().values() for _, session in nodes}
     folders = glob.glob(f"{glob.escape(sessions())}2*")
-    return [Cluster(session=one) for one in folders if os.path.basename(one) not in running and status_files.own(one)]
+    return [
+        FoundCluster(session=one) for one in folders if os.path.basename(one) not in running and status_files.own(one)
+    ]
 
 
 @contextlib.contextmanager

@@ -10,7 +10,7 @@ from typing import Any
 import ray
 import ray.exceptions
 
-from raylaunch.cli.clusters import NO_CLUSTER, Cluster, connected, ended_clusters, named_address, running_clusters
+from raylaunch.cli.clusters import NO_CLUSTER, FoundCluster, connected, ended_clusters, named_address, running_clusters
 from raylaunch.coordinator.actor import NAMESPACE, actor_name
 from raylaunch.coordinator.run_status import ENDED, Activity, RunStatus
 from raylaunch.driver.status_publisher import published
@@ -25,11 +25,11 @@ class WhichRunError(ConfigError):
 
 
 @dataclass(frozen=True)
-class Run:
+class FoundRun:
     """A run, or an idle launcher, and its cluster."""
 
     status: RunStatus
-    cluster: Cluster
+    cluster: FoundCluster
 
 
 class Runs(contextlib.ExitStack):
@@ -41,21 +41,21 @@ class Runs(contextlib.ExitStack):
         self.unanswered: list[str] = []
         self._address = ""
 
-    def known(self) -> list[Run]:
+    def known(self) -> list[FoundRun]:
         """Return all runs, the newest last. Raises `ConfigError` if there is neither a run nor a cluster."""
         named, clusters = named_address(), running_clusters()
-        found: list[Run] = []
+        found: list[FoundRun] = []
         for cluster in clusters:
             try:
                 on_disk = cluster.session and cluster.address != named
-                found += [Run(one, cluster) for one in (cluster.runs_on_disk() if on_disk else self._ask(cluster))]
+                found += [FoundRun(one, cluster) for one in (cluster.runs_on_disk() if on_disk else self._ask(cluster))]
             except ConfigError as error:
                 self.unanswered.append(str(error))
         if not named:
             # A cluster in another container answers, although its processes can't be seen.
             seen = {one.status.journal for one in found}
             for cluster in ended_clusters():
-                found += [Run(one, cluster) for one in cluster.runs_on_disk() if one.journal not in seen]
+                found += [FoundRun(one, cluster) for one in cluster.runs_on_disk() if one.journal not in seen]
         if not found and len(self.unanswered) == len(clusters):
             raise ConfigError(
                 "; ".join(self.unanswered)
@@ -64,7 +64,7 @@ class Runs(contextlib.ExitStack):
             )
         return sorted(found, key=lambda one: one.status.started)
 
-    def find(self, run: str | None, *, ended: bool = False) -> Run:
+    def find(self, run: str | None, *, ended: bool = False) -> FoundRun:
         """Return a run: see `choose`. Raises `ConfigError`."""
         known = self.known()
         try:
@@ -72,7 +72,7 @@ class Runs(contextlib.ExitStack):
         except ConfigError as error:
             raise type(error)("; ".join([str(error), *self.unanswered])) from None
 
-    def refresh(self, run: Run) -> RunStatus:
+    def refresh(self, run: FoundRun) -> RunStatus:
         """Return a run's present status. Raises `ConfigError`."""
         if run.cluster.session:
             self.connect("")
@@ -90,7 +90,7 @@ class Runs(contextlib.ExitStack):
                 self.enter_context(connected(address))
             self._address = address
 
-    def ask_coordinator(self, run: Run, method: str, **arguments: Any) -> Any:
+    def ask_coordinator(self, run: FoundRun, method: str, **arguments: Any) -> Any:
         """Connect to a run's cluster, and call a method of its coordinator. Raises `ConfigError` without an answer."""
         self.connect(run.cluster.address)
         try:
@@ -100,12 +100,12 @@ class Runs(contextlib.ExitStack):
             text = f"run {run.status.run}: its coordinator doesn't answer: {type(error).__name__}"
             raise ConfigError(text) from error
 
-    def _ask(self, cluster: Cluster) -> list[RunStatus]:
+    def _ask(self, cluster: FoundCluster) -> list[RunStatus]:
         self.connect(cluster.address)
         return published()
 
 
-def choose(known: Sequence[Run], run: str | None, *, ended: bool = False) -> Run:
+def choose(known: Sequence[FoundRun], run: str | None, *, ended: bool = False) -> FoundRun:
     """Return a run, given by its id or its launcher's name. None: the only active one.
 
     With `ended`, the newest run that has ended is taken if none is active. Raises `ConfigError` if there is no such
@@ -132,7 +132,7 @@ def choose(known: Sequence[Run], run: str | None, *, ended: bool = False) -> Run
     raise ConfigError(f"no run {run!r}; {there}{more}")
 
 
-def listed(runs: Sequence[Run]) -> str:
+def listed(runs: Sequence[FoundRun]) -> str:
     """Return the ids of runs. Where clusters have the same one, add how to select the cluster."""
     ids = [one.status.run for one in runs]
     return ", ".join(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 
-from raylaunch.cli.runs import COORDINATOR_TIMEOUT, Run, Runs, choose, listed
+from raylaunch.cli.runs import COORDINATOR_TIMEOUT, FoundRun, Runs, choose, listed
 from raylaunch.coordinator.journal import user_name
 from raylaunch.coordinator.run_status import ENDED, RunStatus
 from raylaunch.errors import ConfigError
@@ -33,7 +33,7 @@ def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunSt
         return now
 
 
-def only_run(known: Sequence[Run], unanswered: Sequence[str]) -> Run:
+def only_run(known: Sequence[FoundRun], unanswered: Sequence[str]) -> FoundRun:
     """Return the run to stop without an id. Raises `ConfigError` if the user may mean another one."""
     found = choose(known, None)
     others = [one for one in known if one.status.state not in ENDED and one is not found]

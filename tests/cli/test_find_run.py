@@ -13,8 +13,8 @@ from specs import make_status
 
 from raylaunch import cli
 from raylaunch.cli import clusters
-from raylaunch.cli.clusters import Cluster
-from raylaunch.cli.runs import Run, choose
+from raylaunch.cli.clusters import FoundCluster
+from raylaunch.cli.runs import FoundRun, choose
 from raylaunch.coordinator.run_status import Activity, FailedRank, StatusMessage
 from raylaunch.driver import status_files
 from raylaunch.errors import ConfigError
@@ -22,7 +22,7 @@ from raylaunch.errors import ConfigError
 
 def test_an_ended_run_is_not_called_unknown():
     states = {"old": Activity.DIED, "sweep": Activity.IDLE, "new": Activity.TRAINING}
-    old, _, new = known = [Run(make_status(*one), Cluster("here:1")) for one in states.items()]
+    old, _, new = known = [FoundRun(make_status(*one), FoundCluster("here:1")) for one in states.items()]
     assert choose(known, "new") is choose(known, None) is choose(known, None, ended=True) is new
     assert choose(known, "old", ended=True) is choose(known[:2], None, ended=True) is old
     with pytest.raises(ConfigError, match="run 'old' has already ended: died"):
@@ -36,8 +36,8 @@ def test_an_ended_run_is_not_called_unknown():
 
 
 def test_clusters_may_have_runs_with_the_same_id():
-    first, second = (Run(make_status("job"), Cluster(f"here:{port}")) for port in (1, 2))
-    assert choose([first, Run(make_status("job", Activity.FAILED), Cluster())], "job", ended=True) is first
+    first, second = (FoundRun(make_status("job"), FoundCluster(f"here:{port}")) for port in (1, 2))
+    assert choose([first, FoundRun(make_status("job", Activity.FAILED), FoundCluster())], "job", ended=True) is first
     with pytest.raises(ConfigError, match=r"RAY_ADDRESS=here:1.*RAY_ADDRESS=here:2"):
         choose([first, second], "job")
 

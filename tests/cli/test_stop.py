@@ -8,24 +8,24 @@ import pytest
 from specs import make_status
 
 from raylaunch.cli import stop
-from raylaunch.cli.clusters import Cluster
-from raylaunch.cli.runs import Run, Runs
+from raylaunch.cli.clusters import FoundCluster
+from raylaunch.cli.runs import FoundRun, Runs
 from raylaunch.coordinator.run_status import Activity
 from raylaunch.errors import ConfigError
 
-HERE = Cluster("10.0.0.7:6379")
-MINE = Run(make_status("mine", driver_pid=4711, driver_host="10.0.0.7"), HERE)
+HERE = FoundCluster("10.0.0.7:6379")
+MINE = FoundRun(make_status("mine", driver_pid=4711, driver_host="10.0.0.7"), HERE)
 
 
 def test_without_an_id_only_the_users_only_run_is_stopped():
-    old = Run(make_status("old", Activity.FAILED), Cluster())
+    old = FoundRun(make_status("old", Activity.FAILED), FoundCluster())
     assert stop.only_run([old, MINE], []) is MINE
     for known, unanswered, said in [
         ([old], [], "no run"),
-        ([MINE, Run(make_status("other", Activity.WAITING), Cluster("10.0.0.7:1"))], [], "mine, other"),
-        ([MINE, Run(make_status("sweep", Activity.IDLE), HERE)], [], "sweep.*stop mine"),
+        ([MINE, FoundRun(make_status("other", Activity.WAITING), FoundCluster("10.0.0.7:1"))], [], "mine, other"),
+        ([MINE, FoundRun(make_status("sweep", Activity.IDLE), HERE)], [], "sweep.*stop mine"),
         ([MINE], ["10.0.0.7:1 doesn't answer"], "10.0.0.7:1.*stop mine"),
-        ([old, Run(replace(MINE.status, driver_user="a colleague"), HERE)], [], "a colleague.*stop mine"),
+        ([old, FoundRun(replace(MINE.status, driver_user="a colleague"), HERE)], [], "a colleague.*stop mine"),
     ]:
         with pytest.raises(ConfigError, match=said):
             stop.only_run(known, unanswered)
