@@ -68,8 +68,9 @@ def test_after_torchs_timeout_the_cause_is_the_rank_that_was_waited_for(one_node
     assert "spin (troubles.py:" in cause.ending.message
 
 
-def test_a_script_names_the_rank_that_was_waited_for(one_node, command):
-    run = command(f"LOGS --num-workers=3 --max-restarts=0 --tee=3 {PROGRAM} timeout")
+@pytest.mark.parametrize("option", ["", pytest.param("--no-preload", marks=pytest.mark.slow)])
+def test_a_script_names_the_rank_that_was_waited_for(one_node, command, option):
+    run = command(f"LOGS {option} --num-workers=3 --max-restarts=0 --tee=3 {PROGRAM} timeout")
     assert run.exit_code() != 0
     pid = re.search(r"absent: (\d+)", run.stdout)[1]
     assert re.search(rf"rank 2 .*pid {pid}.* hung .*time_out \(troubles.py:", run.stderr), run.stderr
