@@ -24,16 +24,23 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 #: The clusters, in the order in which the tests on them run.
 CLUSTERS = ("one_node", "two_nodes", "changing_nodes", "gpu_node")
+STORIES = Path(__file__).with_name("stories")
 
 
+@pytest.hookimpl(tryfirst=True)  # The marks must exist before pytest selects tests by them.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run tests on the same cluster one after another, also those of several files: a cluster costs 6 s of CPU time."""
+    """Mark the tests that need a cluster as stories, and run the tests on the same cluster one after another."""
+    for item in items:
+        uses_shared_cluster = "clusters" in getattr(item, "fixturenames", ())
+        if uses_shared_cluster or STORIES in item.path.parents:
+            item.add_marker(pytest.mark.story)
+    items.sort(key=_cluster_order)
 
-    def place(item: pytest.Item) -> int:
-        names = getattr(item, "fixturenames", ())
-        return max([number for number, name in enumerate(CLUSTERS, 1) if name in names], default=0)
 
-    items.sort(key=place)
+def _cluster_order(item: pytest.Item) -> int:
+    """Return the position of the test's cluster in `CLUSTERS`, counted from 1, or 0 if the test uses none of them."""
+    fixtures = getattr(item, "fixturenames", ())
+    return max([position for position, name in enumerate(CLUSTERS, 1) if name in fixtures], default=0)
 
 
 @pytest.fixture(scope="session")
