@@ -49,7 +49,7 @@ def test_commands_and_options_in_messages_exist():
         line for text in texts for line in re.findall(r"(?:`|: |^)raylaunch ([a-z]+)((?: X| --[^`]*)*)(?:`|$)", text)
     ]
     assert len(lines) > 10
-    known = {command: options_of(command) for command in {"run", "logs", "stop", "profile", *dict(lines)}}
+    known = {command: options_of(command) for command in {"run", "logs", "stop", *dict(lines)}}
     for command, rest in lines:
         assert set(re.findall(r"--[a-z-]+", rest)) <= known[command], (command, rest)
     named = {option for text in texts for option in re.findall(r"(?<![\w-])--[a-z][a-z-]+", text)}

@@ -80,12 +80,11 @@ with LocalCluster(nodes=1, cpus=2) as cluster:
     run.running()
     assert run.id in command("status")
     assert "rank 0" in command("stacks", run.id)
-    command("profile", run.id, "--seconds=0.1")
     command("stop", run.id)
     assert isinstance(run.error(), raylaunch.RunStoppedError)
     assert Path("saved").exists()
 
-    command("report", str(run.journal), "-o", "run.html", "--trace", "trace.json")
+    command("report", str(run.journal), "-o", "run.html")
     assert run.id in Path("run.html").read_text()
     command("replay", str(run.journal))
     assert "raylaunch" in command("grafana")

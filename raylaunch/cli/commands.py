@@ -5,7 +5,6 @@ raylaunch status [RUN]      show all runs, or one in detail
 raylaunch stop [RUN]        stop a run
 raylaunch logs [RUN]        show the output of ranks
 raylaunch stacks [RUN]      show the current stacks of a run's ranks
-raylaunch profile [RUN]     record a trace of a running rank with torch's profiler
 raylaunch report [RUN]      write a page about a run: its timeline, failures and costs
 raylaunch replay [RUN]      show the events of a run, and check that this version makes the same decisions
 raylaunch grafana           print a dashboard for Grafana, or alert rules for Prometheus
@@ -50,7 +49,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _add_stop,
         _add_logs,
         _add_stacks,
-        _add_profile,
         _add_report,
         _add_replay,
         _add_grafana,
@@ -183,35 +181,6 @@ def _stacks(args: argparse.Namespace) -> int:
     return 0
 
 
-def _add_profile(commands: Any) -> None:
-    profile = commands.add_parser(
-        "profile",
-        help="record a trace of a running rank with torch's profiler",
-        description="Records a trace of a rank from one step of its optimizer to another, for "
-        "https://ui.perfetto.dev. The rank keeps training. Exit code: 0, or 2 if there is no trace.",
-    )
-    profile.add_argument("run", metavar="RUN", nargs="?", help="the run's id; it isn't needed if there is only one run")
-    profile.add_argument("--rank", metavar="N", type=int, default=0, help="the rank; default: 0")
-    profile.add_argument("--seconds", metavar="S", type=float, default=5.0, help="length of the trace; default: 5")
-    profile.add_argument(
-        "-o", "--output", metavar="FILE", help="the trace; default: a new file with the time in its name"
-    )
-    profile.add_argument("--json", action="store_true", help="print one JSON object")
-    profile.set_defaults(handler=_profile)
-
-
-def _profile(args: argparse.Namespace) -> int:
-    from raylaunch.cli.profile import record_trace
-
-    output = args.output or time.strftime(f"trace-rank{args.rank}-%Y%m%d-%H%M%S.json")
-    os.stat(os.path.dirname(output) or ".")  # fail before profiling slows the run down
-    trace = record_trace(args.run, args.rank, args.seconds)
-    with open(output, "wb") as file:
-        file.write(trace)
-    _print(json.dumps({"rank": args.rank, "trace": output}) if args.json else output)
-    return 0
-
-
 def _add_report(commands: Any) -> None:
     report = commands.add_parser(
         "report",
@@ -221,7 +190,6 @@ def _add_report(commands: Any) -> None:
     )
     report.add_argument("run", **_JOURNAL_ARGUMENT)
     report.add_argument("-o", "--output", metavar="FILE", help="the page; RUN.html by default")
-    report.add_argument("--trace", metavar="FILE", help="also write a trace for https://ui.perfetto.dev")
     report.add_argument("--json", action="store_true", help="print one JSON object")
     report.set_defaults(handler=_report)
 
@@ -230,7 +198,6 @@ def _report(args: argparse.Namespace) -> int:
     from raylaunch.cli.history import History
     from raylaunch.cli.journals import journal_of
     from raylaunch.cli.report import page
-    from raylaunch.cli.trace import write_trace
 
     with journal_of(args.run) as path:
         history = History(path)
@@ -238,10 +205,7 @@ def _report(args: argparse.Namespace) -> int:
     text = page(history, ask_cluster=True)
     with open(output, "w", encoding="utf-8") as file:
         file.write(text)
-    if args.trace:
-        with open(args.trace, "w", encoding="utf-8") as file:
-            write_trace(history, file)
-    summary = {"run": history.header.run, "page": output, "trace": args.trace}
+    summary = {"run": history.header.run, "page": output}
     _print(json.dumps(summary) if args.json else output)
     return 0
 

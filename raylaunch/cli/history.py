@@ -53,16 +53,13 @@ class GenerationRecord:
     number: int
     began: float
     ended: float
-    #: When its ranks were assigned, and when all of them had joined; 0: never.
-    assigned: float = 0.0
+    #: When all of its ranks had joined; 0: never.
     formed: float = 0.0
     #: When its set-up was over; `formed` if the run's steps can't be seen, and 0 if it never formed.
     trains: float = 0.0
     #: The time in each stage, in seconds.
     spent: dict[Stage, float] = field(default_factory=lambda: dict.fromkeys(Stage, 0.0))
     world_size: int = 0
-    #: The ranks of each node.
-    ranks: dict[str, range] = field(default_factory=dict)
     #: The last step that it has reported; -1: none.
     step: int = -1
     #: The planned change that ended it; "": it ended with a failure or with the run.
@@ -220,11 +217,7 @@ class History:
         generation = self.generations[-1]
         for command in decision.commands:
             if isinstance(command, Promote):
-                generation.assigned, generation.world_size = self.ended, state.generation.world_size
-                first = command.first.rank
-                generation.ranks[state.cluster.workers[command.workers[0]].node] = range(
-                    first, first + len(command.workers)
-                )
+                generation.world_size = state.generation.world_size
         if Phase.RUNNING in state.output.phases:
             generation.formed = self.ended
 

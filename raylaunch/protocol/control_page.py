@@ -31,8 +31,6 @@ AGREED_COUNTERS = struct.Struct("4Q")
 REASON_BYTES = 200
 #: On this signal, faulthandler writes a rank's stacks to its stderr. It may crash a rank that runs Python code.
 STACKS_SIGNAL = signal.SIGRTMIN + 9
-#: The suffix of a trace that is being written.
-UNFINISHED = ".part"
 
 
 @dataclass(frozen=True)
@@ -90,7 +88,6 @@ class ControlPage(ctypes.Structure):
         ("loop_seconds", ctypes.c_double),
         ("asks", ctypes.c_uint64),  # whether the program polls for notices
         ("left", ctypes.c_uint64),
-        ("profile", ctypes.c_double),  # the duration of the requested trace; set by `raylaunch profile`
         # the notice, written by the agent
         *[(name, ctypes.c_uint64) for name in COUNTERS],
         ("leaves", ctypes.c_uint64),
@@ -187,15 +184,6 @@ def _write(path: Path, offset: int, data: bytes) -> None:
         os.close(opened)
 
 
-def request_trace(path: Path, seconds: float) -> None:
-    """Ask a rank to record a trace of this length; 0: withdraw the request. Raises OSError."""
-    opened = os.open(path, os.O_RDWR)
-    try:
-        os.pwrite(opened, struct.pack("d", seconds), ControlPage.profile.offset)
-    finally:
-        os.close(opened)
-
-
 @functools.cache
 def open_control_page(path: Path) -> ControlPage:
     """Map the file into memory, for as long as this process lives. Raises OSError.
@@ -229,12 +217,5 @@ def inspector_path(exit_record: Path) -> Path:
 
 def remove_progress_files(exit_record: Path) -> None:
     """Remove the files of a worker that has ended."""
-    steps = control_page_path(exit_record)
-    # `raylaunch profile` may still read a finished trace.
-    for path in (inspector_path(exit_record), steps, steps.with_suffix(UNFINISHED)):
+    for path in (inspector_path(exit_record), control_page_path(exit_record)):
         path.unlink(missing_ok=True)
-
-
-def trace_path(control_page: Path) -> Path:
-    """Return the file of a rank's trace. If it can't be recorded, the reason is beside it, in a file `.error`."""
-    return control_page.with_suffix(".trace")

@@ -9,10 +9,9 @@ from pathlib import Path
 
 from raylaunch import torch_private
 from raylaunch.context import step_loop
-from raylaunch.protocol.control_page import STACKS_SIGNAL, control_page_path, inspector_path, trace_path
+from raylaunch.protocol.control_page import STACKS_SIGNAL, control_page_path, inspector_path
 from raylaunch.rank.imports.hooks import when_imported
 from raylaunch.rank.inspector import start_inspector
-from raylaunch.rank.profiler import TraceRecorder
 from raylaunch.rank.step_counter import StepCounter
 
 
@@ -32,13 +31,8 @@ def publish_progress(exit_record: Path) -> None:
 def _hook_into_torch(path: Path) -> None:
     torch_private.enable_flight_recorder()
     torch_private.separate_store_keys()
-    _count_steps(path)
-
-
-def _count_steps(path: Path) -> None:
     page = step_loop(path).page
     _register_hook(StepCounter(page).after_step)
-    after_each_step(TraceRecorder(page, trace_path(path)).after_step)
 
 
 def after_each_step(call: Callable[[], None]) -> None:

@@ -1,4 +1,4 @@
-"""`raylaunch report`: what a journal says about a run, as a page and as a trace."""
+"""`raylaunch report`: what a journal says about a run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from specs import make_spec
 from raylaunch import cli
 from raylaunch.cli.history import History, Stage
 from raylaunch.cli.report import page
-from raylaunch.cli.trace import write_trace
 from raylaunch.coordinator.commands import Outcome
 from raylaunch.coordinator.costs import duration
 from raylaunch.coordinator.journal import Journal
@@ -103,10 +102,6 @@ def test_a_report_of_every_kind_of_run(tmp_path: Path):
             assert run.costs == (run.finish or run).costs
             assert run.costs.recovery_seconds <= run.costs.seconds
         assert "simulated" in Page(page(history)).text
-        with (tmp_path / "trace.json").open("w+") as file:
-            write_trace(history, file)
-            file.seek(0)
-            assert json.load(file)["traceEvents"]
 
 
 def test_a_notebook_shows_a_results_report(path: str):
@@ -148,16 +143,14 @@ def test_a_killed_drivers_journal_is_enough(
     path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")  # no cluster is there
-    journal, output, trace = tmp_path / "journal.jsonl", tmp_path / "run.html", tmp_path / "trace.json"
+    journal = tmp_path / "journal.jsonl"
+    output = tmp_path / "run.html"
     data = Path(path).read_bytes()
     journal.write_bytes(data[: len(data) // 2])
-    assert cli.main(["report", str(journal), "-o", str(output), "--trace", str(trace)]) == 0
+    assert cli.main(["report", str(journal), "-o", str(output)]) == 0
     assert capsys.readouterr().out == f"{output}\n"
     assert History(str(journal)).runs[-1].finish is None
     assert "driver was killed" in Page(output.read_text()).text
-    events = json.loads(trace.read_text())["traceEvents"]
-    ranks = {(one["pid"], one["tid"]) for one in events if one["name"] == "generation 1" and one["pid"]}
-    assert ranks == {(1, 0), (1, 1), (2, 2), (2, 3)}
 
 
 def test_a_run_is_found_by_its_id(
@@ -177,7 +170,7 @@ def test_a_run_is_found_by_its_id(
     assert cli.main(["report", "sweep-3", "-o", "sweep.html"]) == 0
     capsys.readouterr()
     assert cli.main(["report", "--json"]) == 0
-    assert json.loads(capsys.readouterr().out) == {"run": "story", "page": "story.html", "trace": None}
+    assert json.loads(capsys.readouterr().out) == {"run": "story", "page": "story.html"}
     assert cli.main(["report", "sweep-4"]) == 2
     assert cli.main(["report", "another"]) == 2
     error = capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""Looking after runs from another process: their output, a trace, and the state of the cluster."""
+"""Looking after runs from another process: their output, and the state of the cluster."""
 
 from __future__ import annotations
 
@@ -20,18 +20,6 @@ def fail() -> None:
     if raylaunch.get_context().rank == 1:
         raise LookupError("no such column")
     time.sleep(1000)
-
-
-def steps(folder: str) -> None:
-    """Step an optimizer until a file exists."""
-    import torch
-
-    model = torch.nn.Linear(4, 4)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    while not Path(folder, "enough").exists():
-        model(torch.ones(2, 4)).sum().backward()
-        optimizer.step()
-        time.sleep(0.01)
 
 
 @pytest.mark.slow
@@ -59,16 +47,3 @@ def test_the_doctor_needs_no_free_cpu_and_leaves_nothing_behind(two_nodes):
     assert not list(Path(two_nodes.log_dir).glob("raylaunch/doctor-*"))
     assert not list(Path(two_nodes.log_dir).parent.glob("raylaunch-status/doctor-*"))
     eventually(lambda: not list(Path("/tmp").glob("raylaunch-doctor-*")), "the folders of the test run are gone")
-
-
-@pytest.mark.slow
-def test_a_running_rank_is_profiled(two_nodes, start, tmp_path):
-    run = start(steps, args=(str(tmp_path),), num_workers=2, max_restarts=0)
-    run.running()
-    path = tmp_path / "trace.json"
-    profile = cli(two_nodes, "profile", run.id, "--rank", "1", "--seconds", "0.5", "-o", str(path))
-    _, errors = profile.communicate()
-    assert profile.returncode == 0, errors
-    assert "aten::addmm" in {event.get("name") for event in json.loads(path.read_text())["traceEvents"]}
-    (tmp_path / "enough").touch()
-    assert run.result().restarts == 0
