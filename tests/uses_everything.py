@@ -87,6 +87,5 @@ with LocalCluster(nodes=1, cpus=2) as cluster:
     command("report", str(run.journal), "-o", "run.html")
     assert run.id in Path("run.html").read_text()
     command("replay", str(run.journal))
-    assert "raylaunch" in command("grafana")
     doctor = subprocess.run([sys.executable, "-m", "raylaunch", "doctor"], capture_output=True, text=True, check=False)
     assert "versions" in doctor.stdout, doctor.stderr  # its exit code depends on the machine

@@ -7,7 +7,6 @@ raylaunch logs [RUN]        show the output of ranks
 raylaunch stacks [RUN]      show the current stacks of a run's ranks
 raylaunch report [RUN]      write a page about a run: its timeline, failures and costs
 raylaunch replay [RUN]      show the events of a run, and check that this version makes the same decisions
-raylaunch grafana           print a dashboard for Grafana, or alert rules for Prometheus
 raylaunch doctor            check whether the cluster is ready for runs
 raylaunch --version
 """
@@ -51,7 +50,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _add_stacks,
         _add_report,
         _add_replay,
-        _add_grafana,
         _add_doctor,
     ):
         add(commands)
@@ -228,24 +226,6 @@ def _replay(args: argparse.Namespace) -> int:
 
     with journal_of(args.run) as path:
         return replay(path)
-
-
-def _add_grafana(commands: Any) -> None:
-    grafana = commands.add_parser(
-        "grafana",
-        help="print a dashboard for Grafana, or alert rules for Prometheus",
-        description="Prints a dashboard about all runs, which Grafana can import. It reads the gauges that Ray's nodes "
-        "serve to Prometheus.",
-    )
-    grafana.add_argument("--alerts", action="store_true", help="print a file of alert rules for Prometheus instead")
-    grafana.set_defaults(handler=_grafana)
-
-
-def _grafana(args: argparse.Namespace) -> int:
-    from raylaunch.cli.grafana import alert_rules, dashboard
-
-    _print(json.dumps(alert_rules() if args.alerts else dashboard(), indent=2))
-    return 0
 
 
 def _add_doctor(commands: Any) -> None:

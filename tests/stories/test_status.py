@@ -24,7 +24,6 @@ from specs import make_status
 
 import raylaunch
 from raylaunch import ConfigError, RunStoppedError, Timeouts
-from raylaunch.cli.grafana import alert_rules, dashboard
 from raylaunch.coordinator.actor import NAMESPACE, actor_name
 from raylaunch.coordinator.costs import Costs
 from raylaunch.coordinator.run_status import ENDED, Activity, IdleRanks, NodeRanks, RunStatus, StatusMessage
@@ -199,8 +198,6 @@ def test_prometheus_gets_what_the_dashboard_shows(two_nodes, start, tmp_path):
     assert gauges["ray_raylaunch_phase waiting"] == 0
     assert gauges["ray_raylaunch_world_size"] == 2
     assert abs(gauges["ray_raylaunch_last_step_timestamp_seconds"] - time.time()) < 120
-    shown = set(re.findall(r"ray_raylaunch_\w+", json.dumps([dashboard(), alert_rules()])))
-    assert shown <= {name.partition(" ")[0] for name in gauges}
     (tmp_path / "enough").touch()
     run.result()
 
@@ -230,7 +227,8 @@ def test_every_panel_of_the_dashboard_has_data(one_node, start, tmp_path):
                 found = [json.load(urllib.request.urlopen(url, timeout=10))["data"]["result"] for url in urls]
                 return any(found)
 
-            for panel in dashboard()["panels"]:
+            dashboard = Path(__file__).parents[2] / "docs" / "grafana-dashboard.json"
+            for panel in json.loads(dashboard.read_text())["panels"]:
                 run.wait_until(lambda panel=panel: answers(panel), f"data for the panel {panel['title']}")
         finally:
             prometheus.terminate()

@@ -1,14 +1,21 @@
-"""`raylaunch grafana --alerts`, read by Prometheus's own `promtool`."""
+"""The dashboard for Grafana and the alert rules for Prometheus, which the documentation offers for download."""
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
+import yaml
 
-from raylaunch import cli
+from raylaunch.driver.metrics import GAUGES
+
+DOCS = Path(__file__).parent.parent / "docs"
+DASHBOARD = DOCS / "grafana-dashboard.json"
+ALERT_RULES = DOCS / "prometheus-alerts.yml"
 
 STEP, RECOVERIES = "last_step_timestamp_seconds", "recoveries"
 TRAINING, WAITING = 'phase{phase="training"}', 'phase{phase="waiting"}'
@@ -33,10 +40,16 @@ FIRING = {
 }
 
 
+@pytest.mark.parametrize(("path", "parse"), [(DASHBOARD, json.loads), (ALERT_RULES, yaml.safe_load)])
+def test_the_file_uses_only_exported_gauges(path, parse):
+    content = parse(path.read_text())
+    used = set(re.findall(r"\bray_(\w+)", json.dumps(content)))
+    assert used
+    assert used <= GAUGES.keys()
+
+
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs Prometheus")
-def test_each_alert_fires_only_when_it_should(tmp_path, capsys):
-    assert cli.main(["grafana", "--alerts"]) == 0
-    (tmp_path / "raylaunch.yml").write_text(capsys.readouterr().out)
+def test_each_alert_fires_only_when_it_should(tmp_path):
     gauges = [(run, *gauge.partition("{"), values) for run, some in RUNS.items() for gauge, values in some.items()]
     series = [
         {"series": f'ray_raylaunch_{name}{{run_id="{run}",{labels or "}"}', "values": values}
@@ -46,6 +59,6 @@ def test_each_alert_fires_only_when_it_should(tmp_path, capsys):
     query = 'count by (alertname, run_id) (ALERTS{alertstate="firing"})'
     after_two_hours = {"expr": query, "eval_time": "2h", "exp_samples": firing}
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [after_two_hours]}
-    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["raylaunch.yml"], "tests": [test]}))
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(ALERT_RULES)], "tests": [test]}))
     done = subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
