@@ -31,6 +31,10 @@ def publish_progress(exit_record: Path) -> None:
 def _hook_into_torch(path: Path) -> None:
     torch_private.enable_flight_recorder()
     torch_private.separate_store_keys()
+    _count_steps(path)
+
+
+def _count_steps(path: Path) -> None:
     page = step_loop(path).page
     _register_hook(StepCounter(page).after_step)
 
