@@ -45,7 +45,6 @@ def test_import_contracts_hold() -> None:
         "raylaunch.integrations",
         "raylaunch.torchrun.run_command",
         "raylaunch.coordinator.journal",
-        "raylaunch.rendezvous",
         "raylaunch.coordinator.machine",
         "raylaunch.testing.background_run",
     ],

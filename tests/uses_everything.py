@@ -73,8 +73,6 @@ with LocalCluster(nodes=1, cpus=2) as cluster:
     assert "sum 6" in command("run", "--nproc-per-node=2", "--spares=0", "--rdzv-id=script", "script.py")
     assert "sum 6" in command("logs", "script")
     assert "sum 3" in python("-m", "raylaunch.launch", "--use-env", "--spares=0", "script.py")
-    backend = ("--rdzv-backend=ray", f"--rdzv-endpoint={cluster.address}", "--rdzv-id=backend")
-    assert "sum 3" in python("-m", "torch.distributed.run", *backend, "script.py")
 
     run = cluster.start_run(train, args=(Path.cwd(),), num_workers=1, spares=0)
     run.running()

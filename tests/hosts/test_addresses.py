@@ -27,14 +27,6 @@ try:
 except raylaunch.RaylaunchError as error:
     print("ERROR", error)
 """
-#: A script for torchrun and `raylaunch run`: the first rank prints the same sum.
-SCRIPT = """
-import torch, torch.distributed as dist
-dist.init_process_group("gloo")
-total = torch.ones(1)
-dist.all_reduce(total)
-print("SUM", int(total))
-"""
 TOKEN = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "5" * 32}
 
 
@@ -64,15 +56,6 @@ def debian(tmp_path_factory):
 def test_roots_driver_trains_on_another_users_ray(debian):
     """The driver is on another host than the head."""
     assert "RESULT [4, 4]" in train(debian, 2, RAY_ADDRESS="auto", **TOKEN)
-
-
-def test_torchrun_connects_hosts_whose_names_mean_loopback(debian):
-    (debian.shared / "script.py").write_text(SCRIPT)
-    line = ["torchrun", "--rdzv-backend=ray", "--rdzv-endpoint=auto", "--rdzv-id=a", "--nnodes=2"]
-    agents = [debian.start(host, [*line, str(debian.shared / "script.py")], **TOKEN) for host in (1, 2)]
-    for agent in agents:
-        output, _ = agent.communicate(timeout=120)
-        assert "SUM 2" in output
 
 
 def test_a_script_on_one_host_is_named(debian):
