@@ -170,7 +170,7 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
     executor._spec, executor.run, executor._post = make_spec(), None, events.append
     executor._background, executor._groups, executor._placed, executor._workers = Background(), {}, {}, {}
     executor._ever_used, executor._awaited, executor._borrowed = set(), set(), None
-    executor._kept, executor.datasets = frozenset(), SimpleNamespace(follow=lambda _: None)
+    executor.datasets = SimpleNamespace(follow=lambda _: None)
     executor._nodes = SimpleNamespace(send=lambda *order: orders.append(order))
 
     async def story() -> None:

@@ -128,8 +128,6 @@ class Promote(Command):
     #: `Assignment.own_devices` and `Assignment.predecessors`, by local rank.
     own_devices: tuple[tuple[int, ...], ...]
     predecessors: tuple[tuple[Process, ...], ...]
-    #: Nodes that the run has left, and whose snapshots this node fetches if the ranks need them (`donors.py`).
-    donors: tuple[str, ...] = ()
 
     def assignments(self) -> Iterator[tuple[int, Assignment]]:
         """Iterate over the workers and their assignments."""
@@ -144,18 +142,6 @@ class Promote(Command):
             own_devices=self.own_devices[local_rank],
             predecessors=self.predecessors[local_rank],
         )
-
-
-@dataclass(frozen=True)
-class KeepAgents(Command):
-    """Keep the agents of these nodes even without bundles: they hold snapshots. Replaces the command before."""
-
-    nodes: tuple[str, ...]
-
-
-@dataclass(frozen=True)
-class DropSnapshots(Command):
-    """Free the snapshots on all nodes, and keep no agent for their sake."""
 
 
 @dataclass(frozen=True)

@@ -341,13 +341,6 @@ class FirstStep(Event):
     ago: float = 0.0
 
 
-@dataclass
-class StateResumed(Event):
-    """`raylaunch.State` has made a step in this generation, and no longer needs the snapshots of earlier ones."""
-
-    generation: int
-
-
 class StepSource(str, enum.Enum):
     """Where a step's number comes from. Only the program's own reports count as progress in decisions."""
 
@@ -458,7 +451,6 @@ EVENTS: dict[str, type[Event]] = {
         RankActive,
         RankAbsent,
         FirstStep,
-        StateResumed,
         StepReached,
         EarlierRanksRemain,
         StopRequested,

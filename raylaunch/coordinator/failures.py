@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raylaunch.coordinator import donors, exclusion, formation, root_cause
+from raylaunch.coordinator import exclusion, formation, root_cause
 from raylaunch.coordinator.cluster_state import MEMBER_STATES, Worker, WorkerState
 from raylaunch.coordinator.commands import CollectResult, Finish, Level, Log, Outcome
 from raylaunch.coordinator.phase import Phase
@@ -169,7 +169,6 @@ def finish(state: State, outcome: Outcome, reason: str, incident: root_cause.Inc
     end_generation(state)
     if not state.held or outcome is Outcome.NO_ROOM:
         state.release_all()
-    donors.release(state)
     state.run.incidents.end_run()
     costs = state.run.costs(state.now)
     if outcome is Outcome.SUCCEEDED:

@@ -14,7 +14,7 @@ import math
 import zlib
 from dataclasses import dataclass
 
-from raylaunch.coordinator import donors, early_imports, exclusion, latest, requests
+from raylaunch.coordinator import early_imports, exclusion, latest, requests
 from raylaunch.coordinator.cluster_state import Bundle, BundleState, Node, WorkerState
 from raylaunch.coordinator.commands import Level, Outcome
 from raylaunch.coordinator.events import Growth
@@ -274,7 +274,7 @@ def form(state: State) -> None:
         return
     latest.record_outcome(state)
     state.rank_order.commit()
-    state.begin_generation(donors.assign(state, commands))
+    state.begin_generation(commands)
     low, high = state.spec.bounds.min_workers, state.spec.bounds.max_workers
     short = "" if state.generation.world_size == high else f", minimum is {low}"
     state.output.explain(f"forming with {state.generation.world_size} of {high}{short}")

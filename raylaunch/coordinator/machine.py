@@ -25,8 +25,8 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any
 
-from raylaunch.coordinator import donors, handlers, hangs, latest, recovery, requests, transitions
 from raylaunch.coordinator import events as e
+from raylaunch.coordinator import handlers, hangs, latest, recovery, requests, transitions
 from raylaunch.coordinator.commands import Command, WakeAt
 from raylaunch.coordinator.output import Output
 from raylaunch.coordinator.phase import Phase
@@ -178,7 +178,6 @@ HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
     e.RankActive: hangs.rank_active,
     e.RankAbsent: hangs.rank_absent,
     e.FirstStep: handlers.first_step,
-    e.StateResumed: donors.state_resumed,
     e.EarlierRanksRemain: recovery.earlier_ranks_remain,
     e.StepReached: handlers.step_reached,
     e.StopRequested: handlers.stop_requested,

@@ -53,7 +53,10 @@ def earlier_ranks_remain(state: State, event: e.EarlierRanksRemain) -> None:
 
 
 def warn_if_begun_again(state: State) -> None:
-    """Warn, once in a run, if a restarted program has begun at step 0."""
+    """Warn if a restarted program has begun at step 0.
+
+    A program without `State` may never resume, so it gets one warning in a run. With `State`, each loss is reported.
+    """
     steps = state.run.progress.steps
     report, lost = steps.report, steps.highest_before
     if report is None or report.loaded is None or report.loaded > 0 or lost <= 0 or not steps.known:
@@ -61,8 +64,12 @@ def warn_if_begun_again(state: State) -> None:
     if report.saved is not None and lost == 1:  # State may have loaded its snapshot of step 0
         return
     # Some programs make one step to create the optimizer's state, and then load it.
-    if report.step < 2 or not state.run.progress.record_begun_again():
+    if report.step < 2:
         return
+    warned_in = state.run.progress.begun_again_in
+    if warned_in == report.generation or (warned_in and report.saved is None):
+        return
+    state.run.progress.record_begun_again(report.generation)
     who = "its optimizer" if report.source is e.StepSource.OPTIMIZER else "it"
     advice = (
         "To resume, save checkpoints with the optimizer's state, and load the newest at the start. If a script"

@@ -29,7 +29,8 @@ class Progress:
     steps: StepCount = field(default_factory=StepCount)
     #: Whether a generation has made a step, and whether one has begun at step 0 again.
     makes_steps: bool = False
-    begun_again: bool = False
+    #: The last generation that has begun at step 0 after a restart; 0: none.
+    begun_again_in: int = 0
     advanced_at: float = -math.inf
     #: The number of consecutive generations that have failed without progress.
     failures_without_progress: int = 0
@@ -49,10 +50,9 @@ class Progress:
         """Record that the program's steps can be seen."""
         self.makes_steps = True
 
-    def record_begun_again(self) -> bool:
-        """Record that a restart has begun at step 0, and return whether it is the first."""
-        known, self.begun_again = self.begun_again, True
-        return not known
+    def record_begun_again(self, generation: int) -> None:
+        """Record that a generation has begun at step 0 after a restart."""
+        self.begun_again_in = generation
 
     def advance(self, now: float) -> None:
         """Record progress, which clears the failure counts."""
@@ -152,29 +152,6 @@ class Latest:
 
 
 @dataclass(slots=True, eq=False)
-class Holders:
-    """The nodes whose memory may have the newest snapshot of `raylaunch.State`. See `donors.py`."""
-
-    #: The last generation in which each node has had ranks.
-    nodes: dict[str, int] = field(default_factory=dict)
-    #: The last generation in which State has made a step. 0: the program may have no State.
-    resumed_in: int = 0
-
-    def record_generation(self, generation: int, nodes: list[str]) -> None:
-        """Record the nodes of a new generation."""
-        self.nodes.update(dict.fromkeys(nodes, generation))
-
-    def are_one_ring(self) -> bool:
-        """Return whether the nodes are known to have one snapshot, and each other's mirrors."""
-        return len(self.nodes) > 1 and set(self.nodes.values()) == {self.resumed_in}
-
-    def record_resumed(self, generation: int) -> None:
-        """Forget the nodes of the generations before this one."""
-        self.resumed_in = generation
-        self.nodes = {node: last for node, last in self.nodes.items() if last >= generation}
-
-
-@dataclass(slots=True, eq=False)
 class SaveRequest:
     """A request that the ranks save a checkpoint and continue."""
 
@@ -202,7 +179,6 @@ class Run:
     incidents: Incidents = field(default_factory=Incidents)
     hangs: HangHistory = field(default_factory=HangHistory)
     latest: Latest = field(default_factory=Latest)
-    holders: Holders = field(default_factory=Holders)
     save_request: SaveRequest | None = None
     #: The request counters that aren't 0. `requests.py` owns them.
     requests: dict[str, int] = field(default_factory=dict)

@@ -48,14 +48,6 @@ def is_complete(labels: Collection[Label]) -> bool:
     return -1 in whole and len(whole) > 1
 
 
-def missing(snapshot: Snapshot, held: Collection[Label], donated: Collection[Label]) -> set[Label]:
-    """Return the donors' parts that complete a snapshot. `held`: the parts on the generation's own nodes."""
-    own = {label for label in held if label.snapshot == snapshot}
-    others = {label for label in donated if label.snapshot == snapshot} - own
-    replicas = [] if _whole(own) - {-1} else sorted(_whole(own | others) - {-1})[:1]
-    return {label for label in others if label.node_rank in (-1, *replicas)}
-
-
 def _whole(labels: Collection[Label]) -> set[int]:
     """Return the values of `node_rank` for which all parts are there."""
     found: dict[tuple[int, int], set[int]] = defaultdict(set)

@@ -89,8 +89,6 @@ class Executor:
         self._placed: dict[int, tuple[str, ...]] = {}
         #: Nodes with released bundles, on which workers may still live.
         self._released: set[str] = set()
-        #: See `KeepAgents`.
-        self._kept: frozenset[str] = frozenset()
         #: Nodes that have had bundles of the run, and nodes whose agents were started before their first bundle.
         self._ever_used: set[str] = set()
         self._awaited: set[str] = set()
@@ -147,13 +145,12 @@ class Executor:
         self._nodes.send_run(run)
 
     def release_call(self, run: RunConfig) -> None:
-        """Make the agents drop their references to the function and arguments of a run that has ended."""
+        """Make the agents free the function, the arguments and the snapshots of a run that has ended."""
         self._nodes.send_run(RunConfig(run.run_id, None, run.max_restarts))
 
     def carry_out(self, commands: Sequence[do.Command]) -> None:
         """Carry out commands, with one message to each node."""
         by_node: dict[str, list[do.Command]] = {}
-        kept = self._kept
         releases = [command for command in commands if isinstance(command, do.ReleaseBundles)]
         for command in commands:
             self.datasets.follow(command)
@@ -172,11 +169,6 @@ class Executor:
                 by_node.setdefault(self._workers[command.worker], []).append(command)
             elif isinstance(command, do.KeepStacks):  # before the agents kill the ranks
                 self._keep_stacks(command)
-            elif isinstance(command, do.KeepAgents):
-                self._kept = frozenset(command.nodes)
-            elif isinstance(command, do.DropSnapshots):
-                self._kept = frozenset()
-                by_node.update({node: [*by_node.get(node, ()), command] for node in self._nodes})
             elif isinstance(command, do.CollectResult):
                 self._background.start(self._collect(command))
             elif isinstance(command, _FOR_WORKERS):
@@ -186,8 +178,6 @@ class Executor:
             self._send(node, for_node)
         for release in releases:  # last: the same decision may have started and killed workers in them
             self._release_bundles(release)
-        if kept - self._kept:
-            self._leave_unused()
 
     def _send(self, node: str, commands: list[do.Command]) -> None:
         groups = {one.group: self._groups[one.group].result() for one in commands if isinstance(one, do.StartWorker)}
@@ -310,7 +300,7 @@ class Executor:
         """End the agents that the run no longer needs: an autoscaler may release idle nodes."""
         used = {node for nodes in self._placed.values() for node in nodes} | set(self._workers.values())
         for node in self._nodes:
-            if self._placed and node not in used and node not in self._awaited and node not in self._kept:
+            if self._placed and node not in used and node not in self._awaited:
                 self._nodes.leave(node)
         self._released &= used
 

@@ -21,7 +21,7 @@ import ray.exceptions
 from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch.coordinator.commands import Command, Promote
+from raylaunch.coordinator.commands import Command
 from raylaunch.coordinator.reachability import Address, connect, raylet_addresses
 from raylaunch.driver.console import Console
 from raylaunch.errors import Ending, EndKind, short_id
@@ -134,9 +134,8 @@ class Nodes:
         link.sent += 1
         if not link.unacknowledged:
             link.open_since = time.monotonic()
-        names = [name for command in commands if isinstance(command, Promote) for name in command.donors]
-        donors = tuple(self._links[name].actor for name in names if name in self._links)
-        batch, new = CommandBatch(link.sent, tuple(commands), groups, donors), None if run is link.run else run
+        batch = CommandBatch(link.sent, tuple(commands), groups)
+        new = None if run is link.run else run
         link.unacknowledged[link.sent], link.run = (batch, new), run or link.run
         if link.called:
             link.actor.apply.remote(batch, new)

@@ -75,7 +75,7 @@ GIVE_UP_SECONDS = 5.0
 
 
 class NodeAgent:
-    """One node's agent. The driver calls its public methods remotely, and other agents those for snapshots."""
+    """One node's agent. The driver calls its public methods remotely."""
 
     def __init__(self, config: WorkerConfig, node: str, incarnation: int) -> None:
         # Each incarnation has its own folder and token, so that it can't mistake another's processes for its own.
@@ -123,7 +123,6 @@ class NodeAgent:
             do.Promote: self._promote,
             do.FindLatest: lambda command, _: self._background.start(self._find_latest(command)),
             do.UseLatest: self._use_latest,
-            do.DropSnapshots: lambda *_: self._requests.snapshots.drop_all(),
             do.Notify: self._notify,
             do.StopWorkers: self._stop,
             do.KillWorkers: self._kill,
@@ -168,14 +167,6 @@ class NodeAgent:
         """Wait for output of the ranks that the console shows. See `OutputReader.next`."""
         return await self._output.next(shown)
 
-    async def snapshot_headers(self, prefix: str) -> dict[str, tuple[bytes, int]]:
-        """See `Snapshots.headers`."""
-        return self._requests.snapshots.headers(prefix)
-
-    async def read_snapshot(self, name: str, offset: int, size: int) -> bytes:
-        """See `Snapshots.read`."""
-        return await asyncio.to_thread(self._requests.snapshots.read, name, offset, size)
-
     async def end(self, seconds: float, *, at_once: bool) -> list[int]:
         """Kill all of the run's processes on this node. Returns the pids that are still alive after `seconds`.
 
@@ -200,6 +191,7 @@ class NodeAgent:
     def _execute(self, batch: CommandBatch, run: RunConfig | None) -> None:
         if run is not None and run.function is None and self._run is not None:
             self._run.function = None  # the run has ended, but tracebacks of failed calls still refer to this object
+            self._requests.snapshots.drop_all()
         self._run = run or self._run
         for command in batch.commands:
             try:
@@ -316,12 +308,11 @@ class NodeAgent:
             return self._call_failed(number, error)
         return self._emit(e.WorkerAnswered(0.0, number, ping))
 
-    def _promote(self, command: do.Promote, batch: CommandBatch) -> None:
+    def _promote(self, command: do.Promote, _: CommandBatch) -> None:
         assert self._run is not None, "a run is going on"
         config, generation, run = self._config, command.first.generation, self._run
         self._failed = {number: one for number, one in self._failed.items() if one[0] >= generation - 1}
         self._requests.snapshots.begin_run(run.run_id)
-        self._requests.donors.agents = batch.donors
         root = config.log_dir
         for number, assignment in command.assignments():
             if number in self._workers:  # otherwise its exit has already been reported

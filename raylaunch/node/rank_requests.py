@@ -16,22 +16,18 @@ from typing import Any
 
 import ray.exceptions
 
-from raylaunch.coordinator.events import CountersRaised, StateResumed
+from raylaunch.coordinator.events import CountersRaised
 from raylaunch.node.background import Background
-from raylaunch.node.donors import Donors
 from raylaunch.node.snapshots import Snapshots
 from raylaunch.protocol.agent_socket import (
     AGENT_SOCKET,
     DROP_SNAPSHOTS,
-    FETCH_DONATED,
-    FIND_DONATED,
     HEARTBEAT,
     IS_CURRENT,
     KEEP_SNAPSHOT,
     NOTICE,
     PROGRESS,
     REQUEST,
-    STATE_RESUMED,
 )
 from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.linux import is_own_user
@@ -56,7 +52,6 @@ class RankRequests:
         self._lease = config.spec.timeouts.lease
         self._emit = emit
         self.snapshots = Snapshots(config.directory)
-        self.donors = Donors(config.directory, self.snapshots)
         self._handlers: dict[str, Callable[[Any], Awaitable[bool]]] = {
             IS_CURRENT: self._is_current,
             HEARTBEAT: heartbeat,
@@ -65,9 +60,6 @@ class RankRequests:
             NOTICE: lambda text: self._forward(UserMessage(text)),
             KEEP_SNAPSHOT: self._keep_snapshot,
             DROP_SNAPSHOTS: self._drop_snapshots,
-            FIND_DONATED: self.donors.find,
-            FETCH_DONATED: self.donors.fetch,
-            STATE_RESUMED: lambda generation: self._forward(StateResumed(0.0, generation)),
         }
         self._listener = _listen(config.directory)
         self._server: asyncio.Task[asyncio.AbstractServer] | None = None

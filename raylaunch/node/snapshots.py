@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from raylaunch.protocol.agent_socket import HEADER_BYTES, SNAPSHOTS
+from raylaunch.protocol.agent_socket import SNAPSHOTS
 
 
 class Snapshots:
@@ -42,19 +42,6 @@ class Snapshots:
         except OSError:
             self.drop([name])
         return name in self._descriptors
-
-    def headers(self, prefix: str) -> dict[str, tuple[bytes, int]]:
-        """Return the header and the size of each memfd whose name has this prefix."""
-        return {
-            name: (os.pread(descriptor, HEADER_BYTES, 0), os.fstat(descriptor).st_size)
-            for name, descriptor in self._descriptors.items()
-            if name.startswith(prefix)
-        }
-
-    def read(self, name: str, offset: int, size: int) -> bytes:
-        """Return up to `size` bytes of a memfd. Raises OSError."""
-        with open(self._folder / name, "rb", buffering=0) as file:  # `drop` may close the descriptor meanwhile
-            return os.pread(file.fileno(), size, offset)
 
     def drop(self, names: Iterable[str]) -> None:
         """Release memfds."""

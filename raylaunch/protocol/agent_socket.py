@@ -22,13 +22,6 @@ NOTICE = "notice"
 KEEP_SNAPSHOT, DROP_SNAPSHOTS = "keep_snapshot", "drop_snapshots"
 #: The folder with links to those memfds, next to the socket.
 SNAPSHOTS = "snapshots"
-#: Carry the prefix of the memfds to look for on nodes that the run has left, and the names of those to fetch.
-FIND_DONATED, FETCH_DONATED = "find_donated", "fetch_donated"
-#: The folder with the first `HEADER_BYTES` of each memfd that was found.
-DONATED = "donated"
-HEADER_BYTES = 128
-#: Carries the generation of a `StateResumed`.
-STATE_RESUMED = "state_resumed"
 
 
 @contextlib.contextmanager

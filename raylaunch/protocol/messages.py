@@ -24,8 +24,6 @@ class CommandBatch:
     commands: tuple[Command, ...]
     #: The placement groups that reserve the new workers' resources.
     groups: Mapping[int, Any]
-    #: The agents of `Promote.donors`.
-    donors: tuple[Any, ...] = ()
 
 
 @dataclass(frozen=True)

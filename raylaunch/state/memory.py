@@ -21,21 +21,12 @@ from typing import NamedTuple
 import torch
 
 from raylaunch.context import Context
-from raylaunch.coordinator.snapshots import Label, Snapshot, is_complete, mirror_targets, missing
+from raylaunch.coordinator.snapshots import Label, Snapshot, is_complete, mirror_targets
 from raylaunch.errors import StateError
-from raylaunch.protocol.agent_socket import (
-    DONATED,
-    DROP_SNAPSHOTS,
-    FETCH_DONATED,
-    FIND_DONATED,
-    HEADER_BYTES,
-    KEEP_SNAPSHOT,
-    SNAPSHOTS,
-    ask_agent,
-)
+from raylaunch.protocol.agent_socket import DROP_SNAPSHOTS, KEEP_SNAPSHOT, SNAPSHOTS, ask_agent
 from raylaunch.protocol.linux import free_memory, open_memory_file
 from raylaunch.state.contents import Capture, Chunk, Contents, Structure, first_non_finite, local_part
-from raylaunch.state.parts import Layout, Part, StoredChunk, read_header
+from raylaunch.state.parts import HEADER_BYTES, Layout, Part, StoredChunk
 from raylaunch.state.peers import Peers
 
 #: A new part has this many bytes to spare, for a structure that grows. Pages take memory only when they are written.
@@ -54,14 +45,6 @@ class ChunkSource(NamedTuple):
     rank: int
     label: Label
     row: StoredChunk
-
-
-class DonatedPart(NamedTuple):
-    """A part on a node that the run has left, and the rank whose agent can fetch it."""
-
-    rank: int
-    name: str
-    size: int
 
 
 class Memory:
@@ -86,10 +69,6 @@ class Memory:
         self._earlier = dict(self._open_earlier())
         #: The names of those that were loaded, until a newer snapshot is committed.
         self._loaded: list[str] = []
-        #: The labels of the earlier parts on all nodes.
-        self._held: list[Label] = []
-        #: The parts on nodes that the run has left.
-        self._donated: dict[Label, DonatedPart] = {}
 
     # -- taking ------------------------------------------------------------------------------------------------------
 
@@ -173,39 +152,15 @@ class Memory:
     def _name_of(self, slot: int, role: str) -> str:
         return f"{self._name}.{self._generation}-{self._ordinal}.{self._peers.rank}.{slot}.{role}"
 
-    def _ask(self, request: str, value: object, timeout: float | None = AGENT_TIMEOUT) -> bool:
-        return ask_agent(self._directory, f"{request} {json.dumps(value)}", timeout)
+    def _ask(self, request: str, value: object) -> bool:
+        return ask_agent(self._directory, f"{request} {json.dumps(value)}", AGENT_TIMEOUT)
 
     # -- loading -----------------------------------------------------------------------------------------------------
 
     def labels(self) -> list[Label]:
-        """Return the labels of the sealed parts on all nodes and their donors. All ranks call it."""
-        found = self._peers.gather(([label for label, _ in self._own_share()], dict(self._find_donated())))
-        self._held = [label for held, _ in found for label in held]
-        self._donated = {label: part for _, donated in found for label, part in donated.items()}
-        return [*self._held, *self._donated]
-
-    def fetch(self, snapshot: Snapshot) -> str:
-        """Fetch the parts that only donors have. Returns why that has failed, or "". All ranks call it."""
-        problem, asked = "", None
-        while (needed := missing(snapshot, self._held, self._donated)) and self._donated != asked:
-            asked = self._donated
-            if not (problem := self._fetch(needed)):
-                break
-            self.labels()  # if a donor has ended, another may have the mirror
-        return problem
-
-    def _fetch(self, needed: set[Label]) -> str:
-        parts, problem = [self._donated[one] for one in needed if self._donated[one].rank == self._peers.rank], ""
-        try:
-            require_memory(sum(part.size for part in parts))
-            if parts and not self._ask(FETCH_DONATED, [part.name for part in parts], None):  # each block has a timeout
-                problem = "a node that the run has left has ended before its part was fetched"
-        except NoMemoryError as error:
-            problem = str(error)
-        problem = max(self._peers.gather(problem))
-        self._earlier = dict(self._open_earlier())
-        return problem
+        """Return the labels of the sealed parts on all nodes. All ranks call it."""
+        found = self._peers.gather([label for label, _ in self._own_share()])
+        return [label for labels in found for label in labels]
 
     def loader(self, snapshot: Snapshot, contents: Contents) -> tuple[Structure, Callable[..., None]] | None:
         """Return the arguments of `Contents.load`, or None if the snapshot is damaged. All ranks call it."""
@@ -274,13 +229,6 @@ class Memory:
             part for name, part in self._earlier.items() if int(name.split(".")[2]) % len(self._local) == self._index
         ]
         return [(label, part) for part in parts if (label := part.label()) is not None]
-
-    def _find_donated(self) -> Iterator[tuple[Label, DonatedPart]]:
-        if self._index == 0 and self._ask(FIND_DONATED, f"{self._name}."):
-            for path in Path(self._directory, DONATED).glob("*"):
-                label, size = read_header(path.read_bytes())
-                if label is not None:
-                    yield label, DonatedPart(self._peers.rank, path.name, size)
 
     def _open_earlier(self) -> Iterator[tuple[str, Part]]:
         for path in sorted(Path(self._directory, SNAPSHOTS).glob(f"{self._name}.*")):

@@ -21,10 +21,10 @@ from typing import NamedTuple
 import torch
 
 from raylaunch.coordinator.snapshots import Label, Snapshot
-from raylaunch.protocol.agent_socket import HEADER_BYTES
 from raylaunch.state.contents import Chunk, Leaf
 from raylaunch.state.gpus import Copier
 
+HEADER_BYTES = 128
 #: The label, the position of the table, and the size. Then the checksum.
 _FIELDS, _CHECKSUM = struct.Struct("9q"), struct.Struct("q")
 _ALIGNMENT = 64
@@ -103,7 +103,8 @@ class Part:
 
     def label(self) -> Label | None:
         """Return the label of a sealed part, or None."""
-        return read_header(self._map[:HEADER_BYTES])[0]
+        *snapshot, node_rank, index, parts, _, size = _FIELDS.unpack_from(self._map)
+        return Label(Snapshot(*snapshot), node_rank, index, parts) if size else None
 
     def read(self) -> tuple[list[StoredChunk], bytes] | None:
         """Return the table and the structure, or None if the part is damaged."""
@@ -116,9 +117,3 @@ class Part:
 
     def _checksum(self, fields: bytes, size: int) -> int:
         return zlib.crc32(memoryview(self._map)[HEADER_BYTES:size], zlib.crc32(fields))
-
-
-def read_header(header: bytes) -> tuple[Label | None, int]:
-    """Return the label and the size of a part. No label: it isn't sealed."""
-    *snapshot, node_rank, index, parts, _, size = _FIELDS.unpack_from(header)
-    return Label(Snapshot(*snapshot), node_rank, index, parts) if size else None, size

@@ -20,7 +20,7 @@ import torch
 from raylaunch.context import STEPS_LIMIT, Context, get_context
 from raylaunch.coordinator.snapshots import Checkpoint, Snapshot, candidates
 from raylaunch.errors import ConfigError, StateError
-from raylaunch.protocol.agent_socket import NOTICE, STATE_RESUMED, ask_agent
+from raylaunch.protocol.agent_socket import NOTICE, ask_agent
 from raylaunch.protocol.request_client import wait_until
 from raylaunch.state.arguments import check_arguments, integer
 from raylaunch.state.batches import Batches
@@ -37,6 +37,10 @@ if TYPE_CHECKING:
 #: How long a loop that is left early waits for a snapshot or a checkpoint, in seconds. A peer may be hanging.
 LEAVING_SECONDS = 10.0
 ANEW = "To begin at step 0, choose another path"
+ONLY_IN_MEMORY = (
+    "it is kept only in memory. It is lost when the run ends, or when a drain or a failure takes the only nodes that"
+    " hold a part of it"
+)
 #: Numbers the States of a process. Those without a path find their snapshots by this number.
 _ORDINALS = itertools.count()
 
@@ -122,8 +126,7 @@ class State:
         self._contents.capture(0)  # refuses what can't be saved
         self._restore()
         if path is None and not (self.step or context.restart_count):
-            kept = "it is kept only in memory, and ends with the run" if self._agent else "nothing is saved"
-            self._warn(f"without a path, {kept}")
+            self._warn(f"without a path, {ONLY_IN_MEMORY if self._agent else 'nothing is saved'}")
         self._restored_step = self.step
         #: Replicated tensors are compared after a step: before, they may not have been synchronised.
         self._compare_after: float = self.step
@@ -253,8 +256,6 @@ class State:
         try:
             if isinstance(candidate, Snapshot):
                 assert self._memory is not None, "it has found it"
-                if problem := self._memory.fetch(candidate):
-                    return problem
                 if (loader := self._memory.loader(candidate, self._contents)) is None:
                     return "its checksum is wrong"
                 self._apply(*loader)
@@ -295,8 +296,6 @@ class State:
         if self._snapshot_step >= 0:
             self._pace.steps.append((time.monotonic() - self._resumed_at) / max(1, self.step - self._snapshot_step))
         verdict = self._wait_for_verdict()
-        if self._agent and self._peers.rank == 0 and self._snapshot_step == self._restored_step:
-            ask_agent(self._agent, f"{STATE_RESUMED} {self._context.generation}", LEAVING_SECONDS)
         copies = self._memory is not None and self._overhead > 0
         if verdict.checkpoint_is_due:
             self._begin_checkpoint()

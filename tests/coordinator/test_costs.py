@@ -160,6 +160,10 @@ def test_the_status_has_what_a_state_has_saved():
     restart(story)
     assert reports(30, 0, -1, 20).steps_at_risk == 10, "without memory"
     assert "give it a path" in story.logged()
+    restart(story)
+    reports(30, 0)
+    reports(40, 0)
+    assert story.logged().count("give it a path") == 2, "each loss is reported, once"
 
 
 def test_without_steps_there_is_no_goodput():

@@ -393,13 +393,6 @@ class RepeatedHangs(Mutant):
         return list(decision.commands)
 
 
-class NoDonors(Mutant):
-    """Forgets the snapshots on nodes that the run has left."""
-
-    def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
-        return [replace(x, donors=()) if isinstance(x, c.Promote) else x for x in decision.commands]
-
-
 class ChargedChanges(Mutant):
     """Charges a restart for a planned change."""
 
@@ -548,7 +541,6 @@ MUTANTS = [
     OverdrawnBudget,
     EarlyEnd,
     RepeatedHangs,
-    NoDonors,
     ChargedChanges,
     IgnoredSteps,
     KeptExclusions,

@@ -5,15 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylaunch.coordinator.snapshots import (
-    Checkpoint,
-    Label,
-    Snapshot,
-    candidates,
-    is_complete,
-    mirror_targets,
-    missing,
-)
+from raylaunch.coordinator.snapshots import Checkpoint, Label, Snapshot, candidates, mirror_targets
 
 #: How far a rank has got with a snapshot.
 NOT_BEGUN, COPYING, SEALED, MIRRORING, MIRRORED = range(5)
@@ -50,14 +42,3 @@ def test_the_newest_generation_comes_first_unless_storage_is_further():
     labels = [Label(snapshot, node, 0, 1) for snapshot in (abandoned, current) for node in (-1, 0)]
     older, same, newer = (Checkpoint(step, "") for step in (40, 50, 60))
     assert candidates(labels, [same, newer, older]) == [newer, current, abandoned, same, older]
-
-
-@given(st.lists(st.integers(1, 3), min_size=1, max_size=5), st.data())
-def test_only_what_is_missing_is_fetched_from_donors(sizes, data):
-    nodes = [node for node, size in enumerate(sizes) for _ in range(size)]
-    parts = [part for rank in range(len(nodes)) for part in parts_of(nodes, 2, rank, own=True, mirror=len(sizes) > 1)]
-    stay = data.draw(st.sets(st.sampled_from(nodes)))
-    held = {label for node, label in parts if node in stay}
-    needed = missing(parts[0][1].snapshot, held, {label for node, label in parts if node not in stay})
-    assert is_complete(held | needed)
-    assert not any(is_complete(held | needed - {label}) for label in needed)

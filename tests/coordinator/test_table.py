@@ -45,7 +45,6 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     e.NoticeIgnored: (1,),
     e.EarlierRanksRemain: (1, "host", (4711,), 27.0),
     e.FirstStep: (1,),
-    e.StateResumed: (1,),
     e.StepReached: (100, 1),
     e.StopRequested: ("enough",),
     e.ReleaseRequested: ("the launcher was left",),

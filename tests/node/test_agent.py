@@ -47,7 +47,7 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
     async def story() -> None:
         agent._background, agent._run, agent._failed = Background(), SimpleNamespace(run_id="run"), {}
         agent._deaths, agent._sessions = NoDeaths(), SimpleNamespace(report_older=lambda *_: asyncio.sleep(0))
-        agent._requests = SimpleNamespace(snapshots=Snapshots("/nowhere"), donors=SimpleNamespace())
+        agent._requests = SimpleNamespace(snapshots=Snapshots("/nowhere"))
         agent._workers = {7: SimpleNamespace(join=join)}
         promote = Promote((6, 7), Assignment(1, 0, 0, 0, 2, 2, 1, "", 0, 0), ((), ()), ((), ()))
         agent._promote(promote, CommandBatch(1, (promote,), {}))

@@ -248,7 +248,6 @@ class _Run:
         self.steps.append((event, decision))
         for command in decision.commands:
             self.cluster.carry_out(command)
-        self.cluster.memory.end_unused_agents()
         self.witness.observe(event, decision)
         if not self.witness.outgrown:
             self.bad_starts = self.cluster.bad_starts

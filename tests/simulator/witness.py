@@ -317,16 +317,6 @@ class Witness:
             assert not self.workers[worker].killed, f"worker {worker} was killed twice"
             self.workers[worker].killed = True
 
-    def _see_KeepAgents(self, command: c.KeepAgents, _: e.Event) -> None:
-        unknown = set(command.nodes).difference(seen.node for seen in self.workers.values())
-        assert not unknown, f"the agents of {unknown} are kept, although they have had no workers"
-
-    def _see_DropSnapshots(self, command: c.DropSnapshots, _: e.Event) -> None:
-        live = [
-            number for number in self.members.values() if not (self.workers[number].killed or self.workers[number].lost)
-        ]
-        assert not live, f"the snapshots are dropped while the workers {live} train"
-
     def _see_FindLatest(self, command: c.FindLatest, _: e.Event) -> None:
         assert command.workers == (self.members[0],), "only rank 0's worker looks for matches"
 

@@ -12,7 +12,7 @@ import psutil
 import pytest
 import torch
 from command_lines import said
-from harness import actor_pids, cli, eventually
+from harness import cli, eventually
 
 import raylaunch
 from raylaunch import Timeouts
@@ -156,15 +156,15 @@ def test_3_5_shards_survive_a_lost_node_growth_and_a_drain_without_storage(chang
     assert steps(alone) + steps(grown) + steps(drained) == list(range(steps(alone)[0], last))
 
 
-def train_large(folder: str) -> tuple[int, bool]:
-    """Add 1 to a replicated tensor of several blocks, and to a sharded one, until a file appears."""
+def train_both_kinds(folder: str, path: str | None) -> tuple[int, bool]:
+    """Add 1 to a replicated tensor and to a sharded one, until a file appears."""
     import torch.distributed as dist
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.tensor import Shard, distribute_tensor
 
-    context, first = raylaunch.get_context(), torch.arange(10.0**7)
+    context, first = raylaunch.get_context(), torch.arange(10.0)
     shards = distribute_tensor(first[:5].clone(), init_device_mesh("cpu", (context.world_size,)), [Shard(0)])
-    state = raylaunch.State({"replicated": first.clone(), "shards": shards})
+    state = raylaunch.State({"replicated": first.clone(), "shards": shards}, path=path)
     Path(folder, f"loaded-{context.generation}-{state.step}").touch()
     for _ in state.steps(10**6):
         over = torch.tensor([float(Path(folder, "enough").exists())])
@@ -180,9 +180,11 @@ def train_large(folder: str) -> tuple[int, bool]:
 
 
 @pytest.mark.slow
-def test_5_the_state_follows_a_run_that_leaves_all_of_its_nodes(changing_nodes, start, tmp_path):
+@pytest.mark.parametrize("stored", [True, False], ids=["path", "no path"])
+def test_leaving_all_nodes_loses_no_step_with_a_path_and_warns_without(changing_nodes, start, tmp_path, caplog, stored):
     cluster, options = changing_nodes, {"timeouts": Timeouts(min_generation_age=0), "isolation": "process", "spares": 0}
-    run = start(train_large, args=(str(tmp_path),), num_workers=(1, 3), resources_per_worker={"CPU": 2}, **options)
+    args = (str(tmp_path), str(tmp_path / "checkpoints") if stored else None)
+    run = start(train_both_kinds, args=args, num_workers=(1, 3), resources_per_worker={"CPU": 2}, **options)
 
     def steps(what: str) -> list[int]:
         return [int(path.name.split("-")[2]) for path in tmp_path.glob(f"{what}-*")]
@@ -196,9 +198,9 @@ def test_5_the_state_follows_a_run_that_leaves_all_of_its_nodes(changing_nodes, 
     added = cluster.add_node()
     run.wait_until(lambda: {one.node for one in run.running().members.values()} == {added.node_id}, "the new node")
     last = run.running().generation
-    run.wait_until(lambda: steps(f"made-{last}"), "steps on the new node")
-    assert steps(f"loaded-{last}") == [max(step for one in range(first, last) for step in steps(f"made-{one}"))]
-    # The other one still has the minimum's bundle.
-    eventually(lambda: not all(actor_pids(node, "NodeAgent") for node in old), "a donor is released")
+    run.wait_until(lambda: len(steps(f"made-{last}")) > 3, "steps on the new node")
+    made = max(step for generation in range(first, last) for step in steps(f"made-{generation}"))
+    assert steps(f"loaded-{last}") == [made if stored else 0]
     (tmp_path / "enough").touch()
     assert [equal for _, equal in run.result()] == [True]
+    assert (f"{made} steps were lost" in caplog.text) == (not stored)
