@@ -32,7 +32,7 @@ def eventually(condition: Callable[[], Any], what: str, seconds: float = LONGEST
         if result:
             return result
         assert time.monotonic() < until, f"{what}: not within {seconds} s"
-        time.sleep(0.02)
+        time.sleep(0.05)
 
 
 def cli(cluster: Any, *arguments: str) -> subprocess.Popen[str]:

@@ -21,8 +21,8 @@ T = TypeVar("T")
 
 #: Default timeout of all waits, in seconds.
 DEFAULT_TIMEOUT = 180.0
-#: Poll interval of `wait_until`.
-POLL_INTERVAL = 0.02
+#: The poll interval of `wait_until`, in seconds. Each poll of a status costs about 5 ms of CPU time in three processes.
+POLL_INTERVAL = 0.1
 
 
 class Cluster(Protocol):
@@ -93,7 +93,7 @@ class BackgroundRun:
         """Wait until `condition()` is true, and return its value. Raises the same errors as `running`.
 
         Args:
-            condition: called every 0.02 s.
+            condition: called every 0.1 s.
             what: what the test waits for, for error messages: "a checkpoint".
             seconds: the timeout.
         """
