@@ -22,6 +22,10 @@ settings.load_profile("raylaunch")
 # A shell starts background jobs with SIGINT ignored, and their children inherit that. Many tests send Ctrl-C.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# Ray 2.60 starts its workers with a nice value of 15. Beside any busy program, they then get 3 % of a core, and miss
+# their timeouts. All clusters that the tests start inherit this variable.
+os.environ.setdefault("RAY_worker_niceness", "0")
+
 #: The clusters, in the order in which the tests on them run.
 CLUSTERS = ("one_node", "two_nodes", "changing_nodes", "gpu_node")
 STORIES = Path(__file__).with_name("stories")
