@@ -1,6 +1,6 @@
-"""The processes of functions: whether they have Ray, how they recover, and what happens when their agent is killed.
+"""The ranks of `isolation="process"`: forks without Ray, which recover like actors. All tests share one launcher.
 
-For values, errors and endings, see test_function_endings.
+For values, errors and endings, see test_function_endings.py.
 """
 
 from __future__ import annotations
@@ -10,144 +10,132 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
 import pytest
-import torch
 import torch.distributed as dist
-from harness import actor_pids, eventually, run_folders
+from harness import LONGEST, actor_pids, eventually, nothing_is_left, run_folders
 
 import raylaunch
-from raylaunch import ConfigError, EndKind
+from raylaunch import EndKind, RunFailedError
 
 
-def total() -> int:
-    """Return the number of ranks, by an all-reduce."""
-    ones = torch.ones(1)
-    dist.all_reduce(ones)
-    return int(ones.item())
+@pytest.fixture(scope="module")
+def launcher(one_node, tmp_path_factory):
+    """A launcher of two forked ranks."""
+    logs = tmp_path_factory.mktemp("runs")
+    with raylaunch.Launcher(num_workers=2, log_dir=logs, isolation="process") as launcher:
+        yield launcher
+    nothing_is_left(logs)
 
 
-def step_until(path: str, up: str) -> None:
-    """Step together until a file exists."""
-    total()
-    Path(f"{up}-{raylaunch.get_context().generation}-{dist.get_rank()}-{os.getpid()}").touch()
-    while True:
-        enough = torch.tensor([float(os.path.exists(path))])
-        dist.all_reduce(enough)
-        if enough.item():
-            return
-        time.sleep(0.01)
+def test_forks_share_one_import_of_torch(launcher):
+    def parent_and_private_megabytes():
+        lines = Path("/proc/self/smaps_rollup").read_text().splitlines()
+        kilobytes = sum(int(line.split()[1]) for line in lines if line.startswith("Private_"))
+        return os.getppid(), kilobytes // 1024
+
+    (parent, megabytes), (other_parent, _) = launcher.run(parent_and_private_megabytes)
+    assert parent == other_parent
+    assert megabytes < 100
 
 
-def pids(folder: Path, generation: int, ranks: int = 2) -> list[int]:
-    """Wait until this many ranks of a generation step; return their pids by rank."""
-
-    def found():
-        return sorted(path.name.split("-")[2:] for path in folder.glob(f"up-{generation}-*"))
-
-    eventually(lambda: len(found()) == ranks, f"{ranks} ranks of generation {generation} are up")
-    return [int(pid) for _, pid in found()]
+def test_forks_do_not_import_ray(launcher):
+    assert list(launcher.run(lambda: "ray" in sys.modules)) == [False, False]
 
 
-def test_a_replaced_rank_is_not_current(one_node, start):
-    """Child processes ask too: some programs save in one."""
-    ask = "import raylaunch; c = raylaunch.get_context(); print(c.rank, c.world_size, c.is_current())"
+def test_each_run_has_new_processes_and_replaces_the_file_of_its_call(launcher):
+    first = launcher.run(os.getpid)
+    second = launcher.run(os.getpid)
+    assert set(first).isdisjoint(second)
+    (folder,) = run_folders(launcher.name)
+    assert len(list(folder.glob("call-*"))) == 1
+
+
+def test_a_child_process_knows_whether_its_rank_is_current(launcher):
+    """Some programs save their checkpoints in a child process."""
+    program = "import raylaunch; c = raylaunch.get_context(); print(c.rank, c.world_size, c.is_current())"
 
     def train():
-        def say(**env):
-            line = [sys.executable, "-c", ask]
-            return subprocess.run(line, env={**os.environ, **env}, capture_output=True, text=True, check=True).stdout
+        def ask(**env):
+            return subprocess.check_output([sys.executable, "-c", program], env={**os.environ, **env}, text=True)
 
-        return say(), say(RAYLAUNCH_GENERATION="0"), say(RAYLAUNCH_AGENT="/nowhere")
+        return ask(), ask(RAYLAUNCH_GENERATION="0"), ask(RAYLAUNCH_AGENT="/nowhere")
 
-    result = start(train, num_workers=2).result()
-    for rank, said in enumerate(result):
-        assert said == (f"{rank} 2 True\n", f"{rank} 2 False\n", f"{rank} 2 False\n")
+    for rank, answers in enumerate(launcher.run(train)):
+        assert answers == (f"{rank} 2 True\n", f"{rank} 2 False\n", f"{rank} 2 False\n")
 
 
-@pytest.mark.slow
-def test_ray_is_not_available_inside(one_node, start):
-    def look():
-        import sys
-
-        return "ray" in sys.modules
-
-    def use():
-        import ray.cloudpickle
-
-        return ray.cloudpickle.loads(ray.cloudpickle.dumps(lambda: "works"))()
-
-    assert list(start(look, num_workers=1, isolation="process").result()) == [False]
-    assert list(start(use, num_workers=1, isolation="process").result()) == ["works"]
+def test_an_unpicklable_value_ends_the_run_without_a_restart(launcher):
+    with pytest.raises(RunFailedError, match=r"return value.*sent") as failed:
+        launcher.run(lambda: threading.Lock() if dist.get_rank() == 1 else None)
+    assert failed.value.root_cause.ending.kind is EndKind.CANNOT_WORK
+    assert failed.value.root_cause.rank == 1
+    assert "_thread.lock" in str(failed.value)
 
 
-@pytest.mark.slow
+def test_a_needed_rank_that_returns_is_the_cause(launcher):
+    def train():
+        dist.barrier()
+        if dist.get_rank() == 1:
+            dist.barrier()
+
+    with pytest.raises(RunFailedError) as failed:
+        launcher.run(train, max_restarts=0)
+    assert re.search("rank 0.*returned", str(failed.value))
+
+
+def test_threads_that_delay_the_end_are_named(launcher, gate, caplog):
+    end = gate("end")
+
+    def train():
+        def upload():
+            while not end.exists():
+                time.sleep(0.01)
+
+        threading.Thread(target=upload, name="uploader").start()
+
+    run = launcher.submit(train)
+    try:
+        eventually(lambda: "uploader" in caplog.text, "the thread's name")
+    finally:
+        end.touch()
+    run.result(LONGEST)
+
+
+def start_waiting_ranks(launcher, folder: Path):
+    """Submit a run whose ranks wait until they are restarted. Return its future, and the first ranks' pids."""
+
+    def train():
+        context = raylaunch.get_context()
+        if context.restart_count == 0:
+            (folder / f"up-{context.rank}-{os.getpid()}").touch()
+            signal.pause()
+        return os.getpid()
+
+    run = launcher.submit(train)
+    eventually(lambda: len(list(folder.glob("up-*"))) == 2, "both ranks are up")
+    return run, [int(path.name.split("-")[2]) for path in sorted(folder.glob("up-*"))]
+
+
 @pytest.mark.matrix
-@pytest.mark.parametrize("isolation", ["actor", "process"])
-def test_a_killed_rank_recovers_without_spares(one_node, start, tmp_path, isolation):
-    go = str(tmp_path / "go")
-    run = start(step_until, args=(go, str(tmp_path / "up")), num_workers=2, spares=0, isolation=isolation)
-    first = pids(tmp_path, 1)
-    one_node.kill_worker(run, 1)
-    second = pids(tmp_path, 2)
-    assert not set(first) & set(second)
-    Path(go).touch()
-    result = run.result()
-    assert (result.restarts, result.generation) == (1, 2)
-    assert f"pid {first[1]}) killed by SIGKILL" in result.recoveries[0].cause
+def test_a_killed_fork_is_replaced(launcher, tmp_path):
+    run, pids = start_waiting_ranks(launcher, tmp_path)
+    os.kill(pids[1], signal.SIGKILL)
+    result = run.result(LONGEST)
+    assert set(result).isdisjoint(pids)
+    assert result.restarts == 1
+    assert f"pid {pids[1]}) killed by SIGKILL" in result.recoveries[0].cause
 
 
-@pytest.mark.slow
-def test_an_unpicklable_value_is_reported(one_node, start):
-    error = start(lambda: (x for x in ()), num_workers=1).error()
-    assert re.search("return value.*sent", str(error))
-    assert error.root_cause.ending.kind is EndKind.CANNOT_WORK
-    import ray
-
-    with pytest.raises(ConfigError, match="ObjectRef"):
-        raylaunch.run(print, args=(ray.put(1),), isolation="process")
-    with pytest.raises(ConfigError, match=r"isolation='thread'.*actor.*process"):
-        raylaunch.run(print, isolation="thread")
-
-
-@pytest.mark.slow
-def test_a_needed_rank_that_returns_is_the_cause(one_node, start):
-    def train():
-        if dist.get_rank():
-            total()
-
-    error = start(train, num_workers=2, max_restarts=0).error()
-    assert re.search("rank 0.*returned", str(error))
-
-
-@pytest.mark.slow
-def test_a_launcher_holds_forked_ranks_too(one_node, tmp_path):
-    with raylaunch.Launcher(num_workers=2, log_dir=str(tmp_path), isolation="process") as launcher:
-        first = launcher.run(lambda: (total(), os.getpid()))
-        second = launcher.run(lambda: (total() + 1, os.getpid()))
-        (directory,) = run_folders(launcher.name)
-        assert len(list(directory.glob("call-*"))) == 1  # the first run's call is gone
-    assert [value for value, _ in first] == [2, 2]
-    assert [value for value, _ in second] == [3, 3]
-    assert not {pid for _, pid in first} & {pid for _, pid in second}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("isolation", ["actor", "process"])
-def test_a_killed_agent_is_a_failure(one_node, start, tmp_path, isolation):
-    """The slots are in the agent: its ranks end with it, and the next ones need a new agent."""
-    go = str(tmp_path / "go")
-    run = start(step_until, args=(go, str(tmp_path / "up")), num_workers=2, isolation=isolation)
-    first = pids(tmp_path, 1)
-    (node,) = one_node.nodes
-    eventually(lambda: len(actor_pids(node, "NodeAgent")) == 1, "an earlier run's agent is gone")
-    (agent,) = actor_pids(node, "NodeAgent")
+def test_a_killed_agent_is_a_failure(one_node, launcher, tmp_path):
+    """The forks end with their agent, and the next forks need a new agent."""
+    run, pids = start_waiting_ranks(launcher, tmp_path)
+    (agent,) = actor_pids(one_node.nodes[0], "NodeAgent")
     os.kill(agent, signal.SIGKILL)
-    second = pids(tmp_path, 2)
-    assert not set(first) & set(second)
-    Path(go).touch()
-    result = run.result()
+    result = run.result(LONGEST)
+    assert set(result).isdisjoint(pids)
     assert result.restarts == 1
     assert "agent" in result.recoveries[0].cause

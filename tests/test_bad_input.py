@@ -12,6 +12,7 @@ from facts import facts
 
 import raylaunch
 from raylaunch import ConfigError, Timeouts
+from raylaunch.testing import LocalCluster
 
 
 def trains():
@@ -32,8 +33,6 @@ def trains_lazily():
 
 def refused(train_fn=trains, **arguments) -> str:
     """Return the message with which the arguments are refused."""
-    import ray
-
     with pytest.raises(ConfigError) as caught:
         raylaunch.run(train_fn, **arguments)
     assert isinstance(caught.value, ValueError)
@@ -136,6 +135,7 @@ def refused(train_fn=trains, **arguments) -> str:
         ({"spares": "all"}, "spares='all': ... whole number"),
         ({"spares": True}, "spares=True: ... whole number"),
         ({"timeouts": 30}, "timeouts=30: must be a raylaunch.Timeouts"),
+        ({"isolation": "thread"}, "isolation='thread' ... actor ... process"),
         # names and places
         ({"run_id": ""}, "run_id='': must be 1 to 64 letters, digits"),
         ({"run_id": "../other"}, "run_id='../other': must be 1 to 64 letters, digits"),
@@ -228,3 +228,49 @@ def test_a_ray_client_address_is_refused(monkeypatch):
     said = refused()
     assert "ray://" in said
     assert "`ray job submit --working-dir . -- python your_script.py`" in said
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"label_selector": {"x": "in("}},
+        {"runtime_env": {"env_vars": {"A": 90125}}},
+        {"runtime_env": {"working_dir": 7}},
+    ],
+    ids=str,
+)
+def test_options_that_ray_would_refuse_are_named(arguments):
+    (name,) = arguments
+    message = refused(**arguments)
+    assert name in message
+    assert "90125" not in message  # the value may be a secret
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ({"num_workers": 0}, "num_workers=0: ... 1"),
+        ({"name": "a b"}, "name='a b': ... 64"),
+        ({"env": {"RANK": "3"}}, "env['RANK']: raylaunch sets"),
+        ({"preload": "torch"}, "preload='torch': ... tuple"),
+        ({"max_restarts": 3}, "max_restarts: no such argument"),
+    ],
+)
+def test_an_impossible_launcher_is_refused(arguments, words):
+    with pytest.raises(ConfigError, match=facts(words)):
+        raylaunch.Launcher(**arguments)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ({"nodes": 0}, "nodes=0: ... whole number ... 1"),
+        ({"nodes": True}, "nodes=True: ... whole number ... 1"),
+        ({"cpus": -1}, "cpus=-1: ... whole number ... 0 or more"),
+        ({"cpus": 1.5}, "cpus=1.5: ... whole number ... 0 or more"),
+        ({"gpus": "2"}, "gpus='2': ... whole number ... 0 or more"),
+    ],
+)
+def test_an_impossible_local_cluster_is_refused(arguments, words):
+    with pytest.raises(ConfigError, match=facts(words)):
+        LocalCluster(**arguments)
