@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import raylaunch
+
+if TYPE_CHECKING:
+    from raylaunch.coordinator.actor import Status
+    from raylaunch.testing import BackgroundRun
 
 
 def any_rank(mine: bool) -> bool:
@@ -32,3 +37,50 @@ def step_until(enough: Path, steps: Path | None = None) -> tuple[int, int, int]:
             log.write(f"{context.generation} {context.rank} {step} {time.monotonic()}\n")
         time.sleep(0.005)
     return context.rank, context.world_size, context.generation
+
+
+def step_and_save_until(enough: Path) -> int:
+    """Step until the file `enough` exists, and save before each planned change. Return the number of steps.
+
+    The checkpoint and the record for `steps_made` are in the same folder as `enough`.
+    """
+    context = raylaunch.get_context()
+    checkpoint = enough.with_name("checkpoint")
+    step = int(checkpoint.read_text()) if checkpoint.exists() else 0
+
+    def save() -> None:
+        if context.rank == 0:
+            checkpoint.write_text(str(step))
+
+    while context.between_steps(step, save=save) and not any_rank(enough.exists()):
+        time.sleep(0.02)
+        step += 1
+        record_step(enough.parent, step)
+    return step
+
+
+def record_step(folder: Path, step: int) -> None:
+    """Record a step for `steps_made`. This does nothing on other ranks than rank 0."""
+    context = raylaunch.get_context()
+    if context.rank == 0:
+        with (folder / "steps").open("a") as file:
+            file.write(f"{context.generation} {step}\n")
+
+
+def steps_made(folder: Path, *, since_generation: int = 1) -> list[int]:
+    """Return the steps that were recorded in `folder`, in their order."""
+    path = folder / "steps"
+    text = path.read_text() if path.exists() else ""
+    records = [line.split() for line in text.splitlines(keepends=True) if line.endswith("\n")]
+    return [int(step) for generation, step in records if int(generation) >= since_generation]
+
+
+def wait_for_steps(run: BackgroundRun, folder: Path, *, ranks: int, steps: int = 1) -> Status:
+    """Wait until a generation of `ranks` ranks has recorded `steps` steps in `folder`, and return the run's status."""
+
+    def status_if_training() -> Status | None:
+        status = run.running()
+        made = steps_made(folder, since_generation=status.generation)
+        return status if len(status.members) == ranks and len(made) >= steps else None
+
+    return run.wait_until(status_if_training, f"{steps} steps of {ranks} ranks")
