@@ -23,7 +23,6 @@ def counts(path, total, entries=(), per_rank=(), during=lambda *_: None):
     return began
 
 
-@pytest.mark.slow
 def test_a_tensor_of_one_rank_is_put_into_per_rank(cluster, tmp_path):
     def adds(step, state):
         if (step, dist.get_rank()) == (3, 0):
@@ -37,7 +36,6 @@ def test_a_tensor_of_one_rank_is_put_into_per_rank(cluster, tmp_path):
     assert cluster.run("aa", counts, tmp_path / "run", 6, **advised) == [5, 5]
 
 
-@pytest.mark.slow
 def test_an_entry_that_differs_is_moved_to_per_rank(cluster, tmp_path):
     def differs(step, state):
         state["seen"] += dist.get_rank()
@@ -55,7 +53,6 @@ def test_a_saved_entry_that_is_moved_needs_another_path(tmp_path):
     assert counts(tmp_path / "another", 3, per_rank={"seen": 0}) == 0
 
 
-@pytest.mark.slow
 def test_per_rank_entries_continue_with_the_advised_number_of_ranks(cluster, tmp_path):
     cluster.run("aa", counts, tmp_path / "run", 2, per_rank={"position": 0}, agents=False)
     said = error_of(cluster.run("a", counts, tmp_path / "run", 3, per_rank={"position": 0}, agents=False))
@@ -63,7 +60,6 @@ def test_per_rank_entries_continue_with_the_advised_number_of_ranks(cluster, tmp
     assert cluster.run("a" * size, counts, tmp_path / "run", 3, per_rank={"position": 0}, agents=False) == [2, 2]
 
 
-@pytest.mark.slow
 def test_ranks_with_different_folders_need_a_shared_one(cluster, tmp_path):
     def in_its_own_folder(path):
         storage.VISIBLE_SECONDS = 0.1

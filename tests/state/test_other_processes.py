@@ -1,4 +1,4 @@
-"""`State` beside replaced ranks and loader workers. The numbers refer to ADR 32's list of requirements."""
+"""`State` beside replaced ranks and loader workers."""
 
 from __future__ import annotations
 
@@ -17,13 +17,11 @@ from trainings import die
 import raylaunch
 from raylaunch.state import parts, storage
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize(
     ("owner", "method"), [(raylaunch.State, "__init__"), (parts.Part, "fill"), (storage._Planner, "resolve_data")]
 )
-def test_14_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(cluster, tmp_path, owner, method):
+def test_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(cluster, tmp_path, owner, method):
     def add(amount, total):
         state = raylaunch.State({"sum": torch.zeros(1)}, path=tmp_path / "run", overhead=1.0, keep=1)
         for _ in state.steps(total):

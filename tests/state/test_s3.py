@@ -1,4 +1,4 @@
-"""`State` at an s3:// URL, with s3fs and moto's server. The numbers refer to ADR 32's list of requirements."""
+"""`State` at an s3:// URL, with s3fs and moto's server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def train_at(bucket, *args, **options):
     return train("fsdp", *args, **{"path": bucket.path, **options})
 
 
-def test_17_new_runs_continue_at_any_size_and_ignore_a_half_written_checkpoint(cluster, bucket):
+def test_new_runs_continue_at_any_size_and_ignore_a_half_written_checkpoint(cluster, bucket):
     def dies_before_the_commit():
         storage.Storage._commit = lambda *_: die()
         train_at(bucket, 9)
@@ -35,8 +35,7 @@ def test_17_new_runs_continue_at_any_size_and_ignore_a_half_written_checkpoint(c
     assert bucket.steps() == bucket.steps("") == [10]
 
 
-@pytest.mark.slow
-def test_2_checkpoints_in_the_background_change_no_bit(cluster, bucket):
+def test_checkpoints_in_the_background_change_no_bit(cluster, bucket):
     expected = cluster.run("ab", train, "fsdp", 60, agents=False)
     for total in (20, 40, 60):
         outcomes = cluster.run("ab", train_at, bucket, total, save_every=0, keep=2, agents=False)
@@ -45,7 +44,6 @@ def test_2_checkpoints_in_the_background_change_no_bit(cluster, bucket):
     assert len(bucket.steps("")) == 2
 
 
-@pytest.mark.slow
 def test_a_file_of_several_parts_returns_exactly(cluster, bucket):
     def count(total):
         os.environ.update(bucket.env)
@@ -58,7 +56,6 @@ def test_a_file_of_several_parts_returns_exactly(cluster, bucket):
     assert [cluster.run("a", count, total, agents=False) for total in (2, 1)] == [[(2, True)]] * 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rank", "change", "cause"),
     [
@@ -78,14 +75,12 @@ def test_storage_that_a_rank_cannot_reach_is_an_error_and_no_new_start(cluster, 
         assert all(part in message for part in (f"rank {rank}", bucket.path, cause))
 
 
-@pytest.mark.slow
 def test_a_missing_bucket_is_an_error_and_is_not_created(cluster, bucket):
     assert "does not exist" in error_of(cluster.run("a", train_at, bucket, path="s3://misspelt/run"))
     assert "misspelt" not in bucket.request("GET", "")
 
 
-@pytest.mark.slow
-def test_3_16_training_outlives_an_outage_and_a_node_that_is_lost_in_it(cluster, bucket):
+def test_training_outlives_an_outage_and_a_node_that_is_lost_in_it(cluster, bucket):
     def in_an_outage():
         steps = itertools.count(1)
         with pytest.raises(raylaunch.StateError, match="ServiceUnavailable"):

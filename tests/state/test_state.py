@@ -1,4 +1,4 @@
-"""`State` with real ranks and collectives. The numbers refer to ADR 32's list of requirements."""
+"""`State` with real ranks and collectives."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ def killed_in(owner, method: str, call: int, kind: str, **options):
     return train(kind, **options)
 
 
-@pytest.mark.parametrize("kind", [pytest.param("ddp", marks=pytest.mark.slow), "fsdp"])
-def test_1_2_6_a_killed_rank_changes_no_bit(cluster, tmp_path, kind):
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_a_killed_rank_changes_no_bit(cluster, tmp_path, kind):
     """It dies in a step, and then in each phase of a snapshot, of a checkpoint and of the restoring."""
     expected = cluster.run("ab", train, kind, 30, agents=False)
     options = {"total": 20, "path": tmp_path / "run", "save_every": 0}
@@ -82,7 +82,7 @@ def test_1_2_6_a_killed_rank_changes_no_bit(cluster, tmp_path, kind):
         ("ddp", "aabb", "a", "ccb"),
     ],
 )
-def test_3_the_state_survives_any_one_node(cluster, kind, before, lost, after):
+def test_the_state_survives_any_one_node(cluster, kind, before, lost, after):
     saved = cluster.run(before, train, kind, 3)[0].weights
     cluster.lose(lost)
     outcomes = cluster.run(after, train, kind, 4)
@@ -90,8 +90,8 @@ def test_3_the_state_survives_any_one_node(cluster, kind, before, lost, after):
     assert all(outcome.loaded.items() <= saved.items() and len(outcome.loaded) == 24 for outcome in outcomes)
 
 
-@pytest.mark.parametrize("stored", [True, pytest.param(False, marks=pytest.mark.slow)])
-def test_3_without_a_node_and_its_mirror_storage_is_used_with_a_message(cluster, tmp_path, stored):
+@pytest.mark.parametrize("stored", [True, False])
+def test_without_a_node_and_its_mirror_storage_is_used_with_a_message(cluster, tmp_path, stored):
     path = tmp_path / "run" if stored else None
     cluster.run("abc", train, "fsdp", 2, path=path)
     cluster.run("abc", train, "fsdp", 90, path=path, during=dies_at(40))
@@ -101,7 +101,7 @@ def test_3_without_a_node_and_its_mirror_storage_is_used_with_a_message(cluster,
 
 
 @pytest.mark.parametrize("agents", [True, False], ids=["memory", "storage"])
-def test_4_other_world_sizes_lose_no_value_and_no_sample(cluster, tmp_path, agents):
+def test_other_world_sizes_lose_no_value_and_no_sample(cluster, tmp_path, agents):
     samples, saved = [], {}
     for number, ranks in enumerate(["aabb", "aab", "aabcc"], 1):
         outcomes = cluster.run(
@@ -147,7 +147,7 @@ def odd_tensors(path, total):
 
 
 @pytest.mark.parametrize("agents", [True, False], ids=["memory", "storage"])
-def test_7_8_9_odd_tensors_return_exactly(cluster, tmp_path, agents):
+def test_odd_tensors_return_exactly(cluster, tmp_path, agents):
     expected = cluster.run("a", odd_tensors, None, 4, agents=False)
     assert not isinstance(expected[0], Exception)
     for total in (1, 3, 4, 4):
@@ -155,7 +155,7 @@ def test_7_8_9_odd_tensors_return_exactly(cluster, tmp_path, agents):
     assert found == expected * 2
 
 
-def test_9_what_cannot_be_saved_is_refused_at_once():
+def test_what_cannot_be_saved_is_refused_at_once():
     class Subclass(torch.Tensor):
         pass
 
@@ -172,7 +172,7 @@ def test_invalid_arguments_are_refused(options):
         raylaunch.State({"a": 0}, **options)
 
 
-def test_10_a_flipped_bit_in_a_mirror_is_found(cluster, tmp_path):
+def test_a_flipped_bit_in_a_mirror_is_found(cluster, tmp_path):
     saved = cluster.run("ab", train, "fsdp", 3, path=tmp_path / "run")[0].weights
     cluster.lose("a")
     for mirror in [part for part in cluster.nodes["b"].parts() if "mirror" in part.name]:
@@ -184,7 +184,7 @@ def test_10_a_flipped_bit_in_a_mirror_is_found(cluster, tmp_path):
     assert "checkpoint" in cluster.messages[-1]
 
 
-def test_11_non_finite_weights_are_never_saved(cluster, tmp_path):
+def test_non_finite_weights_are_never_saved(cluster, tmp_path):
     def diverges(step, model):
         if step == 20:
             model[0].weight.data.mul_(math.nan)
@@ -195,7 +195,7 @@ def test_11_non_finite_weights_are_never_saved(cluster, tmp_path):
     assert 0 < first_step(cluster.run("ab", train, "fsdp", 21, path=tmp_path / "run")) <= 20
 
 
-def test_12_too_little_memory_means_storage_alone(cluster, tmp_path):
+def test_too_little_memory_means_storage_alone(cluster, tmp_path):
     def on_a_full_node(**options):
         if dist.get_rank() == 1:
             memory.free_memory, memory.SLACK_BYTES = lambda: (0, 10**9), 0
@@ -207,8 +207,7 @@ def test_12_too_little_memory_means_storage_alone(cluster, tmp_path):
     assert steps_in(tmp_path / "run")[-1] == 8
 
 
-@pytest.mark.slow
-def test_13_memory_and_descriptors_stay_flat(cluster):
+def test_memory_and_descriptors_stay_flat(cluster):
     def counts(total):
         state, open_files = raylaunch.State({"weight": torch.zeros(100)}, overhead=1.0), []
         for _ in state.steps(total):
@@ -226,19 +225,19 @@ def test_13_memory_and_descriptors_stay_flat(cluster):
     assert open_files[-1] == open_files[2]
 
 
-def test_14_a_replaced_generation_commits_no_checkpoint(cluster, tmp_path):
+def test_a_replaced_generation_commits_no_checkpoint(cluster, tmp_path):
     cluster.fenced = True
     assert "replaced" in error_of(cluster.run("a", train, "ddp", 2, path=tmp_path / "run"))
     assert steps_in(tmp_path / "run") == []
 
 
-def test_15_another_models_checkpoint_is_an_error(cluster, tmp_path):
+def test_another_models_checkpoint_is_an_error(cluster, tmp_path):
     cluster.run("a", train, "ddp", 2, path=tmp_path / "run", agents=False)
     assert "another model" in error_of(cluster.run("a", train, "ddp", width=8, path=tmp_path / "run", agents=False))
     assert steps_in(tmp_path / "run") == [2]
 
 
-def test_16_slow_or_full_storage_stops_no_step_and_fails_only_at_the_end(cluster, tmp_path):
+def test_slow_or_full_storage_stops_no_step_and_fails_only_at_the_end(cluster, tmp_path):
     def with_bad_storage():
         released, steps = threading.Event(), []
 
@@ -269,7 +268,7 @@ print([saved["model"]["0.weight"].tolist(), saved["sum"], saved["optimizer"]["pa
 """
 
 
-def test_17_checkpoints_are_plain_and_damaged_ones_are_skipped(cluster, tmp_path):
+def test_checkpoints_are_plain_and_damaged_ones_are_skipped(cluster, tmp_path):
     path, options = tmp_path / "run", {"path": tmp_path / "run", "keep": 2, "agents": False}
     (path / "step-000000000-mine").mkdir(parents=True)
     weights = [cluster.run("ab", train, "fsdp", total, **options)[0].weights for total in (1, 2, 3)][-1]
@@ -294,7 +293,7 @@ def test_17_checkpoints_are_plain_and_damaged_ones_are_skipped(cluster, tmp_path
         (Times(0.25), 0.0, 4),
     ],
 )
-def test_18_snapshots_are_as_frequent_as_the_overhead_allows(times, overhead, steps):
+def test_snapshots_are_as_frequent_as_the_overhead_allows(times, overhead, steps):
     assert interval(times, overhead) == steps
 
 
@@ -319,9 +318,8 @@ def timed(overhead: float, snapshots: int):
     return taken, inside, between, read_steps(raylaunch.get_context().rank_file).saved
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("overhead", [0.03, 0.2])
-def test_18_the_measured_overhead_is_within_the_budget_and_the_ranks_agree(cluster, overhead):
+def test_the_measured_overhead_is_within_the_budget_and_the_ranks_agree(cluster, overhead):
     """The tolerance is a factor of two: the pace follows the last five snapshots, and a machine's load changes."""
     outcomes = cluster.run("ab", timed, overhead, 30)
     assert outcomes[0][0] == outcomes[1][0]
@@ -334,7 +332,7 @@ def test_18_the_measured_overhead_is_within_the_budget_and_the_ranks_agree(clust
 
 
 @pytest.mark.parametrize("leaves", ["break", "raise"])
-def test_19_half_a_step_is_never_saved(cluster, tmp_path, leaves):
+def test_half_a_step_is_never_saved(cluster, tmp_path, leaves):
     def counts():
         state = raylaunch.State({"count": torch.zeros(1)}, path=tmp_path / "run", overhead=1.0)
         loaded = state.step, state["count"].item()
@@ -420,7 +418,7 @@ def test_per_rank_entries_return_to_their_ranks_only_at_the_same_size(cluster, t
     assert "per_rank" in error_of(cluster.run("a", own, 4))
 
 
-def test_1_two_snapshots_of_one_step_are_never_mixed(cluster):
+def test_two_snapshots_of_one_step_are_never_mixed(cluster):
     """The program changes its state between two loops, and only rank 0 seals the changed one."""
 
     def two_loops(dies):
@@ -444,7 +442,7 @@ def test_1_two_snapshots_of_one_step_are_never_mixed(cluster):
     assert cluster.run("aa", two_loops, False) == [(2, 0.0), (2, 0.0)]
 
 
-def test_13_the_loaded_snapshot_is_unmapped_before_a_loader_forks(cluster):
+def test_the_loaded_snapshot_is_unmapped_before_a_loader_forks(cluster):
     def mapped(total):
         state = raylaunch.State({"count": torch.zeros(1)})
         found = Path("/proc/self/maps").read_text().count("raylaunch-snapshot")
@@ -454,7 +452,7 @@ def test_13_the_loaded_snapshot_is_unmapped_before_a_loader_forks(cluster):
     assert cluster.run("a", mapped, 3) == [(0, [2])]
 
 
-def test_15_a_concurrent_run_at_the_same_path_is_reported_and_neither_loaded_nor_deleted(cluster, tmp_path):
+def test_a_concurrent_run_at_the_same_path_is_reported_and_neither_loaded_nor_deleted(cluster, tmp_path):
     path = tmp_path / "run"
 
     def another_run_writes(steps):
