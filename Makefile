@@ -13,7 +13,13 @@ DOCS_READY := $(VENV)/.ready-docs
 CUDA_VENV := .venv-cuda
 CUDA_READY := $(CUDA_VENV)/.ready
 
-.PHONY: help demo examples test test-slow test-all test-hosts test-cuda core soak proofs proofs-quick matrix bench bench-quick gpu-check lint types docs diagram recording clean
+# Two test files run at a time, in the order of tests/conftest.py, which lets them share clusters.
+PYTEST := $(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder --durations=10
+# pyproject.toml explains the marks.
+FAST_TESTS := spec or not (story or heavy)
+ORDINARY_TESTS := not proof and not hosts
+
+.PHONY: help demo examples test test-stories test-left-out test-all test-hosts test-cuda core soak proofs proofs-quick matrix bench bench-quick gpu-check lint types docs diagram recording clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 12
@@ -63,14 +69,16 @@ examples: $(READY)  ## the small examples
 	$(BIN)/python examples/elastic_launcher.py --eager
 	$(BIN)/python examples/a_day.py
 
-test: $(READY)  ## all tests except the slow ones: about 15 minutes on 2 cores
-	$(BIN)/pytest -n 2 --dist loadfile -m "not slow and not proof and not hosts"
+test: $(READY)  ## the fast tests, and the stories that show the specification: about 5 minutes on 2 cores
+	$(PYTEST) -m "($(FAST_TESTS)) and not slow and $(ORDINARY_TESTS)"
 
-test-slow: $(READY)  ## only the slow tests
-	$(BIN)/pytest -m slow
+test-stories: $(READY)  ## the other stories, and the tests that take several seconds: about 25 minutes
+	$(PYTEST) -m "not ($(FAST_TESTS)) and not slow and $(ORDINARY_TESTS)"
 
-test-all: $(READY)  ## all tests except the proofs, and those on several hosts or on simulated GPUs
-	$(BIN)/pytest
+test-left-out: $(PROOFS_READY)  ## only the tests that CI leaves out; CONTRIBUTING.md lists them
+	$(PYTEST) -m "slow or (proof and not quick)"
+
+test-all: test test-stories test-cuda test-hosts proofs-quick test-left-out  ## every test: needs root and gcc
 
 test-hosts: $(READY)  ## tests on several hosts, simulated by network namespaces: needs root, under 6 minutes
 	$(BIN)/pytest -m hosts
@@ -85,10 +93,10 @@ soak: $(READY)  ## a million random schedules for the coordinator, about an hour
 	PYTHONPATH=tests $(BIN)/python -m simulator
 
 proofs: $(PROOFS_READY)  ## training with Accelerate, Trainer, Lightning, DeepSpeed, DCP, FSDP2, trackers, Ray Data and Tune: over half an hour on 2 cores
-	$(BIN)/pytest -m proof
+	$(PYTEST) -m proof
 
 proofs-quick: $(PROOFS_READY)  ## one proof for each library, as in CI
-	$(BIN)/pytest -m "proof and quick"
+	$(PYTEST) -m "proof and quick"
 
 matrix:  ## the demo and some tests on every supported Python, torch and Ray: under an hour, downloads gigabytes
 	$(PYTHON) -m tests.matrix

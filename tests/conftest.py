@@ -43,6 +43,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def _cluster_order(item: pytest.Item) -> int:
     """Return the position of the test's cluster in `CLUSTERS`, counted from 1, or 0 if the test uses none of them."""
+    if item.get_closest_marker("spec"):
+        return -1  # This file takes longest in `make test`, so it starts first.
     fixtures = getattr(item, "fixturenames", ())
     return max([position for position, name in enumerate(CLUSTERS, 1) if name in fixtures], default=0)
 
