@@ -75,8 +75,10 @@ test: $(READY)  ## the fast tests, and the stories that show the specification: 
 test-stories: $(READY)  ## the other stories, and the tests that take several seconds: about 25 minutes
 	$(PYTEST) -m "not ($(FAST_TESTS)) and not slow and $(ORDINARY_TESTS)"
 
-test-left-out: $(PROOFS_READY)  ## only the tests that CI leaves out; CONTRIBUTING.md lists them
+test-left-out: $(PROOFS_READY)  ## only what CI leaves out; CONTRIBUTING.md lists it
 	$(PYTEST) -m "slow or (proof and not quick)"
+	$(BIN)/python -m benchmarks.scale --nodes 10 --json
+	$(BIN)/python -m benchmarks.gpu_check --fake 2
 
 test-all: test test-stories test-cuda test-hosts proofs-quick test-left-out  ## every test: needs root and gcc
 
