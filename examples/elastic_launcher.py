@@ -1,4 +1,4 @@
-"""ElasticLauncher: two ranks fit a line. The driver requests a checkpoint during training, and then stops them.
+"""ElasticLauncher: two ranks fit a line. If the launch is stopped early, they save a checkpoint first.
 
 With --eager, the same script runs in one process, without Ray, for debugging.
 """
@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import sys
 import tempfile
-import threading
-import time
 from pathlib import Path
 
 import torch
@@ -17,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from raylaunch import ElasticLauncher
 from raylaunch.elastic import split_batch
 
-STEPS = 200_000  # an upper limit; the driver stops the training before
+STEPS = 300
 
 
 def fit(launcher: ElasticLauncher, checkpoint: Path) -> float:
@@ -33,22 +31,14 @@ def fit(launcher: ElasticLauncher, checkpoint: Path) -> float:
             torch.save(model.module.state_dict(), checkpoint)
 
     step = 0
-    while launcher.between_steps(step, STEPS, save=save):
+    while step < STEPS and launcher.between_steps(step, STEPS, save=save):
         optimizer.zero_grad()
         torch.nn.functional.mse_loss(model(mine), 3 * mine + 1).backward()
         optimizer.step()
         step += 1
+    if step == STEPS:
+        save()
     return float(model.module.weight.item())
-
-
-def direct(launcher: ElasticLauncher) -> None:
-    """Send requests to the ranks while they train. Runs in a thread, because the launch blocks the main thread."""
-    events = launcher.events
-    while events.iteration < 300:
-        time.sleep(0.05)
-    events.trigger_save_checkpoint.set()
-    events.finished_save_checkpoint.wait(60)
-    events.stop_all_tasks.set()
 
 
 if __name__ == "__main__":
@@ -58,10 +48,9 @@ if __name__ == "__main__":
 
         # Starts Ray on this machine. On a cluster, leave this out, and use devices="cuda:*".
         ray.init(address="local", num_cpus=2, include_dashboard=False)
-    launcher = ElasticLauncher("cpu:0-1", max_restarts=3, on_interrupt="save_then_stop", eager_mode=eager).freeze()
+    launcher = ElasticLauncher("cpu:0-1", max_restarts=3, eager_mode=eager).freeze()
     with tempfile.TemporaryDirectory() as folder:
         checkpoint = Path(folder, "line.pt")
-        threading.Thread(target=direct, args=(launcher,), daemon=True).start()
         slopes = launcher(fit, launcher, checkpoint)
         saved = float(torch.load(checkpoint)["weight"].item())
     print(f"slopes by rank: {[round(slope, 3) for slope in slopes]}; in the checkpoint: {saved:.3f}")

@@ -109,7 +109,7 @@ class Context:
         if loop is None or not loop.is_rank_process:
             return True
         loop.reached(finished, expected, before_step=True)
-        return loop.between(finished, save, self.rank, self.world_size, self.generation)
+        return loop.between(finished, save, self.rank, self.world_size)
 
     @property
     def notice(self) -> Notice | None:
@@ -194,10 +194,15 @@ class Context:
 @functools.cache
 def step_loop(path: Path) -> StepLoop:
     """Return the `StepLoop` for a control page. It is kept outside the context, which programs may copy and pickle."""
-    from raylaunch.protocol.request_client import RequestClient  # these imports take longer than `import raylaunch`
+    # These imports take longer than `import raylaunch`.
+    from raylaunch.protocol.control_page import ControlPage, open_control_page
     from raylaunch.rank.step_loop import StepLoop
 
-    return StepLoop(RequestClient(path))
+    try:
+        page = open_control_page(path)
+    except OSError:  # a full disk must not end the training: the rank follows its peers
+        page = ControlPage()
+    return StepLoop(page)
 
 
 def _steps(name: str, value: Any) -> int:

@@ -174,15 +174,13 @@ class Notify(Command):
 
     workers: tuple[int, ...]
     generation: int
-    #: A sequence number, so that all ranks can agree on the newest notice. 0: only `requests` has changed.
-    number: int = 0
-    reason: str = ""
+    #: A sequence number, so that all ranks can agree on the newest notice.
+    number: int
+    reason: str
     #: Whether the ranks leave after saving a checkpoint. Otherwise they save one and continue.
     leaves: bool = False
     #: Seconds until a node terminates or the run is killed; None: unknown.
     seconds: float | None = None
-    #: The request counters. See `requests.py`.
-    requests: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

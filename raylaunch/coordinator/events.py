@@ -210,15 +210,6 @@ class PreemptionAnnounced(Event):
 
 
 @dataclass
-class CountersRaised(Event):
-    """The driver or a rank has made or acknowledged a request to pause, save or stop. See `requests.py`."""
-
-    counters: dict[str, int]
-    #: The rank's generation; 0: the driver.
-    generation: int = 0
-
-
-@dataclass
 class NoticeIgnored(Event):
     """A rank has received a notice, but its program has never polled for notices."""
 
@@ -442,7 +433,6 @@ EVENTS: dict[str, type[Event]] = {
         NodeUnreachable,
         NodeDraining,
         PreemptionAnnounced,
-        CountersRaised,
         NoticeIgnored,
         OthersWaiting,
         ClusterMeasured,

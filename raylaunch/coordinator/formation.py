@@ -14,7 +14,7 @@ import math
 import zlib
 from dataclasses import dataclass
 
-from raylaunch.coordinator import early_imports, exclusion, latest, requests
+from raylaunch.coordinator import early_imports, exclusion, latest
 from raylaunch.coordinator.cluster_state import Bundle, BundleState, Node, WorkerState
 from raylaunch.coordinator.commands import Level, Outcome
 from raylaunch.coordinator.events import Growth
@@ -278,7 +278,6 @@ def form(state: State) -> None:
     low, high = state.spec.bounds.min_workers, state.spec.bounds.max_workers
     short = "" if state.generation.world_size == high else f", minimum is {low}"
     state.output.explain(f"forming with {state.generation.world_size} of {high}{short}")
-    requests.ranks_promoted(state)
 
 
 def log_forming(state: State) -> None:

@@ -21,12 +21,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
 
 from raylaunch.coordinator import events as e
-from raylaunch.coordinator import handlers, hangs, latest, recovery, requests, transitions
+from raylaunch.coordinator import handlers, hangs, latest, recovery, transitions
 from raylaunch.coordinator.commands import Command, WakeAt
 from raylaunch.coordinator.output import Output
 from raylaunch.coordinator.phase import Phase
@@ -45,10 +45,6 @@ class Decision:
     generation: int
     #: The event was invalid and has changed nothing. This is a bug in raylaunch.
     refused: bool = False
-    #: The number of ranks of the live generation, the restarts so far, and the request counters. Not in the journal.
-    world_size: int = 0
-    restarts: int = 0
-    requests: dict[str, int] = field(default_factory=dict)
 
     def is_empty(self) -> bool:
         """Return whether the event had no effect: no commands, no reason, and the same phase."""
@@ -81,16 +77,7 @@ class Coordinator(State):
         if self.phase is not Phase.DONE and output.timer is not None and not self.now < self._timer <= output.timer:
             self._timer = output.timer
             output.add(WakeAt(output.timer))
-        return Decision(
-            tuple(output.commands),
-            "; ".join(output.reasons),
-            before,
-            self.phase,
-            self.generation.number,
-            world_size=len(self.generation.members),
-            restarts=self.run.restarts.total,
-            requests=self.run.requests,
-        )
+        return Decision(tuple(output.commands), "; ".join(output.reasons), before, self.phase, self.generation.number)
 
     def refuse(self, error: InternalError) -> Decision:
         """Return the decision to journal for an event that `handle` has rejected. It has a reason and no commands."""
@@ -169,7 +156,6 @@ HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
     e.NodeUnreachable: handlers.node_unreachable,
     e.NodeDraining: handlers.node_draining,
     e.PreemptionAnnounced: handlers.preemption_announced,
-    e.CountersRaised: requests.counters_raised,
     e.NoticeIgnored: handlers.notice_ignored,
     e.OthersWaiting: handlers.others_waiting,
     e.ClusterMeasured: handlers.cluster_measured,

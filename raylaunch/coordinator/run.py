@@ -180,8 +180,6 @@ class Run:
     hangs: HangHistory = field(default_factory=HangHistory)
     latest: Latest = field(default_factory=Latest)
     save_request: SaveRequest | None = None
-    #: The request counters that aren't 0. `requests.py` owns them.
-    requests: dict[str, int] = field(default_factory=dict)
     #: The newest log messages with their times, for the run's status.
     messages: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=10))
     #: Why and how the run ends, once that is decided.

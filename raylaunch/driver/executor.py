@@ -35,7 +35,7 @@ from raylaunch.node.background import Background
 from raylaunch.node.ray_errors import RefusedError, ending_from, is_loss
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.env import without_values
-from raylaunch.protocol.messages import AgentEvent, ProgressUpdate, ReportBatch, UserMessage
+from raylaunch.protocol.messages import AgentEvent, ReportBatch, UserMessage
 from raylaunch.protocol.paths import log_root, rank_folder
 from raylaunch.protocol.terminal import Keys, Prompt, Resize
 
@@ -63,7 +63,7 @@ class Executor:
         caller: Caller,
         post: Callable[[e.Event], None],
         console: Console,
-        on_progress: Callable[[ProgressUpdate | ReportBatch], None],
+        on_reports: Callable[[ReportBatch], None],
     ) -> None:
         self._spec = config.spec
         self._config = config
@@ -72,7 +72,7 @@ class Executor:
         job_env = ray.get_runtime_context().runtime_env
         own_env = config.ray_options.get("runtime_env", {})
         self._variables = {**job_env.get("env_vars", {}), **(own_env.get("env_vars") or {})}
-        self._on_progress = on_progress
+        self._on_reports = on_reports
         self._mask_warning = MaskWarning(os.environ, config.home[0])
         self._starvation = StarvationWarning(config.spec, lambda: bool(self._placed))
         self._nodes = Nodes(config, self._on_event, self._agent_lost, console)
@@ -351,8 +351,8 @@ class Executor:
     def _on_event(self, event: AgentEvent) -> None:
         if isinstance(event, UserMessage):
             return logger.warning("%s", event.text)
-        if isinstance(event, (ProgressUpdate, ReportBatch)):
-            return self._on_progress(event)
+        if isinstance(event, ReportBatch):
+            return self._on_reports(event)
         if isinstance(event, Prompt):
             return self.terminal.record(event)
         if isinstance(event, (e.FirstStep, e.StepReached)):

@@ -38,7 +38,7 @@ from raylaunch.driver.status_publisher import StatusPublisher
 from raylaunch.errors import SIGTERM, ConfigError, EndKind, InternalError, LauncherClosedError
 from raylaunch.node.background import Background
 from raylaunch.protocol.config import WorkerConfig
-from raylaunch.protocol.messages import ProgressUpdate, ReportBatch
+from raylaunch.protocol.messages import ReportBatch
 
 logger = logging.getLogger("raylaunch")
 
@@ -73,7 +73,7 @@ class DriverLoop:
         self._journal = journal
         self._coordinator = coordinator = config.coordinator
         self._console = Console(config.logs, os.path.dirname(journal.path))
-        self._executor = Executor(config, caller, self.post, self._console, self._on_progress)
+        self._executor = Executor(config, caller, self.post, self._console, self._on_reports)
         self._link = CoordinatorLink(
             coordinator, config.coordinator_node, spec.timeouts.start, self._executor.without_secrets
         )
@@ -165,24 +165,14 @@ class DriverLoop:
                 self._executor.datasets.begin_run(run.datasets)
                 self._status.begin(run.spec.run_id)
                 self.post(e.RunRequested(time.monotonic(), run.spec, run.reading_cpus))
-                run.client.post = functools.partial(self._soon, self._post_counters, run)
-                self._post_counters(run, run.client.page.counters())  # requests that were made before the launch
 
     def _post_stop(self, run: RunHandle, reason: str, signal: int = SIGTERM) -> None:
         if run is self._run:  # otherwise it has ended, and the next run must not be stopped
             self._executor.at_once, self._stopping = self._stopping is run, run
             self.post(e.StopRequested(time.monotonic(), reason, signal))
 
-    def _post_counters(self, run: RunHandle, counters: dict[str, int]) -> None:
-        if run is self._run and counters:
-            self.post(e.CountersRaised(time.monotonic(), counters))
-
-    def _on_progress(self, progress: ProgressUpdate | ReportBatch) -> None:
-        if self._run is None:
-            return
-        if isinstance(progress, ProgressUpdate):
-            self._run.client.progress = progress.iteration, progress.total, progress.generation
-        elif (last := self._run.reports.put(progress)) is not None:
+    def _on_reports(self, batch: ReportBatch) -> None:
+        if self._run is not None and (last := self._run.reports.put(batch)) is not None:
             self._status.reported(last)
 
     def _post_preemption(self, reason: str) -> None:
@@ -326,8 +316,6 @@ class DriverLoop:
             ):
                 self._shortage = await self._describe_shortage()  # before the groups are released
             self._phase = decision.after
-            if self._run is not None and not decision.refused:
-                self._run.client.observe(decision)
             if decision.commands:
                 self._executor.carry_out(decision.commands)
             for command in decision.commands:

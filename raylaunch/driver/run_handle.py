@@ -17,7 +17,6 @@ from raylaunch.driver.waiting import InterruptibleFuture
 from raylaunch.errors import NoProgressError, PlacementTimeout, RunFailedError, RunStoppedError, run_failed
 from raylaunch.options import RunSpec
 from raylaunch.protocol.config import RunConfig
-from raylaunch.protocol.request_client import RequestClient
 from raylaunch.result import RunResult
 
 
@@ -30,8 +29,6 @@ class RunHandle:
     #: The journal's path.
     journal: str
     reports: ReportQueue
-    #: Makes the driver's requests to the ranks, and gets their acknowledgements and progress.
-    client: RequestClient = field(default_factory=RequestClient)
     #: A reference to `datasets`, or None. `reading_cpus`: see `PickledCall`.
     datasets: Any = None
     reading_cpus: float = 0.0

@@ -49,7 +49,6 @@ from raylaunch.protocol.latest import patterns_in
 from raylaunch.protocol.paths import log_root, make_as_rays_user, session_folder
 from raylaunch.protocol.pickled_call import PickledCall
 from raylaunch.protocol.reports import Report
-from raylaunch.protocol.request_client import RequestClient
 from raylaunch.protocol.terminal import TerminalStreams
 from raylaunch.protocol.user_env import copied_env, machine_env
 from raylaunch.protocol.versions import versions
@@ -153,7 +152,6 @@ class Session:
         packed: PickledCall | None,
         run_id: str,
         max_restarts: int,
-        client: RequestClient | None = None,
         *,
         on_report: Callable[[Report], object] | None = None,
         datasets: Mapping[str, Any] | None = None,
@@ -165,18 +163,16 @@ class Session:
         function = None if packed is None else ray.put(replace(packed, definitions={}))
         config = RunConfig(spec.run_id, function, spec.max_restarts)
         reports, reading_cpus = ReportQueue(spec.run_id, on_report), packed.reading_cpus if packed else 0.0
-        client = client or RequestClient()
-        run = RunHandle(spec, config, self._journal, reports, client, put_datasets(datasets), reading_cpus)
+        run = RunHandle(spec, config, self._journal, reports, put_datasets(datasets), reading_cpus)
         kept = [packed and packed.definitions]  # the ranks' values may refer to them, until the run has ended
         run.future.add_done_callback(lambda _: kept.clear())
         self._loop.request(run)
         return run
 
-    def result(self, run: RunHandle, before_stop: Callable[[], None] | None = None) -> RunResult:
+    def result(self, run: RunHandle) -> RunResult:
         """Wait for a run's result. On Ctrl-C or SIGTERM (which Ray turns into SystemExit), stop the run first.
 
         Meanwhile this thread calls `on_report`, whose exceptions also stop the run.
-        `before_stop` is called before the run is stopped; it must not block for long.
         """
         with requests_counted(), preemption_noticed(self._loop.announce_preemption):
             try:
@@ -184,9 +180,6 @@ class Session:
                 return run.future.result()
             except BaseException as interrupt:
                 if not run.future.done():
-                    if before_stop is not None:
-                        _cancel_abort(interrupt)
-                        before_stop()
                     self._stop(run, interrupt)
                 raise
 

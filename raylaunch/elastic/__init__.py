@@ -7,8 +7,6 @@ Importing this package imports neither Ray nor torch.
 """
 
 from raylaunch.elastic.batch import split_batch
-from raylaunch.elastic.debug import set_trace
 from raylaunch.elastic.elastic_launcher import ElasticLauncher, get_current_launcher
-from raylaunch.elastic.run_events import Events
 
-__all__ = ["ElasticLauncher", "Events", "get_current_launcher", "set_trace", "split_batch"]
+__all__ = ["ElasticLauncher", "get_current_launcher", "split_batch"]

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from raylaunch.context import Context, get_context, step_loop
+from raylaunch.context import Context, get_context
 from raylaunch.elastic.current import entered
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
@@ -33,13 +33,8 @@ class Call:
         context, launcher = get_context(), self._launcher
         _check_devices(launcher, context)
         os.environ["ROLE_NAME"] = launcher.role_name
-        assert context.rank_file is not None, "a rank has a control page"
-        loop = step_loop(context.rank_file)
-        with entered(launcher, loop):
-            try:
-                return self._function(*args, **kwargs)
-            finally:
-                loop.client.flush_progress()
+        with entered(launcher):
+            return self._function(*args, **kwargs)
 
 
 def _check_devices(launcher: RankInfo, context: Context) -> None:

@@ -15,7 +15,6 @@ from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
 from raylaunch.protocol.env import rank_env
 from raylaunch.rank import process_group
-from raylaunch.rank.step_loop import StepLoop
 
 HOST = "127.0.0.1"
 RUN_ID = "eager"
@@ -46,9 +45,8 @@ def run_eagerly(
     store, port = process_group.open_store(HOST)
     device = str(launcher.assigned_device)
     context = Context(run_id=RUN_ID, device=device, master_addr=HOST, master_port=port)
-    client = launcher._client  # noqa: SLF001 - the launcher's own helper
     try:
-        with _context(context), _environment(context, launcher), entered(launcher, StepLoop(client)):
+        with _context(context), _environment(context, launcher), entered(launcher):
             owns_group = not process_group.is_joined()
             _set_device(device)
             if owns_group and launcher.dist_backend is not None:
@@ -62,7 +60,6 @@ def run_eagerly(
                 if owns_group:
                     process_group.leave()
     finally:
-        client.clear()
         del store
 
 

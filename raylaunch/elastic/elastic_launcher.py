@@ -9,14 +9,12 @@ from dataclasses import FrozenInstanceError, replace
 from typing import TYPE_CHECKING, Any
 
 from raylaunch.context import get_context
-from raylaunch.elastic.current import LauncherState, current, state_of
+from raylaunch.elastic.current import current
 from raylaunch.elastic.device_strings import NodeDevices, parse_devices, resolve
 from raylaunch.elastic.params import IN_RUN_OPTIONS, NAMES, Params, unknown_parameter
 from raylaunch.elastic.rank_info import RankInfo
-from raylaunch.elastic.run_events import Events
 from raylaunch.errors import ConfigError
 from raylaunch.options import RunOptions, spelling_checked
-from raylaunch.protocol.request_client import RequestClient
 
 if TYPE_CHECKING:
     import torch
@@ -58,8 +56,9 @@ class ElasticLauncher(RankInfo):
         tee: the streams that are written to files and to the console.
         log_dir: the folder for these files and for the run's journal.
         omp_num_threads: OMP_NUM_THREADS of each rank; default: the number of CPUs that it reserves.
-        on_interrupt: what Ctrl-C on the driver does: 'stop', or 'save_then_stop', which requests a checkpoint first.
-        save_timeout: how long that checkpoint may take, in seconds.
+        on_interrupt: 'stop' or 'save_then_stop'. With both values, ranks that call `between_steps` save a checkpoint
+            when the launch is stopped. 'stop' gives them `timeouts.stop` for that.
+        save_timeout: with 'save_then_stop', `timeouts.stop` is raised to this number of seconds.
         eager_mode: call the function in this process, as rank 0 of 1, without Ray. For debugging.
         run_options: further arguments of `raylaunch.run`, by name: resources_per_worker, label_selector,
             topology_label, exclude_nodes, no_progress, health_check, grow, spares, timeouts, preload, env, copy_env,
@@ -69,7 +68,6 @@ class ElasticLauncher(RankInfo):
     _params: Params
     _frozen: bool
     _resolved: NodeDevices | None
-    _client: RequestClient
     _launching: threading.Lock
 
     def __init__(
@@ -103,7 +101,7 @@ class ElasticLauncher(RankInfo):
         self._initialize(Params(**given), frozen=False)
 
     def _initialize(self, params: Params, *, frozen: bool, resolved: NodeDevices | None = None) -> None:
-        state = {"_params": params, "_frozen": frozen, "_resolved": resolved, "_client": RequestClient()}
+        state = {"_params": params, "_frozen": frozen, "_resolved": resolved}
         for name, value in {**state, "_launching": threading.Lock()}.items():
             object.__setattr__(self, name, value)
 
@@ -180,7 +178,7 @@ class ElasticLauncher(RankInfo):
                 Eager mode raises the exception itself.
             RunStoppedError: `raylaunch stop` has stopped the launch.
             PlacementTimeout: the cluster had too few free resources until the timeout.
-            KeyboardInterrupt: Ctrl-C; the launch was stopped first, as `on_interrupt` says.
+            KeyboardInterrupt: Ctrl-C; the launch was stopped first.
         """
         if not self._launching.acquire(blocking=False):
             raise ConfigError("this launcher is already running a launch; use clone() to get another launcher")
@@ -200,31 +198,18 @@ class ElasticLauncher(RankInfo):
         finally:
             self._launching.release()
 
-    def between_steps(
-        self, iteration: int | None = None, total: int | None = None, *, save: Callable[[], Any] | None = None
-    ) -> bool:
-        """Carry out the driver's requests, on all ranks at the same step. Returns whether training continues.
+    def between_steps(self, step: int, total: int | None = None, *, save: Callable[[], Any] | None = None) -> bool:
+        """Return whether training continues. This is `Context.between_steps`, and every rank calls it before each step.
 
-        Every rank must call this before each step, and either all ranks or none must give `save`. It waits while the
-        launch is paused, and calls `save` when a checkpoint is requested. It costs an asynchronous all-reduce of seven
-        numbers, so a request takes effect one step later.
+        Before a drain, growth or a stop, all ranks call `save` and get False at the same step. In eager mode the result
+        is always True.
 
         Args:
-            iteration: the number of finished steps, for the driver's progress bar. With it, planned changes lose no
-                steps (see `Context.between_steps`).
-            total: the total number of steps.
-            save: saves a checkpoint. Called on every rank; each rank can decide what to save.
+            step: the number of finished steps, the same on all ranks.
+            total: the total number of steps, if it is known.
+            save: saves a checkpoint, and blocks until it is complete.
         """
-        own, context = self._state(), get_context()
-        if iteration is not None:
-            own.events.progress(iteration, total)
-            if context.rank_file is not None:
-                return context.between_steps(iteration, total, save)
-        if current() is None and context.rank_file is None:  # no driver can request anything, as under torchrun
-            return True
-        return own.loop.is_inherited or own.loop.between(
-            None, save, context.rank, context.world_size, context.generation
-        )
+        return get_context().between_steps(step, total, save)
 
     # -- properties --------------------------------------------------------------------------------------------------
 
@@ -232,11 +217,6 @@ class ElasticLauncher(RankInfo):
     def config(self) -> Params:
         """The parameters, as given."""
         return self._params
-
-    @property
-    def events(self) -> Events:
-        """The events that the driver and the ranks exchange."""
-        return self._state().events
 
     @property
     def eager_mode(self) -> bool:
@@ -273,9 +253,6 @@ class ElasticLauncher(RankInfo):
             )
         return requested
 
-    def _state(self) -> LauncherState:
-        return state_of(self, self._client, launching=self._launching.locked())
-
     def _resolve_devices(self) -> NodeDevices:
         """Return the devices of each node's ranks, on the cluster or in this process."""
         from raylaunch.elastic import eager, rank_launch
@@ -310,8 +287,7 @@ ElasticLauncher.__init__ = spelling_checked(ElasticLauncher.__init__, IN_RUN_OPT
 
 def get_current_launcher() -> ElasticLauncher:
     """Return this process's launcher. Outside a launch it is in eager mode: rank 0 of 1, on this process's device."""
-    own = current()
-    launcher = _outside() if own is None else own.launcher
+    launcher = current() or _outside()
     assert isinstance(launcher, ElasticLauncher)
     return launcher
 

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from raylaunch.context import get_context
 from raylaunch.elastic.device_strings import NodeDevices
 from raylaunch.elastic.params import Params
-from raylaunch.protocol.request_client import RequestClient
 
 if TYPE_CHECKING:
     import torch
@@ -21,7 +20,6 @@ class RankInfo:
     """
 
     _resolved: NodeDevices | None
-    _client: RequestClient
 
     @property
     def config(self) -> Params:

@@ -7,22 +7,17 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raylaunch.driver.console_logging import announce
 from raylaunch.elastic.call import Call, DevicesTakenError
 from raylaunch.elastic.device_strings import NodeDevices
 from raylaunch.elastic.params import OMP, Params
 from raylaunch.elastic.rank_info import RankInfo
-from raylaunch.elastic.run_events import Events
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, RunOptions, Timeouts, random_id
 from raylaunch.protocol.command import Logs
-from raylaunch.protocol.request_client import RequestClient, wait_until
 from raylaunch.torchrun.rendezvous_options import run_id_for
-
-if TYPE_CHECKING:
-    from raylaunch.driver.run_handle import RunHandle
 
 logger = logging.getLogger("raylaunch")
 
@@ -58,15 +53,12 @@ def launch(
     from raylaunch.driver.gpu_indices import chosen_gpus
     from raylaunch.driver.serialization import pack
     from raylaunch.driver.session import Session, check_with_ray, connect
-    from raylaunch.elastic.progress_bar import progress_shown
 
-    client = launcher._client  # noqa: SLF001
     no_retry = params.run_options.get("no_retry", ())
     if isinstance(no_retry, (tuple, list)):
         no_retry = (*no_retry, DevicesTakenError)
     logs = Logs(redirects=params.streams("redirects"), tee=params.streams("tee"))
     with ExitStack() as stack:
-        stack.callback(client.clear)
         call = RunOptions(
             Call(launcher, function), args=args, kwargs=kwargs, max_restarts=params.max_restarts, no_retry=no_retry
         )
@@ -76,9 +68,8 @@ def launch(
         if resolved.indices is not None:
             options = stack.enter_context(chosen_gpus(options, run_id, resolved.indices))
         session = stack.enter_context(Session(options, run_id, held=False, logs=logs))
-        stack.enter_context(progress_shown(client))
-        run = session.request(packed, run_id, call.max_restarts, client)
-        return list(session.result(run, lambda: _save_first(params, client, run)))
+        run = session.request(packed, run_id, call.max_restarts)
+        return list(session.result(run))
 
 
 def options_of(params: Params, resolved: NodeDevices, backend: str | None) -> Options:
@@ -99,6 +90,8 @@ def options_of(params: Params, resolved: NodeDevices, backend: str | None) -> Op
     timeouts = options.pop("timeouts", None) or Timeouts()
     if not isinstance(timeouts, Timeouts):
         raise ConfigError(f"run_options['timeouts']={timeouts!r}: must be a raylaunch.Timeouts")
+    if params.on_interrupt == "save_then_stop":
+        timeouts = replace(timeouts, stop=max(timeouts.stop, params.save_timeout))
     env = options.pop("env", None) or {}
     if params.omp_num_threads is not None and isinstance(env, Mapping):
         env = {OMP: str(params.omp_num_threads), **env}
@@ -113,30 +106,3 @@ def options_of(params: Params, resolved: NodeDevices, backend: str | None) -> Op
         timeouts=replace(timeouts, **params.timeouts()),
         **options,
     )
-
-
-def _save_first(params: Params, client: RequestClient, run: RunHandle) -> None:
-    """Request a checkpoint before an interrupted launch is stopped, if `on_interrupt` says so.
-
-    The wait ends after `save_timeout` seconds, or at the next interrupt.
-    """
-    if params.on_interrupt != "save_then_stop":
-        return
-    events = Events(client)
-    try:
-        logger.warning(
-            "interrupted: saving a checkpoint before the launch is stopped, for at most %g s; interrupt"
-            " again to stop at once",
-            params.save_timeout,
-        )
-        # With `stop`, the ranks return after this checkpoint. Otherwise they would save again when the run is stopped.
-        client.request(0, save=client.page.save + 1, stop=1)
-        wait_until(lambda: events.finished_save_checkpoint.is_set() or run.future.done(), params.save_timeout)
-    except (KeyboardInterrupt, SystemExit):
-        logger.warning("interrupted again: stopping without a checkpoint")
-        return
-    if not events.finished_save_checkpoint.is_set():
-        logger.warning(
-            "no checkpoint was saved within %g s: do all ranks call launcher.between_steps(save=...)?",
-            params.save_timeout,
-        )

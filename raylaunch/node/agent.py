@@ -381,7 +381,7 @@ class NodeAgent:
     def _notify(self, command: do.Notify, _: CommandBatch) -> None:
         files = [self._deaths.exit_record(number) for number in command.workers]
         delivered = [write_notice(control_page_path(file), command) for file in files if file is not None]
-        if command.number and not all(delivered):
+        if not all(delivered):
             self._emit(e.NoticeIgnored(0.0, command.generation, command.leaves))
 
     def _stop(self, command: do.StopWorkers, _: CommandBatch) -> None:

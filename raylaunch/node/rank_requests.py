@@ -16,7 +16,6 @@ from typing import Any
 
 import ray.exceptions
 
-from raylaunch.coordinator.events import CountersRaised
 from raylaunch.node.background import Background
 from raylaunch.node.snapshots import Snapshots
 from raylaunch.protocol.agent_socket import (
@@ -26,12 +25,10 @@ from raylaunch.protocol.agent_socket import (
     IS_CURRENT,
     KEEP_SNAPSHOT,
     NOTICE,
-    PROGRESS,
-    REQUEST,
 )
 from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.linux import is_own_user
-from raylaunch.protocol.messages import AgentEvent, ProgressUpdate, UserMessage
+from raylaunch.protocol.messages import AgentEvent, UserMessage
 
 #: Retry interval for calls to a coordinator that is restarting, in seconds.
 RETRY_SECONDS = 0.2
@@ -55,8 +52,6 @@ class RankRequests:
         self._handlers: dict[str, Callable[[Any], Awaitable[bool]]] = {
             IS_CURRENT: self._is_current,
             HEARTBEAT: heartbeat,
-            REQUEST: lambda payload: self._forward(CountersRaised(0.0, *payload)),
-            PROGRESS: lambda payload: self._forward(ProgressUpdate(*payload)),
             NOTICE: lambda text: self._forward(UserMessage(text)),
             KEEP_SNAPSHOT: self._keep_snapshot,
             DROP_SNAPSHOTS: self._drop_snapshots,

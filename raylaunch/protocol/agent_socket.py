@@ -12,10 +12,6 @@ AGENT_SOCKET = "agent.sock"
 IS_CURRENT = "is_current"
 #: Carries a worker's number. The agent replies when the coordinator has confirmed it.
 HEARTBEAT = "heartbeat"
-#: Carries request counters and the rank's generation (`coordinator/requests.py`).
-REQUEST = "request"
-#: Carries iteration, total and generation for the driver's progress bar.
-PROGRESS = "progress"
 #: Carries a message for the user.
 NOTICE = "notice"
 #: Carry the name and the path of a memfd that the agent is to hold, and the names of those that it is to release.

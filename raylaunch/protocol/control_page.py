@@ -11,9 +11,7 @@ import functools
 import mmap
 import os
 import signal
-import struct
 import time
-from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -23,10 +21,6 @@ if TYPE_CHECKING:
 
 #: Intervals between the first steps aren't recorded: they include warm-up, such as compilation.
 FIRST_STEPS = 5
-#: The request counters. See `coordinator/requests.py`.
-COUNTERS = ("pause", "save", "saved", "stop", "paused", "debugged")
-#: The first four, on which the ranks agree before each step. `struct` reads them faster than ctypes.
-AGREED_COUNTERS = struct.Struct("4Q")
 #: Maximum length of a notice's reason, in bytes.
 REASON_BYTES = 200
 #: On this signal, faulthandler writes a rank's stacks to its stderr. It may crash a rank that runs Python code.
@@ -89,7 +83,6 @@ class ControlPage(ctypes.Structure):
         ("asks", ctypes.c_uint64),  # whether the program polls for notices
         ("left", ctypes.c_uint64),
         # the notice, written by the agent
-        *[(name, ctypes.c_uint64) for name in COUNTERS],
         ("leaves", ctypes.c_uint64),
         ("deadline", ctypes.c_double),
         ("reason", ctypes.c_char * REASON_BYTES),
@@ -102,7 +95,6 @@ class ControlPage(ctypes.Structure):
     first_step_at: float
     made: int
     state_first: int
-    paused: int
 
     def moved(self) -> None:
         """Record a sign of progress."""
@@ -116,17 +108,6 @@ class ControlPage(ctypes.Structure):
         """Record that a step has finished."""
         self.moved()
         self.first_step_at = self.first_step_at or self.last_at
-
-    def counters(self) -> dict[str, int]:
-        """Return the request counters that aren't 0."""
-        return {name: value for name in COUNTERS if (value := getattr(self, name))}
-
-    def raise_counters(self, counters: Mapping[str, int]) -> list[str]:
-        """Raise request counters to these values, and return the names of those that have risen."""
-        raised = [name for name, value in counters.items() if value > getattr(self, name)]
-        for name in raised:
-            setattr(self, name, counters[name])
-        return raised
 
 
 def read_steps(path: Path) -> RankSteps:
@@ -153,15 +134,10 @@ def read_steps(path: Path) -> RankSteps:
 def write_notice(path: Path, notice: Notify) -> bool:
     """Deliver a notice to a rank. Return whether its program polls for notices."""
     try:
-        page = _read(path)
-        # Only counters that rise are written: the rank may have raised others in the meantime.
-        for name in page.raise_counters(notice.requests):
-            _write(path, getattr(ControlPage, name).offset, struct.pack("Q", notice.requests[name]))
-        if notice.number:
-            deadline = 0.0 if notice.seconds is None else time.time() + notice.seconds
-            reason = notice.reason.encode()[: REASON_BYTES - 1]
-            new = ControlPage(leaves=notice.leaves, deadline=deadline, reason=reason, notice=notice.number)
-            _write(path, ControlPage.leaves.offset, bytes(new)[ControlPage.leaves.offset :])
+        deadline = 0.0 if notice.seconds is None else time.time() + notice.seconds
+        reason = notice.reason.encode()[: REASON_BYTES - 1]
+        new = ControlPage(leaves=notice.leaves, deadline=deadline, reason=reason, notice=notice.number)
+        _write(path, ControlPage.leaves.offset, bytes(new)[ControlPage.leaves.offset :])
         return bool(_read(path).asks)
     except OSError:  # on a full disk, the rank follows its peers
         return False

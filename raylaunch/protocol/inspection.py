@@ -37,7 +37,7 @@ class Inspection:
     timeout: float | None = None
     #: Whether its main thread is in torch.distributed or in a DataLoader.
     trains: bool = False
-    #: Whether it waits on purpose: in a debugger, or in a pause that the user has requested.
+    #: Whether it waits on purpose: in a debugger, or for the storage of a `State`.
     paused: bool = False
     #: Whether a signal has stopped it, and no debugger is attached.
     stopped: bool = False

@@ -34,15 +34,6 @@ class UserMessage:
 
 
 @dataclass(frozen=True)
-class ProgressUpdate:
-    """Rank 0's progress, for ElasticLauncher's progress bar. Too frequent for the journal, so not an event."""
-
-    iteration: int
-    total: int | None
-    generation: int
-
-
-@dataclass(frozen=True)
 class ReportBatch:
     """Reports of a node's ranks, oldest first (`reports.py`). Too frequent for the journal, so not an event."""
 
@@ -52,7 +43,7 @@ class ReportBatch:
 
 
 #: What an agent reports. The driver sets the events' times, since the nodes' clocks differ.
-AgentEvent = Event | UserMessage | ProgressUpdate | ReportBatch | Prompt
+AgentEvent = Event | UserMessage | ReportBatch | Prompt
 
 
 @dataclass(frozen=True)

@@ -27,13 +27,13 @@ from typing import NamedTuple
 from raylaunch.protocol.collateral import is_collateral
 from raylaunch.protocol.inspection import ANSWER_TIMEOUT, Inspection
 from raylaunch.protocol.linux import high_descriptor, short_path
-from raylaunch.protocol.request_client import wait_until
 from raylaunch.rank.flight_recorder import FlightRecorder, longest_timeout
+from raylaunch.rank.waiting import wait_until
 
 #: Files that aren't the user's own.
 _LIBRARY = re.compile(rf"/(site|dist)-packages/|/lib/python3|^{re.escape(str(Path(__file__).parents[1]))}/|^<")
-#: The modules in which a thread waits at a debugger's prompt: pdb and its relatives, debugpy and PyCharm.
-_DEBUGGER = re.compile(r"(bdb|pdb)$|.*pydevd")
+#: The modules in which a thread waits for a debugger: pdb and its relatives, Ray's debugger, debugpy and PyCharm.
+_DEBUGGER = re.compile(r"(bdb|pdb|ray\.util\.rpdb)$|.*pydevd")
 _TRAINING = ("torch.distributed.", "torch.utils.data.")
 
 

@@ -1,4 +1,4 @@
-"""Implements `Context.between_steps`: all ranks save, pause, or leave, after the same step.
+"""Implements `Context.between_steps`: all ranks save, or leave, after the same step.
 
 A notice reaches each rank at a different time. If a rank acted on it at once, its peers might already be blocked in a
 collective of the next step. So the ranks agree on their notices between two steps.
@@ -13,8 +13,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raylaunch.protocol.control_page import AGREED_COUNTERS, ControlPage
-from raylaunch.protocol.request_client import RequestClient, wait_until
+from raylaunch.protocol.control_page import ControlPage
 
 #: Timeout of the all-reduce, in seconds. It is long because peers may be saving; a dead peer fails it at once.
 AGREEMENT_TIMEOUT = 86_400.0
@@ -69,7 +68,6 @@ class Agreement:
                 dist.get_backend(self._group)
             except ValueError:  # the program has destroyed its groups, and created another default group
                 self._group = None
-        # Not torch's world size: a launch in eager mode may run in a rank whose peers don't take part.
         if self._group is None and int(os.environ.get("WORLD_SIZE", "1")) > 1:
             timeout = dt.timedelta(seconds=AGREEMENT_TIMEOUT)
             self._group = dist.new_group(backend="gloo", timeout=timeout, group_desc=AGREEMENT_GROUP)
@@ -79,11 +77,10 @@ class Agreement:
 class StepLoop:
     """Reports a rank's steps, and acts on its notices."""
 
-    def __init__(self, client: RequestClient) -> None:
-        self.client = client
-        self.page = client.page
+    def __init__(self, page: ControlPage) -> None:
+        self.page = page
         self._agreement = Agreement()
-        self._last_notice = self._saved = 0
+        self._last_notice = 0
         #: The first reported step, and the optimizer's steps before it, until a higher one is reported.
         self._first_report: tuple[int, int] | None = None
         self._has_left = False  # `page.left` won't do: `Context.notice` also sets it
@@ -91,14 +88,10 @@ class StepLoop:
         self._is_child = multiprocessing.parent_process() is not None
 
     @property
-    def is_inherited(self) -> bool:
-        """Whether this process is a fork of the rank, such as a data loader's. It must not agree with other ranks."""
-        return os.getpid() != self._pid
-
-    @property
     def is_rank_process(self) -> bool:
         """Whether this process is the rank, and not a child process that the rank has started."""
-        return not (self._is_child or self.is_inherited)
+        is_fork = os.getpid() != self._pid
+        return not (self._is_child or is_fork)
 
     def moved(self) -> None:
         """Record a sign of progress that isn't a training step."""
@@ -133,54 +126,36 @@ class StepLoop:
             self.reached(step, total, before_step=True)
             self.page.loaded, self._first_report = step, None
 
-    def between(
-        self, step: int | None, save: Callable[[], Any] | None, rank: int, world_size: int, generation: int
-    ) -> bool:
+    def between(self, step: int, save: Callable[[], Any] | None, rank: int, world_size: int) -> bool:
         """Act on notices. Return whether training continues. See `Context.between_steps`.
 
-        Without a step, only the request counters apply, not planned changes. Must not be called in a fork.
+        Must not be called in a fork.
         """
         if self._has_left:
             return False
-        if step is not None:
-            self.page.asks = 1
+        self.page.asks = 1
         # Step and rank in one integer, so that the all-reduce also finds the ranks at the highest and the lowest step.
-        position = (step or 0) * world_size + rank
+        position = step * world_size + rank
 
         def own_view() -> list[int]:
-            counters = AGREED_COUNTERS.unpack_from(self.page, ControlPage.pause.offset)
-            return [position, -position, 0 if step is None else self._newest_notice(), *counters]
-
-        def has_changed() -> bool:
-            return own_view()[2:] != agreed[2:]
+            return [position, -position, self._newest_notice()]
 
         agreed = self._agreement.result() or self._agreement.now(own_view)
         while True:
-            highest, lowest, notice, pause, requested, saved, stop = agreed
+            highest, lowest, notice = agreed
             if highest != -lowest:
                 _check_equal(divmod(highest, world_size), divmod(-lowest, world_size))
-            saves = save is not None and requested > max(saved, self._saved)
-            if saves or notice > self._last_notice:
-                if save is not None:
-                    save()
-                    self._saved = requested
-                self._last_notice = max(notice, self._last_notice)
-                agreed = self._agreement.now(own_view)  # also a barrier: all ranks have saved
-                if saves and rank == 0:
-                    self.client.request(generation, saved=requested)
-                if notice % 2:
-                    self.page.left, self._has_left = 1, True
-                    return False
-            elif stop:
-                return False
-            elif pause % 2:
-                if rank == 0:
-                    self.client.request(generation, paused=pause)
-                wait_until(has_changed)
-                agreed = self._agreement.now(own_view)
-            else:
+            if notice <= self._last_notice:
                 self._agreement.begin(own_view)
                 return True
+            if save is not None:
+                save()
+            self._last_notice = notice
+            agreed = self._agreement.now(own_view)  # also a barrier: all ranks have saved
+            if notice % 2:
+                self.page.left = 1
+                self._has_left = True
+                return False
 
     def _newest_notice(self) -> int:
         """Return twice the number of this rank's newest notice, plus one if the ranks must leave."""

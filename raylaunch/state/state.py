@@ -21,7 +21,7 @@ from raylaunch.context import STEPS_LIMIT, Context, get_context
 from raylaunch.coordinator.snapshots import Checkpoint, Snapshot, candidates
 from raylaunch.errors import ConfigError, StateError
 from raylaunch.protocol.agent_socket import NOTICE, ask_agent
-from raylaunch.protocol.request_client import wait_until
+from raylaunch.rank.waiting import wait_until
 from raylaunch.state.arguments import check_arguments, integer
 from raylaunch.state.batches import Batches
 from raylaunch.state.contents import DIFFERENT_TENSORS, Capture, Chunk, Contents, Structure, digests

@@ -25,7 +25,7 @@ from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, Writ
 
 from raylaunch.coordinator.snapshots import Checkpoint
 from raylaunch.errors import StateError
-from raylaunch.protocol.request_client import wait_until
+from raylaunch.rank.waiting import wait_until
 from raylaunch.state.contents import (
     DIFFERENT_TENSORS,
     Capture,

@@ -76,7 +76,7 @@ class Story:
                 self.wake = command.at
         self.witness.observe(fact, decision)
         check(self.coordinator)
-        if not self.asks and any(isinstance(x, c.Notify) and x.number for x in decision.commands):
+        if not self.asks and any(isinstance(x, c.Notify) for x in decision.commands):
             return self.send(e.NoticeIgnored, self.generation)
         return decision
 

@@ -22,7 +22,6 @@ from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.phase import Phase
 from raylaunch.errors import UNHEALTHY, Ending, EndKind
 from raylaunch.options import RunSpec, Timeouts
-from raylaunch.protocol.control_page import COUNTERS
 
 BAD_NODE = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="GPU 3 computes wrong results")
 FAILURES = st.sampled_from([RAISED, CLOSED, CLOSED, FATAL, BAD_NODE, Ending(EndKind.EXITED, exit_code=3)])
@@ -183,10 +182,6 @@ class AnyOrder(RuleBasedStateMachine):
     @rule()
     def a_preemption_is_announced(self) -> None:
         self.send(e.PreemptionAnnounced, "SIGUSR1")
-
-    @rule(name=st.sampled_from(COUNTERS), value=st.integers(1, 4), age=st.integers(0, 2))
-    def a_counter_is_raised(self, name: str, value: int, age: int) -> None:
-        self.send(e.CountersRaised, {name: value}, max(0, self.coordinator.generation.number - age))
 
     @rule(waiting=st.booleans())
     def others_wait(self, waiting: bool) -> None:

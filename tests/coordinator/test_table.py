@@ -41,7 +41,6 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     e.RankAbsent: (1, 1, "load (data.py:12)"),
     e.RankActive: (1, 1),
     e.PreemptionAnnounced: ("SIGUSR1",),
-    e.CountersRaised: ({"pause": 1},),
     e.NoticeIgnored: (1,),
     e.EarlierRanksRemain: (1, "host", (4711,), 27.0),
     e.FirstStep: (1,),

@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import threading
 
 import pytest
 
 import raylaunch
 from raylaunch import ConfigError, ElasticLauncher, get_context, get_current_launcher
 from raylaunch.elastic import split_batch
-from raylaunch.protocol.request_client import wait_until
 
 
 def what_it_sees(launcher, *, number):
@@ -92,36 +90,6 @@ def test_without_a_backend_no_group_is_made(tmp_path):
         dist.destroy_process_group()
 
 
-def test_events_work_between_the_threads_of_the_process():
-    launcher = ElasticLauncher("cpu", eager_mode=True)
-    steps, paused_at, saved = [], [], []
-    events = launcher.events
-
-    def directs():
-        events.pause.set()
-        assert events.paused.wait(30)
-        paused_at.append(len(steps))
-        events.trigger_save_checkpoint.set()
-        assert events.finished_save_checkpoint.wait(30)
-        assert len(steps) == paused_at[0]
-        events.resume.set()
-        before = len(steps)
-        assert wait_until(lambda: events.iteration > before + 3, 30)
-        events.stop_all_tasks.set()
-
-    def trains():
-        director = threading.Thread(target=directs)
-        director.start()
-        while launcher.between_steps(len(steps), save=lambda: saved.append(len(steps))):
-            steps.append(1)
-        director.join(30)
-        return director.is_alive()
-
-    assert launcher(trains) == [False]
-    assert saved == paused_at
-    assert not events.stop_all_tasks.is_set()
-
-
 def test_impossible_calls_are_refused_as_on_a_cluster():
     async def coroutine():
         return 1
@@ -133,21 +101,13 @@ def test_impossible_calls_are_refused_as_on_a_cluster():
         launcher(lambda x: x)
 
 
-@pytest.mark.parametrize("progress", [("3", 4), (3, "4"), (0.5, None)])
-def test_progress_is_counted_in_whole_numbers(progress):
-    launcher = ElasticLauncher("cpu", eager_mode=True)
-    with pytest.raises(TypeError, match="cannot be interpreted as an integer"):
-        launcher(lambda: launcher.between_steps(*progress))
-
-
 def test_a_breakpoint_is_pdb_on_the_terminal():
     """Ray isn't imported for it, nor for the launch."""
     script = (
         "import sys, raylaunch\n"
-        "from raylaunch.elastic import set_trace\n"
         "def trains():\n"
         "    value = 41\n"
-        "    set_trace()\n"
+        "    breakpoint()\n"
         "    return value\n"
         "print(raylaunch.ElasticLauncher('cpu', eager_mode=True)(trains), 'ray' in sys.modules)\n"
     )

@@ -6,7 +6,6 @@ import copy
 import multiprocessing
 import pickle
 import sys
-import threading
 import time
 from collections import OrderedDict
 from pathlib import Path
@@ -45,14 +44,6 @@ def test_ranks_save_and_leave_when_told(rank: Context):
 def test_a_notice_may_come_before_the_first_call(rank: Context):
     write_notice(rank.rank_file, Notify((), 1, 1, "growth", leaves=True))
     assert not rank.between_steps(0)
-
-
-def test_a_planned_change_ends_a_pause(rank: Context):
-    write_notice(rank.rank_file, Notify((), 1, requests={"pause": 1}))
-    threading.Timer(0.2, write_notice, (rank.rank_file, Notify((), 1, 1, "growth", leaves=True))).start()
-    saved: list[int] = []
-    assert not rank.between_steps(7, save=lambda: saved.append(7))
-    assert saved == [7]
 
 
 def test_a_notice_says_why_and_until_when(rank: Context):

@@ -253,7 +253,7 @@ class FakeCluster:
     def _notify(self, command: c.Notify) -> None:
         if command.leaves and self.asks:
             self.act(self.workers[command.workers[0]], self.clock.any(0.01, 3.0), self._leave)
-        elif command.number and not self.asks:
+        elif not self.asks:
             self.clock.post(0.001, e.NoticeIgnored, command.generation)
 
     def _leave(self, worker: FakeWorker) -> None:

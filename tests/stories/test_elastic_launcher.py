@@ -1,29 +1,27 @@
-"""ElasticLauncher on real clusters: launches, the launcher in a rank, devices, files, a debugger."""
+"""ElasticLauncher on a real cluster: the launcher in a rank, its output, and how to debug, save and stop a launch."""
 
 from __future__ import annotations
 
 import os
-import re
+import signal
 import subprocess
 import sys
-import threading
-import time
-from pathlib import Path
 
-import pytest
-from harness import LONGEST
-from launches import QUICK
+from harness import LONGEST, cli, eventually, nothing_is_left
 
 import raylaunch
-from raylaunch import ConfigError, ElasticLauncher, RunFailedError
-from raylaunch.elastic import set_trace
+from raylaunch import ElasticLauncher
 
 
 def what_a_rank_sees(launcher, first, *, second="default"):
     import torch.distributed as dist
 
-    current = raylaunch.get_current_launcher()
-    assert current is launcher
+    print(f"out of {launcher.rank}")
+    os.write(2, f"err of {launcher.rank}\n".encode())  # as a library does
+    if launcher.rank == 0:  # an eager launch in a rank must not wait for the rank's peers
+        eager = ElasticLauncher("cpu", eager_mode=True)
+        assert eager(lambda: [eager.between_steps(step) for step in range(3)]) == [[True] * 3]
+    assert raylaunch.get_current_launcher() is launcher
     environ = {name: os.environ[name] for name in ("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_NAME", "MASTER_ADDR")}
     return {
         "rank": launcher.rank,
@@ -49,7 +47,7 @@ def what_a_rank_sees(launcher, first, *, second="default"):
     }
 
 
-def test_every_rank_knows_its_place(two_nodes, tmp_path):
+def test_every_rank_knows_its_place(two_nodes, tmp_path, capfd, caplog):
     launcher = ElasticLauncher(
         "cpu:0-1",
         nnodes=2,
@@ -58,7 +56,10 @@ def test_every_rank_knows_its_place(two_nodes, tmp_path):
         max_restarts=2,
         omp_num_threads=1,
         log_dir=str(tmp_path),
-        run_options=QUICK,
+        redirects="2",
+        tee="0:1",
+        master_port=1,
+        run_options={"spares": 0},
     )
     values = launcher(what_a_rank_sees, launcher, 1, second="two")
     assert [value["rank"] for value in values] == [0, 1, 2, 3]
@@ -93,172 +94,87 @@ def test_every_rank_knows_its_place(two_nodes, tmp_path):
     assert raylaunch.get_current_launcher().eager_mode
     assert (launcher.rank, launcher.world_size, launcher.rdzv_id) == (0, 1, "where")
 
+    (warning,) = [message for message in caplog.messages if "without effect" in message]
+    assert "master_port=1" in warning
 
-@pytest.mark.slow
-def test_a_ranks_exception_reaches_the_driver(one_node, tmp_path):
-    launcher = ElasticLauncher("cpu:0-1", log_dir=str(tmp_path), run_options=QUICK).freeze()
-
-    def fails(launcher):
-        if launcher.rank == 1:
-            raise KeyError("column")
-        launcher.between_steps()
-        launcher.between_steps()  # waits for rank 1
-
-    with pytest.raises(KeyError) as caught:
-        launcher(fails, launcher)
-    assert isinstance(caught.value, RunFailedError)
-    assert caught.value.root_cause.rank == 1
-    with pytest.raises(ConfigError, match=r"args, kwargs:.*fails"):
-        launcher(fails, launcher, 1)
-    with pytest.raises(ConfigError, match="nxcl"):
-        launcher.clone().update_params(dist_backend="nxcl")(fails)
-
-
-@pytest.mark.slow
-def test_parameters_without_effect_are_reported_once(one_node, tmp_path, caplog):
-    caplog.set_level("INFO", "raylaunch")
-    places = {"rdzv_id": "quiet", "master_port": 29500, "node_rank": 3}
-    launcher = ElasticLauncher("cpu", **places, log_dir=str(tmp_path), run_options=QUICK)
-    assert launcher(lambda: os.environ["MASTER_PORT"] == "29500") == [False]
-    assert "run quiet" in caplog.records[0].getMessage()  # the run's id comes first
-    (said,) = [record.getMessage() for record in caplog.records if "without effect" in record.getMessage()]
-    assert "node_rank=3" in said
-    assert "master_port=29500" in said
-
-
-class Leaves:
-    """Notes when its process group is destroyed."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-
-    def __call__(self, launcher):
-        import torch.distributed as dist
-
-        destroy = dist.destroy_process_group
-
-        def noted(*args):
-            destroy(*args)
-            (self.path / f"{launcher.rank}").touch()
-
-        dist.destroy_process_group = noted
-        return dist.is_initialized()
-
-
-@pytest.mark.slow
-def test_the_process_group_is_destroyed_at_the_end(one_node, tmp_path):
-    launcher = ElasticLauncher("cpu:0-1", log_dir=str(tmp_path / "runs"), run_options=QUICK)
-    (tmp_path / "left").mkdir()
-    assert launcher(Leaves(tmp_path / "left"), launcher) == [True, True]
-    assert sorted(path.name for path in (tmp_path / "left").iterdir()) == ["0", "1"]
-
-
-def prints(launcher):
-    print(f"out of {launcher.rank}")
-    os.write(2, f"err of {launcher.rank}\n".encode())  # as a library does
-
-
-@pytest.mark.slow
-def test_redirects_and_tee_choose_the_console(one_node, tmp_path, capfd):
-    launcher = ElasticLauncher("cpu:0-1", redirects="2", tee="0:1", log_dir=str(tmp_path), rdzv_id="prints")
-    launcher.update_params(run_options=QUICK)
-    launcher(prints, launcher)
-    folder = tmp_path / "prints" / "generation_1"
-    written = {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*.log")}
-    assert written == {
-        "0/stdout.log": "out of 0\n",
-        "0/stderr.log": "err of 0\n",
-        "1/stdout.log": "out of 1\n",
-        "1/stderr.log": "err of 1\n",
-    }
+    for rank in range(4):
+        folder = tmp_path / "where" / "generation_1" / str(rank)
+        assert (folder / "stdout.log").read_text() == f"out of {rank}\n"
+        assert (folder / "stderr.log").read_text() == f"err of {rank}\n"
     shown = capfd.readouterr()
     assert "[default0]:out of 0\n" in shown.out
     assert "out of 1" in shown.out.splitlines()
     assert "err of" not in shown.err
 
 
-def stops_in_rank_1(launcher):
-    value = launcher.rank
-    set_trace(rank=1)
-    return value
+DRIVER = """
+import sys, time
+from pathlib import Path
+import raylaunch
+
+def train(launcher, folder):
+    step = 0
+    breakpoint()
+
+    def save():
+        with (folder / "saved").open("a") as file:
+            print(step, file=file)
+
+    from tqdm import tqdm; bar = tqdm(total=1000, initial=step, disable=launcher.rank != 0)  #TMP
+    while launcher.between_steps(step, save=save):
+        bar.update()  #TMP
+        step += 1
+        (folder / "trains").touch()
+        time.sleep(0.01)
+    (folder / "last").write_text(str(step))
+
+folder = Path(sys.argv[1])
+launcher = raylaunch.ElasticLauncher("cpu", rdzv_id="debugged", on_interrupt="save_then_stop", log_dir=folder / "runs")
+launcher.run_options = {"spares": 0, "env": {"RAY_DEBUG": "legacy"}}
+try:
+    launcher(train, launcher, folder)
+except raylaunch.RunStoppedError:
+    print("stopped")
+"""
 
 
-def launches_from_rank_0(launcher):
-    """Start a launch in rank 0, which its own driver stops, and an eager one: neither replaces the rank's launcher."""
-    if launcher.rank:
-        return None
-    inner = ElasticLauncher("cpu", run_options=QUICK)
+def test_a_launch_is_debugged_saved_and_stopped_as_documented(two_nodes, python, tmp_path):
+    def saved_steps() -> list[int]:
+        path = tmp_path / "saved"
+        return [int(line) for line in path.read_text().splitlines()] if path.exists() else []
 
-    def steps_until_told(inner):
-        steps = 0
-        while inner.between_steps(steps):
-            steps += 1
-            time.sleep(0.01)
-        return inner.rank, inner.world_size, steps > 0
+    def is_at_breakpoint() -> bool:
+        assert driver.poll() is None, driver.communicate()
+        return any("ray debug" in log.read_text() for log in tmp_path.glob("runs/*/generation_1/0/*.log"))
 
-    def stop_when_it_steps():
-        while not (inner._launching.locked() and inner.events.iteration > 3):
-            time.sleep(0.01)
-        inner.events.stop_all_tasks.set()
+    driver = python(DRIVER, str(tmp_path), RAY_ADDRESS=two_nodes.address)
+    eventually(is_at_breakpoint, "the rank waits for a debugger")
+    ray_debug = [sys.executable, "-m", "ray.scripts.scripts", "debug", f"--address={two_nodes.address}"]
+    with subprocess.Popen(ray_debug, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as debugger:
+        try:
+            type_at_prompt(debugger, "Enter breakpoint index", "0")
+            type_at_prompt(debugger, "(Pdb)", "!step = 500")
+            type_at_prompt(debugger, "(Pdb)", "continue")
+            eventually((tmp_path / "trains").exists, "the rank trains")
+        finally:
+            debugger.kill()
 
-    threading.Thread(target=stop_when_it_steps, daemon=True).start()
-    values = inner(steps_until_told, inner)
-    alone = ElasticLauncher("cpu", eager_mode=True)
-    eager = alone(lambda: [alone.between_steps(step) for step in range(3)])
-    outer = raylaunch.get_current_launcher() is launcher and not launcher.events.stop_all_tasks.is_set()
-    return values, eager, outer
-
-
-@pytest.mark.slow
-def test_a_rank_can_launch_by_itself(one_node, tmp_path):
-    launcher = ElasticLauncher("cpu:0-1", log_dir=str(tmp_path), run_options=QUICK)
-    assert launcher(launches_from_rank_0, launcher) == [([(0, 1, True)], [[True] * 3], True), None]
-
-
-@pytest.mark.slow
-def test_a_run_without_a_launcher_refuses_breakpoints(one_node, tmp_path):
-    with pytest.raises(ConfigError, match=r"set_trace: .* ElasticLauncher"):
-        raylaunch.run(lambda: set_trace(rank=1), num_workers=2, spares=0, max_restarts=0, log_dir=str(tmp_path))
+    driver.send_signal(signal.SIGUSR1)
+    eventually(saved_steps, "a checkpoint")
+    cli(two_nodes, "stop", "debugged").communicate(timeout=LONGEST)
+    output, errors = driver.communicate(timeout=LONGEST)
+    print(repr(errors))  # TMP
+    assert output.splitlines()[-1] == "stopped", errors
+    on_signal, on_stop = saved_steps()
+    assert 500 < on_signal < on_stop == int((tmp_path / "last").read_text())
+    nothing_is_left(tmp_path / "runs")
 
 
-@pytest.mark.slow
-def test_a_rank_stops_in_a_debugger(one_node, launch, tmp_path, caplog):
-    run = launch(stops_in_rank_1, ElasticLauncher("cpu:0-1"))
-
-    def command():
-        found = [re.search(r"raylaunch.elastic.remote_pdb (\S+)", record.getMessage()) for record in caplog.records]
-        return next((one[1] for one in found if one), None)
-
-    path = run.wait_until(command, "the debugger")
-    assert not run.done()
-    typed = "p value\nvalue = 41 + value\nc\n"
-    attached = subprocess.run(
-        [sys.executable, "-m", "raylaunch.elastic.remote_pdb", path],
-        input=typed,
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=LONGEST,
-    )
-    assert "-> return value" in attached.stdout
-    assert "(Pdb) 1\n" in attached.stdout
-    assert run.result() == [0, 42]
-
-
-@pytest.mark.slow
-def test_an_unattended_debugger_lets_the_rank_go(one_node, tmp_path):
-    launcher = ElasticLauncher("cpu:0-1", log_dir=str(tmp_path), run_options=QUICK)
-
-    def stops(launcher):
-        set_trace(rank=0, timeout=0.2)
-        return launcher.rank
-
-    assert launcher(stops, launcher) == [0, 1]
-    missing = subprocess.run(
-        [sys.executable, "-m", "raylaunch.elastic.remote_pdb", str(tmp_path / "none")],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert missing.returncode == 1
-    assert "no debugger" in missing.stderr
+def type_at_prompt(process, prompt: str, line: str) -> None:
+    """Wait until the process shows the prompt, and then send it a line."""
+    shown = ""
+    while not shown.endswith(prompt):
+        character = process.stdout.read(1)
+        assert character, f"the process has ended before the prompt {prompt!r}: {shown}"
+        shown += character
+    print(line, file=process.stdin, flush=True)
