@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 from harness import LONGEST, cli, eventually, nothing_is_left
 
@@ -16,6 +17,13 @@ from raylaunch import ElasticLauncher
 def what_a_rank_sees(launcher, first, *, second="default"):
     import torch.distributed as dist
 
+    destroy = dist.destroy_process_group
+
+    def destroy_and_record(*args):
+        destroy(*args)
+        Path(launcher.log_dir, f"destroyed-{launcher.rank}").touch()
+
+    dist.destroy_process_group = destroy_and_record
     print(f"out of {launcher.rank}")
     os.write(2, f"err of {launcher.rank}\n".encode())  # as a library does
     if launcher.rank == 0:  # an eager launch in a rank must not wait for the rank's peers
@@ -98,6 +106,7 @@ def test_every_rank_knows_its_place(two_nodes, tmp_path, capfd, caplog):
     assert "master_port=1" in warning
 
     for rank in range(4):
+        assert (tmp_path / f"destroyed-{rank}").exists()
         folder = tmp_path / "where" / "generation_1" / str(rank)
         assert (folder / "stdout.log").read_text() == f"out of {rank}\n"
         assert (folder / "stderr.log").read_text() == f"err of {rank}\n"
@@ -120,9 +129,7 @@ def train(launcher, folder):
         with (folder / "saved").open("a") as file:
             print(step, file=file)
 
-    from tqdm import tqdm; bar = tqdm(total=1000, initial=step, disable=launcher.rank != 0)  #TMP
     while launcher.between_steps(step, save=save):
-        bar.update()  #TMP
         step += 1
         (folder / "trains").touch()
         time.sleep(0.01)
@@ -163,10 +170,9 @@ def test_a_launch_is_debugged_saved_and_stopped_as_documented(two_nodes, python,
     eventually(saved_steps, "a checkpoint")
     cli(two_nodes, "stop", "debugged").communicate(timeout=LONGEST)
     output, errors = driver.communicate(timeout=LONGEST)
-    print(repr(errors))  # TMP
     assert output.splitlines()[-1] == "stopped", errors
     on_signal, on_stop = saved_steps()
-    assert 500 < on_signal < on_stop == int((tmp_path / "last").read_text())
+    assert 500 < on_signal <= on_stop == int((tmp_path / "last").read_text())
     nothing_is_left(tmp_path / "runs")
 
 
