@@ -81,20 +81,16 @@ def free_resources() -> dict[str, dict[str, float]]:
 
 
 @_optional("tell which resources actors hold", list)
-def actors_outside_of_groups(with_pools: bool) -> list[tuple[str, dict[str, float]]]:
-    """Return the node and resources of each living actor in no placement group, except for this one.
-
-    `with_pools`: whether to include the actors of this job's pools of Ray Data.
-    """
+def actors_outside_of_groups() -> list[tuple[str, dict[str, float]]]:
+    """Return the node and resources of each living actor in no placement group, except for this one."""
     from ray.core.generated import gcs_pb2
 
     table = ray._private.state.state._connect_and_get_accessor().get_actor_table(None, "ALIVE")
-    own, job = ray.get_runtime_context().get_worker_id(), ray.get_runtime_context().get_job_id()
+    own = ray.get_runtime_context().get_worker_id()
     return [
         (actor.address.node_id.hex(), dict(actor.required_resources))
         for actor in map(gcs_pb2.ActorTableData.FromString, table)
         if not actor.placement_group_id and actor.address.worker_id.hex() != own
-        if with_pools or actor.job_id.hex() != job or not actor.class_name.startswith("MapWorker")
     ]
 
 
@@ -225,26 +221,6 @@ def delete(key: bytes, namespace: str) -> None:
 
 
 # -- Ray Data --------------------------------------------------------------------------------------------------------
-
-
-@_optional("tell how many CPUs a dataset needs, and leaves at least one", lambda: 1.0)
-def cpus_for_reading(datasets: list[Any]) -> float:
-    """Return the CPUs with which datasets or their iterators can be read: for all actor pools, and the largest task."""
-    pools, task = 0.0, 1.0
-    plans = [getattr(dataset, "_base_dataset", dataset)._logical_plan for dataset in datasets if _has_plan(dataset)]
-    for plan in dict.fromkeys(plans):
-        for operator in plan.dag.post_order_iter():
-            cpus = (getattr(operator, "ray_remote_args", None) or {}).get("num_cpus")
-            cpus = 1.0 if cpus is None else cpus
-            if actors := getattr(getattr(operator, "compute", None), "initial_size", 0):
-                pools += actors * cpus
-            else:
-                task = max(task, cpus)
-    return pools + task
-
-
-def _has_plan(dataset: Any) -> bool:
-    return not hasattr(dataset, "_coord_actor")  # the dataset of a shard is in that actor
 
 
 @_optional("stop Ray Data gracefully")

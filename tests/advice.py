@@ -8,7 +8,7 @@ import shlex
 from typing import Any
 
 #: `name=VALUE`, where the value is a Python literal.
-_KEYWORD = re.compile(r"(?<![\w.-])(\w+)=(True|False|'\w+'|\{[^{}]*\}|\[[^][]*\]|\d+)")
+_KEYWORD = re.compile(r"(?<![\w.-])(\w+)=(True|False|'\w+'|\{[^{}]*\}|\[[^][]*\]|\(\d+, \d+\)|\d+)")
 
 
 def keyword_in(message: object, name: str, placeholder: object = None) -> dict[str, Any]:

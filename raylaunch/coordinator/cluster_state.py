@@ -218,14 +218,10 @@ class ClusterState:
 
     # -- groups and bundles ------------------------------------------------------------------------------------------
 
-    def next_group_id(self) -> int:
-        """Return the id for a new placement group."""
-        self.last_group += 1
-        return self.last_group
-
     def add_group(self, bundles: int, *, minimum: bool) -> Group:
         """Add a group whose bundles are not placed yet."""
-        group = Group(self.next_group_id(), minimum)
+        self.last_group += 1
+        group = Group(self.last_group, minimum)
         for index in range(bundles):
             bundle = Bundle(group, index)
             bundle.slots = [Slot(bundle, number) for number in range(self.unit)]

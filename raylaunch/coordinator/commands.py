@@ -25,7 +25,6 @@ class RequestBundles(Command):
     `minimum`: the group is for the run's minimum, and Ray places all of its bundles or none. Otherwise it has one
     bundle for growth, which must not be placed on `avoid_nodes` (with workers_per_node, the nodes that the run uses).
     If `only_nodes` isn't empty, the bundle must be placed on one of them.
-    `demand`: the group only asks an autoscaler for a node (`reading.demand`), and may have several bundles.
     """
 
     group: int
@@ -33,7 +32,6 @@ class RequestBundles(Command):
     minimum: bool
     avoid_nodes: tuple[str, ...] = ()
     only_nodes: tuple[str, ...] = ()
-    demand: bool = False
 
 
 @dataclass(frozen=True)

@@ -38,8 +38,6 @@ class RunRequested(Event):
     """
 
     spec: RunSpec
-    #: How many CPUs outside of the run's bundles Ray Data needs to read its datasets at all. 0: there are none to read.
-    reading_cpus: float = 0.0
 
 
 @dataclass
@@ -242,10 +240,6 @@ class ClusterMeasured(Event):
     #: Whether the cluster's total resources could hold the minimum.
     enough: bool
     growth: Growth
-    #: The CPUs of all nodes that aren't draining, without those of the task or actor that has started the run.
-    cpus: float = 0.0
-    #: How many of them other placement groups and actors hold.
-    others_cpus: float = 0.0
 
 
 @dataclass

@@ -133,8 +133,6 @@ class Leaving:
     grace: float
     #: When the ranks are killed. None: no limit yet.
     deadline: float | None = None
-    #: Since when Ray Data has lacked CPUs while they leave. Owned by `reading.py`.
-    starved_since: float | None = None
 
 
 @dataclass(slots=True, eq=False)

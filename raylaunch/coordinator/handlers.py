@@ -34,11 +34,11 @@ def run_requested(state: State, event: e.RunRequested) -> None:
     state.output.explain(f"a run of {_size_range(event.spec)} workers was requested")
     if state.phase is Phase.NEW:
         state.reserve(event.spec, held=False)
-        state.begin_run(event.spec, reading_cpus=event.reading_cpus)
+        state.begin_run(event.spec)
         return state.enter(Phase.RENDEZVOUS)
     for incident in tuple(state.run.incidents.open):
         failures.settle(state, incident)
-    state.begin_run(event.spec, reading_cpus=event.reading_cpus)
+    state.begin_run(event.spec)
     exclusion.readmit(state, exclusion.excluded(state), "another run begins")
     if not state.cluster.groups and state.placement.retry_at is None:  # the previous run released its groups: no room
         state.placement.schedule_retry(state.now)
@@ -46,9 +46,6 @@ def run_requested(state: State, event: e.RunRequested) -> None:
 
 
 def bundles_placed(state: State, event: e.BundlesPlaced) -> None:
-    if event.group == state.placement.demand_group:  # it has the CPUs that are meant for Ray Data
-        state.output.explain("a node has joined")
-        return state.release_demand()
     group = state.cluster.groups.get(event.group)
     if group is None:
         return state.output.ignore("the group was released")

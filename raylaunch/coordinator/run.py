@@ -171,9 +171,6 @@ class Run:
     requested_at: float = 0.0
     #: The number of its first generation. In a launcher, the numbers continue from run to run.
     first_generation: int = 1
-    #: See `RunRequested.reading_cpus`, and the limit that `reading.log_limit` has last judged.
-    reading_cpus: float = 0.0
-    _noticed_limit: float | None = None
     progress: Progress = field(default_factory=Progress)
     restarts: Restarts = field(default_factory=Restarts)
     incidents: Incidents = field(default_factory=Incidents)
@@ -204,11 +201,6 @@ class Run:
         """Record that training has made progress."""
         self.progress.advance(now)
         self.outcome = Outcome.FAILED  # a late report refutes NO_PROGRESS, although the run still fails
-
-    def first_notice_of(self, limit: float) -> bool:
-        """Record how many bundles leave CPUs for reading, and return whether that has changed."""
-        known, self._noticed_limit = self._noticed_limit, limit
-        return limit != known
 
     def request_save(self, reason: str) -> None:
         """Record that the ranks should save a checkpoint."""

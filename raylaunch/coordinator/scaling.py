@@ -7,12 +7,12 @@ spares are ready and the ranks have left (`leaving.py`). So it takes no longer t
 
 from __future__ import annotations
 
-from raylaunch.coordinator import exclusion, failures, formation, leaving, reading
+from raylaunch.coordinator import exclusion, failures, formation, leaving
 from raylaunch.coordinator.cluster_state import Bundle, BundleState, WorkerState
 from raylaunch.coordinator.commands import Level
 from raylaunch.coordinator.generation import PlannedChange
 from raylaunch.coordinator.phase import Phase
-from raylaunch.coordinator.state import Demand, NodeConstraints, State
+from raylaunch.coordinator.state import NodeConstraints, State
 from raylaunch.errors import short_id
 
 #: Spares start this many seconds after a generation has formed, so that they don't slow down its first steps.
@@ -35,8 +35,6 @@ def request_growth(state: State) -> None:
     growth requests are withdrawn while any of those are pending.
     """
     _release_colocated(state)
-    reading.log_limit(state)
-    reading.release_surplus(state)
     if _is_complete(state):
         return
     exclusion.review(state)
@@ -61,13 +59,11 @@ def request_growth(state: State) -> None:
     cluster.clear_nodes_changed()
     max_pending = 1 if state.spec.placement_strategy == "STRICT_SPREAD" else MAX_PENDING_GROWTH
     room = min(bounds.max_units - cluster.requested + exclusion.replaceable(state), max_pending - pending)
-    room = int(min(room, reading.room(state)))
     avoid, only = nodes
     if not blocked and room > 0:
         for _ in range(room):
             state.request_group(1, minimum=False, avoid=avoid, only=only)
         state.rendezvous.record_growth_request(state.now)
-    state.set_demand(Demand() if blocked or only else reading.demand(state, avoid))
 
 
 def _is_complete(state: State) -> bool:
@@ -136,8 +132,6 @@ def decide(state: State) -> None:
     if generation.collected:  # ranks that have finished aren't started again
         generation.plan_change(None)
         return _save_before_losses(state)
-    if reading.must_shrink(state):
-        return leaving.begin(state, reading.SHRINK_REASON, graceful=False, seconds=state.spec.timeouts.stop)
     if plan is None:
         draining = _reason_to_leave(state)
         reason = draining or _reason_to_grow(state)
@@ -226,7 +220,7 @@ def _next_size(state: State) -> int:
         for bundle in state.cluster.bundles()
     )
     available = staying + state.cluster.unoccupied[BundleState.USABLE]
-    return int(min(available, state.spec.bounds.max_units, reading.limit(state)))
+    return min(available, state.spec.bounds.max_units)
 
 
 def _batch_is_complete(state: State, plan: PlannedChange) -> bool:

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from raylaunch.coordinator.cluster_state import ClusterState, Group, Slot, Worker, WorkerState
 from raylaunch.coordinator.commands import (
@@ -51,14 +51,6 @@ PING_SECONDS_PER_NODE = 0.001
 NodeConstraints = tuple[tuple[str, ...], tuple[str, ...]]
 
 
-@dataclass(frozen=True)
-class Demand:
-    """A placement group that only asks an autoscaler for a node, and never gets workers. See `reading.py`."""
-
-    bundles: int = 0
-    avoid: tuple[str, ...] = ()
-
-
 @dataclass(slots=True, eq=False)
 class Placement:
     """What the coordinator requests from Ray's scheduler, and what it knows about the rest of the cluster."""
@@ -71,9 +63,6 @@ class Placement:
     others_waiting: bool = False
     other_groups: tuple[str, ...] = ()
     capacity: ClusterMeasured | None = None
-    #: The last demand, and the id of its group; 0: there is none. `State` changes both.
-    demand: Demand = Demand()
-    demand_group: int = 0
 
     def schedule_retry(self, at: float | None) -> None:
         """Set when to request the minimum's group again, or cancel that."""
@@ -88,10 +77,7 @@ class Placement:
         self.others_waiting, self.other_groups = event.waiting, event.groups
 
     def record_capacity(self, event: ClusterMeasured) -> None:
-        """Record the cluster's size. Its time stays if only the CPUs have changed: other jobs change them often."""
-        known = self.capacity
-        if known is not None and (known.nodes, known.enough) == (event.nodes, event.enough):
-            event = replace(event, at=known.at)
+        """Record the cluster's size."""
         self.capacity = event
 
 
@@ -178,10 +164,10 @@ class State:
         """Release the placement groups when the current run ends."""
         self.held = False
 
-    def begin_run(self, spec: RunSpec, *, reading_cpus: float) -> None:
+    def begin_run(self, spec: RunSpec) -> None:
         """Begin a run. Of the last generation, only the number remains."""
         self.spec = spec
-        self.run = Run(self.now, first_generation=self.generation.number + 1, reading_cpus=reading_cpus)
+        self.run = Run(self.now, first_generation=self.generation.number + 1)
         self.generation = Generation(self.generation.number)
 
     def begin_rendezvous(self, *, backoff: float, expected: int) -> None:
@@ -252,23 +238,6 @@ class State:
     def release_all(self) -> None:
         """Kill all workers, and release all groups."""
         self.release_groups(list(self.cluster.groups.values()))
-        self.set_demand(Demand())
-
-    def set_demand(self, demand: Demand) -> None:
-        """Replace the demand's group, unless the demand is the same as before."""
-        if demand == self.placement.demand:
-            return
-        self.release_demand()
-        self.placement.demand = demand
-        if demand.bundles:
-            group = self.placement.demand_group = self.cluster.next_group_id()
-            self.output.add(RequestBundles(group, demand.bundles, False, demand.avoid, demand=True))
-
-    def release_demand(self) -> None:
-        """Release the demand's group. Only another demand gets a new one."""
-        if self.placement.demand_group:
-            self.output.add(ReleaseBundles((self.placement.demand_group,)))
-            self.placement.demand_group = 0
 
     def start_worker(self, slot: Slot) -> None:
         """Start a spare in a slot that has none."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raylaunch.coordinator import failures, formation, latest, leaving, reading, recovery, root_cause, scaling, starts
+from raylaunch.coordinator import failures, formation, latest, leaving, recovery, root_cause, scaling, starts
 from raylaunch.coordinator.cluster_state import BundleState, WorkerState
 from raylaunch.coordinator.commands import Level, Outcome
 from raylaunch.coordinator.phase import Phase
@@ -116,7 +116,7 @@ def running(state: State) -> None:
         scaling.decide(state)
     elif leaving.have_left(state):
         return scaling.restart(state)
-    return scaling.restart(state) if reading.cannot_leave(state) else None
+    return None
 
 
 def settling(state: State) -> None:

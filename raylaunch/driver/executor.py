@@ -74,7 +74,7 @@ class Executor:
         self._variables = {**job_env.get("env_vars", {}), **(own_env.get("env_vars") or {})}
         self._on_reports = on_reports
         self._mask_warning = MaskWarning(os.environ, config.home[0])
-        self._starvation = StarvationWarning(config.spec, lambda: bool(self._placed))
+        self._starvation = StarvationWarning(config.spec, caller.own_cpus(), lambda: bool(self._placed))
         self._nodes = Nodes(config, self._on_event, self._agent_lost, console)
         self.datasets = Datasets(config)
         self.exception = self._nodes.exception

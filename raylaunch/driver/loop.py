@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import logging
 import os
 import threading
@@ -164,7 +163,7 @@ class DriverLoop:
                 self._executor.begin(run.config)
                 self._executor.datasets.begin_run(run.datasets)
                 self._status.begin(run.spec.run_id)
-                self.post(e.RunRequested(time.monotonic(), run.spec, run.reading_cpus))
+                self.post(e.RunRequested(time.monotonic(), run.spec))
 
     def _post_stop(self, run: RunHandle, reason: str, signal: int = SIGTERM) -> None:
         if run is self._run:  # otherwise it has ended, and the next run must not be stopped
@@ -364,16 +363,13 @@ class DriverLoop:
         size: tuple[Any, ...] = ()
         while ray.is_initialized():
             began = time.monotonic()
-            reads = self._run is not None and self._run.reading_cpus > 0
-            survey = functools.partial(placement.survey, self._spec, self._executor.unhealthy, reads=reads)
             try:
-                seen = await self._loop.run_in_executor(None, survey)
+                seen = await self._loop.run_in_executor(None, placement.survey, self._spec, self._executor.unhealthy)
             except Exception as error:  # Ray's GCS is being restarted
                 logger.debug("can't read the state of the cluster: %r", error)
                 await asyncio.sleep(SURVEY_SECONDS)
                 continue
             took = time.monotonic() - began
-            seen = replace(seen, cpus=max(0.0, seen.cpus - self._caller.own_cpus()))
             self._executor.prestart(seen)
             for node in seen.dead - dead:
                 self.post(e.NodeLost(time.monotonic(), node))
@@ -383,7 +379,7 @@ class DriverLoop:
                     self._post_preemption("the driver's node is being drained, and the run ends with it")
             if bool(seen.others_waiting) != bool(waiting):
                 self.post(e.OthersWaiting(time.monotonic(), bool(seen.others_waiting), seen.others_waiting))
-            if size != (measured := (seen.nodes, seen.enough, seen.growth, seen.cpus, seen.others_cpus)):
+            if size != (measured := (seen.nodes, seen.enough, seen.growth)):
                 size = measured
                 self.post(e.ClusterMeasured(time.monotonic(), *size))
             dead, draining, waiting = seen.dead, frozenset(seen.draining), seen.others_waiting

@@ -176,16 +176,10 @@ class Survey:
     growth: Growth
     #: See `needed_nodes`.
     needed: frozenset[str]
-    #: See `ClusterMeasured`. `cpus` still includes those of the caller.
-    cpus: float = 0.0
-    others_cpus: float = 0.0
 
 
-def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset(), *, reads: bool = False) -> Survey:
-    """Read the state of the cluster. Blocks for some milliseconds, or until Ray's GCS answers.
-
-    The CPUs of actors are counted only if the run `reads` with Ray Data, because their table may be long.
-    """
+def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
+    """Read the state of the cluster. Blocks for some milliseconds, or until Ray's GCS answers."""
     nodes = _ask(ray.nodes)
     living = [node for node in nodes if node["Alive"]]
     usable = [node for node in living if node["NodeID"] not in unhealthy and not _excluded(spec.exclude_nodes, node)]
@@ -198,10 +192,6 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset(), *, reads: boo
     infeasible = [info for info in pending if info["stats"]["scheduling_state"] == "INFEASIBLE"]
     fits = sum(count_fitting(spec.bundle_resources, node["Resources"]) for node in usable)
     draining = _ask(ray_private.draining_nodes)
-    staying = [node for node in living if node["NodeID"] not in draining]
-    actors = _ask(ray_private.actors_outside_of_groups, False) if reads else []
-    left = _unreserved(staying, [info for info in groups if not info["name"].startswith(own)], actors)
-    cpus = sum(node["Resources"].get("CPU", 0.0) for node in staying)
     return Survey(
         dead=frozenset(node["NodeID"] for node in nodes if not node["Alive"]),
         draining={node: max(0.0, ends / 1000 - time.time()) if ends else None for node, ends in draining.items()},
@@ -215,21 +205,29 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset(), *, reads: boo
         enough=fits >= spec.bounds.min_units and not any(info["name"].startswith(minimum) for info in infeasible),
         growth=_growth_of(usable),
         needed=needed_nodes(spec, [node for node in usable if node["NodeID"] not in draining]),
-        cpus=round(cpus, 4),
-        others_cpus=round(cpus - sum(node.get("CPU", 0.0) for node in left), 4),
     )
 
 
-def starved_requests(spec: RunSpec) -> set[str]:
+def cpus_and_capacity(spec: RunSpec) -> tuple[float, int]:
+    """Return the cluster's CPUs, and how many of the run's bundles the cluster could hold if it were idle."""
+    living = [node for node in _ask(ray.nodes) if node["Alive"]]
+    usable = [node for node in living if not _excluded(spec.exclude_nodes, node)]
+    cpus = sum(node["Resources"].get("CPU", 0.0) for node in living)
+    return cpus, sum(_room(spec, usable).values())
+
+
+def starved_requests(spec: RunSpec, caller_cpus: float) -> set[str]:
     """Describe the waiting tasks and actors that need the run's kinds of resources, and can't start when tasks end.
 
-    Ray itself reports those for which no node is large enough.
+    Ray itself reports those for which no node is large enough. `caller_cpus`: see `Caller.own_cpus`.
     """
     requests = [one for one in _ask(ray_private.pending_requests) if any(map(one.get, spec.bundle_resources))]
     if not requests:
         return set()
     living, draining = [node for node in _ask(ray.nodes) if node["Alive"]], _ask(ray_private.draining_nodes)
-    groups, actors = _ask(placement_group_table).values(), _ask(ray_private.actors_outside_of_groups, True)
+    groups = _ask(placement_group_table).values()
+    caller = (ray.get_runtime_context().get_node_id(), {"CPU": caller_cpus})
+    actors = [caller, *_ask(ray_private.actors_outside_of_groups)]
     left = _unreserved([node for node in living if node["NodeID"] not in draining], groups, actors)
     return {
         describe_resources(one)

@@ -29,9 +29,8 @@ class RunHandle:
     #: The journal's path.
     journal: str
     reports: ReportQueue
-    #: A reference to `datasets`, or None. `reading_cpus`: see `PickledCall`.
+    #: A reference to `datasets`, or None.
     datasets: Any = None
-    reading_cpus: float = 0.0
     future: Future[RunResult] = field(default_factory=InterruptibleFuture)
 
     def __post_init__(self) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import os
 import pickle
-import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,7 +14,6 @@ import ray.actor
 import ray.cloudpickle
 import ray.util
 
-from raylaunch import ray_private
 from raylaunch.driver.call import dump
 from raylaunch.errors import ConfigError
 from raylaunch.options import RunOptions, plain
@@ -46,7 +44,6 @@ def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> Pick
             " isolation='actor', the default"
         )
     references: list[Any] = []
-    datasets = list((call.datasets or {}).values())
     buffers: list[memoryview] = []
     definitions: dict[str, Any] = {}
     if actors and "RAY_ENABLE_ZERO_COPY_TORCH_TENSORS" in os.environ:
@@ -61,7 +58,7 @@ def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> Pick
     def dumps(value: Any) -> bytes:
         file = io.BytesIO()
         pickler = (_ActorPickler if actors else _ForkPickler)(file, protocol=5, buffer_callback=in_band)
-        pickler.references, pickler.datasets = references, datasets
+        pickler.references = references
         definitions.update(dump_with_script(pickler, ray.cloudpickle if actors else cloudpickle, value))
         return file.getvalue()
 
@@ -71,9 +68,7 @@ def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> Pick
             f"train_fn, args, kwargs: contain an {type(references[0]).__name__}, but Ray isn't available with"
             " isolation='process': pass values, or use isolation='actor'"
         )
-    unread = [dataset for dataset in datasets if type(dataset).__name__ != "MaterializedDataset"]
-    reading_cpus = ray_private.cpus_for_reading(unread) if unread else 0.0
-    return PickledCall(data, tuple(references), _shared_or_copied(buffers), definitions, reading_cpus=reading_cpus)
+    return PickledCall(data, tuple(references), _shared_or_copied(buffers), definitions)
 
 
 def _shared_or_copied(buffers: list[memoryview]) -> tuple[Any, ...]:
@@ -91,25 +86,18 @@ def put_datasets(datasets: Mapping[str, Any] | None) -> Any:
 
 
 class _Collecting(Collecting):
-    """Makes a cloudpickler collect Ray's references, its datasets, and the definitions of `__main__`.
+    """Makes a cloudpickler collect Ray's references and the definitions of `__main__`.
 
     Ray never releases a reference that was pickled by anything but its own serialization.
     """
 
     references: list[Any]
-    datasets: list[Any]
 
     def persistent_id(self, value: Any) -> int | None:
         if not isinstance(value, (ray.ObjectRef, ray.actor.ActorHandle)):
             return None
         self.references.append(value)
         return len(self.references) - 1
-
-    def reducer_override(self, value: Any) -> Any:
-        data = sys.modules.get("ray.data")  # it is optional, and slow to import
-        if data and isinstance(value, (data.Dataset, data.DataIterator)):
-            self.datasets.append(value)
-        return super().reducer_override(value)
 
 
 class _ActorPickler(_Collecting, ray.cloudpickle.CloudPickler):  # type: ignore[misc]

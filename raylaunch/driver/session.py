@@ -37,6 +37,7 @@ from raylaunch.driver.reports import ReportQueue
 from raylaunch.driver.run_handle import RunHandle
 from raylaunch.driver.serialization import pack, put_datasets
 from raylaunch.driver.signals import interrupt_deferred, preemption_noticed, requests_counted, signal_for_ranks
+from raylaunch.driver.starvation import warn_if_no_cpu_remains
 from raylaunch.driver.terminal import terminal_streams
 from raylaunch.driver.uploads import uploaded, with_paths
 from raylaunch.errors import ConfigError
@@ -129,6 +130,7 @@ class Session:
                 coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
                 on_error.callback(ray.kill, coordinator)
             caller = Caller.current()
+            self._caller_cpus = caller.own_cpus()
             self._spec = spec = caller.borrow(spec)
             if spec.borrowed:
                 self._cleanup.callback(caller.delete_claims, spec.run_id)
@@ -162,8 +164,9 @@ class Session:
         spec = replace(self._spec, run_id=plain(run_id), max_restarts=plain(max_restarts))
         function = None if packed is None else ray.put(replace(packed, definitions={}))
         config = RunConfig(spec.run_id, function, spec.max_restarts)
-        reports, reading_cpus = ReportQueue(spec.run_id, on_report), packed.reading_cpus if packed else 0.0
-        run = RunHandle(spec, config, self._journal, reports, put_datasets(datasets), reading_cpus)
+        reports = ReportQueue(spec.run_id, on_report)
+        run = RunHandle(spec, config, self._journal, reports, put_datasets(datasets))
+        warn_if_no_cpu_remains(spec, datasets or {}, self._caller_cpus)
         kept = [packed and packed.definitions]  # the ranks' values may refer to them, until the run has ended
         run.future.add_done_callback(lambda _: kept.clear())
         self._loop.request(run)

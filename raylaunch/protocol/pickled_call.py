@@ -29,8 +29,6 @@ class PickledCall:
     buffers: tuple[Any, ...] = ()
     #: Stays in the driver, and keeps the classes and functions alive that the ranks may return (`main_module.py`).
     definitions: dict[str, Any] = field(default_factory=dict)
-    #: The CPUs that Ray Data needs for the datasets in `datasets`, in the arguments or in the function's closure.
-    reading_cpus: float = 0.0
 
 
 class PickledValue:

@@ -50,16 +50,15 @@ class Story:
         self.ready: set[int] = set()
         self.devices: dict[tuple[int, int], tuple[str, ...]] = {}
         versions, latest = spec.pop("versions", {}), spec.pop("latest", ())
-        reading_cpus, borrowed = spec.pop("reading_cpus", 0.0), spec.pop("borrowed", ())
         self.spec = make_spec(num_workers=num_workers, timeouts=timeouts, **{"run_id": "story", **spec})
-        self.spec = replace(self.spec, versions=versions, latest=latest, borrowed=borrowed)
+        self.spec = replace(self.spec, versions=versions, latest=latest)
         self.runs = 0
         #: Whether the program asks for notices. The driver answers for one that doesn't.
         self.asks = False
         if held:
             self.send(e.HoldRequested, self.spec)
         else:
-            self.send(e.RunRequested, self.spec, reading_cpus)
+            self.send(e.RunRequested, self.spec)
 
     # -- events ------------------------------------------------------------------------------------------------------
 
@@ -80,12 +79,12 @@ class Story:
             return self.send(e.NoticeIgnored, self.generation)
         return decision
 
-    def request(self, *, max_restarts: int = 3, after: float = 0.0, reading_cpus: float = 0.0) -> Decision:
+    def request(self, *, max_restarts: int = 3, after: float = 0.0) -> Decision:
         """Request the launcher's next run."""
         self.runs += 1
         self.mark()
         spec = replace(self.spec, run_id=f"story-{self.runs}", max_restarts=max_restarts)
-        return self.send(e.RunRequested, spec, reading_cpus, after=after)
+        return self.send(e.RunRequested, spec, after=after)
 
     def wait(self, seconds: float) -> None:
         """Let time pass, and wake the coordinator when it has asked for that."""

@@ -16,28 +16,6 @@ from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import plan
 
 
-def reading(cpus: int, workers: int, **options) -> str:
-    story = Story(workers, reading_cpus=1, **options)
-    story.send(e.ClusterMeasured, 1, True, e.Growth.BY_HAND, cpus)
-    return story.logged()
-
-
-@pytest.mark.parametrize(
-    ("cpus", "workers", "each"),
-    [(4, 4, {}), (16, 2, {"CPU": 8}), (1.5, 3, {"CPU": 0.5}), (1, 1, {"seat": 1}), (2, 2, {"seat": 0.5})],
-    ids=str,
-)
-def test_the_advised_resources_leave_a_cpu_for_ray_data(cpus, workers, each):
-    advised = keyword_in(reading(cpus, workers, resources_per_worker=each), "resources_per_worker")
-    assert advised["resources_per_worker"].get("seat") == each.get("seat")
-    assert "may wait" not in reading(cpus, workers, **advised)
-
-
-def test_no_resources_are_advised_if_none_would_do():
-    assert re.search("may wait.*add nodes", reading(1, 1))
-    assert "resources_per_worker" not in reading(1, 1)
-
-
 def test_a_label_selector_is_named_if_the_cluster_is_too_small():
     story = Story(1, label_selector={"rack": "misspelt"})
     story.send(e.ClusterMeasured, 2, False, e.Growth.NONE)

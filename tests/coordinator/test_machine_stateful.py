@@ -63,8 +63,8 @@ def specs(draw: st.DrawFn) -> RunSpec:
 class AnyOrder(RuleBasedStateMachine):
     """Sends events about anything that exists or has existed."""
 
-    @initialize(spec=specs(), held=st.booleans(), reading_cpus=st.integers(0, 2), far=st.integers(0, 4), data=st.data())
-    def begin(self, spec: RunSpec, held: bool, reading_cpus: float, far: int, data: st.DataObject) -> None:
+    @initialize(spec=specs(), held=st.booleans(), far=st.integers(0, 4), data=st.data())
+    def begin(self, spec: RunSpec, held: bool, far: int, data: st.DataObject) -> None:
         """Begin a run, with or without a launcher; sometimes go on to a later phase."""
         self.coordinator = Coordinator()
         self.witness = Witness()
@@ -76,11 +76,11 @@ class AnyOrder(RuleBasedStateMachine):
         self.nodes: dict[int, str] = {}
         self.lost_nodes: set[str] = set()
         self.rolls: list[c.PingWorkers] = []
-        self.spec, self.reading_cpus = spec, reading_cpus
+        self.spec = spec
         if held:
             self.send(e.HoldRequested, spec)
         else:
-            self.send(e.RunRequested, spec, reading_cpus)
+            self.send(e.RunRequested, spec)
         if held and far % 2:
             self.another_run_is_requested(3)
         if far > 0:
@@ -187,9 +187,9 @@ class AnyOrder(RuleBasedStateMachine):
     def others_wait(self, waiting: bool) -> None:
         self.send(e.OthersWaiting, waiting)
 
-    @rule(enough=st.booleans(), growth=st.sampled_from(e.Growth), cpus=st.integers(0, 8))
-    def the_cluster_is_measured(self, enough: bool, growth: e.Growth, cpus: int) -> None:
-        self.send(e.ClusterMeasured, 3, enough, growth, cpus)
+    @rule(enough=st.booleans(), growth=st.sampled_from(e.Growth))
+    def the_cluster_is_measured(self, enough: bool, growth: e.Growth) -> None:
+        self.send(e.ClusterMeasured, 3, enough, growth)
 
     @rule(really=st.integers(0, 9))
     def a_stop_is_requested(self, really: int) -> None:
@@ -199,7 +199,7 @@ class AnyOrder(RuleBasedStateMachine):
     @precondition(lambda self: self.coordinator.phase is Phase.HELD)
     @rule(max_restarts=st.sampled_from([0, 1, 3]))
     def another_run_is_requested(self, max_restarts: int) -> None:
-        self.send(e.RunRequested, replace(self.spec, run_id="another", max_restarts=max_restarts), self.reading_cpus)
+        self.send(e.RunRequested, replace(self.spec, run_id="another", max_restarts=max_restarts))
 
     @rule(really=st.integers(0, 9))
     def the_launcher_is_left(self, really: int) -> None:

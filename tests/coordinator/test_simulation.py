@@ -333,9 +333,9 @@ class FreeRestarts(Mutant):
 class SharedBudget(Mutant):
     """Charges a run for the failures of the one before."""
 
-    def begin_run(self, spec: RunSpec, *, reading_cpus: float) -> None:
+    def begin_run(self, spec: RunSpec) -> None:
         restarts = self.run.restarts.total
-        super().begin_run(spec, reading_cpus=reading_cpus)
+        super().begin_run(spec)
         self.run.restarts.total = restarts
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:

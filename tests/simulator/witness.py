@@ -243,9 +243,9 @@ class Witness:
         bounds = self.spec.bounds
         assert command.group not in self.all_groups, f"group {command.group} was asked for twice"
         size = bounds.min_units if command.minimum else 1
-        assert command.demand or command.bundles == size, f"{command} has the wrong size"
+        assert command.bundles == size, f"{command} has the wrong size"
         self.all_groups.add(command.group)
-        self.groups[command.group] = 0 if command.demand else command.bundles  # no worker may start in it
+        self.groups[command.group] = command.bundles
         total = sum(self.groups.values())
         allowed = (
             bounds.max_units + bounds.min_units

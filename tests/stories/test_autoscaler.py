@@ -93,8 +93,8 @@ def address(request, monkeypatch):
             head.wait(LONGEST)
 
 
-def test_a_run_that_leaves_cpus_for_reading_gets_another_node(address):
-    """With the first node's two CPUs, the run stops at one worker, and has no pending bundle."""
+def test_an_elastic_run_gets_another_node_and_reads_there(address):
+    """The first node holds two workers. The second one holds the third, and has a CPU left for reading."""
     env = os.environ | {"RAY_ADDRESS": address}
     done = subprocess.run([sys.executable, "-c", DRIVER], env=env, stdout=subprocess.PIPE, text=True, check=True)
     assert "rows (4, 4, 4)" in done.stdout

@@ -10,7 +10,8 @@ import pytest
 import ray
 import torch
 import torch.distributed as dist
-from harness import LONGEST, eventually
+from advice import keyword_in
+from harness import cli, eventually
 
 import raylaunch
 
@@ -27,7 +28,7 @@ def readers() -> list[str]:
 
 
 @pytest.mark.quick
-def test_every_generation_gets_equal_shards_and_growth_leaves_a_cpu(one_node, start):
+def test_every_generation_gets_equal_shards(one_node, start):
     """The loop of docs/ray-data.md. Rank 1 is killed in the second epoch, which is then read again."""
     import ray.data
 
@@ -53,12 +54,10 @@ def test_every_generation_gets_equal_shards_and_growth_leaves_a_cpu(one_node, st
         eventually(lambda: len(readers()) == 2, "only this generation reads")
         return began_at, rows[:50]
 
-    cpus = ray.cluster_resources()["CPU"]
     result = start(
         train,
         datasets={"train": ray.data.range(101, override_num_blocks=2)},
-        num_workers=(2, 3),
-        resources_per_worker={"CPU": int(cpus / 3 * 100) / 100},
+        num_workers=2,
         max_restarts=1,
     ).result()
     (began_at, first), (_, second) = result
@@ -69,7 +68,7 @@ def test_every_generation_gets_equal_shards_and_growth_leaves_a_cpu(one_node, st
 
 
 def test_a_launcher_reads_for_each_run_and_leaves_nothing(one_node):
-    """Its workers would take all CPUs. A dataset in the arguments counts too, and an actor pool ends with its run."""
+    """A dataset may also be in the arguments. An actor pool ends with its run."""
     import ray.data
 
     class Same:
@@ -84,9 +83,8 @@ def test_a_launcher_reads_for_each_run_and_leaves_nothing(one_node):
     def peek():
         return len(next(iter(raylaunch.get_context().dataset_shard("data").iter_batches(batch_size=2)))["id"])
 
-    half = {"CPU": ray.cluster_resources()["CPU"] / 2}
     pooled = ray.data.range(8).map_batches(Same, compute=ray.data.ActorPoolStrategy(size=1), num_cpus=0.1)
-    with raylaunch.Launcher(num_workers=(1, 2), resources_per_worker=half, spares=0) as launcher:
+    with raylaunch.Launcher(num_workers=1, spares=0) as launcher:
         assert launcher.run(peek, datasets={"data": pooled}).values == (2,)
         eventually(lambda: not readers(), "the reading has ended")
         assert launcher.run(count, args=(ray.data.range(8),)).values == (8,)
@@ -95,8 +93,7 @@ def test_a_launcher_reads_for_each_run_and_leaves_nothing(one_node):
             launcher.run(peek, datasets={"data": ray.data.range(8).map(lambda _: lock.locked())})
 
 
-def test_a_materialized_dataset_needs_no_free_cpu(one_node, start):
-    """The warning about a minimum that takes all CPUs recommends it."""
+def test_a_materialized_dataset_needs_no_free_cpu(one_node, start, caplog):
     import ray.data
 
     def train():
@@ -104,6 +101,7 @@ def test_a_materialized_dataset_needs_no_free_cpu(one_node, start):
 
     datasets, half = {"data": ray.data.range(9, override_num_blocks=1).materialize()}, {"CPU": 2}
     assert start(train, datasets=datasets, num_workers=2, resources_per_worker=half).result().values == (4, 4)
+    assert "Ray Data" not in caplog.text
 
 
 def test_what_cannot_be_read_is_refused(one_node):
@@ -116,44 +114,30 @@ def test_what_cannot_be_read_is_refused(one_node):
             raylaunch.run(print, datasets=datasets)
 
 
-def test_growth_counts_the_cpu_of_a_calling_task(one_node, tmp_path):
-    """Without that, the task has the one CPU that growth has left."""
-
-    def rows() -> int:
-        return sum(1 for _ in raylaunch.get_context().dataset_shard("train").iter_rows())
-
-    def caller(cpus: float) -> int:
-        import ray.data
-
-        options = {"num_workers": (1, 2), "resources_per_worker": {"CPU": (cpus - 1) / 2}, "spares": 0}
-        timeouts, datasets = raylaunch.Timeouts(last_call=60), {"train": ray.data.range(8)}
-        return sum(raylaunch.run(rows, datasets=datasets, timeouts=timeouts, log_dir=tmp_path, **options))
-
-    assert ray.get(ray.remote(num_cpus=1)(caller).remote(ray.cluster_resources()["CPU"]), timeout=LONGEST) == 8
-
-
-def test_growth_leaves_what_an_actor_pool_needs_besides_the_actors_of_others(one_node, start):
-    """Of 4 CPUs, the user's actor has 1, the pool 1, and the task 1.5. What is left holds one worker."""
+def test_a_starved_dataset_is_reported_and_the_advised_maximum_works(one_node, start, caplog):
     import ray.data
 
-    class Same:
-        def __call__(self, batch):
-            return batch
-
     def rows() -> int:
         return sum(1 for _ in raylaunch.get_context().dataset_shard("train").iter_rows())
 
-    actor = ray.remote(num_cpus=1)(Same).remote()
-    ray.get(actor.__ray_ready__.remote())
-    pooled = ray.data.range(8, override_num_blocks=1).map_batches(Same, compute=ray.data.ActorPoolStrategy(size=1))
-    datasets = {"train": pooled.map_batches(lambda batch: batch, num_cpus=1.5)}
-    options = {"num_workers": (1, 3), "resources_per_worker": {"CPU": 0.5}, "spares": 0}
-    assert start(rows, datasets=datasets, **options).result().values == (8,)
-    ray.kill(actor)
+    options = {
+        "datasets": {"train": ray.data.range(8, override_num_blocks=1)},
+        "resources_per_worker": {"CPU": ray.cluster_resources()["CPU"] / 2},
+        "timeouts": raylaunch.Timeouts(last_call=60, stop=1),
+        "spares": 0,
+    }
+    starved = start(rows, num_workers=(1, 2), **options)
+    starved.wait_until(lambda: "{CPU: 1" in caplog.text, "the warning about the waiting task")
+    cli(one_node, "stop", starved.id).communicate()
+    starved.error()
+    advice = keyword_in(caplog.text, "num_workers")
+    caplog.clear()
+    assert start(rows, **options, **advice).result().values == (8,)
+    assert "Ray Data" not in caplog.text
 
 
 def test_reading_goes_on_through_growth_and_a_drain(changing_nodes, start, tmp_path):
-    """Each worker takes a whole node, so one node must stay free. Whichever is drained, one rank has to go."""
+    """Each node has one worker, and a CPU for reading."""
     import ray.data
 
     def train():
@@ -174,14 +158,14 @@ def test_reading_goes_on_through_growth_and_a_drain(changing_nodes, start, tmp_p
     def reads(generation: int, world_size: int) -> None:
         run.wait_until((tmp_path / f"read-{generation}-{world_size}").exists, f"generation {generation} reads")
 
-    cluster, options = changing_nodes, {"resources_per_worker": {"CPU": 2}, "spares": 0, "max_restarts": 1}
-    timeouts = raylaunch.Timeouts(min_generation_age=0, stop=5)
+    cluster, options = changing_nodes, {"workers_per_node": 1, "spares": 0, "max_restarts": 1}
+    timeouts = raylaunch.Timeouts(min_generation_age=0)
     datasets = {"train": ray.data.range(16, override_num_blocks=2)}
-    run = start(train, datasets=datasets, num_workers=(1, 3), timeouts=timeouts, **options)
-    reads(1, 1)
+    run = start(train, datasets=datasets, num_workers=(2, 3), timeouts=timeouts, **options)
+    reads(1, 2)
     added = cluster.add_node()
-    reads(2, 2)
+    reads(2, 3)
     cluster.drain_node(added, seconds=30)
-    reads(3, 1)
+    reads(3, 2)
     (tmp_path / "enough").touch()
     assert run.result().restarts == 0

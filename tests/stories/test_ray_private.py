@@ -156,7 +156,7 @@ def test_waiting_requests_and_the_resources_of_actors_are_known(one_node):
     cpus, node = ray.cluster_resources()["CPU"], ray.get_runtime_context().get_node_id()
     actor = start_actor(num_cpus=cpus)
     ray.get(actor.in_worker.remote())
-    assert [one for one in ray_private.actors_outside_of_groups(False) if one[1].get("CPU")] == [(node, {"CPU": cpus})]
+    assert [one for one in ray_private.actors_outside_of_groups() if one[1].get("CPU")] == [(node, {"CPU": cpus})]
     task = ray.remote(num_cpus=2)(lambda: None).remote()
     eventually(lambda: {"CPU": 2} in ray_private.pending_requests(), "the task waits")
     ray.kill(actor)
