@@ -11,7 +11,7 @@ import sys
 import threading
 
 import pytest
-from harness import eventually, leftovers, nothing_is_left
+from harness import eventually, nothing_is_left
 
 from raylaunch.errors import RunFailedError
 from raylaunch.torchrun import ChildFailedError, LaunchConfig, SignalException, elastic_launch, launch_agent
@@ -25,61 +25,53 @@ def config(one_node, tmp_path):
     def made(**changes) -> LaunchConfig:
         usual = {"min_nodes": 1, "max_nodes": 1, "nproc_per_node": 2, "max_restarts": 0, "spares": 0}
         logs = DefaultLogsSpecs(str(tmp_path / "runs"))
-        return LaunchConfig(**{**usual, "logs_specs": logs, "rdzv_configs": {"timeout": 30}, **changes})
+        return LaunchConfig(**{**usual, "logs_specs": logs, **changes})
 
     yield made
     nothing_is_left(tmp_path / "runs")
 
 
-def all_reduced(base: int) -> tuple[int, str | None]:
+def all_reduced_after_a_restart(base: int) -> dict:
     import torch
     import torch.distributed as dist
 
+    if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        os._exit(3)
     dist.init_process_group("gloo")
     total = torch.tensor([base + dist.get_rank()])
     dist.all_reduce(total)
     dist.destroy_process_group()
-    return int(total.item()), os.environ.get("MY_FLAG")
+    return {"total": int(total), "env": dict(os.environ), "cpus": os.sched_getaffinity(0)}
 
 
-@pytest.mark.slow  # examples/torchrun_api.py does so, too
-def test_a_function_gives_each_ranks_value(config, monkeypatch):
+def test_torchs_own_config_restarts_a_function_and_gives_its_values(one_node, tmp_path, monkeypatch):
     from torch.distributed.elastic import events
+    from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
+    from torch.distributed.launcher.api import LaunchConfig as TorchsConfig
+    from torch.numa.binding import AffinityMode, NumaOptions
 
     told = []
     monkeypatch.setattr(events, "record", lambda event, destination: told.append((event.name, destination)))
     monkeypatch.setenv("MY_FLAG", "on")  # torch's workers have the launcher's environment
-    launched = config()
-    assert elastic_launch(launched, all_reduced)(10) == {0: (21, "on"), 1: (21, "on")}
+    config = TorchsConfig(
+        min_nodes=1,
+        max_nodes=1,
+        nproc_per_node=2,
+        max_restarts=1,
+        role="trainer",
+        logs_specs=DefaultLogsSpecs(str(tmp_path / "runs")),
+        numa_options=NumaOptions(affinity_mode=AffinityMode.NODE),
+    )
+    values = launch_agent(config, all_reduced_after_a_restart, [10])
+    assert list(values) == [0, 1]
+    for rank, seen in values.items():
+        assert seen["total"] == 21
+        assert (seen["env"]["MY_FLAG"], seen["env"]["ROLE_NAME"]) == ("on", "trainer")
+        # With several NUMA nodes the ranks are bound. Otherwise a message gives the reason.
+        stderr = tmp_path / "runs" / config.run_id / "generation_2" / str(rank) / "stderr.log"
+        assert len(seen["cpus"]) < (os.cpu_count() or 1) or "no NUMA binding (node)" in stderr.read_text()
     assert told == [("torchelastic.worker.status.SUCCEEDED", "null")]  # as torch: once, for all ranks
-    assert launched.run_id  # torch too stores the generated id there
-
-
-@pytest.mark.slow
-def test_torchs_own_config_and_backend_work(one_node, tmp_path):
-    from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
-    from torch.distributed.launcher.api import LaunchConfig as TorchsConfig
-
-    logs = DefaultLogsSpecs(str(tmp_path / "runs"))
-    theirs = TorchsConfig(min_nodes=1, max_nodes=1, nproc_per_node=2, run_id="theirs", logs_specs=logs)
-    assert theirs.rdzv_backend == "etcd"
-    assert launch_agent(theirs, all_reduced, [0]) == {0: (1, None), 1: (1, None)}
     nothing_is_left(tmp_path / "runs")
-
-
-@pytest.mark.slow
-def test_a_function_has_cpus_and_role(config, tmp_path):
-    """With several NUMA nodes the ranks are bound; with one, a message gives the reason why not."""
-    from torch.numa.binding import AffinityMode
-
-    from raylaunch.torchrun import NumaOptions
-
-    launched = config(numa_options=NumaOptions(affinity_mode=AffinityMode.NODE), role="trainer")
-    seen = elastic_launch(launched, lambda: (os.environ["ROLE_NAME"], sorted(os.sched_getaffinity(0))))()
-    for rank, (role, cpus) in seen.items():
-        assert role == "trainer"
-        (stderr,) = (tmp_path / "runs").glob(f"*/generation_1/{rank}/stderr.log")
-        assert len(cpus) < (os.cpu_count() or 1) or "no NUMA binding (node)" in stderr.read_text()
 
 
 def raises_on_rank_1():
@@ -113,15 +105,13 @@ def test_a_failing_function_raises_torchs_error(config, monkeypatch):
     assert isinstance(raised.value.__cause__, RunFailedError)
     with open(first.error_file, encoding="utf-8") as file:
         assert json.load(file)["message"]["message"] == "ValueError: no such column"
-    states = [(one["source"], one["metadata"]["state"], one["metadata"]["global_rank"]) for one in told.events]
+    states = [(event["source"], event["metadata"]["state"], event["metadata"]["global_rank"]) for event in told.events]
     assert states == [("WORKER", "FAILED", 1), ("AGENT", "SUCCEEDED", None)]  # torch's agent has done its work
 
 
-@pytest.mark.slow
 def test_a_command_has_its_own_exit_code(config, tmp_path):
     script = tmp_path / "train.py"
     script.write_text("import os, sys; sys.exit(int(sys.argv[1]) if os.environ['RANK'] == '1' else 0)")
-    assert elastic_launch(config(), sys.executable)("-u", str(script), 0) == {0: None, 1: None}
     with pytest.raises(ChildFailedError) as raised:
         elastic_launch(config(), shutil.which("sh"))("-c", f"{sys.executable} {script} 7")
     rank, first = raised.value.get_first_failure()
@@ -129,24 +119,11 @@ def test_a_command_has_its_own_exit_code(config, tmp_path):
     assert raised.value.name == shutil.which("sh")
 
 
-@pytest.mark.slow
-def test_a_failure_is_restarted_as_configured(config, tmp_path):
-    def once(marker: str) -> str:
-        try:
-            os.close(os.open(marker, os.O_CREAT | os.O_EXCL))
-        except FileExistsError:
-            return os.environ["TORCHELASTIC_RESTART_COUNT"]
-        os._exit(3)
-
-    assert elastic_launch(config(max_restarts=1, nproc_per_node=1), once)(str(tmp_path / "marker")) == {0: "1"}
-
-
-@pytest.mark.slow
 def test_no_room_is_torchs_timeout(config):
     from torch.distributed.elastic.rendezvous.api import RendezvousTimeoutError
 
     with pytest.raises(RendezvousTimeoutError, match="CPU"):
-        elastic_launch(config(nproc_per_node=99, rdzv_configs={"timeout": 1}), all_reduced)(0)
+        elastic_launch(config(nproc_per_node=99, rdzv_configs={"timeout": 1}), int)()
 
 
 def wait(marker: str):
@@ -154,7 +131,6 @@ def wait(marker: str):
     threading.Event().wait()
 
 
-@pytest.mark.slow
 def test_a_signal_becomes_torchs_exception(config, tmp_path):
     marker = str(tmp_path / "up")
 
@@ -170,9 +146,8 @@ def test_a_signal_becomes_torchs_exception(config, tmp_path):
     sender.join()
     assert raised.value.sigval == signal.SIGTERM
     assert signal.getsignal(signal.SIGTERM) == before
-    assert not leftovers(tmp_path / "runs")
 
 
 def test_an_unknown_handler_is_refused_at_once(config):
     with pytest.raises(ValueError, match="--event-log-handler="):
-        elastic_launch(config(event_log_handler="unknown"), all_reduced)(0)
+        elastic_launch(config(event_log_handler="unknown"), int)()

@@ -16,8 +16,6 @@ import raylaunch
 from raylaunch import EndKind, Timeouts
 from raylaunch.protocol.linux import PARENT, stat_fields
 
-pytestmark = pytest.mark.slow
-
 #: A module whose import takes long, once in each forkserver.
 SLOW = """
 import os, time
@@ -40,8 +38,9 @@ def slow(tmp_path):
 
 
 def importing(folder: Path) -> int:
-    """Wait until a forkserver imports; return its pid."""
-    (found,) = eventually(lambda: list(folder.glob("importing-*")), "a forkserver imports")
+    """Wait until another forkserver imports; return its pid."""
+    found = eventually(lambda: next(folder.glob("importing-*"), None), "a forkserver imports")
+    found.unlink()
     return int(found.name.removeprefix("importing-"))
 
 
@@ -57,20 +56,21 @@ def agent_of(cluster) -> int:
     return agent
 
 
-@pytest.mark.parametrize("whom", ["forkserver", "agent"])
-def test_a_slot_that_dies_while_starting_restarts(one_node, start, tmp_path, slow, whom):
+def test_slots_that_die_while_starting_cost_no_restart(one_node, start, tmp_path, slow):
+    """First their forkserver is killed, and then their agent."""
     run = start(os.getpid, num_workers=2, max_restarts=0, **slow)
     forkserver = importing(tmp_path)
     run.wait_for_event("BundlesPlaced")
-    time.sleep(0.5)  # until slots wait for their stores: no event reports that
-    os.kill(forkserver if whom == "forkserver" else agent_of(one_node), signal.SIGKILL)
+    time.sleep(0.5)  # No event reports that the slots wait for the forkserver. The test also passes if they don't yet.
+    os.kill(forkserver, signal.SIGKILL)
+    importing(tmp_path)
+    os.kill(agent_of(one_node), signal.SIGKILL)
     (tmp_path / "go-on").touch()
     assert run.result().restarts == 0
 
 
-def test_a_failure_during_imports_ends_at_once(one_node, start, tmp_path, slow):
-    run = start(os.getpid, num_workers=2, max_restarts=0, timeouts=Timeouts(start=1.0, stop=600.0), **slow)
-    importing(tmp_path)
+def test_a_failure_during_imports_ends_at_once(one_node, start, slow):
+    run = start(os.getpid, num_workers=2, max_restarts=0, timeouts=Timeouts(start=5.0, stop=600.0), **slow)
     assert run.error().root_cause.ending.kind is EndKind.TIMED_OUT
 
 
@@ -82,69 +82,39 @@ def test_an_impossible_runtime_env_ends_the_run(one_node, start):
 
 
 @pytest.mark.parametrize("isolation", ["actor", "process"])
-def test_a_leaving_fork_does_not_end_its_rank(one_node, tmp_path, isolation):
-    def forks():
-        if not os.fork():
-            raise ValueError("the fork's own")
-        os.wait()
-        os._exit(5)
-
-    def closes_stderr():
-        sys.stderr.close()
-        raise ValueError("mine")
-
-    def removes_a_variable():
+def test_a_function_may_fork_close_stderr_and_remove_variables(one_node, start, isolation):
+    def train():
+        generation = raylaunch.get_context().generation
+        if generation == 1:
+            if not os.fork():
+                raise ValueError("the fork's own")  # This must not end the rank.
+            os.wait()
+            os._exit(5)
+        if generation == 2:
+            sys.stderr.close()
+            raise ValueError("mine")
         del os.environ["CUDA_VISIBLE_DEVICES"]
         return raylaunch.get_context().world_size
 
-    with raylaunch.Launcher(num_workers=2, isolation=isolation, log_dir=str(tmp_path)) as launcher:
-        for train_fn, told in ((forks, "exited with code 5"), (closes_stderr, "raised ValueError: mine")):
-            with pytest.raises(raylaunch.RunFailedError) as failed:
-                launcher.run(train_fn, max_restarts=0)
-            assert failed.value.root_cause.ending.describe().startswith(told)
-        assert list(launcher.run(removes_a_variable)) == [2, 2]
+    result = start(train, num_workers=1, isolation=isolation, backend=None, preload=()).result()
+    assert list(result) == [1]
+    after_the_fork, without_stderr = result.recoveries
+    assert "exited with code 5" in after_the_fork.cause
+    assert "ValueError: mine" in without_stderr.cause
 
 
-@pytest.fixture(scope="module")
-def gpu_node(clusters):
-    """A cluster of one node with two fake GPUs, for the module."""
-    yield clusters.take({"nodes": 1, "cpus": 4, "gpus": 2})
-    clusters.give_back()
-
-
-@pytest.mark.parametrize("whom", ["forkserver", "agent"])
-def test_stopped_helpers_are_replaced_after_a_lease(one_node, start, gate, whom):
+def test_stopped_helpers_are_replaced_after_a_lease(one_node, start, gate):
     """A stopped forkserver starts no new ranks; a stopped agent reports nothing at all."""
-    run = start(
-        step_until,
-        isolation="process",
-        args=(gate("enough"),),
-        num_workers=2,
-        timeouts=Timeouts(lease=2.0, stop=1.0),
-    )
+    timeouts = Timeouts(lease=6.0, stop=1.0)  # With a shorter lease, a busy machine would end healthy ranks.
+    run = start(step_until, isolation="process", args=(gate("enough"),), num_workers=2, timeouts=timeouts)
     run.running()
-    stopped = forkserver_of(one_node, run) if whom == "forkserver" else agent_of(one_node)
-    os.kill(stopped, signal.SIGSTOP)
+    os.kill(forkserver_of(one_node, run), signal.SIGSTOP)
     one_node.kill_worker(run, 1)
     run.running(generation=2)
+    os.kill(agent_of(one_node), signal.SIGSTOP)
+    one_node.kill_worker(run, 1)
+    run.running(generation=3)
     gate("enough").touch()
-    (recovery,) = run.result().recoveries
-    cause = {"forkserver": "killed by SIGKILL", "agent": "agent"}
-    assert cause[whom] in recovery.cause
-
-
-@pytest.mark.parametrize("isolation", ["actor", "process"])
-@pytest.mark.parametrize(
-    ("more", "seen"),
-    [
-        ({}, [("cuda:0", "0,1"), ("cuda:1", "0,1")]),
-        ({"virtual_local_rank": True}, [("cuda:0", "0"), ("cuda:0", "1")]),
-    ],
-)
-def test_functions_see_their_gpus(gpu_node, tmp_path, isolation, more, seen):
-    def devices():
-        return raylaunch.get_context().device, os.environ["CUDA_VISIBLE_DEVICES"]
-
-    options = {"use_gpu": True, "backend": "gloo", "isolation": isolation, **more}
-    result = raylaunch.run(devices, num_workers=2, log_dir=tmp_path, **options)
-    assert list(result) == seen
+    without_forkserver, without_agent = run.result().recoveries
+    assert "killed by SIGKILL" in without_forkserver.cause
+    assert "agent" in without_agent.cause

@@ -5,13 +5,8 @@ from __future__ import annotations
 import re
 import signal
 
-import pytest
 from drivers import Driver
-from harness import eventually, nothing_is_left
-
-LINE = "LOGS --rdzv-id=same-{} train.py"
-WAITS = 'say("up"); wait_for("enough"); sys.exit(int((OUT / "enough").read_text()))'
-
+from harness import cli, eventually, nothing_is_left, runs
 
 #: A sitecustomize.py for the launchers of another machine: its clock is ten minutes ahead, and one of them is slow.
 ELSEWHERE = """
@@ -65,27 +60,13 @@ def test_every_launcher_reports_the_failure(one_node, command, tmp_path):
     assert late.exit_code() == 5, late.stderr
     assert "already been run" in late.stderr
 
-
-@pytest.mark.slow
-def test_a_stopped_follower_leaves_the_run_alone(one_node, command):
-    first = command(LINE.format("b"), WAITS)
-    first.wait_for("up")
-    second = command(LINE.format("b"), WAITS)
-    eventually(lambda: "following it" in second.stderr, "the second follows")
-    later = command(LINE.format("b"), WAITS)  # meanwhile the second begins to wait in a call to Ray
-    eventually(lambda: "following it" in later.stderr, "the later one follows")
-    for follower in (later, second):
-        follower.signal(signal.SIGTERM)
-    assert (later.exit_code(), second.exit_code()) == (143, 143)
-    (first.out / "enough").write_text("0")
-    assert first.exit_code() == 0, first.stderr
-    third = command(LINE.format("b"), WAITS)  # a new job of the same name
-    assert third.exit_code() == 0, third.stderr
-    assert "already been run" not in third.stderr
-    assert "following it" not in third.stderr
+    output, about = cli(one_node, "logs", "same-a").communicate()  # By default it shows the rank that has failed.
+    assert "hello from 1" in output
+    assert "rank 1" in about
+    new_job = command("LOGS --rdzv-id=same-a --no-python true")  # It was started after the run's end.
+    assert new_job.exit_code() == 0, new_job.stderr
 
 
-@pytest.mark.slow
 def test_elastic_launch_on_every_node_has_one_result(one_node, tmp_path):
     """Each launch has its own result, though all have one id; an error is shared, too."""
     script = """
@@ -95,21 +76,27 @@ from raylaunch.torchrun import elastic_launch
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 
 def train(step):
-    if step == 3:
+    if step == 2:
         raise ValueError("no more steps")
     return step, os.getpid()
 
 config = LaunchConfig(1, 1, 1, run_id="everywhere", logs_specs=DefaultLogsSpecs(log_dir), max_restarts=0)
-for step in (1, 2):
-    say(f"result-{step}", elastic_launch(config, train)(step))
+config.spares = 0
+say("ready")
+wait_for("go")
+say("result", elastic_launch(config, train)(1))
 try:
-    elastic_launch(config, train)(3)
+    elastic_launch(config, train)(2)
 except ChildFailedError as error:
     say("error", error.get_first_failure()[1].message["message"])
 """
     drivers = [Driver(one_node, tmp_path, script, name=name) for name in ("one", "two")]
     try:
-        for name in ("result-1", "result-2", "error"):
+        for driver in drivers:
+            driver.wait_for("ready")  # A launcher that starts after the end of a run would begin a new job.
+        for driver in drivers:
+            (driver.gates / "go").touch()
+        for name in ("result", "error"):
             assert drivers[0].wait_for(name) == drivers[1].wait_for(name)
         assert "ValueError: no more steps" in drivers[0].wait_for("error")
         assert [driver.exit_code() for driver in drivers] == [0, 0]
@@ -119,13 +106,32 @@ except ChildFailedError as error:
     nothing_is_left(tmp_path / "runs")
 
 
-@pytest.mark.slow
-def test_followers_of_a_launcher_that_was_killed_fail(one_node, command):
-    first = command(LINE.format("c"), WAITS)
-    first.wait_for("up")
-    second = command(LINE.format("c"), WAITS)
-    eventually(lambda: "following it" in second.stderr, "the second follows")
+#: `raylaunch run`, but it waits only briefly for the exit code of the launcher that it follows.
+IMPATIENT = """
+import sys
+from raylaunch.driver import attach
+from raylaunch.torchrun.run_command import main
+
+attach.END_RECORD_TIMEOUT = 0.5
+sys.exit(main(sys.argv[1:]))
+"""
+
+
+def test_a_follower_may_be_stopped_and_fails_if_its_launcher_is_killed(one_node, command, tmp_path):
+    line = "LOGS --rdzv-id=same-b train.py"
+    (tmp_path / "impatient.py").write_text(IMPATIENT)
+    first = command(line, 'say("up", os.getpid()); time.sleep(1000)')
+    rank_pid = int(first.wait_for("up"))
+    stopped = command(line)
+    eventually(lambda: "following it" in stopped.stderr, "the second launcher follows")
+    remaining = command(line, module=["impatient"])  # Meanwhile, the second launcher begins to wait in a call to Ray.
+    eventually(lambda: "following it" in remaining.stderr, "the third launcher follows")
+
+    stopped.signal(signal.SIGTERM)
+    assert stopped.exit_code() == 143
+    assert one_node.status("same-b").phase == "running"
+    assert runs(rank_pid)
+
     first.signal(signal.SIGKILL)
-    assert first.exit_code() == -signal.SIGKILL
-    assert second.exit_code() == 1
-    assert re.search("launcher.*without.*exit code", second.stderr)
+    assert remaining.exit_code() == 1
+    assert re.search("launcher.*without.*exit code", remaining.stderr)
