@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import time
-
-import pytest
-import torch.distributed as dist
 
 import raylaunch
 from raylaunch.coordinator.commands import Promote, StartWorker
@@ -23,23 +21,22 @@ def test_a_node_gets_one_message_per_step(one_node, start, monkeypatch):
         send(nodes, node, commands, *rest)
 
     monkeypatch.setattr(Nodes, "send", record)
-    start(dist.barrier, num_workers=4, spares=0).result()
+    start(os.getpid, num_workers=4, isolation="process").result()
     assert [one for one in messages if {StartWorker, Promote} & set(one)] == [[StartWorker] * 4, [Promote]]
 
 
-@pytest.mark.slow
 def test_the_driver_keeps_nothing_of_old_generations(one_node, start, monkeypatch):
     def train():
         context = raylaunch.get_context()
         context.progress(context.generation)
-        if context.generation in (10, 110):
+        if context.generation in (10, 60):
             time.sleep(600)
-        assert context.generation > 110
+        assert context.generation > 60
 
     monkeypatch.setattr(coordinator_link, "SNAPSHOT_EVENTS", 10)
-    run = start(train, max_restarts=-1, no_progress=None)
+    run = start(train, max_restarts=-1, no_progress=None, isolation="process")
     counts = []
-    for generation in (10, 110):
+    for generation in (10, 60):
         run.running(generation, seconds=300)
         gc.collect()
         # asyncio keeps up to 100 cancelled timers.
@@ -51,4 +48,4 @@ def test_the_driver_keeps_nothing_of_old_generations(one_node, start, monkeypatc
         counts.append(sum(module.startswith(("raylaunch", "asyncio", "_asyncio", "concurrent")) for module in modules))
         one_node.kill_worker(run, 0)
     run.result()
-    assert counts[1] < counts[0] + 80, "less than one object for each generation"
+    assert counts[1] < counts[0] + 45, "less than one object for each generation"

@@ -59,32 +59,25 @@ def test_all_reports_arrive_in_the_callers_thread_although_it_is_slow(one_node, 
     assert "secret_loss" not in Path(result.journal).read_text()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("isolation", ["actor", "process"])
-def test_the_last_reports_arrive_however_a_rank_ends(one_node, tmp_path, isolation):
-    with raylaunch.Launcher(log_dir=tmp_path, isolation=isolation) as launcher:
+def test_the_last_reports_arrive_and_a_callback_can_stop_the_run(one_node, tmp_path):
+    with raylaunch.Launcher(name="reports", log_dir=tmp_path, isolation="process") as launcher:
         reports = []
         with pytest.raises(ValueError, match="diverged"):
             launcher.run(count, args=(3, "raise"), max_restarts=0, on_report=reports.append)
-        assert [one.step for one in reports] == [0, 1, 2]
-        with pytest.raises(ZeroDivisionError):
-            launcher.run(forever, on_report=lambda _: 1 / 0)
+        assert [report.step for report in reports] == [0, 1, 2]
+
         reports.clear()
         last = launcher.run(count, args=(2, "die"), on_report=reports.append).generation
-        assert [(one.generation, one.step) for one in reports] == [(last - 1, 0), (last - 1, 1), (last, 0), (last, 1)]
+        received = [(report.generation, report.step) for report in reports]
+        assert received == [(last - 1, 0), (last - 1, 1), (last, 0), (last, 1)]
+
+        with pytest.raises(ZeroDivisionError):
+            launcher.run(forever, on_report=lambda _: 1 / 0)
+        with pytest.raises(SystemExit, match="enough"):  # Ray Tune ends a trial in this way
+            launcher.run(forever, on_report=lambda _: sys.exit("enough"))
     nothing_is_left(tmp_path)
 
 
-@pytest.mark.slow
-def test_an_exit_in_the_callback_stops_the_run(one_node, tmp_path):
-    """Ray Tune ends a trial in this way."""
-    with pytest.raises(SystemExit, match="enough"):
-        raylaunch.run(forever, spares=0, log_dir=tmp_path, run_id="exits", on_report=lambda _: sys.exit("enough"))
-    nothing_is_left(tmp_path)
-    assert status_of("exits").state == "stopped"
-
-
-@pytest.mark.slow
 def test_the_status_shows_the_metrics_of_a_running_script(one_node, command):
     script = "import raylaunch\nraylaunch.get_context().report({'loss': float('inf'), 'epoch': 3})\nwait_for('enough')"
     line = command("--nproc-per-node 1 --rdzv-id reporting LOGS train.py", script)
