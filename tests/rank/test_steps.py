@@ -46,6 +46,10 @@ def test_a_notice_may_come_before_the_first_call(rank: Context):
     assert not rank.between_steps(0)
 
 
+def test_a_rank_that_cannot_create_its_control_page_trains_on(tmp_path: Path):
+    assert Context(rank_file=tmp_path / "missing" / "rank.steps").between_steps(1)
+
+
 def test_a_notice_says_why_and_until_when(rank: Context):
     assert rank.notice is None
     write_notice(rank.rank_file, Notify((), 1, 1, "SIGUSR1", leaves=False))
