@@ -73,7 +73,7 @@ def test_a_run_of_some_scenarios_replaces_only_their_tables(tmp_path: Path) -> N
     assert "123.45" in page.read_text()
 
 
-@pytest.mark.slow  # it imports torch
+@pytest.mark.heavy
 def test_the_gpu_check_reports_a_missing_gpu() -> None:
     """With fake GPUs, .ci/run tests all of it."""
     line = [sys.executable, "-m", "benchmarks.gpu_check"]

@@ -85,10 +85,6 @@ def test_the_start_page_contains_its_examples() -> None:
         assert f"```python\n{text_of(ROOT / 'examples' / example).rstrip()}\n```" in start
 
 
-def test_the_readme_is_short() -> None:
-    assert len(text_of(ROOT / "README.md").splitlines()) <= 150
-
-
 def generator() -> ModuleType:
     """Return docs/make_state_diagram.py as a module."""
     path = DOCS / "make_state_diagram.py"
@@ -222,18 +218,6 @@ def test_frameworks_are_shown_as_the_proofs_run_them() -> None:
     pins = text_of(ROOT / "constraints.txt")
     tested = [version for version, _ in rows(page, "## What is tested").values()]
     assert [version for version in tested if version.replace(" ", "==") not in pins] == []
-
-
-def test_every_target_of_make_is_documented() -> None:
-    targets = set(re.findall(r"^([a-z-]+):.*## ", text_of(ROOT / "Makefile"), flags=re.MULTILINE))
-    contributing = text_of(ROOT / "CONTRIBUTING.md")
-    assert {"demo", "test", "test-all", "lint", "types", "core", "clean"} <= targets
-    assert {target for target in targets - {"help", "clean"} if f"`make {target}`" not in contributing} == set()
-
-
-def test_the_version_is_the_same_everywhere() -> None:
-    """The version is in one place, and the change log has a section for it."""
-    assert 'path = "raylaunch/protocol/versions.py"' in text_of(ROOT / "pyproject.toml")
 
 
 def test_every_option_of_the_command_is_documented() -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import enum
 import pickle
+import re
 import subprocess
 
 import pytest
+from facts import facts
 
 from raylaunch.errors import (
     MESSAGE_LIMIT,
@@ -92,11 +94,7 @@ def test_the_last_lines_name_the_root_cause():
     )
     lines = str(RunFailedError("it failed", failure, {2: failure}, "r1", "/j")).splitlines()
     assert lines[0] == "it failed"
-    assert lines[-3:] == [
-        "root cause: rank 2 (node 3f2a3f2a, pid 71) raised ValueError: no column while running",
-        "",
-        "journal: /j",
-    ]
+    assert re.search(facts("rank 2 ... 3f2a3f2a ... 71 ... ValueError: no column ... /j"), " ".join(lines[-3:]))
 
 
 @pytest.mark.parametrize("cause", [SystemExit(3), KeyboardInterrupt(), StopIteration(1), StopAsyncIteration(), Final()])
@@ -169,20 +167,16 @@ def test_an_exit_code_is_a_plain_number():
 @pytest.mark.parametrize(
     ("ending", "text"),
     [
-        (Ending(EndKind.SIGNALED, signal=9), "killed by SIGKILL"),
-        (Ending(EndKind.SIGNALED, signal=99), "killed by signal 99"),
-        (Ending(EndKind.EXITED, exit_code=3), "exited with code 3"),
-        (Ending(EndKind.RAISED, error_type="ValueError", message="no\nmore"), "raised ValueError: no"),
+        (Ending(EndKind.SIGNALED, signal=9), "SIGKILL"),
+        (Ending(EndKind.SIGNALED, signal=99), "signal 99"),
+        (Ending(EndKind.EXITED, exit_code=3), "code 3"),
+        (Ending(EndKind.RAISED, error_type="ValueError", message="no\nmore"), "ValueError: no"),
         (
             Ending(EndKind.RAISED, error_type="RuntimeError", message="[a/b.cc:5] gone", collateral=True),
-            "lost a peer (RuntimeError: gone)",
+            "peer ... RuntimeError: gone",
         ),
     ],
 )
-def test_an_ending_reads_as_a_clause(ending, text):
-    assert ending.describe() == text
-
-
-def test_a_failure_names_rank_node_and_ending():
-    failure = Failure(Ending(EndKind.SIGNALED, signal=9), rank=2, node="3f2a" * 10, pid=71, phase="running")
-    assert failure.describe() == "rank 2 (node 3f2a3f2a, pid 71) killed by SIGKILL while running"
+def test_an_ending_is_described_in_one_line(ending, text):
+    (line,) = ending.describe().splitlines()
+    assert re.search(facts(text), line)

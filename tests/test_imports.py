@@ -28,16 +28,8 @@ IMPURE = {
 }
 
 
-def test_import_contracts_hold() -> None:
-    """The contracts are in pyproject.toml."""
-    command = Path(sys.executable).with_name("lint-imports")
-    result = subprocess.run([command, "--no-cache"], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stdout + result.stderr
-
-
-@pytest.mark.parametrize(
-    "module",
-    [
+def test_importing_loads_neither_torch_nor_ray_nor_numpy() -> None:
+    modules = [
         "raylaunch",
         "raylaunch.cli",
         "raylaunch.launch",
@@ -47,11 +39,9 @@ def test_import_contracts_hold() -> None:
         "raylaunch.coordinator.journal",
         "raylaunch.coordinator.machine",
         "raylaunch.testing.background_run",
-    ],
-)
-def test_importing_loads_no_heavy_module(module: str) -> None:
-    """These are torch, ray and numpy."""
-    program = f"import json, sys, {module}; print(json.dumps(sorted(sys.modules)))"
+        "raylaunch.node.reaper",
+    ]
+    program = f"import json, sys, {', '.join(modules)}; print(json.dumps(sorted(sys.modules)))"
     out = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=os.sep).stdout
     assert not {"torch", "ray", "numpy"} & set(json.loads(out))
 

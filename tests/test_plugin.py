@@ -107,7 +107,7 @@ def test_what_is_imported():
     assert one.outcomes() == {"test_what_is_imported": "PASSED"}, one.said()
 
 
-@pytest.mark.slow
+@pytest.mark.story
 def test_the_example_of_the_page(session):
     """Both files of docs/testing.md, unchanged."""
     blocks = re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE.read_text(), flags=re.DOTALL)
@@ -215,7 +215,7 @@ def test_6_has_its_environment_back():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.story
 def test_each_test_finds_a_clean_cluster(session, other_cluster):
     """RAY_ADDRESS names a production cluster, and the machine's address file another one."""
     address_file = Path(other_cluster["RAY_TMPDIR"], "ray", "ray_current_cluster")
@@ -253,7 +253,7 @@ def test_has_its_own_cluster_at_the_same_time(raylaunch_cluster, me):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.story
 def test_each_worker_of_xdist_has_its_own_cluster(session):
     one = session(IN_PARALLEL, "-n", "2")
     one.outcomes()
@@ -282,7 +282,7 @@ def test_is_interrupted(raylaunch_cluster):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.story
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_an_interrupted_session_leaves_nothing(session, tmp_path, how):
     one = session(IN_THE_MIDDLE)

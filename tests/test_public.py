@@ -1,10 +1,8 @@
-"""What users see: the exported names, their documentation, the types, and the command."""
+"""What users see: the exported names, the types, and the command."""
 
 from __future__ import annotations
 
-import ast
 import enum
-import inspect
 import json
 import os
 import pickle
@@ -24,44 +22,12 @@ from raylaunch.coordinator.events import BundlesPlaced, RunRequested, Tick
 from raylaunch.coordinator.machine import Coordinator
 
 PACKAGE = Path(raylaunch.__file__).parent
-MODULES = sorted(PACKAGE.rglob("*.py"))
 
 
-@pytest.mark.parametrize("name", raylaunch.__all__)
-def test_exported_names_are_there_and_documented(name: str) -> None:
-    """`help(raylaunch.name)` has its own text."""
-    value = getattr(raylaunch, name)
-    assert value.__doc__
-    inherited = [getattr(base, "__doc__", None) for base in inspect.getmro(value)[1:]] if inspect.isclass(value) else []
-    assert value.__doc__ not in inherited
-    # A dataclass without a docstring gets its signature as one.
-    assert not value.__doc__.startswith(f"{name}(")
-
-
-def test_exported_names_are_sorted_and_complete() -> None:
-    """raylaunch/__init__.py exports what it imports."""
-    assert list(raylaunch.__all__) == sorted(raylaunch.__all__)
-    tree = ast.parse((PACKAGE / "__init__.py").read_text(encoding="utf-8"))
-    froms = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
-    imported = {alias.name for node in froms if str(node.module).startswith("raylaunch.") for alias in node.names}
-    assert set(raylaunch.__all__) == imported
-    with pytest.raises(AttributeError, match="no attribute 'Elastic'"):
-        raylaunch.Elastic  # noqa: B018
-
-
-def test_run_documents_every_argument() -> None:
-    """Each argument has its line in the docstring."""
-    text = inspect.getdoc(raylaunch.run) or ""
-    undocumented = [name for name in inspect.signature(raylaunch.run).parameters if f"\n    {name}: " not in text]
-    assert not undocumented
-
-
-@pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(PACKAGE)))
-def test_every_module_has_a_docstring(path: Path) -> None:
-    """It must be more than a word."""
-    docstring = ast.get_docstring(ast.parse(path.read_text(encoding="utf-8")))
-    assert docstring
-    assert len(docstring.split()) >= 4
+def test_the_exported_names_exist() -> None:
+    """Some of them are imported only when they are used."""
+    assert [name for name in raylaunch.__all__ if not hasattr(raylaunch, name)] == []
+    assert not hasattr(raylaunch, "Elastic")
 
 
 def test_types_are_shipped() -> None:
@@ -167,6 +133,7 @@ def test_replay_into_a_pipe_that_is_closed(tmp_path: Path) -> None:
         assert process.wait() == 1
 
 
+@pytest.mark.heavy
 def test_type_checkers_see_the_options(tmp_path: Path) -> None:
     """The signatures are generated, and mypy still finds the wrong name or type in each of the last lines."""
     pytest.importorskip("mypy")

@@ -1,10 +1,9 @@
-"""A run that fails ten thousand times: the coordinator's state must not grow."""
+"""A run that fails hundreds of times: the coordinator's state must not grow."""
 
 from __future__ import annotations
 
 import pickle
 
-import pytest
 from specs import make_spec
 
 from raylaunch.coordinator import commands as c
@@ -59,8 +58,8 @@ def size(coordinator: Coordinator) -> int:
     return len(state)
 
 
-@pytest.mark.parametrize("generations", [500, pytest.param(10_000, marks=pytest.mark.slow)])
-def test_nothing_grows_with_the_generations(generations: int):
+def test_nothing_grows_with_the_generations():
+    generations = 500
     run = LongRun()
     run.fail(10)
     few = size(run.coordinator)

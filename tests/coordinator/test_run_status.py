@@ -51,11 +51,11 @@ def test_512_ranks_fit_on_a_page(monkeypatch):
     monkeypatch.setattr(story_driver, "check", lambda _: None)  # after each event it looks at all ranks
     story = large_run()
     now = EPOCH + story.now
-    began = time.monotonic()
+    began = time.thread_time()
     status = status_of(story.coordinator, EPOCH)
     lines = details(status, now).splitlines()
     list_of_runs = table([status] * 3, now).splitlines()
-    assert time.monotonic() - began < 1
+    assert time.thread_time() - began < 1
     assert len(lines) <= 24
     text = "\n".join(lines)
     assert "41250 of 100000 (41 %)" in text

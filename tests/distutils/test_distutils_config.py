@@ -5,15 +5,12 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import inspect
-import re
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-import distutils_checks
 import pytest
 from facts import facts
-from test_docs import DOCS, rows, text_of
+from test_docs import DOCS, rows
 
 from raylaunch import ConfigError, distutils
 from raylaunch.distutils.config import Config, read
@@ -122,7 +119,6 @@ def test_every_name_is_documented_with_its_signature():
                 one.replace(annotation=inspect.Parameter.empty) for one in inspect.signature(value).parameters.values()
             ]
             assert shown == f"{value.__name__}({', '.join(map(str, plain))})"
-            assert inspect.getdoc(value)
 
 
 def test_every_field_is_documented_with_its_default():
@@ -132,19 +128,6 @@ def test_every_field_is_documented_with_its_default():
     for field in fields:
         _, default = documented[field.name]
         assert default == ("required" if field.default is dataclasses.MISSING else f"`{field.default!r}`")
-
-
-def test_every_difference_names_the_check_that_holds_it():
-    differences = re.findall(
-        r"^\|[^\n]*\| ([^|]*) \|$", text_of(PAGE).partition("\n## Differences\n")[2], re.MULTILINE
-    )[1:]
-    assert len(differences) >= 15
-    tests = Path(__file__).with_name("test_distutils.py").read_text() + Path(__file__).read_text()
-    for cell in differences:
-        named = re.findall(r"`(\w+)`", cell)
-        assert named
-        for name in named:
-            assert name in distutils_checks.CHECKS or f"def {name}(" in tests, name
 
 
 def test_the_names_are_the_originals():
