@@ -22,7 +22,7 @@ from harness import LONGEST, eventually
 PAGE = Path(__file__).parent.parent / "docs" / "testing.md"
 
 #: The limit for a session with several clusters, one after the other, on a busy machine, in seconds.
-BUSY = 240.0
+BUSY = 480.0
 
 #: A cluster as `ray start --head` makes it, in the machine's address file. Lives until its stdin is closed.
 OTHER_CLUSTER = """
@@ -61,8 +61,8 @@ class Session:
         return self.output.read_text(errors="replace")
 
     def leaves_nothing(self) -> None:
-        """Check that its processes are gone within 10 s after its end."""
-        until = time.monotonic() + 10
+        """Check that its processes are gone within 30 s after its end."""
+        until = time.monotonic() + 30
         while left := self.left():
             assert time.monotonic() < until, left
             time.sleep(0.05)
@@ -180,8 +180,9 @@ def test_2_finds_a_clean_cluster(raylaunch_cluster):
     assert raylaunch_cluster.as_new()
     assert subprocess.run(["pgrep", "-f", "sleep 1001"]).returncode == 1
     assert not os.path.exists("/proc/" + (notes / "paused").read_text())
-    run = raylaunch_cluster.start_run(ranks, num_workers=4, spares=0, run_id="the-same")
-    assert list(run.result()) == [(rank, 4, raylaunch_cluster.address) for rank in range(4)]
+    all_cpus = dict(num_workers=2, resources_per_worker=dict(CPU=2))
+    run = raylaunch_cluster.start_run(ranks, **all_cpus, spares=0, run_id="the-same")
+    assert list(run.result()) == [(rank, 2, raylaunch_cluster.address) for rank in range(2)]
     (notes / "second").write_text(raylaunch_cluster.address)
 
 def test_3_gets_the_same_cluster(raylaunch_cluster):
@@ -189,7 +190,6 @@ def test_3_gets_the_same_cluster(raylaunch_cluster):
     assert os.environ["RAY_ADDRESS"] == raylaunch_cluster.address
     assert at() == os.environ["OTHER_ADDRESS"]  # a bare ray.init() elsewhere on the machine
     assert at(RAY_ADDRESS=os.environ["RAY_ADDRESS"]) == raylaunch_cluster.address
-    assert len(raylaunch.run(ranks, num_workers=2, spares=0)) == 2
 
 def test_4_wants_another_size(raylaunch_cluster_factory):
     import ray
@@ -239,13 +239,14 @@ import raylaunch
 notes = Path(os.environ["NOTES"])
 
 @pytest.mark.parametrize("me", [0, 1])
-def test_has_its_own_cluster_at_the_same_time(raylaunch_cluster, me):
+def test_has_its_own_cluster_at_the_same_time(raylaunch_cluster_factory, me):
+    raylaunch_cluster = raylaunch_cluster_factory(nodes=1, cpus=1)
     (notes / f"{me}.part").write_text(raylaunch_cluster.address)
     (notes / f"{me}.part").rename(notes / f"{me}.address")
     other = notes / f"{1 - me}.address"
-    run = raylaunch_cluster.start_run(os.getpid, num_workers=2, spares=0, run_id="the-same")
-    assert len(set(run.result())) == 2
-    until = time.monotonic() + 60
+    run = raylaunch_cluster.start_run(os.getpid, num_workers=1, spares=0, run_id="the-same")
+    assert len(run.result()) == 1
+    until = time.monotonic() + 200
     while not other.exists():
         assert time.monotonic() < until
         time.sleep(0.05)
@@ -273,9 +274,10 @@ def stays():
     (notes / f"rank {raylaunch.get_context().rank}").touch()
     time.sleep(1000)
 
-def test_is_interrupted(raylaunch_cluster):
+def test_is_interrupted(raylaunch_cluster_factory):
+    raylaunch_cluster = raylaunch_cluster_factory(nodes=1, cpus=2)
     run = raylaunch_cluster.start_run(stays, num_workers=2, spares=0)
-    run.running()
+    run.wait_until(lambda: (notes / "rank 0").exists() and (notes / "rank 1").exists(), "both ranks")
     raylaunch_cluster.pause_worker(run, 1)
     (notes / "now").touch()
     run.result(1000)

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import multiprocessing
-import os
 import re
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ProcessPoolExecutor
-from dataclasses import replace
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import ClassVar
 from unittest import mock
@@ -23,32 +20,38 @@ from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.phase import Phase
 from raylaunch.options import RunSpec
 
-CHUNK = 250
-CHUNKS = range(0, 1_500, CHUNK)
+
+@dataclass
+class Coverage:
+    """What has happened in a number of schedules."""
+
+    faults: set[str] = field(default_factory=set)
+    outcomes: set[c.Outcome] = field(default_factory=set)
+    phases: set[Phase] = field(default_factory=set)
+    #: The outcomes of two consecutive runs of a launcher.
+    successions: set[tuple[c.Outcome, c.Outcome]] = field(default_factory=set)
 
 
-def simulate_all(first: int) -> list[str]:
-    """Return what went wrong in one chunk of seeds."""
-    wrong = []
-    for seed in range(first, first + CHUNK):
-        try:
-            simulate(seed)
-        except SimulationFailed as failed:
-            wrong.append(str(failed))
-    return wrong
+def test_no_schedule_breaks_the_coordinator():
+    """The schedules must also contain every fault, outcome and phase: otherwise they would prove little."""
+    seen = Coverage()
+    for seed in range(400):
+        result = simulate(seed)
+        seen.faults.update(fault.kind for fault in result.fired)
+        seen.outcomes.add(result.outcome)
+        seen.phases.update(decision.after for _, decision in result.trace)
+        seen.successions.update(pairwise(finish.outcome for finish in result.runs))
+    assert seen.faults == set(KINDS)
+    assert seen.outcomes == set(c.Outcome)
+    assert seen.phases == set(Phase) - {Phase.NEW}
+    assert (c.Outcome.FAILED, c.Outcome.SUCCEEDED) in seen.successions
+    assert (c.Outcome.SUCCEEDED, c.Outcome.SUCCEEDED) in seen.successions
 
 
-@pytest.fixture(scope="module")
-def chunks() -> Iterator[dict[int, Future[list[str]]]]:
-    """Simulate all chunks, spread over the cores."""
-    with ProcessPoolExecutor(os.cpu_count(), mp_context=multiprocessing.get_context("spawn")) as pool:
-        yield {first: pool.submit(simulate_all, first) for first in CHUNKS}
-
-
-@pytest.mark.parametrize("first", CHUNKS)
-def test_no_schedule_breaks_the_coordinator(chunks: dict[int, Future[list[str]]], first: int):
-    wrong = chunks[first].result()
-    assert not wrong, f"{len(wrong)} of {CHUNK}, the first: {wrong[0]}"
+@pytest.mark.heavy
+def test_no_further_schedule_breaks_the_coordinator():
+    for seed in range(400, 1_500):
+        simulate(seed)
 
 
 @pytest.mark.parametrize(
@@ -271,31 +274,12 @@ def test_without_faults_nothing_is_charged():
         assert result.outcome in (c.Outcome.SUCCEEDED, c.Outcome.NO_ROOM)
 
 
-def test_every_fault_and_every_outcome_occurs():
-    fired, outcomes, phases = set(), set(), set()
-    for seed in range(400):
-        result = simulate(seed)
-        fired |= {fault.kind for fault in result.fired}
-        outcomes.add(result.outcome)
-        phases |= {decision.after for _, decision in result.trace}
-    assert fired == set(KINDS)
-    assert outcomes == set(c.Outcome)
-    assert phases == set(Phase) - {Phase.NEW}
-
-
 def test_a_story_has_a_line_for_every_event():
     result = simulate(3)
     story = result.story()
     assert len(story) == len(result.trace)
     assert "RunRequested" in story[0] or "HoldRequested" in story[0]
     assert any("Finish" in line for line in story)
-
-
-def test_a_launcher_succeeds_after_a_failed_run():
-    runs = [[finish.outcome for finish in simulate(seed).runs] for seed in range(400) if draw(seed).runs]
-    pairs = {pair for outcomes in runs for pair in pairwise(outcomes)}
-    assert len(runs) > 80
-    assert {(c.Outcome.FAILED, c.Outcome.SUCCEEDED), (c.Outcome.SUCCEEDED, c.Outcome.SUCCEEDED)} <= pairs
 
 
 # -- planted bugs ----------------------------------------------------------------------------------------------------
@@ -572,6 +556,7 @@ def first_failure(mutant: Callable[[], Coordinator], seeds: range = range(1000))
     raise AssertionError("the simulator did not find the bug")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_a_planted_bug_is_found(mutant: type[Mutant]):
     seed, report = first_failure(mutant, mutant.seeds)

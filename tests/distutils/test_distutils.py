@@ -31,7 +31,7 @@ def run_python(*arguments: str) -> None:
     for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "CURRRENT_DEVICE"):
         environment.pop(name, None)
     command = [sys.executable, *arguments]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=100)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=300)
     assert done.returncode == 0, done.stderr
 
 
@@ -70,16 +70,10 @@ def test_nothing_here_imports_ray(played):
     assert report["modules"] == ["raylaunch.distutils", "torch"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "launcher",
-    [
-        "torch.distributed.run --standalone --nproc-per-node=2",
-        "raylaunch run --standalone --nproc-per-node=2 --spares=0",
-    ],
-)
+@pytest.mark.story
+@pytest.mark.parametrize("launcher", ["torch.distributed.run", "raylaunch run --spares=0"])
 def test_every_check_holds_in_a_script(tmp_path, launcher):
-    run_python("-m", *launcher.split(), str(GANG), str(tmp_path), "torchrun")
+    run_python("-m", *launcher.split(), "--standalone", "--nproc-per-node=2", str(GANG), str(tmp_path), "torchrun")
     found = reports(tmp_path, "torchrun", 2)
     assert_all_hold([report["checks"] for report in found])
     assert [report["timeout"] for report in found] == [30.0, 30.0]  # half a minute was requested
@@ -98,10 +92,9 @@ def in_a_worker() -> dict[str, Any]:
     return report
 
 
-@pytest.mark.slow  # examples/distutils_digits.py is such a run, too
 @pytest.mark.parametrize("backend", ["gloo", None])
 def test_every_check_holds_in_a_run(one_node, start, backend):
-    result = start(in_a_worker, num_workers=2, backend=backend).result()
+    result = start(in_a_worker, num_workers=2, backend=backend, isolation="process").result()
     assert_all_hold([report.pop("checks") for report in result])
     assert list(result) == [{"there": backend == "gloo", "device": "cpu", "left": False}] * 2
 

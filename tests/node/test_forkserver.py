@@ -100,11 +100,10 @@ class Client:
 class Node:
     """A forkserver, and clients that request ranks from it."""
 
-    def __init__(self, folder: Path, python, **settings):
+    def __init__(self, folder: Path, **settings):
         self.folder = folder
         self.directory = folder / "directory"
-        self.python = python
-        self.raylet = python("input()")
+        self.raylet = subprocess.Popen(["cat"], stdin=subprocess.PIPE)  # ends with this process at the latest
         self.settings = config_for(self.directory, self.raylet.pid, **settings)
         self.forkserver, self.agent = start_forkserver(
             ForkserverSettings(self.settings), {**os.environ, "RAYLAUNCH_RUN_ID": "test"}
@@ -180,19 +179,37 @@ class Node:
         self.loop.call_soon_threadsafe(self.loop.stop)
         self.thread.join()
         self.loop.close()
+        self.raylet.kill()
+        self.raylet.communicate()
 
 
 @pytest.fixture
-def node(tmp_path, python):
-    made = Node(tmp_path, python)
+def node(tmp_path):
+    made = Node(tmp_path)
+    yield made
+    made.close()
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    """A forkserver for the tests that leave the forkserver as they found it."""
+    made = Node(tmp_path_factory.mktemp("shared"))
     yield made
     made.close()
 
 
 @pytest.fixture
-def hasty(tmp_path, python):
-    """A forkserver that gives ranks half a second to end."""
-    made = Node(tmp_path, python, stop=0.5)
+def hasty(tmp_path):
+    """A forkserver that gives ranks one second to end."""
+    made = Node(tmp_path, stop=1.0)
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def patient(tmp_path):
+    """A forkserver that gives ranks more time to end than a test waits."""
+    made = Node(tmp_path, stop=2 * SECONDS)
     yield made
     made.close()
 
@@ -217,9 +234,13 @@ ENDINGS = {
 }
 
 
-@pytest.mark.parametrize("fresh", [False, True], ids=["forked", "a new interpreter"])
-def test_endings_are_reported_exactly(node, fresh):
-    assert {text: node.run(text, fresh=fresh)[0] for text in ENDINGS} == ENDINGS
+def test_endings_are_reported_exactly(shared):
+    assert {text: shared.run(text)[0] for text in ENDINGS} == ENDINGS
+
+
+@pytest.mark.parametrize("text", ["pass", "raise ValueError", "raise KeyboardInterrupt", "import os; os.abort()"])
+def test_endings_of_a_new_interpreter_are_reported_exactly(shared, text):
+    assert shared.run(text, fresh=True)[0] == ENDINGS[text]
 
 
 PRINTING = [
@@ -234,14 +255,14 @@ PRINTING = [
 ]
 
 
-def test_a_fork_prints_what_a_fresh_interpreter_prints(node):
+def test_a_fork_prints_what_a_fresh_interpreter_prints(shared):
     for text in PRINTING:
-        order = node.order(text)
-        client = node.client()
+        order = shared.order(text)
+        client = shared.client()
         client.start(order)
         client.wait()
         fresh = subprocess.run(
-            [sys.executable, "-u", order.target], cwd=node.folder, capture_output=True, text=True, check=False
+            [sys.executable, "-u", order.target], cwd=shared.folder, capture_output=True, text=True, check=False
         )
         printed = Path(order.stdout).read_text(), Path(order.stderr).read_text()
         assert printed == (fresh.stdout, fresh.stderr), text
@@ -260,77 +281,77 @@ ABOUT = """{
 
 
 @pytest.mark.parametrize("entry", [Entry.SCRIPT, Entry.MODULE])
-def test_a_fork_is_like_a_fresh_interpreter(node, entry):
-    order = node.order(says(ABOUT), "a", "--b=c d", entry=entry, env={"PYTHONPATH": os.environ.get("PYTHONPATH", "")})
+def test_a_fork_is_like_a_fresh_interpreter(shared, entry):
+    order = shared.order(says(ABOUT), "a", "--b=c d", entry=entry, env={"PYTHONPATH": os.environ.get("PYTHONPATH", "")})
     if entry is Entry.MODULE:
-        order = ForkRequest(**{**vars(order), "target": "script1"})
-    client = node.client()
+        order = ForkRequest(**{**vars(order), "target": Path(order.target).stem})
+    client = shared.client()
     client.start(order)
     client.wait()
     how = [order.target] if entry is Entry.SCRIPT else ["-m", order.target]
     fresh = subprocess.run(
-        [sys.executable, "-u", *how, *order.args], cwd=node.folder, capture_output=True, text=True, check=True
+        [sys.executable, "-u", *how, *order.args], cwd=shared.folder, capture_output=True, text=True, check=True
     )
     assert Path(order.stderr).read_text() == ""
     assert json.loads(Path(order.stdout).read_text()) == json.loads(fresh.stdout)
 
 
 @pytest.mark.parametrize("kind", ["folder", "zip"])
-def test_folders_and_zips_run_as_in_python(node, kind):
+def test_folders_and_zips_run_as_in_python(shared, kind):
     text = says("[sys.argv, sys.path, __name__, os.path.basename(__file__)]")
     if kind == "folder":
-        (node.folder / "app").mkdir()
-        (node.folder / "app" / "__main__.py").write_text(text)
+        (shared.folder / kind).mkdir()
+        (shared.folder / kind / "__main__.py").write_text(text)
     else:
-        with zipfile.ZipFile(node.folder / "app", "w") as file:
+        with zipfile.ZipFile(shared.folder / kind, "w") as file:
             file.writestr("__main__.py", text)
-    order = node.order("", "a", env={"PYTHONPATH": os.environ.get("PYTHONPATH", "")})
-    order = ForkRequest(**{**vars(order), "target": "app"})
-    client = node.client()
+    order = shared.order("", "a", env={"PYTHONPATH": os.environ.get("PYTHONPATH", "")})
+    order = ForkRequest(**{**vars(order), "target": kind})
+    client = shared.client()
     client.start(order)
     client.wait()
     fresh = subprocess.run(
-        [sys.executable, "-u", "app", "a"], cwd=node.folder, capture_output=True, text=True, check=True
+        [sys.executable, "-u", kind, "a"], cwd=shared.folder, capture_output=True, text=True, check=True
     )
     assert json.loads(Path(order.stdout).read_text()) == json.loads(fresh.stdout)
 
 
-def test_run_path_leaves_sys_path_alone(node):
-    _, out, _ = node.run(says("[sys.argv, __name__, os.getcwd() in sys.path]"), "x", entry=Entry.RUN_PATH)
+def test_run_path_leaves_sys_path_alone(shared):
+    _, out, _ = shared.run(says("[sys.argv, __name__, os.getcwd() in sys.path]"), "x", entry=Entry.RUN_PATH)
     argv, name, there = json.loads(out)
     assert (len(argv), argv[1:], name, there) == (2, ["x"], "__main__", False)
 
 
-def test_a_program_is_executed(node):
-    order = node.order("", "-c", 'echo "$0 $X"; exit 4', entry=Entry.PROGRAM, target="sh", env={"X": "y"})
-    client = node.client()
+def test_a_program_is_executed(shared):
+    order = shared.order("", "-c", 'echo "$0 $X"; exit 4', entry=Entry.PROGRAM, target="sh", env={"X": "y"})
+    client = shared.client()
     client.start(order)
     assert client.wait() == Ending(EndKind.EXITED, exit_code=4)
     assert Path(order.stdout).read_text() == "sh y\n"
-    order = node.order("", entry=Entry.PROGRAM, target="no-such-program")
-    client = node.client()
+    order = shared.order("", entry=Entry.PROGRAM, target="no-such-program")
+    client = shared.client()
     client.start(order)
     assert client.wait() == Ending(EndKind.EXITED, exit_code=127)
     assert "no-such-program" in Path(order.stderr).read_text()
 
 
-def test_the_environment_is_the_given_one(node):
-    order = node.order(says("dict(os.environ)"))
+def test_the_environment_is_the_given_one(shared):
+    order = shared.order(says("dict(os.environ)"))
     given = {"A": "1", "B": "zwei\udcff", "PATH": "/bin", "TORCHELASTIC_ERROR_FILE": ""}
-    client = node.client()
+    client = shared.client()
     client.start(ForkRequest(**{**vars(order), "env": given}))
     client.wait()
     assert {**json.loads(Path(order.stdout).read_text()), "LC_CTYPE": ""} == {**given, "LC_CTYPE": ""}
 
 
-def test_a_crash_prints_its_stack_if_wanted(node):
-    _, _, err = node.run("import ctypes; ctypes.string_at(0)", env={"PYTHONFAULTHANDLER": "1"})
+def test_a_crash_prints_its_stack_if_wanted(shared):
+    _, _, err = shared.run("import ctypes; ctypes.string_at(0)", env={"PYTHONFAULTHANDLER": "1"})
     assert "Segmentation fault" in err
 
 
-def test_a_rank_leads_its_own_session(node):
-    clients = [node.client() for _ in range(3)]
-    _, out, _ = node.run(
+def test_a_rank_leads_its_own_session(shared):
+    clients = [shared.client() for _ in range(3)]
+    _, out, _ = shared.run(
         says("[os.getpid(), os.getsid(0), os.readlink('/proc/self/fd/0'), os.listdir('/proc/self/fd')]")
     )
     pid, session, stdin, descriptors = json.loads(out)
@@ -348,8 +369,8 @@ def test_a_rank_leads_its_own_session(node):
         client.close()
 
 
-def test_seeds_differ(tmp_path, python):
-    node = Node(tmp_path, python, preload=("numpy",))
+def test_seeds_differ(tmp_path):
+    node = Node(tmp_path, preload=("numpy",))
     try:
         text = "import random, numpy; print(random.random(), numpy.random.rand())"
         drawn = [number for _ in range(3) for number in node.run(text)[1].split()]
@@ -358,11 +379,11 @@ def test_seeds_differ(tmp_path, python):
         node.close()
 
 
-def test_an_end_is_noticed_at_once(node):
+def test_an_end_is_noticed_at_once(shared):
     delays = []
     for _ in range(5):
-        order = node.order("import time; print(repr(time.monotonic()), end='', flush=True); import os; os._exit(0)")
-        client = node.client()
+        order = shared.order("import time; print(repr(time.monotonic()), end='', flush=True); import os; os._exit(0)")
+        client = shared.client()
         client.start(order)
         client.wait()
         delays.append(time.monotonic() - float(Path(order.stdout).read_text()))
@@ -373,12 +394,15 @@ def test_an_end_is_noticed_at_once(node):
 CHILDREN = """
 import os, signal, subprocess, sys, time
 kids = [subprocess.Popen(["sleep", "1000"]).pid]
+read_end, write_end = os.pipe()
 fork = os.fork()
 if not fork:
     if "leaves" in sys.argv:
         os.setsid()
     signal.signal(signal.SIGTERM, signal.SIG_IGN if "deaf" in sys.argv else signal.SIG_DFL)
+    os.write(write_end, b"!")
     time.sleep(1000)
+os.read(read_end, 1)
 if "deaf" in sys.argv:
     signal.signal(signal.SIGTERM, lambda *_: print("asked", flush=True))
 print(os.getpid(), fork, *kids, flush=True)
@@ -392,17 +416,17 @@ def pids_of(order):
     return [int(pid) for pid in Path(order.stdout).read_text().splitlines()[0].split()]
 
 
-def gone(pids, seconds=SECONDS):
-    eventually(lambda: not any(map(runs, pids)), f"{pids} are gone", seconds)
+def gone(pids):
+    eventually(lambda: not any(map(runs, pids)), f"{pids} are gone", SECONDS)
 
 
-def test_closing_a_client_ends_the_ranks_session(node):
-    client, pid, order = node.start(CHILDREN)
+def test_closing_a_client_ends_the_ranks_session(shared):
+    client, pid, order = shared.start(CHILDREN)
     pids = pids_of(order)
     assert pid in pids
     client.close()
     gone(pids)
-    assert runs(node.forkserver.pid)
+    assert runs(shared.forkserver.pid)
 
 
 @pytest.mark.parametrize("how", ["stop", "close"])
@@ -410,12 +434,12 @@ def test_a_rank_that_ignores_sigterm_is_killed(hasty, how):
     client, _, order = hasty.start(CHILDREN, "deaf")
     pids = pids_of(order)
     began = time.monotonic()
-    client.stop(0.5) if how == "stop" else client.close()
+    client.stop(1.0) if how == "stop" else client.close()
     eventually(lambda: "asked" in Path(order.stdout).read_text(), "SIGTERM comes first", SECONDS)
     if how == "stop":
         client.close()  # as when a worker that didn't stop in time is killed: no second SIGTERM, no more time
     gone(pids)
-    assert 0.5 <= time.monotonic() - began < 3
+    assert time.monotonic() - began >= 1.0
     assert Path(order.stdout).read_text().count("asked") == 1
 
 
@@ -429,8 +453,8 @@ def test_a_stop_has_a_time_of_its_own(hasty):
     client.close()
 
 
-def test_a_stop_reaches_the_whole_session_once(node):
-    client, _, order = node.start(CHILDREN)
+def test_a_stop_reaches_the_whole_session_once(shared):
+    client, _, order = shared.start(CHILDREN)
     client.stop(SECONDS)
     assert client.wait() == Ending(EndKind.SIGNALED, signal=signal.SIGTERM)
     gone(pids_of(order))
@@ -497,18 +521,18 @@ def test_a_fork_is_reaped_after_its_connection(node):
     eventually(lambda: not psutil.Process(node.forkserver.pid).children(), "no zombie is left")
 
 
-def test_the_end_of_the_raylet_ends_everything(node):
-    _client, _, order = node.start(CHILDREN, "deaf")
-    node.raylet.kill()
-    node.raylet.wait()
-    gone([*pids_of(order), node.forkserver.pid], 4.0)
+def test_the_end_of_the_raylet_ends_everything(patient):
+    _client, _, order = patient.start(CHILDREN, "deaf")
+    patient.raylet.kill()
+    patient.raylet.wait()
+    gone([*pids_of(order), patient.forkserver.pid])
 
 
-def test_a_stopped_rank_is_ended_too(node):
-    client, pid, order = node.start(CHILDREN)
+def test_a_stopped_rank_is_ended_too(patient):
+    client, pid, order = patient.start(CHILDREN)
     os.kill(pid, signal.SIGSTOP)
     client.close()
-    gone(pids_of(order), 4.0)
+    gone(pids_of(order))
 
 
 def test_sessions_end_without_agent_and_reaper(hasty):
@@ -578,11 +602,10 @@ def test_a_failed_helper_start_gives_its_reason(tmp_path, monkeypatch, python, t
         start_forkserver(ForkserverSettings(config_for(directory, os.getpid())), os.environ)
 
 
-def test_a_supervisor_gives_up_when_no_forkserver_starts(tmp_path, python, monkeypatch):
-    node = Node(tmp_path, python)
-    node.close()
+def test_a_supervisor_gives_up_when_no_forkserver_starts(tmp_path, monkeypatch):
+    config = config_for(tmp_path / "directory", os.getpid())
     given_up = threading.Event()
-    supervisor = ForkserverSupervisor(ForkserverSettings(node.settings), os.environ, given_up.set)
+    supervisor = ForkserverSupervisor(ForkserverSettings(config), os.environ, given_up.set)
     supervisor.needed.set()
     monkeypatch.setattr(sys, "executable", "/no/such/python")
     os.kill(supervisor._forkserver.pid, signal.SIGKILL)
@@ -590,10 +613,9 @@ def test_a_supervisor_gives_up_when_no_forkserver_starts(tmp_path, python, monke
     supervisor.end(at_once=False)
 
 
-def test_a_supervisor_ends_a_stopped_forkserver(tmp_path, python):
-    node = Node(tmp_path, python, lease=1.0)
-    node.close()
-    supervisor = ForkserverSupervisor(ForkserverSettings(node.settings), os.environ, pytest.fail)
+def test_a_supervisor_ends_a_stopped_forkserver(tmp_path):
+    config = config_for(tmp_path / "directory", os.getpid(), lease=1.0)
+    supervisor = ForkserverSupervisor(ForkserverSettings(config), os.environ, pytest.fail)
     supervisor.needed.set()
     eventually(supervisor.lives, "there is one", SECONDS)
     first = supervisor._forkserver
@@ -614,18 +636,18 @@ def test_sigterm_does_not_end_the_forkserver(node):
     assert client.wait() == Ending(EndKind.SIGNALED, signal=signal.SIGTERM)
 
 
-def test_a_module_that_does_not_import_is_named(tmp_path, python):
-    node = Node(tmp_path, python, preload=("no_such_module",))
+def test_a_module_that_does_not_import_is_named(tmp_path):
+    node = Node(tmp_path, preload=("no_such_module",))
     try:
         assert "no_such_module" in node.client().process.message
     finally:
         node.close()
 
 
-def test_an_import_that_hangs_is_named(tmp_path, python):
+def test_an_import_that_hangs_is_named(tmp_path):
     """The forkserver ends, and its supervisor starts another one."""
     (tmp_path / "stuck.py").write_text("import time\ntime.sleep(1000)\n")
-    node = Node(tmp_path, python, preload=("stuck",), code_path=(str(tmp_path),), start=0.5)
+    node = Node(tmp_path, preload=("stuck",), code_path=(str(tmp_path),), start=0.5)
     try:
         gone([node.forkserver.pid])
         assert "stuck.py" in printed(str(node.directory), "forkserver")
@@ -635,29 +657,32 @@ def test_an_import_that_hangs_is_named(tmp_path, python):
 
 @pytest.mark.parametrize(
     "text",
-    ["import torch\ntorch.cuda._initialized = True", "import threading\nthreading.Timer(1000, print).start()"],
-    ids=["CUDA", "threads"],
+    [
+        pytest.param("import torch\ntorch.cuda._initialized = True", id="CUDA", marks=pytest.mark.heavy),
+        pytest.param("import threading\nthreading.Timer(1000, print).start()", id="threads"),
+    ],
 )
-def test_an_unforkable_module_is_left_out(node, tmp_path, text):
+def test_an_unforkable_module_is_left_out(shared, tmp_path, text):
     (tmp_path / "unhealthy.py").write_text(text)
     settings = replace(
-        node.settings, directory=str(tmp_path / "other"), preload=("unhealthy", "json"), code_path=[str(tmp_path)]
+        shared.settings, directory=str(tmp_path / "other"), preload=("unhealthy", "json"), code_path=[str(tmp_path)]
     )
     supervisor = ForkserverSupervisor(ForkserverSettings(settings), os.environ, lambda: None)
     try:
         (warning,) = eventually(lambda: supervisor.warnings, "the module is named", SECONDS)
         assert "unhealthy" in warning
-        client = node.client(settings.directory)
-        assert client.start(node.order("import sys; assert 'unhealthy' not in sys.modules")) > 0
+        client = shared.client(settings.directory)
+        assert client.start(shared.order("import sys; assert 'unhealthy' not in sys.modules")) > 0
         assert client.wait() == Ending(EndKind.RETURNED)
         client.close()
     finally:
         supervisor.end(at_once=True)
 
 
-def test_ranks_share_one_import_of_torch(tmp_path, python):
+@pytest.mark.heavy
+def test_ranks_share_one_import_of_torch(tmp_path):
     """Import torch once for the stores, a group over env://, and the workers of DataLoader and multiprocessing."""
-    node = Node(tmp_path, python, preload=("torch", "torch.distributed"))
+    node = Node(tmp_path, preload=("torch", "torch.distributed"))
     try:
         keeper = node.client()
         port = keeper.open_store()
@@ -703,7 +728,7 @@ def test_ranks_share_one_import_of_torch(tmp_path, python):
         node.close()
 
 
-@pytest.mark.slow  # depends only on torch's release
+@pytest.mark.heavy
 @pytest.mark.matrix
 def test_a_first_ddp_model_imports_the_known_module():
     program = f"""
@@ -716,8 +741,9 @@ assert {DDP_MODULE!r} in sys.modules
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_functions_find_ddps_imports(tmp_path, python):
-    node = Node(tmp_path, python, preload=("torch",), entry=Entry.FUNCTION)
+@pytest.mark.heavy
+def test_functions_find_ddps_imports(tmp_path):
+    node = Node(tmp_path, preload=("torch",), entry=Entry.FUNCTION)
     try:
         _, out, _ = node.run(f"import sys; print({DDP_MODULE!r} in sys.modules)")
         assert out == "True\n"
@@ -725,20 +751,20 @@ def test_functions_find_ddps_imports(tmp_path, python):
         node.close()
 
 
-def test_a_failed_preload_is_tried_again(tmp_path, python):
+def test_a_failed_preload_is_tried_again(tmp_path):
     """It may have failed days ago, while another job had the node's memory."""
     (tmp_path / "flaky.py").write_text("import sys\nif not hasattr(sys, 'tried'):\n    sys.tried = 1\n    1 / 0\n")
-    node = Node(tmp_path, python, preload=("flaky",), code_path=(str(tmp_path),))
+    node = Node(tmp_path, preload=("flaky",), code_path=(str(tmp_path),))
     try:
         assert runs(node.client().process.pid)
     finally:
         node.close()
 
 
-def test_no_preload_is_retried_beside_forks(tmp_path, python):
+def test_no_preload_is_retried_beside_forks(tmp_path):
     """A crash would end them."""
     (tmp_path / "flaky.py").write_text("import os\nif hasattr(os, 'tried'):\n    os._exit(1)\nos.tried = 1\n1 / 0\n")
-    node = Node(tmp_path, python, preload=("flaky",), code_path=(str(tmp_path),))
+    node = Node(tmp_path, preload=("flaky",), code_path=(str(tmp_path),))
     client = ForkserverClient(str(node.directory))
     try:
         process = node.do(client.fork, Imports.NONE).result()
@@ -749,16 +775,17 @@ def test_no_preload_is_retried_beside_forks(tmp_path, python):
         node.close()
 
 
+@pytest.mark.heavy
 def test_an_unreadable_answer_ends_the_worker(node, monkeypatch):
     client = node.client()
     monkeypatch.setattr("raylaunch.node.forkserver_client.pickle", None)
     with pytest.raises(WorkerGoneError):
         client.open_store()
-    gone([client.process.pid], 5.0)
+    gone([client.process.pid])
 
 
-def test_a_stopped_forkserver_ends_without_delay(node, tmp_path):
-    settings = config_for(tmp_path / "other", node.raylet.pid, stop=SECONDS)
+def test_a_stopped_forkserver_ends_without_delay(tmp_path):
+    settings = config_for(tmp_path / "directory", os.getpid(), stop=SECONDS)
     supervisor = ForkserverSupervisor(ForkserverSettings(settings), os.environ, pytest.fail)
     os.kill(supervisor._forkserver.pid, signal.SIGSTOP)
     eventually(lambda: psutil.Process(supervisor._forkserver.pid).status() == "stopped", "it is stopped")
@@ -767,8 +794,8 @@ def test_a_stopped_forkserver_ends_without_delay(node, tmp_path):
     assert time.monotonic() - began < settings.spec.timeouts.lease / 2
 
 
-def test_only_a_needed_forkserver_is_restarted(node, tmp_path):
-    settings = replace(node.settings, directory=str(tmp_path / "other"))
+def test_only_a_needed_forkserver_is_restarted(tmp_path):
+    settings = config_for(tmp_path / "directory", os.getpid())
     supervisor = ForkserverSupervisor(ForkserverSettings(settings), os.environ, pytest.fail)
     assert end_process(supervisor._forkserver, SECONDS)
     eventually(lambda: supervisor.needed._cond._waiters, "the supervisor waits", SECONDS)

@@ -183,6 +183,7 @@ async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.heavy
 def test_ranks_that_compute_send_or_receive_are_not_idle(tmp_path: Path, stack: contextlib.ExitStack):
     async def idle_programs() -> set[str]:
         listener = socket.socket()
@@ -262,6 +263,7 @@ os._exit(7)
 """
 
 
+@pytest.mark.heavy
 def test_inspections_do_not_hurt_a_rank_with_busy_threads(tmp_path: Path, stack: contextlib.ExitStack):
     """Its threads begin, end, and free their code. faulthandler reads their frames without the GIL, and crashes."""
     process = rank(stack, BUSY, tmp_path / "1.txt")

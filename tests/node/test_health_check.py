@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import os
 import sys
-import time
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
@@ -19,8 +20,6 @@ from raylaunch.errors import ConfigError
 from raylaunch.node.agent import NodeAgent
 from raylaunch.node.health_check import pack_check, run_check
 
-CHILD = "import subprocess, sys, time; subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(60)'])"
-
 
 def checked(check: object, seconds: float = 60.0) -> str:
     packed = pack_check(check, ray.cloudpickle.dumps)
@@ -28,17 +27,14 @@ def checked(check: object, seconds: float = 60.0) -> str:
     return run_check(packed, os.environ, sys.path, seconds=seconds)
 
 
-def raises() -> None:
-    raise OSError("no such device")
-
-
+# Most checks are functions of the standard library, because a process needs a second to load a function of this file.
 @pytest.mark.parametrize(
     ("check", "why"),
     [
         (lambda: None, ""),
-        (lambda: True, ""),
-        (lambda: False, "it returned False"),
-        (raises, "no such device"),
+        (partial(bool, 1), ""),
+        (partial(bool, 0), "False"),
+        (partial(os.stat, "/dev/no-such-device"), "no-such-device"),
         (["sh", "-c", "exit 0"], ""),
         (["sh", "-c", "echo GPU 3 is hot; exit 3"], "exit code 3: GPU 3 is hot"),
         (["sh", "-c", "kill -SEGV $$"], "SIGSEGV"),
@@ -54,25 +50,15 @@ def test_a_bad_node_is_explained(check, why):
 
 
 def test_a_check_that_hangs_gives_no_answer():
-    began = time.monotonic()
     with pytest.raises(TimeoutError):
-        checked([sys.executable, "-c", f"{CHILD}; time.sleep(60)"], 1.0)
-    assert time.monotonic() < began + 10
-
-
-def imports_what_is_missing() -> None:
-    import no_such_module  # noqa: F401
-
-
-def refuse() -> None:
-    raise AttributeError("it has another version there")
+        checked(["sh", "-c", "sleep 1000 & sleep 1000"], seconds=0.5)
 
 
 class Unloadable:
     """It can be pickled, but not unpickled."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return refuse, ()
+        return getattr, (int, "of_another_version")
 
     def __call__(self) -> bool:
         return True
@@ -80,7 +66,12 @@ class Unloadable:
 
 @pytest.mark.parametrize(
     "check",
-    [["no-such-command"], ["sh", "-c", "no-such-command"], imports_what_is_missing, Unloadable()],
+    [
+        ["no-such-command"],
+        ["sh", "-c", "no-such-command"],
+        partial(importlib.import_module, "no_such_module"),
+        Unloadable(),
+    ],
     ids=["command", "in a shell", "module", "pickle"],
 )
 def test_a_check_that_cannot_run_gives_no_answer(check):

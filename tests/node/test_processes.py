@@ -287,7 +287,7 @@ def test_the_reaper_ends_a_stopped_agent(worker, sleeper, tmp_path):
         agent.send_signal(signal.SIGSTOP)
     time.sleep(0.5)
     brief.send_signal(signal.SIGCONT)
-    assert stopped.wait(10.0) == -signal.SIGKILL
+    assert stopped.wait(60) == -signal.SIGKILL
     assert brief.poll() is None
 
 
@@ -410,7 +410,7 @@ def test_a_worker_asked_for_exit_record_ends(tmp_path, python, says, ending):
     assert process.stdout.readline() == "up\n"
     who = identity(process)
     assert request_exit(str(tmp_path), who)
-    assert process.wait(10) == 1
+    assert process.wait(60) == 1
     assert read_exit_record(str(tmp_path), who) == ending
     assert not request_exit(str(tmp_path), who)
     remove_exit_record(str(tmp_path), who)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import subprocess
@@ -15,7 +16,7 @@ import pytest
 
 @pytest.fixture(scope="session")
 def play() -> Iterator[Callable[[str], list[Any]]]:
-    """Run a scenario of gang.py with real ranks; return what each of them returned, None for a killed one."""
+    """Run a scenario of gang.py once. Return the result of each rank, or None for a rank that was killed."""
     # torch reads TORCH_CPP_LOG_LEVEL when it is loaded.
     environment = {**os.environ, "TORCH_CPP_LOG_LEVEL": "FATAL", "OMP_NUM_THREADS": "1"}
     script = Path(__file__).with_name("gang.py")
@@ -25,6 +26,7 @@ def play() -> Iterator[Callable[[str], list[Any]]]:
         assert gang.stdin is not None
         assert gang.stdout is not None
 
+        @functools.cache
         def scenario(name: str) -> list[Any]:
             gang.stdin.write(name + "\n")
             gang.stdin.flush()

@@ -303,7 +303,7 @@ def hanging_gpu(gang: Gang) -> dict[str, Any]:
     gang.store, port = open_store(HOST)
     torch.backends.cuda.is_built, torch.cuda.is_available = lambda: True, threading.Event().wait
     return join_outcome(
-        lambda: join(gang.assignment(port), backend="gloo", use_gpu=True, virtual_local_rank=False, timeout=2.0)
+        lambda: join(gang.assignment(port), backend="gloo", use_gpu=True, virtual_local_rank=False, timeout=4.0)
     )
 
 

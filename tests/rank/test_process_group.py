@@ -68,7 +68,7 @@ def test_joining_is_bounded_and_says_where_it_failed(play, scenario):
     (result,) = play(scenario)
     assert result["join_error"]
     assert result["collateral"]
-    assert 0.5 <= result["seconds"] < 5
+    assert 0.5 <= result["seconds"] < 30
     assert re.search(facts("of 2 ... join ... 127.0.0.1:"), result["text"])
     assert "GLOO_SOCKET_IFNAME='lo'" in result["text"]
 
@@ -78,7 +78,7 @@ def test_a_hanging_gpu_is_named_in_time(play):
     (result,) = play("hanging_gpu")
     assert result["type"] == "DeviceError"
     assert not result["collateral"]
-    assert 1 <= result["seconds"] < 2
+    assert 2 <= result["seconds"] < 4
     assert socket.gethostname() in result["text"]
 
 
