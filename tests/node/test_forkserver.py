@@ -192,7 +192,7 @@ def node(tmp_path):
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
-    """A forkserver for the tests that leave the forkserver as they found it."""
+    """A forkserver for the tests that neither harm it nor depend on the files of earlier ranks."""
     made = Node(tmp_path_factory.mktemp("shared"))
     yield made
     made.close()
@@ -349,9 +349,9 @@ def test_a_crash_prints_its_stack_if_wanted(shared):
     assert "Segmentation fault" in err
 
 
-def test_a_rank_leads_its_own_session(shared):
-    clients = [shared.client() for _ in range(3)]
-    _, out, _ = shared.run(
+def test_a_rank_leads_its_own_session(node):
+    clients = [node.client() for _ in range(3)]
+    _, out, _ = node.run(
         says("[os.getpid(), os.getsid(0), os.readlink('/proc/self/fd/0'), os.listdir('/proc/self/fd')]")
     )
     pid, session, stdin, descriptors = json.loads(out)
