@@ -35,9 +35,11 @@ STORIES = Path(__file__).with_name("stories")
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the tests that need a cluster as stories, and run the tests on the same cluster one after another."""
     for item in items:
-        uses_shared_cluster = "clusters" in getattr(item, "fixturenames", ())
-        if uses_shared_cluster or STORIES in item.path.parents:
+        fixtures = getattr(item, "fixturenames", ())
+        if "clusters" in fixtures or STORIES in item.path.parents:
             item.add_marker(pytest.mark.story)
+        elif "forked_ranks" in fixtures:  # see tests/state/conftest.py
+            item.add_marker(pytest.mark.heavy)
     items.sort(key=_cluster_order)
 
 

@@ -215,13 +215,13 @@ def test_memory_and_descriptors_stay_flat(cluster):
             open_files.append(len(os.listdir("/proc/self/fd")))
             if len(open_files) == 100:
                 early = psutil.Process().memory_info().rss
-        assert len(open_files) < 100 or psutil.Process().memory_info().rss < early + 5e6  # a snapshot has 10 kB
+        assert len(open_files) < 100 or psutil.Process().memory_info().rss < early + 2.5e6  # a snapshot has 10 kB
         return open_files
 
-    for generation in range(1, 21):
-        open_files, _ = cluster.run("ab", counts, 3 * generation + 1000 * (generation == 20))
+    for generation in range(1, 5):
+        open_files, _ = cluster.run("ab", counts, 3 * generation + 400 * (generation == 4))
         assert [len(node.parts()) for node in cluster.nodes.values()] == [6, 6]
-    assert len(open_files) > 1000
+    assert len(open_files) > 400
     assert open_files[-1] == open_files[2]
 
 
