@@ -2,22 +2,33 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import signal
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
-from command_lines import PRELUDE, CommandLine
-from harness import LONGEST, eventually
+from command_lines import PRELUDE, CommandLine, said
+from harness import LONGEST, eventually, runs
 
 SCRIPT = """
+def leave(number, frame):
+    say(f"cleaned-up-{sys.argv[1]}-{RANK}", number)
+    sys.exit(0)
+
+def wait():
+    time.sleep(1000)
+
+signal.signal(signal.SIGTERM, leave)
 print("hello from", sys.argv[1], flush=True)
-say(sys.argv[1])
-wait_for("never")
+say(f"{sys.argv[1]}-{RANK}")
+wait()
 """
 
 
@@ -38,47 +49,103 @@ def command(*arguments: str, code: int = 0, **env: str) -> str:
 
 
 def states(**env: str) -> dict[str, str]:
-    return {one["run"]: one["state"] for one in json.loads(command("status", "--json", **env))}
+    return {run["run"]: run["state"] for run in json.loads(command("status", "--json", **env))}
 
 
-@pytest.mark.slow
-def test_all_runs_are_found_also_after_their_end(machine, tmp_path):
+@pytest.fixture
+def standalone(machine, tmp_path):
+    """Start `raylaunch run --standalone` with a run id, in a session of its own."""
     (tmp_path / "train.py").write_text(PRELUDE + SCRIPT)
-    options = ["--standalone", "--spares=0"]
+    started = []
+
+    def start(run_id: str, *options: str, **env: str) -> CommandLine:
+        line = ["--standalone", "--spares=0", f"--rdzv-id={run_id}", *options, "train.py", run_id]
+        started.append(CommandLine(None, tmp_path, line, start_new_session=True, **env))
+        return started[-1]
+
+    yield start
+    for run in started:
+        run.end()
+
+
+def test_all_runs_are_found_also_after_their_end(standalone, tmp_path):
+    """A signal to the launcher's process group ends one run, and `raylaunch stop` ends the other."""
     elsewhere = {"RAY_ADDRESS": "127.0.0.1:1"}  # --standalone ignores it
-    first = CommandLine(None, tmp_path, [*options, "--rdzv-id=a", "train.py", "a"], **elsewhere)
-    second = CommandLine(None, tmp_path, [*options, "--rdzv-id=b", "--log-dir=logs", "train.py", "b"])
-    started = [first.process, second.process]
+    first = standalone("a", "--nproc-per-node=3", **elsewhere)  # The machine may have fewer CPUs.
+    first.wait_for("a-2")
+    second = standalone("b", "--log-dir=logs")
+    second.wait_for("b-0")
+    eventually(lambda: states() == {"a": "training", "b": "training"}, "both runs train")
+    assert states(**elsewhere) == {"a": "training"}
+    assert command("stop", code=2).endswith(("a, b\n", "b, a\n"))
+    assert "wait" in command("stacks", "b")
+
+    # `timeout` and batch systems signal the whole group. If that ended Ray, the launcher would hang.
+    own_cluster = ray_processes(first)
+    os.killpg(first.process.pid, signal.SIGTERM)
+    assert first.exit_code() == 143, first.stderr
+    assert said(first, "cleaned-up-a-2") == signal.SIGTERM
+    assert not any(runs(process.pid) for process in own_cluster.values())
+
+    follower = CommandLine(None, tmp_path, ["logs", "b", "-f"], module=["raylaunch"])
     try:
-        first.wait_for("a")
-        second.wait_for("b")
-        eventually(lambda: states() == {"a": "training", "b": "training"}, "both runs train")
-        assert states(**elsewhere) == {"a": "training"}
-        assert command("stop", code=2).endswith(("a, b\n", "b, a\n"))
-        assert "wait_for" in command("stacks", "b")
-        follower = subprocess.Popen([sys.executable, "-m", "raylaunch", "logs", "a", "-f"], stdout=subprocess.PIPE)
-        started.append(follower)
-        with follower.stdout:
-            assert follower.stdout.readline() == b"hello from a\n"
-            assert "run a: stopped" in command("stop", "a")
-            assert follower.wait(LONGEST) == 0
-        assert "run b: stopped" in command("stop", "--now")
-        assert (first.exit_code(), second.exit_code()) == (130, 130)
+        eventually(lambda: follower.stdout == "hello from b\n", "the other run's output is followed")
+        assert "run b: stopped" in command("stop")
+        assert follower.exit_code() == 0
     finally:
-        for process in started:
-            process.kill()
-            process.wait()
+        follower.end()
+    assert second.exit_code() == 130
+
     assert states() == {"a": "stopped", "b": "stopped"}
     assert command("logs", "b") == "hello from b\n"
     command("report", "b", "-o", str(tmp_path / "b.html"))
     assert "stopped" in (tmp_path / "b.html").read_text().lower()
 
 
-@pytest.mark.slow
-def test_another_programs_cluster_is_not_connected_to(machine, python):
-    """It may end at any moment, and Ray 2.60 would then block the command for a minute, and abort it."""
-    program = python("import ray; ray.init(address='local', num_cpus=1, include_dashboard=False); print(); input()")
-    program.stdout.readline()
+def ray_processes(run: CommandLine) -> dict[str, psutil.Process]:
+    """Return the raylet and the GCS that a launcher has started, by name."""
+    found = {}
+    for child in psutil.Process(run.process.pid).children():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            found[child.name()] = child
+    return {name: found[name] for name in ("raylet", "gcs_server")}
+
+
+def test_a_launcher_ends_though_its_cluster_is_gone(standalone):
+    run = standalone("a", "--shutdown-timeout=1")
+    run.wait_for("a-0")
+    ray_processes(run)["gcs_server"].kill()
+    run.signal(signal.SIGTERM)
+    assert run.exit_code() == 143, run.stderr
+
+
+#: Starts a cluster without tokens, and prints its address.
+OTHER_PROGRAM = """
+import ray
+context = ray.init(address="local", num_cpus=1, include_dashboard=False)
+print(context.address_info["gcs_address"], flush=True)
+input()
+"""
+
+#: Connects as `--standalone` does, and then as `--address` does.
+CONNECTS_TWICE = """
+import sys, ray
+from raylaunch.driver.connection import connected
+
+for address in (None, sys.argv[1]):
+    with connected(address, standalone=address is None, cpus=1, min_nodes=1, before_start=lambda: None, log=print):
+        assert ray.get(ray.remote(lambda: 7).remote()) == 7
+"""
+
+
+def test_another_programs_cluster_is_used_only_on_request(machine, python, monkeypatch):
+    """It may end at any moment, and Ray 2.60 would then block `raylaunch status` for a minute, and abort it."""
+    program = python(OTHER_PROGRAM, RAY_AUTH_MODE="disabled")
+    address = program.stdout.readline().strip()
     assert states() == {}
     drivers = Path(os.environ["RAY_TMPDIR"]).glob("ray/session_latest/logs/python-core-driver-*")
     assert [log.stem.rpartition("_")[2] for log in drivers] == [str(program.pid)]
+
+    # The token of a standalone cluster must not keep the process from connecting to a cluster without tokens.
+    monkeypatch.delenv("RAY_AUTH_MODE", raising=False)
+    subprocess.run([sys.executable, "-c", CONNECTS_TWICE, address], check=True, timeout=LONGEST)

@@ -137,33 +137,37 @@ def test_a_rank_on_another_node_has_the_terminal(shell):
     assert "hunter2" not in shell.screen + shell.log(1, "stdout")
 
 
-@pytest.mark.slow
-def test_only_streams_that_are_a_terminal_get_one(shell):
-    script = 'say("terminal", [os.isatty(1), os.isatty(2)]); print("out"); print("err", file=sys.stderr)'
-    shell.run(script, after=' > file; echo "code $?."')
-    shell.expect("err\n")
-    shell.expect("code 0.")
-    assert shell.said("terminal") == [False, True]
-    assert (shell.folder / "file").read_text() == shell.log(0, "stdout") == "out\n"
-    assert shell.log(0, "stderr") == "err\n"
-
-
-DEBUGS = """
+PRINTS_AND_DEBUGS = """
 import torch.distributed as dist
 dist.init_process_group("gloo")
+say(f"up-{RANK}")
+wait_for("go")
+if RANK == "0":
+    for number in range(3000):
+        print(number, "x" * 1000)
+    say("printed")
+wait_for("debug")
 answer = 41
 dist.breakpoint(1)
 breakpoint()
-say(f"went-on-{RANK}")
 dist.barrier()
 """
 
 
-@pytest.mark.slow
-def test_breakpoints(shell):
+def test_a_stopped_terminal_loses_nothing_and_breakpoints_work(shell):
     """Lines that are typed ahead go to the ranks that wait, one after the other, and the rest to the shell."""
     found = shell.flags()
-    shell.run(DEBUGS, "--nnodes=2")
+    shell.run(PRINTS_AND_DEBUGS, "--nnodes=2")
+    shell.said("up-0")
+    shell.expect("formed 2/2")
+    termios.tcflow(shell.slave, termios.TCOOFF)
+    (shell.folder / "go").touch()
+    shell.said("printed")  # The stopped terminal hasn't delayed the rank.
+    termios.tcflow(shell.slave, termios.TCOON)
+    shell.expect("2999 " + "x" * 1000)
+    assert shell.screen.count("x" * 1000) == 3000
+
+    (shell.folder / "debug").touch()
     shell.expect("(Pdb) ")
     shell.type("up\np answer + 1\nc\n")
     shell.expect("42\n")
@@ -173,24 +177,28 @@ def test_breakpoints(shell):
     assert shell.flags() == found
 
 
-@pytest.mark.slow
-def test_a_prompt_waits_for_the_foreground_and_is_no_hang(shell):
-    shell.run('print("got", input("name? "))', "--hang-timeout=1", after=" &")
+ASKS_TWICE = """
+print("got", input("name? "))
+import readline
+try:
+    input("age? ")
+except KeyboardInterrupt:
+    print("saved")
+"""
+
+
+def test_a_prompt_waits_for_the_foreground_and_takes_ctrl_c(shell):
+    found = shell.flags()
+    shell.run(ASKS_TWICE, "--hang-timeout=2", after=" &")
     shell.expect("`fg`")
     shell.type("echo $((1000 + 1))\n")
     shell.expect("1001")
-    time.sleep(5)  # nothing may happen
+    time.sleep(5)  # A prompt must not count as a hang, and no event shows that.
     (launcher,) = psutil.Process(shell.process.pid).children()
     assert launcher.status() != psutil.STATUS_STOPPED
     shell.type('fg; echo "code $?."\nAda\n')
     shell.expect("got Ada")
-    shell.expect("code 0.")
-
-
-@pytest.mark.slow
-def test_ctrl_c_at_a_prompt(shell):
-    found = shell.flags()
-    shell.run('import readline\ntry:\n    input("name? ")\nexcept KeyboardInterrupt:\n    print("saved")')
+    shell.expect("age? ")
     eventually(lambda: not shell.flags() & termios.ICANON, "readline's mode")
     shell.type("\x03")
     shell.expect("saved")
@@ -198,26 +206,30 @@ def test_ctrl_c_at_a_prompt(shell):
     assert shell.flags() == found
 
 
-@pytest.mark.slow
-def test_a_stopped_terminal_delays_no_rank_and_loses_nothing(shell):
-    shell.run('say("up"); wait_for("go")\nfor n in range(3000): print(n, "x" * 1000)\nsay("done")')
-    shell.said("up")
-    termios.tcflow(shell.slave, termios.TCOOFF)
-    (shell.folder / "go").touch()
-    shell.said("done")
-    termios.tcflow(shell.slave, termios.TCOON)
-    shell.expect("code 0.")
-    assert shell.screen.count("x" * 1000) == 3000
+OUTLIVES_ITS_AGENT = """
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+say("terminal", [os.isatty(1), os.isatty(2)])
+print("out")
+print("err", file=sys.stderr)
+say("folder", os.environ["RAYLAUNCH_AGENT"])
+wait_for("go")
+print("saving", file=sys.stderr)
+say("saved")
+"""
 
 
-@pytest.mark.slow
-def test_a_rank_can_print_while_its_agent_is_gone(shell):
-    """As after SIGTERM to all processes of a job. The reaper would kill the rank, and ends with them."""
-    script = 'signal.signal(signal.SIGTERM, signal.SIG_IGN); say("folder", os.environ["RAYLAUNCH_AGENT"])\n'
-    shell.run(script + 'wait_for("go"); print("saving"); say("saved")')
+def test_only_a_terminal_stream_gets_a_terminal_and_it_outlives_the_agent(shell):
+    shell.run(OUTLIVES_ITS_AGENT, after=" > file")
+    assert shell.said("terminal") == [False, True]
+    shell.expect("err\n")
+    eventually(lambda: (shell.folder / "file").read_text() == "out\n", "the redirected output")
+    eventually(lambda: shell.log(0, "stderr") == "err\n", "the log of the terminal")
+    assert shell.log(0, "stdout") == "out\n"
+
+    # As after SIGTERM to all processes of a job. The reaper would kill the rank, and ends with them.
     folder = Path(shell.said("folder"))
-    processes = {one: " ".join(one.info["cmdline"] or ()) for one in psutil.process_iter(["cmdline"])}
-    (reaper,) = [one for one, line in processes.items() if folder.name in line and "reaper" in line]
+    lines = {process: " ".join(process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"])}
+    (reaper,) = [process for process, line in lines.items() if folder.name in line and "reaper" in line]
     agent = psutil.Process(int((folder / AGENT_FILE).read_text().split()[0]))
     (launcher,) = psutil.Process(shell.process.pid).children()
     launcher.suspend()
