@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -11,12 +12,11 @@ from pathlib import Path
 
 import pytest
 from command_lines import CommandLine
-from harness import LONGEST, eventually
+from harness import LONGEST, eventually, nothing_is_left
 
 from raylaunch import ConfigError
 from raylaunch.cli import stop
-
-pytestmark = pytest.mark.slow
+from raylaunch.driver.status_publisher import published
 
 SCRIPT = """
 print("rank", RANK, "of restart", os.environ["TORCHELASTIC_RESTART_COUNT"], flush=True)
@@ -71,7 +71,26 @@ def test_the_advised_commands_work(one_node, command, shell, monkeypatch):
     assert "advised.html" in shell(re.findall(r"more +(.*),", shell("raylaunch status advised"))[0])
 
 
-def test_the_advised_signal_ends_a_suspended_drivers_run(one_node, command, shell, monkeypatch):
-    line = training(command, shell, "suspended")
+#: Every rank ignores SIGTERM, and has children of all kinds, some in sessions of their own.
+DEAF = """
+import subprocess
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+fork = os.fork()
+if not fork:
+    os.setsid()
+    time.sleep(1000)
+programs = [subprocess.Popen(["sleep", "1000"], start_new_session=new).pid for new in (False, True)]
+say(f"up-{RANK}", [os.getpid(), fork, *programs])
+time.sleep(1000)
+"""
+
+
+def test_the_advised_signal_kills_a_suspended_driver_and_leaves_nothing(
+    one_node, command, shell, monkeypatch, tmp_path
+):
+    line = command("LOGS --rdzv-id suspended --nproc-per-node 2 --shutdown-timeout=600 train.py", DEAF)
+    pids = json.loads(line.wait_for("up-0")) + json.loads(line.wait_for("up-1"))
+    eventually(lambda: "suspended" in [status.run for status in published()], "the run is published")
     shell(suspended(line, "suspended", monkeypatch)["KILL"])
-    assert line.exit_code() == -signal.SIGKILL  # the fixture checks that no process is left
+    assert line.exit_code() == -signal.SIGKILL
+    nothing_is_left(tmp_path / "runs", LONGEST, pids=pids)

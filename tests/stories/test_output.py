@@ -6,41 +6,65 @@ For the output of commands, see test_commands.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import sys
 
 import psutil
-import pytest
 import ray
 import torch.distributed as dist
 
+import raylaunch
 from raylaunch.driver.console import Console
 from raylaunch.driver.nodes import NodeLink, Nodes
 from raylaunch.node.rank_output import Source
 from raylaunch.protocol.command import Logs
 
+LINE = b"x" * 100
 
-@pytest.mark.slow
-def test_output_below_python_is_captured(one_node, start, capfdbinary):
-    def train():
-        rank = dist.get_rank()
-        print("python", rank)
-        os.write(1, b"descriptor %d\n" % rank)
-        os.system(f"echo shell {rank} 1>&2")
-        dist.barrier()  # a rank that leaves while another is still joining fails it
-        return " ".join(psutil.Process().cmdline()).strip()  # what `ps` shows
 
-    run = start(train, num_workers=2)
-    for rank, title in enumerate(run.result()):
-        assert title == f"ray::{run.id} rank {rank} of 2"
-    for rank in range(2):
-        folder = run.journal.parent / "generation_1" / str(rank)
-        assert (folder / "stdout.log").read_text() == f"python {rank}\ndescriptor {rank}\n"
-        assert (folder / "stderr.log").read_text() == f"shell {rank}\n"
+def talk() -> str:
+    """Write in several ways. Rank 1 fails in the first generation. Return the title that `ps` shows."""
+    from torch.distributed.elastic.multiprocessing.errors import record
+
+    generation = raylaunch.get_context().generation
+    rank = dist.get_rank()
+    for number in range(5000):
+        print(generation, number, LINE.decode())
+    os.write(1, b"descriptor %d\n" % rank)
+    os.system(f"echo shell {rank} 1>&2")
+    sys.stdout.write("no end of line\r")
+    sys.stdout.flush()
+    dist.barrier()
+    if generation == 1 and rank == 1:
+        os._exit(3)
+    dist.barrier()
+    with contextlib.suppress(LookupError):
+        record(fail)()
+    return " ".join(psutil.Process().cmdline()).strip()
+
+
+def fail() -> None:
+    raise LookupError("no such column")
+
+
+def test_all_output_reaches_the_console_and_the_files_of_its_generation(one_node, start, capfdbinary):
+    run = start(talk, num_workers=2)
+    assert list(run.result()) == [f"ray::{run.id} rank {rank} of 2" for rank in (0, 1)]
+    for generation in (1, 2):
+        printed = b"".join(b"%d %d %s\n" % (generation, number, LINE) for number in range(5000))
+        for rank in (0, 1):
+            folder = run.journal.parent / f"generation_{generation}" / str(rank)
+            assert (folder / "stdout.log").read_bytes() == printed + b"descriptor %d\nno end of line\r" % rank
+            assert (folder / "stderr.log").read_text().startswith(f"shell {rank}\n")
+    assert "no such column" in (run.journal.parent / "generation_2" / "0" / "error.json").read_text()
     seen = capfdbinary.readouterr()
-    assert sorted(seen.out.split()) == sorted(b"python 0 descriptor 0 python 1 descriptor 1".split())
-    assert b"shell 0\n" in seen.err
-    assert b"shell 1\n" in seen.err
+    assert seen.out.count(b"no end of line\r") >= 3
+    assert seen.out.count(LINE) >= 3 * 5000
+    for rank in (0, 1):
+        assert b"descriptor %d\n" % rank in seen.out
+        assert b"shell %d\n" % rank in seen.err
+    assert b"Traceback" not in seen.err  # rank 0 has only lost its peer
 
 
 def test_output_goes_on_after_an_interruption(one_node, tmp_path, capfdbinary):
@@ -66,47 +90,3 @@ def test_output_goes_on_after_an_interruption(one_node, tmp_path, capfdbinary):
     asyncio.run(story())
     console.close()
     assert b"text" in capfdbinary.readouterr().out
-
-
-@pytest.mark.slow
-def test_each_generation_has_its_own_files(one_node, start, capfdbinary):
-    line = "x" * 100
-
-    def train():
-        generation = os.environ["RAYLAUNCH_GENERATION"]
-        for number in range(5000):
-            print(generation, number, line)
-        sys.stdout.write("no end of line\r")
-        sys.stdout.flush()
-        if generation == "1" and dist.get_rank() == 1:
-            os._exit(3)
-        dist.barrier()
-
-    run = start(train, num_workers=2)
-    run.result()
-    for generation in (1, 2):
-        written = b"".join(b"%d %d %s\n" % (generation, number, line.encode()) for number in range(5000))
-        for rank in range(2):
-            file = run.journal.parent / f"generation_{generation}" / str(rank) / "stdout.log"
-            if (generation, rank) != (1, 0):  # that rank was killed at an arbitrary moment
-                assert file.read_bytes() == written + b"no end of line\r"
-    seen = capfdbinary.readouterr()
-    assert seen.out.count(b"no end of line\r") >= 3
-    assert seen.out.count(line.encode()) >= 3 * 5000
-    assert b"Traceback" not in seen.err  # rank 0 has only lost its peer
-
-
-@pytest.mark.slow
-def test_a_recorded_error_is_next_to_the_logs(one_node, start):
-    def train():
-        from torch.distributed.elastic.multiprocessing.errors import record
-
-        record(fail)()
-
-    run = start(train, num_workers=1, max_restarts=0)
-    run.error()
-    assert "no such column" in (run.journal.parent / "generation_1" / "0" / "error.json").read_text()
-
-
-def fail():
-    raise LookupError("no such column")

@@ -20,6 +20,7 @@ import pytest
 import ray
 from drivers import Driver
 from harness import LONGEST, cli, eventually
+from ray.util.placement_group import placement_group, remove_placement_group
 from specs import make_status
 
 import raylaunch
@@ -52,50 +53,62 @@ def status(cluster: Any, run: str) -> dict[str, Any]:
     return known.get(run, {"state": "unknown"})
 
 
-def test_a_run_is_watched_and_another_stopped(one_node, start, tmp_path):
-    """`raylaunch status`, `stacks`, `logs` and `stop`. A third run with the id of the first is refused."""
-    options = {"args": (str(tmp_path),), "max_restarts": 2}
-    first, second = start(train, num_workers=2, **options), start(train, num_workers=1, **options)
-    second.running()
-    first.running()
-    assert isinstance(start(train, run_id=first.id, **options).error(), ConfigError)
+def test_a_run_is_watched_through_a_failure(two_nodes, start, tmp_path):
+    """`raylaunch stacks`, `logs` and `status`, and the gauges for Prometheus."""
+    run = start(train, num_workers=2, args=(str(tmp_path),), isolation="process")
+    run.running()
 
     def groups() -> list[dict[str, Any]] | None:
-        found = json.loads(command(one_node, "stacks", first.id, "--json"))["groups"]
+        found = json.loads(command(two_nodes, "stacks", run.id, "--json"))["groups"]
         return found if all(group["place"].startswith("train ") for group in found) else None
 
-    found = first.wait_until(groups, "the stacks of both ranks")
+    found = run.wait_until(groups, "the stacks of both ranks")
     assert sorted(rank for group in found for rank in group["ranks"]) == [0, 1]
-    follower = cli(one_node, "logs", first.id, "--rank", "0-1", "-f")
+    follower = cli(two_nodes, "logs", run.id, "--rank", "0-1", "-f")
     for line in follower.stdout:
         if "rank 1 begins generation 1" in line:
             assert line.startswith("[rank1]: ")
             break
-    one_node.kill_worker(first, 1)
-    first.running(generation=2)
+    two_nodes.kill_worker(run, 1)
+    run.running(generation=2)
 
-    def reformed() -> dict[str, Any] | None:
-        now = status(one_node, first.id)
-        return now if now["state"] == "training" and now["generation"] == 2 else None
+    def gauges_of_new_group() -> dict[str, float] | None:
+        now = gauges(run.id)
+        is_current = now.get("ray_raylaunch_step") == 20 and now.get("ray_raylaunch_phase training") == 1
+        time.sleep(0 if is_current else 0.5)  # Ray reports gauges only every 10 s.
+        return now if is_current else None
 
-    now = first.wait_until(reformed, "a status of the new group")
-    assert (now["state"], now["ranks"], now["restarts"]) == ("training", 2, 1)
+    scraped = run.wait_until(gauges_of_new_group, "the gauges of the new group")
+    assert scraped["ray_raylaunch_phase waiting"] == 0
+    assert scraped["ray_raylaunch_world_size"] == 2
+    assert abs(scraped["ray_raylaunch_last_step_timestamp_seconds"] - time.time()) < 600
+    now = status(two_nodes, run.id)
+    assert (now["state"], now["generation"], now["ranks"], now["restarts"]) == ("training", 2, 2, 1)
     assert "rank 1" in now["cause"]
     assert sum(node["count"] for node in now["nodes"]) == 2
 
-    assert json.loads(command(one_node, "stop", second.id, "--json")) == {"run": second.id, "state": "stopped"}
-    stopped = second.error()
-    assert isinstance(stopped, RunStoppedError)
-    assert "raylaunch stop" in str(stopped)
     (tmp_path / "enough").touch()
-    assert first.result().restarts == 1
+    assert run.result().restarts == 1
     rest, _ = follower.communicate()
     assert follower.returncode == 0
     own = [line for line in rest.splitlines() if line.startswith("[rank1]")]
     assert own == ["[rank1]: rank 1 begins generation 2", "[rank1]: rank 1 ends"]
-    known = {one["run"]: one for one in json.loads(command(one_node, "status", "--json"))}
-    assert [known[run.id]["state"] for run in (first, second)] == ["finished", "stopped"]
-    assert known[first.id]["step"] == 20
+    ended = status(two_nodes, run.id)
+    assert (ended["state"], ended["step"]) == ("finished", 20)
+
+
+def gauges(run_id: str) -> dict[str, float]:
+    """Return the gauges of a run that Prometheus would scrape, without Ray's labels."""
+    found = {}
+    for node in ray.nodes():
+        url = f"http://{node['NodeManagerAddress']}:{node['MetricsExportPort']}/metrics"
+        with urllib.request.urlopen(url, timeout=LONGEST) as answer:
+            lines = answer.read().decode().splitlines()
+        for line in lines:
+            if f'run_id="{run_id}"' in line:
+                label = re.search(r'[{,](?:on|phase)="([^"]+)"', line)
+                found[line.partition("{")[0] + (f" {label[1]}" if label else "")] = float(line.rpartition(" ")[2])
+    return found
 
 
 def deaf(folder: str) -> None:
@@ -104,16 +117,19 @@ def deaf(folder: str) -> None:
     time.sleep(1000)
 
 
-@pytest.mark.slow
-def test_a_stop_at_once_waits_for_no_rank(one_node, start, tmp_path):
-    run = start(deaf, num_workers=1, args=(str(tmp_path),), timeouts=Timeouts(stop=600))
+def test_a_stop_at_once_waits_for_no_rank(two_nodes, start, tmp_path):
+    """Until then, the run's id is refused for another run."""
+    options = {"args": (str(tmp_path),), "isolation": "process", "backend": None, "preload": ()}
+    run = start(deaf, timeouts=Timeouts(stop=600), **options)
     run.wait_until((tmp_path / "deaf").exists, "a rank that ignores SIGTERM")
-    output, _ = cli(one_node, "stop", run.id, "--now").communicate(timeout=LONGEST)
-    assert f"run {run.id}: stopped" in output
-    assert "raylaunch stop" in str(run.error())
+    assert isinstance(start(deaf, run_id=run.id, **options).error(), ConfigError)
+    assert json.loads(command(two_nodes, "stop", run.id, "--now", "--json")) == {"run": run.id, "state": "stopped"}
+    stopped = run.error()
+    assert isinstance(stopped, RunStoppedError)
+    assert "raylaunch stop" in str(stopped)
 
 
-def test_only_a_launchers_newest_run_goes_on(one_node):
+def test_only_a_launchers_newest_run_goes_on(two_nodes):
     """The driver of the older one was killed, and another launcher has taken the name."""
 
     @ray.remote(num_cpus=0)
@@ -138,7 +154,7 @@ def test_only_a_launchers_newest_run_goes_on(one_node):
         idle = tuple([IdleRanks((rank,), f"step_{rank} (train.py:{rank})", False, 70.0) for rank in range(500)])
         messages = tuple([StatusMessage(time.time(), f"message {number}\nwith details") for number in range(50)])
         _put(replace(status, ranks=512, max_ranks=512, nodes=nodes, idle=idle, messages=messages))
-        assert 10 < len(command(one_node, "status", "nightly-1").splitlines()) <= 24
+        assert 10 < len(command(two_nodes, "status", "nightly-1").splitlines()) <= 24
         _put(replace(status, state=Activity.FINISHED))
         assert "nightly" in [one.run for one in published()]
     finally:
@@ -148,8 +164,7 @@ def test_only_a_launchers_newest_run_goes_on(one_node):
         forget("nightly")
 
 
-@pytest.mark.slow
-def test_a_long_run_is_not_forgotten_at_its_end(one_node):
+def test_a_long_run_is_not_forgotten_at_its_end(two_nodes):
     later = time.time() + 1000  # than the runs of other tests
     runs = [
         make_status(f"short-{number}", Activity.FINISHED, started=1.0, written=later) for number in range(KEPT_RUNS)
@@ -166,51 +181,24 @@ def test_a_long_run_is_not_forgotten_at_its_end(one_node):
             forget(one.run)
 
 
-def test_a_status_starts_no_cluster(one_node, tmp_path, monkeypatch):
+def test_a_status_starts_no_cluster(two_nodes, tmp_path, monkeypatch):
     """With RAY_ADDRESS=local, scripts start their own cluster. A command looks at the one that is there."""
     (tmp_path / "ray").mkdir()
-    (tmp_path / "ray" / "ray_current_cluster").write_text(one_node.address)
+    (tmp_path / "ray" / "ray_current_cluster").write_text(two_nodes.address)
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
     line = [sys.executable, "-m", "raylaunch", "status", "--json"]
     subprocess.run(line, env={**os.environ, "RAY_ADDRESS": "local"}, check=True, stdout=subprocess.PIPE)
     assert os.listdir(tmp_path / "ray") == ["ray_current_cluster"]
 
 
-@pytest.mark.slow  # Ray reports gauges every 10 s
-def test_prometheus_gets_what_the_dashboard_shows(two_nodes, start, tmp_path):
-    run = start(train, num_workers=2, args=(str(tmp_path),), max_restarts=2)
-
-    def scraped() -> dict[str, float]:
-        """Return the gauges of the run, without Ray's labels."""
-        found = {}
-        for node in ray.nodes():
-            url = f"http://{node['NodeManagerAddress']}:{node['MetricsExportPort']}/metrics"
-            for line in urllib.request.urlopen(url, timeout=10).read().decode().splitlines():
-                if f'run_id="{run.id}"' in line:
-                    label = re.search(r'[{,](?:on|phase)="([^"]+)"', line)
-                    found[line.partition("{")[0] + (f" {label[1]}" if label else "")] = float(line.rpartition(" ")[2])
-        return found
-
-    run.running()
-    gauges = run.wait_until(lambda: (now := scraped()).get("ray_raylaunch_step") and now, "a scraped step")
-    assert gauges["ray_raylaunch_step"] == 10
-    assert gauges["ray_raylaunch_phase training"] == 1
-    assert gauges["ray_raylaunch_phase waiting"] == 0
-    assert gauges["ray_raylaunch_world_size"] == 2
-    assert abs(gauges["ray_raylaunch_last_step_timestamp_seconds"] - time.time()) < 120
-    (tmp_path / "enough").touch()
-    run.result()
-
-
-@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs Prometheus")
-def test_every_panel_of_the_dashboard_has_data(one_node, start, tmp_path):
+def test_every_panel_of_the_dashboard_has_data(two_nodes, start, tmp_path):
     targets = [f"{node['NodeManagerAddress']}:{node['MetricsExportPort']}" for node in ray.nodes()]
     scrape = {"job_name": "ray", "scrape_interval": "1s", "static_configs": [{"targets": targets}]}
     (tmp_path / "prometheus.yml").write_text(json.dumps({"scrape_configs": [scrape]}))
     options = [f"--config.file={tmp_path}/prometheus.yml", f"--storage.tsdb.path={tmp_path}/data"]
     line = ["prometheus", *options, "--web.listen-address=127.0.0.1:0"]
-    run = start(train, num_workers=1, args=(str(tmp_path),))
+    run = start(train, num_workers=1, args=(str(tmp_path),), isolation="process")
     with subprocess.Popen(line, stderr=subprocess.PIPE, text=True) as prometheus:
         try:
             log = ""
@@ -252,7 +240,6 @@ sys.exit(cli.main(sys.argv[2:]))
 """
 
 
-@pytest.mark.slow
 def test_a_dead_driver_is_seen(two_nodes, tmp_path, monkeypatch):
     script = """
 def train():
@@ -261,7 +248,7 @@ def train():
         os._exit(3)
     say("training")
     time.sleep(1000)
-raylaunch.run(train, log_dir=os.path.relpath(log_dir), run_id=run_id)
+raylaunch.run(train, isolation="process", backend=None, preload=(), log_dir=os.path.relpath(log_dir), run_id=run_id)
 """
     driver = Driver(two_nodes, tmp_path, script)
     try:
@@ -278,3 +265,20 @@ raylaunch.run(train, log_dir=os.path.relpath(log_dir), run_id=run_id)
     assert "the exit record" in page.read_text()
     replayed = subprocess.run([*elsewhere, "replay", driver.run_id], check=True, stdout=subprocess.PIPE, text=True)
     assert "reproduced" in replayed.stdout
+
+
+def test_the_doctor_needs_no_free_cpu_and_leaves_nothing_behind(two_nodes):
+    everything = placement_group([{"CPU": 2}] * 2)
+    try:
+        ray.get(everything.ready())
+        doctor = cli(two_nodes, "doctor", "--json")
+        checks = [json.loads(line) for line in doctor.communicate()[0].splitlines()]
+    finally:
+        remove_placement_group(everything)
+    assert {check["name"]: check["ok"] for check in checks if check["ok"] is not True} == {}
+    assert checks[-1]["name"] == "gloo"
+    assert doctor.returncode == 0
+    assert "doctor" not in cli(two_nodes, "status", "--json").communicate()[0]
+    assert not list(Path(two_nodes.log_dir).glob("raylaunch/doctor-*"))
+    assert not list(Path(two_nodes.log_dir).parent.glob("raylaunch-status/doctor-*"))
+    eventually(lambda: not list(Path("/tmp").glob("raylaunch-doctor-*")), "the folders of the test run are gone")
