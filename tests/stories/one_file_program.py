@@ -1,4 +1,4 @@
-"""A program in one file, as people write it for `torch.multiprocessing.spawn`. Usage: FOLDER ISOLATION."""
+"""A program in one file, as people write it for `torch.multiprocessing.spawn`. Usage: FOLDER."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ if __name__ == "__main__":
     saved = Path(sys.argv[1], "model.pt")
     arguments = saved, OnlyInArgs(Mode.FAST), NotSent.Inner()
     options = {"num_workers": 2, "spares": 0, "max_restarts": 1, "log_dir": sys.argv[1]}
-    result = raylaunch.run(worker, args=arguments, isolation=sys.argv[2], **options)
+    result = raylaunch.run(worker, args=arguments, **options)
     assert result.restarts == 1
     for samples, returned, nested in result:
         assert [(type(sample), sample.x) for sample in samples] == [(Sample, 0), (Sample, 1)]

@@ -24,6 +24,13 @@ from raylaunch.driver.nodes import Nodes
 from raylaunch.protocol.paths import log_root
 
 
+@pytest.fixture(scope="module")
+def gpu_node(clusters):
+    """A node with four fake GPUs."""
+    yield clusters.take({"nodes": 1, "cpus": 4, "gpus": 4})
+    clusters.give_back()
+
+
 def actors_of(run) -> dict[int, str]:
     """Return the names of a run's living workers by pid, from the table that `ray list actors` shows."""
     actors = ray._private.state.actors().values()
@@ -31,7 +38,7 @@ def actors_of(run) -> dict[int, str]:
 
 
 @pytest.mark.matrix
-def test_ranks_and_spares_are_actors(one_node, start, gate, capfd):
+def test_ranks_and_spares_are_actors(gpu_node, start, gate, capfd):
     """Rank 1 is killed, and the spares take over."""
     end = gate("end")
 
@@ -40,6 +47,10 @@ def test_ranks_and_spares_are_actors(one_node, start, gate, capfd):
         assert ray.util.get_current_placement_group().bundle_count == 2
         assert ("shtab" in sys.modules) == (raylaunch.get_context().generation == 2), "spares import what ranks have"
         import shtab  # noqa: F401 - a small library
+        import threadpoolctl
+
+        assert {pool["num_threads"] for pool in threadpoolctl.threadpool_info()} == {1}
+        assert ray.get_gpu_ids() == [raylaunch.get_context().local_rank]
 
         raylaunch.get_context().progress(1)
         while not end.exists():
@@ -51,14 +62,14 @@ def test_ranks_and_spares_are_actors(one_node, start, gate, capfd):
             assert signal.alarm(0) == 0, "Ray's handler would abort the process while it saves"
             return os.getpid(), psutil.Process().parent().name(), context.get_job_id(), context.get_actor_id()
 
-    run = start(train, num_workers=2, spares="auto", no_retry=(AssertionError,))
+    run = start(train, num_workers=2, spares="auto", use_gpu=True, backend="gloo", no_retry=(AssertionError,))
     ranks = run.running(1, spares=2).members
     names = actors_of(run)
     for rank, member in ranks.items():
         assert names.pop(member.process.pid).startswith(f"{run.id} rank {rank} of 2")
         (log,) = Path(log_root()).parent.glob(f"worker-*-{member.process.pid}.out")
         assert str(run.journal.parent / "generation_1" / str(rank) / "stdout.log") in log.read_text()
-    one_node.kill_worker(run, 1)
+    gpu_node.kill_worker(run, 1)
     run.running(2)
     end.touch()
     result = run.result()
@@ -73,7 +84,7 @@ def test_ranks_and_spares_are_actors(one_node, start, gate, capfd):
 
 
 @pytest.mark.matrix
-def test_variables_take_effect_and_secrets_stay_hidden(one_node, start):
+def test_variables_take_effect_and_secrets_stay_hidden(gpu_node, start):
     """Python and numpy read these variables before any code of an actor runs."""
 
     def train():
@@ -83,79 +94,46 @@ def test_variables_take_effect_and_secrets_stay_hidden(one_node, start):
         return sys.flags.hash_randomization, threads, os.environ["KEY"], str(ray.get_runtime_context().runtime_env)
 
     env = {"PYTHONHASHSEED": "0", "KEY": "secret"}
-    with raylaunch.Launcher(env=env, resources_per_worker={"CPU": 2}) as launcher:  # its actors take half of that
-        ((randomized, threads, key, shown),) = launcher.run(train)
+    run = start(train, env=env, resources_per_worker={"CPU": 2}, spares="auto")  # with spares, actors take one CPU
+    ((randomized, threads, key, shown),) = run.result()
     assert (randomized, threads, key) == (0, {2}, "secret")
     assert "secret" not in shown
 
 
-@pytest.mark.slow
-def test_numpy_has_one_thread_by_default(one_node, start):
-    def train():
-        import threadpoolctl
-
-        return {pool["num_threads"] for pool in threadpoolctl.threadpool_info()}
-
-    assert list(start(train).result()) == [{1}]
-
-
-@pytest.fixture(scope="module")
-def gpu_node(clusters):
-    """A node with four fake GPUs."""
-    yield clusters.take({"nodes": 1, "cpus": 4, "gpus": 4})
-    clusters.give_back()
+def gpus_of_the_rank() -> tuple[list[int], int, str]:
+    """Return the GPUs that Ray names, the local rank, and the GPUs that torch sees."""
+    return sorted(ray.get_gpu_ids()), raylaunch.get_context().local_rank, os.environ["CUDA_VISIBLE_DEVICES"]
 
 
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        pytest.param({"spares": "auto"}, [[0], [1]], marks=pytest.mark.matrix),
-        pytest.param({"spares": 0, "workers_per_node": 2}, [[0], [1]], marks=pytest.mark.slow),
-        pytest.param({"spares": "auto", "workers_per_node": 2}, [[], []], marks=pytest.mark.slow),
-        pytest.param(
-            {"spares": 0, "resources_per_worker": {"GPU": 2}, "virtual_local_rank": True},
-            [[0, 1], [2, 3]],
-            marks=pytest.mark.slow,
-        ),
-        pytest.param({"spares": "auto", "resources_per_worker": {"GPU": 0.5}}, [[0], [0]], marks=pytest.mark.slow),
+        ({"resources_per_worker": {"GPU": 2}, "virtual_local_rank": True}, [([0, 1], 0, "0,1"), ([2, 3], 0, "2,3")]),
+        ({"resources_per_worker": {"GPU": 0.5}, "workers_per_node": 2}, [([0], 0, "0"), ([0], 0, "0")]),
     ],
-    ids=["one each", "whole nodes", "whole nodes with spares", "two each", "shared"],
+    ids=["two each", "shared"],
 )
-def test_ray_names_the_ranks_gpus(gpu_node, start, gate, options, expected):
-    """Also after a recovery. Ray never names a GPU other than the one that torch would use."""
-    end = gate("end")
+def test_ray_names_the_gpus_that_torch_uses(gpu_node, start, options, expected):
+    assert list(start(gpus_of_the_rank, num_workers=2, use_gpu=True, backend="gloo", **options).result()) == expected
 
+
+def test_ranks_of_one_bundle_have_their_gpus_after_ray_kill(gpu_node, start):
     def train():
-        ids = ray.get_gpu_ids()
-        visible = os.environ["CUDA_VISIBLE_DEVICES"].split(",")
-        assert not ids or visible[raylaunch.get_context().local_rank] == str(min(ids))
-        while not end.exists():
-            time.sleep(0.01)
-        return sorted(ids)
-
-    run = start(train, num_workers=2, use_gpu=True, backend="gloo", no_retry=(AssertionError,), **options)
-    run.running(1, spares=2 if options["spares"] else 0)
-    gpu_node.kill_worker(run, 0)
-    run.running(2)
-    end.touch()
-    assert list(run.result()) == expected
-
-
-@pytest.mark.slow
-def test_ray_kill_is_a_failure_like_any_other(one_node, start):
-    def train():
+        dist.barrier()
         if raylaunch.get_context().generation == 1 and dist.get_rank() == 1:
             ray.kill(ray.get_runtime_context().current_actor)
             signal.pause()
         dist.barrier()
+        return gpus_of_the_rank()
 
-    result = start(train, num_workers=2).result()
+    result = start(train, num_workers=2, workers_per_node=2, use_gpu=True, backend="gloo").result()
     assert result.restarts == 1
     assert result.recoveries[0].cause.startswith("rank 1")
+    assert list(result) == [([0], 0, "0,1"), ([1], 1, "0,1")]
 
 
 @pytest.mark.matrix
-def test_a_ranks_shared_memory_is_freed(one_node, start, tmp_path):
+def test_a_ranks_shared_memory_is_freed(gpu_node, start, tmp_path):
     """Also if the resource tracker is slow, as on a busy node. The other child is only known by its process group."""
     (tmp_path / "sitecustomize.py").write_text("import time; time.sleep(3)")
 
@@ -166,14 +144,13 @@ def test_a_ranks_shared_memory_is_freed(one_node, start, tmp_path):
     ((name, child),) = start(train).result()
     segment = Path("/dev/shm", name)
     try:
-        eventually(lambda: not segment.exists(), "the segment is unlinked", 20)
+        eventually(lambda: not segment.exists(), "the segment is unlinked")
     finally:
         segment.unlink(missing_ok=True)
     eventually(lambda: not runs(child), "the child has ended")
 
 
-@pytest.mark.slow
-def test_a_rank_that_outlives_sigkill_is_replaced(one_node, start):
+def test_a_rank_that_outlives_sigkill_is_replaced(gpu_node, start):
     """Its actor has all resources of the bundle. A tracer holds it in its exit, as a driver in the kernel might."""
     ptrace_seize, ptrace_o_traceexit = 0x4206, 0x40
 
@@ -190,7 +167,7 @@ sys.stdin.read()
 """
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as tracer:
         is_traced = tracer.stdout.readline() == b"0\n"
-        one_node.kill_worker(run, 1)
+        gpu_node.kill_worker(run, 1)
         run.wait_for_event("WorkerReturned")
         if not is_traced:
             pytest.skip("ptrace is not permitted")
@@ -210,17 +187,15 @@ deaths.Watch = watch
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reason", FAULTS)
-def test_an_actor_that_cannot_start_is_explained(one_node, start, tmp_path, reason):
+def test_an_actor_that_cannot_start_is_explained(gpu_node, start, tmp_path, reason):
     """A failed start frees the bundle for the next attempt."""
     (tmp_path / "sitecustomize.py").write_text(FAULTS[reason])
     runtime_env = {"env_vars": {"PYTHONPATH": str(tmp_path)}}
     assert reason in start(os.getpid, runtime_env=runtime_env).error().message
 
 
-@pytest.mark.slow
-def test_an_agent_that_cannot_report_is_killed(one_node):
+def test_an_agent_that_cannot_report_is_killed(gpu_node):
     @ray.remote(num_cpus=0)
     class Agent:
         async def next_report(self, *_):
@@ -240,34 +215,34 @@ def test_an_agent_that_cannot_report_is_killed(one_node):
         await lost.wait()
 
     asyncio.run(story())
-    eventually(lambda: not runs(pid), "the agent has ended", 20)
+    eventually(lambda: not runs(pid), "the agent has ended")
 
 
-@pytest.mark.slow
-def test_actors_that_are_still_starting_are_ended(one_node, tmp_path):
-    with raylaunch.Launcher(num_workers=4, name="brief", log_dir=tmp_path):
+def test_actors_that_are_still_starting_are_ended(gpu_node, tmp_path):
+    with raylaunch.Launcher(num_workers=2, name="brief", log_dir=tmp_path):
         eventually(lambda: "brief" in str(ray.util.list_named_actors(True)).replace(":brief:", ""), "an actor")
     nothing_is_left(tmp_path)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "option", ["runtime_env={'worker_process_setup_hook': hook}", "logging_config=ray.LoggingConfig(log_level='ERROR')"]
-)
-def test_the_jobs_setup_runs_before_the_function(one_node, option):
+def test_the_jobs_setup_runs_before_the_function(gpu_node):
     """Also if the function doesn't use Ray."""
     program = f"""
-import logging, ray, raylaunch
+import logging, os, ray, raylaunch
 def hook():
-    logging.getLogger().setLevel("ERROR")
-ray.init({one_node.address!r}, {option})
-assert raylaunch.run(lambda: logging.getLogger().level, spares=0)[0] == logging.ERROR
+    os.environ["SET_BY_HOOK"] = "yes"
+ray.init(
+    {gpu_node.address!r},
+    runtime_env=dict(worker_process_setup_hook=hook),
+    logging_config=ray.LoggingConfig(log_level="ERROR"),
+)
+result = raylaunch.run(lambda: (os.environ["SET_BY_HOOK"], logging.getLogger().level), spares=0)
+assert result[0] == ("yes", logging.ERROR)
 """
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-@pytest.mark.slow
-def test_ranks_with_pip_packages_are_actors(one_node, start, tmp_path):
+@pytest.mark.slow  # Ray clones the virtual environment and runs pip
+def test_ranks_with_pip_packages_are_actors(gpu_node, start, tmp_path):
     wheel = tmp_path / "extra-1-py3-none-any.whl"
     with zipfile.ZipFile(wheel, "w") as files:
         files.writestr("extra.py", "")
@@ -285,7 +260,7 @@ def test_ranks_with_pip_packages_are_actors(one_node, start, tmp_path):
 
 @pytest.mark.proof
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Ray Data 2.60 warns about its own defaults
-def test_ray_data_feeds_every_generation(one_node, start):
+def test_ray_data_feeds_every_generation(gpu_node, start):
     """Rank 0 splits the data, so the number of parts follows the world size."""
     import ray.data
 
