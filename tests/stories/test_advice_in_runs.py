@@ -16,8 +16,6 @@ import raylaunch
 from raylaunch import RaylaunchError
 from raylaunch.elastic import ElasticLauncher
 
-pytestmark = pytest.mark.slow
-
 QUICK = {"backend": None, "preload": (), "spares": 0}
 
 
@@ -34,8 +32,7 @@ def failure(call, *args, **kwargs) -> str:
     return getattr(raised.value, "message", str(raised.value))
 
 
-@pytest.mark.parametrize("isolation", ["actor", "process"])
-def test_the_drivers_version_of_a_module_can_be_shipped(gpu_node, tmp_path, monkeypatch, isolation):
+def test_the_drivers_version_of_a_module_can_be_shipped(gpu_node, tmp_path, monkeypatch):
     for name, text in (("old", ""), ("new", "def train(): return 'new'")):
         (tmp_path / name).mkdir()
         (tmp_path / name / "versioned.py").write_text(text)
@@ -43,15 +40,16 @@ def test_the_drivers_version_of_a_module_can_be_shipped(gpu_node, tmp_path, monk
     monkeypatch.setitem(sys.modules, "versioned", module := importlib.util.module_from_spec(spec))
     spec.loader.exec_module(module)
     monkeypatch.syspath_prepend(tmp_path / "old")  # the workers get it
-    message = failure(raylaunch.run, module.train, isolation=isolation, **QUICK)
+    message = failure(raylaunch.run, module.train, **QUICK)
     advised = keyword_in(message, "runtime_env", str(tmp_path / "new"))
-    assert list(raylaunch.run(module.train, isolation=isolation, **QUICK, **advised)) == ["new"]
+    for isolation in ("actor", "process"):
+        assert list(raylaunch.run(module.train, isolation=isolation, **QUICK, **advised)) == ["new"]
 
 
 def test_what_needs_ray_runs_in_actors(gpu_node):
     options = {"args": (ray.put(7),), "isolation": "process", **QUICK}
     advised = keyword_in(failure(raylaunch.run, ray.get, **options), "isolation")
-    assert list(raylaunch.run(lambda one: ray.get(one), **{**options, **advised})) == [7]
+    assert list(raylaunch.run(lambda reference: ray.get(reference), **{**options, **advised})) == [7]
 
 
 def test_a_torch_without_cuda_trains_on_cpus(gpu_node):
@@ -69,7 +67,7 @@ def test_the_advised_commands_show_a_launcher_and_its_run(gpu_node, tmp_path, ca
 
     monkeypatch.chdir(tmp_path)  # the report is written there
     caplog.set_level("INFO", "raylaunch")
-    with raylaunch.Launcher(name="advised", log_dir=tmp_path, **QUICK) as launcher:
+    with raylaunch.Launcher(name="advised", isolation="process", log_dir=tmp_path, **QUICK) as launcher:
         assert "advised" in follow("raylaunch status")
         launcher.run(int)
     assert "advised" in follow("raylaunch report")
