@@ -1,8 +1,8 @@
 """The calls of Ray's private API, for what has no public equivalent.
 
 A new release of Ray may break any of them. That costs one feature, with one warning, and the run goes on. A few
-functions replace a name in Ray, for the reasons in ADR 22. `tests/stories/test_ray_private.py` tests each function on
-its own, and `make matrix` runs it with the oldest and the newest supported release.
+functions replace a name in Ray, for the reasons in ADR 22. The files `test_ray_private*.py` test each function on
+its own, and `make matrix` runs them with the oldest and the newest supported release.
 """
 
 from __future__ import annotations

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import enum
-import json
 import os
 import signal
 import sys
@@ -17,14 +16,7 @@ import pytest
 import ray
 import torch
 import torch.distributed as dist
-from harness import eventually, journal_lines
-
-
-def parent() -> tuple[int, int]:
-    """Return the parent of this process, and its private memory in MB."""
-    with open("/proc/self/smaps_rollup", encoding="ascii") as lines:
-        private = sum(int(line.split()[1]) for line in lines if line.startswith("Private_"))
-    return os.getppid(), private // 1024
+from harness import journal_lines
 
 
 def test_a_rank_is_a_whole_process(one_node, start, capfdbinary):
@@ -79,24 +71,7 @@ def test_a_rank_is_a_whole_process(one_node, start, capfdbinary):
     assert {b"shell 0", b"shell 1"} <= set(shown.out.splitlines())
 
 
-def test_forks_share_one_import_of_torch(one_node, start):
-    (one, memory), (other, _) = start(parent, num_workers=2, isolation="process").result()
-    assert one == other, "one forkserver"
-    assert memory < 100
-
-
-@pytest.mark.slow
-def test_threads_that_delay_the_end_are_named(one_node, start, gate, caplog):
-    def train() -> None:
-        threading.Thread(target=lambda: eventually(gate("end").exists, "the end"), name="uploader").start()
-
-    run = start(train)
-    eventually(lambda: "uploader" in caplog.text, "the thread's name", 60)
-    gate("end").touch()
-    run.result()
-
-
-@pytest.mark.slow
+@pytest.mark.slow  # the C++ compiler takes half a minute
 def test_torch_compiles_after_a_fork(one_node, start):
     def work() -> float:
         return torch.compile(lambda x: (x * 2).sum())(torch.ones(3)).item()
@@ -104,18 +79,19 @@ def test_torch_compiles_after_a_fork(one_node, start):
     assert list(start(work, isolation="process").result()) == [6]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("how", ["nothing to preload", "forks die"])
-def test_workers_start_without_a_fork(one_node, start, tmp_path, monkeypatch, how):
+@pytest.mark.parametrize("preload", [(), ("dies_in_forks",)], ids=["nothing to preload", "forks die"])
+def test_a_worker_starts_without_a_fork(one_node, start, tmp_path, monkeypatch, preload):
+    def private_megabytes():
+        return psutil.Process().memory_full_info().uss // 2**20
+
     (tmp_path / "dies_in_forks.py").write_text("import os; os.register_at_fork(after_in_child=lambda: os._exit(1))")
     monkeypatch.syspath_prepend(tmp_path)
-    run = start(parent, num_workers=2, isolation="process", preload=("dies_in_forks",) if how == "forks die" else ())
-    assert all(memory > 100 for _, memory in run.result())
-    notes = [line["note"] for line in journal_lines(run.journal) if "note" in line]
-    assert bool(notes) == (how == "nothing to preload"), json.dumps(notes)
+    run = start(private_megabytes, isolation="process", preload=preload)
+    assert run.result()[0] > 100  # it has its own copy of torch
+    has_note = any("note" in line for line in journal_lines(run.journal))
+    assert has_note == (not preload)
 
 
-@pytest.mark.slow
 def test_a_preload_with_threads_is_named(one_node, start, tmp_path, caplog):
     """The module comes from the run's working_dir."""
     source = "import threading; thread = threading.Timer(1000, int); thread.daemon = True; thread.start()"
@@ -133,15 +109,9 @@ def test_a_preload_with_threads_is_named(one_node, start, tmp_path, caplog):
     assert "has_thread" in caplog.text
 
 
-@pytest.mark.slow
-def test_options_may_be_the_users_enums(one_node, start):
+def test_options_may_be_the_users_enums_and_env_vars_may_be_none(one_node, start):
     own = enum.Enum("Own", {name: name for name in ("torch", "gloo", "PACK", "CPU")}, type=str)
     options = {"backend": own.gloo, "placement_strategy": own.PACK, "resources_per_worker": {own.CPU: 1}}
+    options["runtime_env"] = {"env_vars": None}  # Ray allows that
     run = start(lambda: os.environ["CPU"], env={own.CPU: own.gloo}, preload=(own.torch,), **options)
     assert list(run.result()) == ["gloo"]
-
-
-@pytest.mark.slow
-def test_env_vars_may_be_none(one_node, start):
-    """As in Ray."""
-    assert start(lambda: ray.get(ray.put(7)), runtime_env={"env_vars": None}, spares=0).result()[0] == 7

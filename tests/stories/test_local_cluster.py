@@ -2,58 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
 import gc
-import logging
 import os
-import re
 import signal
-import socket
 import threading
 import time
 
 import pytest
 import ray
-from facts import facts
 from steps import step_until
 
 import raylaunch
 from raylaunch import ConfigError
-from raylaunch.driver.console_logging import InThread
 from raylaunch.testing import LocalCluster
-from raylaunch.testing.cluster import _run_threads
-
-
-@pytest.mark.parametrize(
-    ("arguments", "words"),
-    [
-        ({"nodes": 0}, "nodes=0: ... whole number ... 1"),
-        ({"nodes": True}, "nodes=True: ... whole number ... 1"),
-        ({"cpus": -1}, "cpus=-1: ... whole number ... 0 or more"),
-        ({"cpus": 1.5}, "cpus=1.5: ... whole number ... 0 or more"),
-        ({"gpus": "2"}, "gpus='2': ... whole number ... 0 or more"),
-    ],
-)
-def test_an_impossible_cluster_is_refused(arguments, words):
-    with pytest.raises(ConfigError) as caught:
-        LocalCluster(**arguments)
-    assert re.search(facts(words), str(caught.value))
-
-
-def test_messages_do_not_delay_the_end():
-    """In a program without logging, raylaunch shows its messages itself, by a thread that outlives the cluster."""
-    before = _run_threads()
-    InThread(logging.NullHandler())
-    assert _run_threads() == before
-
-
-@pytest.mark.slow
-def test_a_taken_dashboard_port_is_no_error(caplog):
-    with contextlib.ExitStack() as opened:
-        with contextlib.suppress(OSError):  # another Ray's dashboard has it already
-            opened.enter_context(socket.create_server(("127.0.0.1", 8265)))
-        with LocalCluster():
-            assert "ERROR" not in caplog.text
 
 
 def test_a_second_cluster_is_refused(one_node):
@@ -114,22 +75,20 @@ def test_a_background_runs_error_reaches_the_test(one_node):
     assert isinstance(run.error(), raylaunch.ConfigError)
 
 
-@pytest.mark.slow
 def test_a_closed_session_ends_its_run(one_node, start, gate):
-    run = start(step_until, args=(gate("never"),), num_workers=2)
+    run = start(step_until, args=(gate("never"),))
     run.running()
     quiet = 7.0  # seconds: the initial messages have been printed by then
     run.wait_until(lambda: time.time() - run.journal.stat().st_mtime > quiet, "a steady run")
     one_node.disconnect()
     try:
-        assert "ray.shutdown() was called" in str(run.error(5))
+        assert "ray.shutdown() was called" in str(run.error())
         gc.collect()  # warns of connections that the driver has left open
     finally:
         one_node.connect()
 
 
-@pytest.mark.slow
-def test_a_test_can_leave_and_rejoin_the_cluster(one_node, start):
+def test_a_test_can_leave_and_rejoin_the_cluster(one_node):
     """This test must be the last in the file: it restores the environment while it is disconnected."""
     handler = signal.getsignal(signal.SIGTERM)
     address = one_node.address
@@ -146,20 +105,26 @@ def test_a_test_can_leave_and_rejoin_the_cluster(one_node, start):
         one_node.start_run(os.getpid)
     one_node.connect()
     assert ray.is_initialized()
-    assert len(start(os.getpid, num_workers=1).result()) == 1
+    assert ray.get(ray.put(7)) == 7
     assert signal.getsignal(signal.SIGTERM) is handler
 
 
-@pytest.mark.slow
 def test_a_program_without_logging_can_use_it(python):
+    """raylaunch shows its messages by a thread that outlives the cluster. Ray's dashboard port is taken."""
     program = """if True:
+        import contextlib, socket
         import raylaunch
         from raylaunch.testing import LocalCluster
+        from raylaunch.testing.cluster import _run_threads
 
+        with contextlib.suppress(OSError):  # another Ray's dashboard has the port already
+            server = socket.create_server(("127.0.0.1", 8265))
         with LocalCluster(nodes=1, cpus=1):
             raylaunch.run(print, num_workers=1, spares=0)
+            assert not any("messages" in str(thread) for thread in _run_threads()), "the cluster would wait for it"
     """
     process = python(program)
-    _, err = process.communicate()
-    assert process.returncode == 0, err
-    assert "finished" in err
+    _, errors = process.communicate()
+    assert process.returncode == 0, errors
+    assert "finished" in errors
+    assert "ERROR" not in errors

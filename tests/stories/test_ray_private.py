@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import subprocess
 import sys
 from pathlib import Path
@@ -49,24 +48,31 @@ def test_the_key_value_store_returns_what_was_written(one_node):
     assert ray_private.keys(b"raylaunch-t", "raylaunch") == []
 
 
-#: Kills a cluster's control store, and then writes to it.
-WRITES_TO_NOTHING = """
-import os, psutil, ray
+#: Starts a cluster, kills its control store, and then writes to the store.
+OWN_CLUSTER = """
+import contextlib, os, psutil, ray
 from raylaunch import ray_private
-ray.init(address="local", num_cpus=1, include_dashboard=False)
+with ray_private.started_in_own_sessions():
+    ray.init(address="local", num_cpus=0, include_dashboard=False)
+children = {child.name(): child for child in psutil.Process().children()}
+assert "raylet" in children
+assert all(os.getsid(child.pid) == child.pid for child in children.values()), children
+assert ray_private.other_cluster()
+
 ray_private.STORE_SECONDS = 1.0
-store, = [one for one in psutil.Process().children(recursive=True) if one.name() == "gcs_server"]
-store.kill()
+children["gcs_server"].kill()
 try:
     ray_private.put(b"key", b"value", "raylaunch")
 except ray.exceptions.RpcError:
+    for child in psutil.Process().children(recursive=True):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            child.kill()
     os._exit(7)
 """
 
 
-@pytest.mark.slow
-def test_a_write_to_an_ended_cluster_fails():
-    assert subprocess.run([sys.executable, "-c", WRITES_TO_NOTHING], timeout=LONGEST, check=False).returncode == 7
+def test_rays_own_processes_are_found_and_a_write_to_an_ended_cluster_fails():
+    assert subprocess.run([sys.executable, "-c", OWN_CLUSTER], timeout=LONGEST, check=False).returncode == 7
 
 
 def test_a_clusters_raylets_logs_and_address_are_found(one_node):
@@ -75,69 +81,6 @@ def test_a_clusters_raylets_logs_and_address_are_found(one_node):
     note = Path(ray._common.utils.get_ray_address_file(None))
     assert not note.exists() or note.read_text() != one_node.address
     assert ray_private.default_address() == (note.read_text().strip() if note.exists() else "")
-
-
-@pytest.mark.slow
-def test_free_resources_and_draining_nodes_are_found(changing_nodes):
-    node = changing_nodes.nodes[1].node_id
-    assert ray_private.draining_nodes() == {}
-    actor = start_actor(num_cpus=1, scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False))
-    ray.get(actor.in_worker.remote())  # an idle node would end at once
-    eventually(lambda: ray_private.free_resources()[node]["CPU"] == 1.0, "one of two CPUs is free")
-    ray_private.drain_node(changing_nodes.address, node, 60.0)
-    eventually(lambda: list(ray_private.draining_nodes()) == [node], "the node drains")
-
-
-@pytest.mark.slow
-def test_rays_own_processes_are_found(one_node):
-    program = """
-import os, psutil, ray
-from raylaunch import ray_private
-with ray_private.started_in_own_sessions():
-    ray.init(address="local", num_cpus=1, include_dashboard=False)
-started = {one.name(): os.getsid(one.pid) == one.pid for one in psutil.Process().children()}
-assert started["raylet"] and all(started.values()), started
-assert ray_private.other_cluster()
-"""
-    subprocess.run([sys.executable, "-c", program], check=True)
-
-
-def test_ray_keeps_a_sigterm_handler():
-    """Otherwise a SIGTERM while Ray starts would end the launcher with code 15, and without a message."""
-    program = """
-import os, signal, ray
-from raylaunch import ray_private
-signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
-ray._private.node.Node = lambda *_, **__: os.kill(os.getpid(), signal.SIGTERM)
-with ray_private.sigterm_handler_kept():
-    ray.init(address="local")
-"""
-    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 143
-
-
-def test_rays_messages_can_be_switched_off():
-    notice = {"ip": "10.0.0.1", "pid": "raylet", "lines": ["a worker died"]}
-    shown = io.StringIO()
-    with ray_private.no_notices():
-        ray._private.worker.print_worker_logs(notice, shown)
-    assert shown.getvalue() == ""
-    ray._private.worker.print_worker_logs(notice, shown)
-    assert "a worker died" in shown.getvalue()
-
-
-def test_the_token_mode_can_be_changed():
-    program = """
-import os
-from ray._private.authentication.authentication_utils import get_authentication_mode, get_authentication_mode_name
-from raylaunch import ray_private
-for mode in ("token", "disabled"):
-    ray_private.set_auth_mode(mode)
-    assert get_authentication_mode_name(get_authentication_mode()) == mode
-    assert ray_private.token_required() == (mode == "token")
-ray_private.set_auth_mode(None)
-assert "RAY_AUTH_MODE" not in os.environ
-"""
-    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_a_run_survives_without_any_private_function(one_node, start, monkeypatch, caplog):
@@ -161,3 +104,14 @@ def test_waiting_requests_and_the_resources_of_actors_are_known(one_node):
     eventually(lambda: {"CPU": 2} in ray_private.pending_requests(), "the task waits")
     ray.kill(actor)
     ray.get(task)
+
+
+def test_free_resources_and_draining_nodes_are_found(one_node):
+    """This test comes last, because it changes the cluster."""
+    node = one_node.add_node(cpus=2).node_id
+    assert ray_private.draining_nodes() == {}
+    actor = start_actor(num_cpus=1, scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False))
+    ray.get(actor.in_worker.remote())  # an idle node would end at once
+    eventually(lambda: ray_private.free_resources()[node]["CPU"] == 1.0, "one of two CPUs is free")
+    ray_private.drain_node(one_node.address, node, 60.0)
+    eventually(lambda: list(ray_private.draining_nodes()) == [node], "the node drains")
