@@ -84,3 +84,11 @@ def wait_for_steps(run: BackgroundRun, folder: Path, *, ranks: int, steps: int =
         return status if len(status.members) == ranks and len(made) >= steps else None
 
     return run.wait_until(status_if_training, f"{steps} steps of {ranks} ranks")
+
+
+def wait_for_more_steps(run: BackgroundRun, steps: Path, *, generation: int) -> None:
+    """Wait until rank 0 of `step_until` has logged 20 more steps. This works without a coordinator that answers."""
+    log = steps / f"{generation}-0"
+    run.wait_until(log.exists, f"a log of generation {generation}")
+    before = log.read_text().count("\n")
+    run.wait_until(lambda: log.read_text().count("\n") >= before + 20, f"progress in generation {generation}")

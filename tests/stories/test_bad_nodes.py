@@ -5,12 +5,10 @@ The decisions are tested in tests/coordinator/test_repeated_failures.py, the hea
 
 from __future__ import annotations
 
-import pytest
+import os
 
 import raylaunch
 from raylaunch import Timeouts
-
-pytestmark = pytest.mark.slow
 
 
 def where() -> str:
@@ -21,50 +19,49 @@ def where() -> str:
 
 def test_an_excluded_node_is_not_used(two_nodes, start):
     first, second = (node.node_id for node in two_nodes.nodes)
-    options = {"num_workers": 2, "placement_strategy": "SPREAD"}
-    assert set(start(where, **options).result()) == {first, second}
-    for name in (second, second[:8]):
-        assert set(start(where, exclude_nodes=["no-such-host", name], **options).result()) == {first}
+    run = start(where, num_workers=2, placement_strategy="SPREAD", exclude_nodes=["no-such-host", second[:8]])
+    assert list(run.result()) == [first, first]
 
 
-@pytest.mark.parametrize("check", [lambda: False, ["false"]])
-def test_a_node_that_fails_its_check_is_left(two_nodes, start, check):
-    def fail_once() -> int:
+def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
+    """Rank 0 fails, and its node passes the check. Then rank 1 fails, and its node doesn't pass."""
+    checked = str(tmp_path / "checked")
+
+    def train() -> tuple[int, int]:
+        import torch.distributed as dist
+
         context = raylaunch.get_context()
-        if (context.generation, context.rank) == (1, 1):
+        dist.barrier()
+        if context.rank == context.generation - 1:
             raise RuntimeError("CUDA error: an illegal memory access was encountered")
-        return context.world_size
+        dist.barrier()
+        return context.generation, context.world_size
 
     run = start(
-        fail_once,
+        train,
         num_workers=(1, 2),
         resources_per_worker={"CPU": 2},
-        timeouts=Timeouts(last_call=30),  # long enough for the check
-        health_check=check,
+        timeouts=Timeouts(last_call=120),  # long enough for the check
+        health_check=lambda: os.mkdir(checked),  # raises an error when it is called again
     )
-    assert list(run.result()) == [1]
+    result = run.result()
+    assert list(result) == [(3, 1)]
+    assert [recovery.world_size for recovery in result.recoveries] == [2, 1]
     assert any("health check" in event["ending"]["message"] for event in run.events("WorkerFailed"))
 
 
-def test_a_healthy_node_is_used_again(one_node, start, tmp_path):
-    def fail_once() -> int:
-        generation = raylaunch.get_context().generation
-        if generation == 1:
-            raise RuntimeError("once")
-        return generation
-
-    result = start(fail_once, health_check=["touch", str(tmp_path / "checked")]).result()
-    assert list(result) == [2]
-    assert (tmp_path / "checked").exists()
-
-
-def test_a_run_without_progress_exits_with_94(one_node, command):
+def test_a_run_without_progress_exits_with_94(two_nodes, command, tmp_path):
+    """Its node passes a health check after the first failure."""
+    check = tmp_path / "check.sh"
+    check.write_text(f"#!/bin/sh\ntouch {tmp_path}/checked\n")
+    check.chmod(0o755)
     script = """
 import raylaunch
 context = raylaunch.get_context()
 context.progress(7)
 sys.exit(3)
 """
-    run = command("LOGS --max-restarts=9 --no-progress=2 train.py", script)
+    run = command("LOGS --max-restarts=9 --no-progress=2 --health-check=HERE/check.sh train.py", script)
     assert run.exit_code() == 94
     assert "no_progress=2" in run.stderr
+    assert (tmp_path / "checked").exists()

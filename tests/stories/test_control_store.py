@@ -11,13 +11,11 @@ import signal
 import pytest
 from harness import eventually, runs
 from specs import make_spec
-from steps import step_until
+from steps import step_until, wait_for_more_steps
 
 from raylaunch.driver import placement
 from raylaunch.testing.cluster import LocalCluster
 from raylaunch.testing.surroundings import sigterm_untouched
-
-pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
@@ -38,39 +36,24 @@ def gcs(one_node):
     return node
 
 
-def steps(folder, generation: int) -> int:
-    """Return how many steps rank 0 of a generation has made."""
-    file = folder / f"{generation}-0"
-    return len(file.read_text().splitlines()) if file.exists() else 0
-
-
-def goes_on(folder, generation: int) -> None:
-    before = steps(folder, generation)
-    eventually(lambda: steps(folder, generation) > before + 50, f"generation {generation} goes on")
-
-
 def test_training_survives_the_control_stores_restart(one_node, gcs, start, gate, tmp_path):
-    log = tmp_path / "steps"
-    log.mkdir()
-    run = start(step_until, args=(gate("enough"), log), num_workers=2, spares=2)
-    run.running(spares=2)
+    run = start(step_until, args=(gate("enough"), tmp_path), spares=1)
+    run.running(spares=1)
     gcs.kill_gcs_server()
-    goes_on(log, 1)
+    wait_for_more_steps(run, tmp_path, generation=1)
     gcs.start_gcs_server()
-    one_node.kill_worker(run.id, 1)  # after
-    victim = run.running(generation=2, spares=2).members[0].process
-    goes_on(log, 2)
+    one_node.kill_worker(run.id, 0)  # after the restart
+    victim = run.running(generation=2, spares=1).members[0].process
 
     gcs.kill_gcs_server()
-    os.kill(victim.pid, signal.SIGKILL)  # meanwhile
+    os.kill(victim.pid, signal.SIGKILL)  # while there is no control store
     eventually(lambda: not runs(victim.pid), "the rank is gone")
     gcs.start_gcs_server()
-    run.running(generation=3)
-    goes_on(log, 3)
+    wait_for_more_steps(run, tmp_path, generation=3)
     gate("enough").touch()
     result = run.result()
     assert result.restarts == 2
-    assert ["killed by SIGKILL" in recovery.cause for recovery in result.recoveries] == [True, True]
+    assert ["SIGKILL" in recovery.cause for recovery in result.recoveries] == [True, True]
 
 
 def test_a_closed_session_is_not_started_again(one_node, monkeypatch):

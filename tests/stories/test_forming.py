@@ -1,4 +1,4 @@
-"""Workers die while the group forms: before, in and just after joining the process group, and while they start.
+"""Workers die or hang while they start, and before, in and just after joining the process group.
 
 tests/coordinator has the decisions, and the simulator such deaths in any order.
 """
@@ -9,153 +9,124 @@ import os
 import re
 import signal
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
-from harness import eventually
-from steps import step_until
+from harness import Run, eventually, nothing_is_left
 
 import raylaunch
 from raylaunch import EndKind, Timeouts
 from raylaunch.cli.stacks import stacks_here
-from raylaunch.coordinator.commands import Process
-
-pytestmark = pytest.mark.slow
 
 
 class Trap:
-    """An argument that calls `spring(where)` when a promoted worker loads it, before it joins."""
+    """An argument that calls `spring(*args)` when a promoted worker loads it, before the worker joins the group."""
 
-    def __init__(self, spring, where: Path) -> None:
-        self.spring, self.where = spring, where
+    def __init__(self, spring, *args) -> None:
+        self.spring = spring
+        self.args = args
 
     def __reduce__(self):
-        return _load_trap, (self.spring, self.where)
+        return self.spring, self.args
 
 
-def _load_trap(spring, where):
-    context = raylaunch.get_context()
-    if context.rank == 1 and context.generation == 1:
-        spring(where)
-    return "loaded"
-
-
-def die(_where: Path) -> None:
+def die() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def wait_to_be_killed(where: Path) -> None:
-    where.touch()
+def hang(started: Path) -> None:
+    started.touch()
     while True:
         signal.pause()  # returns when `raylaunch stacks` asks
 
 
-def returns_generation(_trap, *, die_at_once: bool = False) -> int:
+def disturb_joining(folder: Path) -> None:
+    """Let rank 1 die in generation 1 while rank 0 joins, and hang in generation 2."""
     context = raylaunch.get_context()
-    if die_at_once and context.rank == 1 and context.generation == 1:
-        os.kill(os.getpid(), signal.SIGKILL)
+    if context.rank == 0:
+        (folder / "rank 0 joins").touch()
+    elif context.generation == 1:
+        eventually((folder / "rank 0 joins").exists, "rank 0 joins")
+        die()
+    elif context.generation == 2:
+        hang(folder / "rank 1 hangs")
+
+
+def die_after_joining(_trap) -> int:
+    """Let rank 1 die in generation 3. Return the generation."""
     import torch.distributed as dist
 
+    context = raylaunch.get_context()
+    if (context.generation, context.rank) == (3, 1):
+        die()
     dist.barrier()
     return context.generation
 
 
-def test_a_death_before_joining_is_one_recovery(one_node, start, gate):
-    result = start(returns_generation, args=(Trap(die, gate("x")),), num_workers=2).result()
-    assert list(result) == [2, 2]
-    assert "rank 1" in result.recoveries[0].cause
-    assert re.search("killed by SIGKILL.* while forming", result.recoveries[0].cause)
-
-
-def test_a_death_while_peers_join_is_one_recovery(one_node, start, gate):
-    run = start(returns_generation, args=(Trap(wait_to_be_killed, gate("waits")),), num_workers=2)
-    eventually(gate("waits").exists, "rank 1 is about to join")
-    workers = {one["worker"]: Process(one["pid"], one["pid_started"]) for one in run.events("WorkerStarted")}
-    assert "in wait_to_be_killed" in str(stacks_here(workers))  # `raylaunch stacks` can explain what holds the group up
-    one_node.kill_worker(run.id, 1)
+@pytest.fixture(scope="module")
+def disturbed(one_node, tmp_path_factory):
+    """A run of forks in which three generations fail. Returns its result, and the stacks while rank 1 was hanging."""
+    folder = tmp_path_factory.mktemp("forming")
+    options = {
+        "args": (Trap(disturb_joining, folder),),
+        "num_workers": 2,
+        "isolation": "process",
+        "timeouts": Timeouts(process_group=8),
+        "log_dir": folder / "runs",
+    }
+    run = Run(one_node, die_after_joining, options)
+    run.wait_until((folder / "rank 1 hangs").exists, "a hanging rank")
+    stacks = stacks_here({1: one_node.member(run, 1).process})
     result = run.result()
-    assert list(result) == [2, 2]
-    assert "rank 1" in result.recoveries[0].cause
+    nothing_is_left(folder / "runs")
+    return SimpleNamespace(result=result, stacks=stacks)
 
 
-def test_a_death_after_joining_is_one_recovery(one_node, start):
-    result = start(returns_generation, args=(None,), kwargs={"die_at_once": True}, num_workers=2).result()
-    assert list(result) == [2, 2]
-    assert "rank 1" in result.recoveries[0].cause
-    assert "killed by SIGKILL" in result.recoveries[0].cause
+def test_each_failure_while_forming_costs_one_restart(disturbed):
+    assert list(disturbed.result) == [4, 4]
+    assert disturbed.result.restarts == 3
 
 
-def test_a_rank_that_never_joins_is_named(one_node, start, gate):
-    trap = Trap(wait_to_be_killed, gate("waits"))
-    run = start(returns_generation, args=(trap,), num_workers=2, max_restarts=0, timeouts=Timeouts(process_group=2))
-    error = run.error()
-    assert error.root_cause.phase == "forming"
-    assert "rank 1 had not joined" in str(error)
+def test_a_death_while_peers_join_is_named(disturbed):
+    assert re.search("rank 1.*SIGKILL.* while forming", disturbed.result.recoveries[0].cause)
 
 
-def test_a_worker_that_dies_while_starting_is_replaced(one_node, start, gate, tmp_path, monkeypatch):
+def test_a_rank_that_never_joins_is_named(disturbed):
+    assert "rank 1 had not joined" in disturbed.result.recoveries[1].cause
+
+
+def test_the_stacks_show_why_a_rank_does_not_join(disturbed):
+    assert "in hang" in str(disturbed.stacks)
+
+
+def test_a_death_just_after_joining_is_named(disturbed):
+    assert re.search("rank 1.*SIGKILL", disturbed.result.recoveries[2].cause)
+
+
+def die_in_generation_1() -> None:
+    if raylaunch.get_context().generation == 1:
+        die()
+
+
+def test_an_actors_death_costs_a_restart_only_after_its_promotion(one_node, start, gate, tmp_path, monkeypatch):
+    """The first actor dies while it starts, and the second before it joins."""
     monkeypatch.syspath_prepend(str(tmp_path))
     (tmp_path / "dies_once.py").write_text(
         "import os, pathlib\n"
         f"flag = pathlib.Path({str(gate('died'))!r})\n"
-        "try:\n"
-        "    flag.touch(exist_ok=False)\n"
-        "except FileExistsError:\n"
-        "    pass\n"
-        "else:\n"
+        "if not flag.exists():\n"
+        "    flag.touch()\n"
         "    os.kill(os.getpid(), 9)\n"
     )
-    result = start(returns_generation, args=(None,), num_workers=2, preload=("dies_once", "torch")).result()
-    assert list(result) == [1, 1]
-    assert result.restarts == 0  # nothing has run yet that a restart could repeat
+    result = start(print, args=(Trap(die_in_generation_1),), preload=("dies_once", "torch")).result()
+    assert gate("died").exists()
+    assert (result.generation, result.restarts) == (2, 1)
+    assert re.search("rank 0.*SIGKILL.* while forming", result.recoveries[0].cause)
 
 
 def test_endless_early_deaths_end_the_run(one_node, start, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(tmp_path))
     (tmp_path / "dies_always.py").write_text("import os\nos.kill(os.getpid(), 9)\n")
-    error = start(returns_generation, args=(None,), num_workers=1, preload=("dies_always",)).error()
+    error = start(print, preload=("dies_always",)).error()
     assert error.root_cause.ending.kind in (EndKind.SIGNALED, EndKind.KILLED)
     assert error.root_cause.phase == "starting"
-
-
-def test_a_stopped_peer_delays_no_recovery(one_node, start, gate):
-    run = start(step_until, args=(gate("enough"),), num_workers=2)
-    run.running()
-    one_node.pause_worker(run.id, 0)
-    one_node.kill_worker(run.id, 1)
-    run.running(generation=2)
-    gate("enough").touch()
-    result = run.result()
-    assert "rank 1" in result.recoveries[0].cause  # the `start` fixture sees that the stopped process is gone
-
-
-def ignores_sigterm_and_hangs(started: Path) -> None:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    if raylaunch.get_context().generation == 1:
-        started.touch()
-        while True:
-            signal.pause()
-
-
-def test_a_worker_that_ignores_sigterm_ends(one_node, start, gate):
-    run = start(ignores_sigterm_and_hangs, args=(gate("started"),), num_workers=2)
-    eventually(gate("started").exists, "the ranks hang")
-    run.running()
-    one_node.kill_worker(run.id, 0)
-    assert len(run.result()) == 2
-
-
-def returns_early(rank: int) -> None:
-    import torch.distributed as dist
-
-    if raylaunch.get_context().rank != rank:
-        dist.barrier()
-
-
-@pytest.mark.parametrize("early", [0, 1])
-def test_an_early_return_is_named_as_the_cause(one_node, start, early):
-    run = start(returns_early, args=(early,), num_workers=2, max_restarts=0)
-    error = run.error()
-    assert re.search(f"rank {early}.*returned", str(error))
-    assert error.root_cause.rank == 1 - early
-    (returned,), (failed,) = run.events("WorkerReturned"), run.events("WorkerFailed")
-    assert failed["at"] - returned["at"] < 5

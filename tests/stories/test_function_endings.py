@@ -1,45 +1,64 @@
-"""The values, errors and endings of functions, in actors and in forks. Each kind has one launcher for all runs."""
+"""The values, errors and endings of functions. All runs share a launcher of forks or a launcher of one actor."""
 
 from __future__ import annotations
 
 import atexit
 import contextlib
 import os
+import pickle
+import re
 import signal
 import socket
 import sys
+import time
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
+from endings import ENDINGS, DataError, is_last_rank, total
 from harness import nothing_is_left
 
 import raylaunch
-from raylaunch import RunFailedError
+from raylaunch import EndKind, RunFailedError
 
 NOBODY = 65534
+MEGABYTE = 1_000_000
 
 
 @pytest.fixture(scope="module")
-def logs(tmp_path_factory):
-    """The folder of the launcher's logs."""
-    return tmp_path_factory.mktemp("runs")
+def logs(one_node, tmp_path_factory):
+    """The folder of the launchers' logs. Nothing may be left when both launchers have ended."""
+    folder = tmp_path_factory.mktemp("runs")
+    yield folder
+    nothing_is_left(folder)
 
 
-@pytest.fixture(scope="module", params=["actor", "process"])
-def launcher(request, one_node, logs):
-    """A launcher of two ranks."""
-    with raylaunch.Launcher(num_workers=2, log_dir=str(logs), isolation=request.param) as launcher:
+@pytest.fixture(scope="module")
+def forks(logs):
+    """A launcher of two forked ranks."""
+    with raylaunch.Launcher(num_workers=2, log_dir=str(logs), isolation="process") as launcher:
         yield launcher
-    nothing_is_left(logs)
 
 
-def total() -> int:
-    """Return the number of ranks, by an all-reduce."""
-    ones = torch.ones(1)
-    dist.all_reduce(ones)
-    return int(ones.item())
+@pytest.fixture(scope="module")
+def actor(logs):
+    """A launcher of a single actor, because each actor of each run has to import torch."""
+    with raylaunch.Launcher(num_workers=1, log_dir=str(logs)) as launcher:
+        yield launcher
+
+
+@pytest.fixture(params=["forks", "actor"])
+def launcher(request):
+    """Each of the two launchers."""
+    return request.getfixturevalue(request.param)
+
+
+def error_of(launcher, train_fn, *, max_restarts=0, **options):
+    """Run a function that must fail, and return the run's error."""
+    with pytest.raises(RunFailedError) as failed:
+        launcher.run(train_fn, max_restarts=max_restarts, **options)
+    return failed.value
 
 
 def test_values_and_context_belong_to_each_rank(launcher):
@@ -50,15 +69,15 @@ def test_values_and_context_belong_to_each_rank(launcher):
 
     result = launcher.run(train, args=("hello ",), kwargs={"name": "you"})
     for rank, (text, ranks, context, pid, tensor) in enumerate(result):
-        assert (text, ranks, tensor.tolist()) == ("hello you", 2, [1.0] * 3)
-        assert (context.rank, context.world_size) == (rank, 2)
+        assert (text, ranks, tensor.tolist()) == ("hello you", len(result), [1.0] * 3)
+        assert (context.rank, context.world_size) == (rank, len(result))
         assert (context.run_id, context.generation) == (result.run_id, result.generation)
         assert (context.device, context.max_restarts) == ("cpu", 3)
         assert pid != os.getpid()
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="becomes another user")
-def test_other_users_cannot_interfere(launcher):
+def test_other_users_cannot_interfere(forks):
     def train():
         folder = os.environ["RAYLAUNCH_AGENT"]
         attempts = {
@@ -82,53 +101,128 @@ def test_other_users_cannot_interfere(launcher):
         os.wait()
         return os.read(reader, 1000)
 
-    assert list(launcher.run(train)) == [b"tried"] * 2
+    assert list(forks.run(train)) == [b"tried"] * 2
+
+
+def test_sys_exit_0_returns_none(forks):
+    assert list(forks.run(lambda: sys.exit(0))) == [None, None]
+
+
+def test_a_generator_is_refused_as_a_value(launcher):
+    error = error_of(launcher, lambda: (number for number in range(3)), max_restarts=3)
+    assert error.root_cause.ending.kind is EndKind.CANNOT_WORK
+    assert "return value" in str(error)
+
+
+#: Ray has its own handlers for these endings, and doesn't report how an actor has died.
+ENDINGS_OF_ACTORS = ("sys.exit", "os._exit", "SIGTERM", "SIGSEGV", "watchdog")
 
 
 @pytest.mark.parametrize(
-    ("end", "code", "number"),
-    [
-        (lambda: sys.exit(7), 7, None),
-        pytest.param(lambda: os._exit(9), 9, None, marks=pytest.mark.slow),
-        pytest.param(lambda: os._exit(0), 0, None, marks=pytest.mark.slow),
-        pytest.param(lambda: os.kill(os.getpid(), signal.SIGTERM), None, signal.SIGTERM, marks=pytest.mark.slow),
-        pytest.param(lambda: os.abort(), None, signal.SIGABRT, marks=pytest.mark.slow),
-        pytest.param(lambda: atexit.register(os._exit, 5), 5, None, marks=pytest.mark.slow),
-    ],
-    ids=["exit", "os._exit", "os._exit 0", "SIGTERM", "abort", "at exit"],
+    ("launcher", "name"),
+    [("forks", name) for name in ENDINGS] + [("actor", name) for name in ENDINGS_OF_ACTORS],
+    indirect=["launcher"],
 )
-def test_endings_are_reported_exactly(launcher, end, code, number):
+def test_endings_are_reported_exactly(launcher, name):
+    end, description = ENDINGS[name]
+
     def train():
-        if dist.get_rank() == 1:
+        total()
+        if is_last_rank():
             end()
-            return
-        if code != 5:  # exit handlers run after a rank has left the group, so its peer could fail first
-            total()
+        total()
 
-    with pytest.raises(RunFailedError) as failed:
-        launcher.run(train, max_restarts=0)
-    cause = failed.value.root_cause
-    assert (cause.rank, cause.ending.exit_code, cause.ending.signal) == (1, code, number)
+    assert error_of(launcher, train).root_cause.ending.describe().startswith(description)
 
 
-def test_an_exception_begins_with_the_users_code(launcher, logs):
-    class DataError(Exception):
-        def __init__(self, table, column):
-            super().__init__(f"no {column} in {table}")
-            self.column = column
+def test_an_exit_handler_can_fail_the_run(launcher):
+    def train():
+        if is_last_rank():
+            atexit.register(os._exit, 5)
+
+    assert error_of(launcher, train).root_cause.ending.exit_code == 5
+
+
+def test_a_failed_runs_error_is_the_users_own(launcher, one_node, logs):
+    def read_prices():
+        total()
+        if is_last_rank():
+            raise DataError("prices", column="euros")
+        total()
+
+    error = error_of(launcher, read_prices, max_restarts=5, no_retry=(ValueError,))
+    cause = error.root_cause
+    assert isinstance(error.__cause__, DataError)
+    assert error.__cause__.column == "euros"
+    assert cause.ending.message == "no euros in prices"
+    assert cause.node == one_node.nodes[0].node_id
+    assert "no_retry" in str(error)
+    assert "in read_prices" in str(error)
+    assert "raylaunch/rank" not in str(error)  # The traceback begins with the user's code.
+    assert pickle.loads(pickle.dumps(error)).root_cause == cause
+    stderr = Path(logs, error.run_id, f"generation_{cause.generation}", str(cause.rank), "stderr.log")
+    assert "DataError: no euros in prices" in stderr.read_text()
+
+
+def test_a_50_mb_exception_is_described(forks):
+    def diverge():
+        error = ArithmeticError("loss is nan")
+        error.weights = bytes(50 * MEGABYTE)
+        raise error
+
+    error = error_of(forks, diverge)
+    assert "ArithmeticError: loss is nan" in str(error)
+    assert "in diverge" in str(error)
+    assert Path(error.journal).stat().st_size < 10 * MEGABYTE
+
+
+def test_the_same_exception_everywhere_is_one_failure(forks):
+    def train():
+        total()
+        if raylaunch.get_context().restart_count == 0:
+            raise LookupError("the data is not there")
+
+    assert forks.run(train, max_restarts=1).restarts == 1
+
+
+def test_a_peers_consequence_is_never_fatal(forks):
+    """Rank 0 gets a RuntimeError from its all-reduce."""
 
     def train():
         total()
-        if dist.get_rank() == 1:
-            raise DataError("prices", "euros")
+        if is_last_rank() and raylaunch.get_context().restart_count == 0:
+            os.kill(os.getpid(), signal.SIGKILL)
         total()
 
-    with pytest.raises(RunFailedError) as failed:
-        launcher.run(train, no_retry=(DataError,))
-    error = failed.value
-    assert error.root_cause.rank == 1
-    assert error.root_cause.ending.message == "no euros in prices"
-    assert error.__cause__.column == "euros"
-    assert "function_rank" not in error.root_cause.ending.traceback
-    stderr = Path(logs, error.run_id, f"generation_{error.root_cause.generation}", "1", "stderr.log").read_text()
-    assert "DataError: no euros in prices" in stderr
+    (recovery,) = forks.run(train, no_retry=(RuntimeError,)).recoveries
+    assert re.search("rank 1.*SIGKILL", recovery.cause)
+
+
+@pytest.mark.parametrize("early", [0, 1])
+def test_an_early_return_is_named_as_the_cause(forks, early):
+    def train():
+        if dist.get_rank() != early:
+            dist.barrier()
+
+    error = error_of(forks, train)
+    assert re.search(f"rank {early}.*returned", str(error))
+    assert error.root_cause.rank == 1 - early
+
+
+@pytest.mark.parametrize(("raises", "kind"), [(True, EndKind.RAISED), (False, EndKind.LEFT)])
+def test_a_rank_that_left_is_the_cause(forks, raises, kind):
+    """Rank 1 destroys the group as scripts do at their end, and then takes some time, as for an upload of logs."""
+
+    def train():
+        total()
+        if is_last_rank():
+            try:
+                if raises:
+                    raise ValueError("no such column")
+            finally:
+                dist.destroy_process_group()
+                time.sleep(600)
+        total()
+
+    cause = error_of(forks, train).root_cause
+    assert (cause.rank, cause.ending.kind) == (1, kind)

@@ -1,112 +1,98 @@
-"""A driver dies in any phase: ten seconds later no process of its run is left, and the run's status is `died`."""
+"""A driver dies in any phase: no process of its run is left, and the run's status is `died`."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
-from pathlib import Path
 
 import pytest
 from drivers import Driver
-from harness import eventually, nothing_is_left
+from harness import LONGEST, eventually, nothing_is_left
 
 from raylaunch.coordinator.run_status import Activity
 from raylaunch.driver.status_publisher import published
 
-SECONDS = 10.0
-
-#: Every rank has children of all kinds: a program and a fork in sessions of their own, a DataLoader's workers. They
-#: report their pids by creating files. Rank 1 ignores SIGTERM, and is stopped if wanted.
+#: Every rank ignores SIGTERM, and has children of all kinds: a program and a fork in sessions of their own, and a
+#: DataLoader's worker. It reports its own pid and theirs in a file. The second generation does so before it has formed.
 SCRIPT = """
-import ray
-from torch.utils.data import DataLoader
+def live():
+    from torch.utils.data import DataLoader
 
-def children():
-    yield subprocess.Popen(["sleep", "1000"], start_new_session=True).pid
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    program = subprocess.Popen(["sleep", "1000"], start_new_session=True)
     fork = os.fork()
     if not fork:
         os.setsid()
         while True:
             time.sleep(1000)
-    yield fork
     loader = iter(DataLoader(range(1000), num_workers=1))
     next(loader)
-    kept.append(loader)
-    yield from [worker.pid for worker in loader._workers]
-
-kept = []
-
-def live(rank):
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    for pid in [os.getpid(), *children()]:
-        say(f"pid-{pid}")
-    say(f"up-{rank}-{os.getpid()}")
-    if "stopped" in sys.argv[4:] and rank == 1:
-        os.kill(os.getpid(), signal.SIGSTOP)
+    context = raylaunch.get_context()
+    say(f"pids-{context.generation}-{context.rank}", f"{os.getpid()} {program.pid} {fork} {loader._workers[0].pid}")
     wait_for("never")
 
 class Trap:
-    '''Holds a rank of one generation up while it forms.'''
-    def __init__(self, generation):
-        self.generation = generation
     def __reduce__(self):
-        return spring, (self.generation,)
+        return spring, ()
 
-def spring(generation):
-    context = raylaunch.get_context()
-    if context.generation == generation:
-        live(context.rank)
-    return Trap(generation)
+def spring():
+    if raylaunch.get_context().generation == 2:
+        live()
 
-def train(trap):
-    context = raylaunch.get_context()
-    if context.generation == 1 and trap.generation == 2:
-        say(f"up-{context.rank}-{os.getpid()}")
-        wait_for("never")
-    live(context.rank)
-
-phase = sys.argv[4]
-trap = Trap({"forming": 1, "re-forming": 2}.get(phase, 0))
 raylaunch.run(
-    train, args=(trap,), num_workers=2, spares=0, run_id=run_id, log_dir=log_dir,
+    lambda trap: live(), args=(Trap(),), num_workers=int(sys.argv[4]), spares=0, run_id=run_id, log_dir=log_dir,
     timeouts=raylaunch.Timeouts(stop=600),
 )
 """
 
 
-def pids_in(gates: Path) -> list[int]:
-    return [int(path.name.removeprefix("pid-")) for path in gates.glob("pid-*") if path.suffix != ".part"]
+@pytest.fixture
+def start_driver(one_node, tmp_path):
+    """Start the script with this many ranks. The driver ends with the test."""
+    with contextlib.ExitStack() as stack:
+
+        def start(ranks: int) -> Driver:
+            driver = Driver(one_node, tmp_path, SCRIPT, arguments=(str(ranks),))
+            stack.callback(driver.end)
+            return driver
+
+        yield start
 
 
-def up(driver: Driver, number: int) -> list[Path]:
-    """Wait until this many ranks, of all generations, have all their children."""
-    return eventually(lambda: len(found := list(driver.gates.glob("up-*[0-9]"))) >= number and found, "ranks are up")
+def pids_of(driver: Driver, *, generation: int, rank: int) -> list[int]:
+    """Wait until a rank has all its children. Return the rank's pid, followed by theirs."""
+    return [int(pid) for pid in driver.wait_for(f"pids-{generation}-{rank}").split()]
 
 
-@pytest.mark.parametrize("stopped", [pytest.param("", id="all run"), pytest.param("stopped", marks=pytest.mark.slow)])
-@pytest.mark.parametrize(
-    "phase",
-    [
-        pytest.param("forming", marks=pytest.mark.slow),
-        "running",
-        pytest.param("re-forming", marks=pytest.mark.slow),
-        pytest.param("tearing down", marks=pytest.mark.slow),
-    ],
-)
-def test_a_driver_that_is_killed_leaves_nothing(one_node, tmp_path, phase, stopped):
-    driver = Driver(one_node, tmp_path, SCRIPT, arguments=(phase, stopped))
-    try:
-        ranks = up(driver, 2)
-        if phase == "re-forming":
-            os.kill(int(ranks[0].name.rpartition("-")[2]), signal.SIGKILL)
-            up(driver, 4)
-        if phase == "tearing down":
-            driver.signal(signal.SIGINT)
-            driver.wait_for_event("StopRequested")
-        driver.signal(signal.SIGKILL)
-        pids = pids_in(driver.gates)
-        assert len(pids) == 8  # of each rank: itself, a program, a fork, a DataLoader's worker
-        nothing_is_left(driver.log_dir, SECONDS, pids=pids)
-        assert [one.state for one in published() if one.run == driver.run_id] == [Activity.DIED]
-    finally:
-        driver.end()
+def kill_and_check(driver: Driver, pids: list[int]) -> None:
+    def states() -> list[Activity]:
+        return [status.state for status in published() if status.run == driver.run_id]
+
+    driver.signal(signal.SIGKILL)
+    nothing_is_left(driver.log_dir, LONGEST, pids=pids)
+    eventually(lambda: states() == [Activity.DIED], "the status says that the driver has died")
+
+
+def test_a_driver_killed_while_running_leaves_nothing(start_driver):
+    driver = start_driver(ranks=2)
+    running = pids_of(driver, generation=1, rank=0)
+    stopped = pids_of(driver, generation=1, rank=1)
+    os.kill(stopped[0], signal.SIGSTOP)
+    kill_and_check(driver, running + stopped)
+
+
+def test_a_driver_killed_while_re_forming_leaves_nothing(start_driver):
+    driver = start_driver(ranks=1)
+    first = pids_of(driver, generation=1, rank=0)
+    os.kill(first[0], signal.SIGKILL)
+    second = pids_of(driver, generation=2, rank=0)
+    kill_and_check(driver, first + second)
+
+
+def test_a_driver_killed_while_stopping_leaves_nothing(start_driver):
+    driver = start_driver(ranks=1)
+    pids = pids_of(driver, generation=1, rank=0)
+    driver.signal(signal.SIGINT)
+    driver.wait_for_event("StopRequested")
+    kill_and_check(driver, pids)

@@ -9,41 +9,51 @@ from typing import Any
 import psutil
 import pytest
 
-import raylaunch
 from raylaunch import EndKind
 
-ROOM = 2 << 30
+#: The limit applies to the whole machine, so it must leave room for the tests that run at the same time.
+ROOM = 4 << 30
+#: How far the rank exceeds the limit. Ray measures the memory in use a little differently.
+EXCESS = 1 << 30
+
+
+def memory_in_use() -> int:
+    memory = psutil.virtual_memory()
+    return memory.total - memory.available
 
 
 @pytest.fixture(scope="module")
-def one_node() -> Iterator[Any]:
-    """A node whose memory counts as full at 2 GB more than is in use now."""
+def limit() -> int:
+    """The number of bytes in use at which the node's memory counts as full."""
+    return memory_in_use() + min(ROOM, psutil.virtual_memory().available // 2)
+
+
+@pytest.fixture(scope="module")
+def one_node(limit) -> Iterator[Any]:
+    """A node with that limit."""
     from raylaunch.testing.cluster import LocalCluster
 
-    memory = psutil.virtual_memory()
-    threshold = (memory.total - memory.available + ROOM) / memory.total
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("RAY_memory_usage_threshold", f"{threshold:.4f}")
+        patch.setenv("RAY_memory_usage_threshold", f"{limit / psutil.virtual_memory().total:.4f}")
         patch.setenv("RAY_memory_monitor_refresh_ms", "50")
         with LocalCluster(nodes=1, cpus=4) as cluster:
             yield cluster
 
 
-def grows_on_rank_1() -> None:
+def exceed(limit: int) -> None:
+    """Keep the machine's memory above the limit until Ray kills this rank. Give up after two minutes."""
     hoard = []
-    until = time.monotonic() + 30
+    until = time.monotonic() + 120
     while time.monotonic() < until:
-        if raylaunch.get_context().rank == 1:
+        if memory_in_use() < limit + EXCESS:
             hoard.append(b"x" * (64 << 20))
-            assert len(hoard) * (64 << 20) < 2 * ROOM, "Ray's memory monitor has killed nothing"
         time.sleep(0.01)
 
 
-@pytest.mark.slow
-def test_an_out_of_memory_kill_is_named(one_node, start):
-    run = start(grows_on_rank_1, num_workers=2, max_restarts=0)
+def test_an_out_of_memory_kill_is_named(one_node, start, limit):
+    run = start(exceed, args=(limit,), max_restarts=0)
     error = run.error()
     assert not [event for event in run.events("WorkerLost") if "agent" in event["ending"]["message"]]
     assert error.root_cause.ending.kind is EndKind.OUT_OF_MEMORY
-    assert error.root_cause.rank in (0, 1)  # Ray 2.60 chooses by age, not by size
+    assert error.root_cause.rank == 0
     assert "out of memory" in str(error)

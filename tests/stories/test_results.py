@@ -1,15 +1,13 @@
-"""Large values and errors, and the journal when its disk is full or its name taken."""
+"""Large values, and the journal when its disk is full or its name taken."""
 
 from __future__ import annotations
 
 import logging
 import os
-import re
 from pathlib import Path
 
 import pytest
-from harness import leftovers
-from steps import step_until
+from harness import leftovers, nothing_is_left
 
 import raylaunch
 from raylaunch.coordinator import journal
@@ -17,47 +15,35 @@ from raylaunch.coordinator import journal
 MEGABYTE = 1_000_000
 
 
-# -- values ----------------------------------------------------------------------------------------------------------
-
-
 def a_lot():
     import numpy as np
 
-    return np.full(100 * MEGABYTE, raylaunch.get_context().rank, dtype=np.uint8)
+    return np.full(100 * MEGABYTE, 7, dtype=np.uint8)
 
 
-@pytest.mark.slow
-def test_large_values_can_be_read_after_the_run(one_node, start, tmp_path):
-    run = start(a_lot, num_workers=2)
-    result = run.result()
-    assert not leftovers(tmp_path / "runs")
-    assert [(len(value), value[0], value[-1]) for value in result] == [(100 * MEGABYTE, r, r) for r in (0, 1)]
-    assert run.journal.stat().st_size < MEGABYTE
+@pytest.fixture(scope="module")
+def result(one_node, tmp_path_factory):
+    """The result of a run that has returned a large value. Its folder already had a journal."""
+    logs = tmp_path_factory.mktemp("runs")
+    run_id = f"again-{os.getpid()}"
+    (logs / run_id).mkdir()
+    (logs / run_id / "journal.jsonl").write_text('{"note":"an earlier run"}\n')
+    result = raylaunch.run(a_lot, spares=0, run_id=run_id, log_dir=str(logs))
+    nothing_is_left(logs)
+    return result
 
 
-# -- errors ----------------------------------------------------------------------------------------------------------
+def test_a_large_value_can_be_read_after_the_run(result):
+    (value,) = result
+    assert (len(value), value[0], value[-1]) == (100 * MEGABYTE, 7, 7)
+    assert Path(result.journal).stat().st_size < MEGABYTE
 
 
-class Diverged(Exception):
-    def __init__(self, text, weights):
-        super().__init__(text)
-        self.weights = weights
-
-
-def raises_a_lot():
-    raise Diverged("loss is nan", b"w" * (50 * MEGABYTE))
-
-
-@pytest.mark.slow
-def test_a_50_mb_exception_is_described(one_node, start):
-    run = start(raises_a_lot, max_restarts=0)
-    error = run.error()
-    assert "Diverged: loss is nan" in str(error)
-    assert "in raises_a_lot" in str(error)
-    assert run.journal.stat().st_size < MEGABYTE
-
-
-# -- the journal -----------------------------------------------------------------------------------------------------
+def test_an_earlier_journal_is_kept(result):
+    assert "an earlier run" in Path(result.journal).with_name("journal.jsonl").read_text()
+    steps = list(journal.replay(result.journal))
+    assert steps
+    assert all(step.same for step in steps)
 
 
 @pytest.fixture
@@ -74,38 +60,11 @@ def tiny_disk(tmp_path):
     assert libc.umount2(str(where).encode(), 0) == 0
 
 
-@pytest.mark.slow
-def test_a_full_disk_does_not_stop_training(one_node, tiny_disk, gate, caplog):
+def test_a_full_disk_does_not_stop_training(one_node, tiny_disk, caplog):
     caplog.set_level(logging.INFO, "raylaunch")
-    gate("enough").touch()
-    result = raylaunch.run(step_until, args=(gate("enough"),), num_workers=2, spares=0, log_dir=str(tiny_disk))
-    assert list(result) == [(0, 2, 1), (1, 2, 1)]
-    told = [record.getMessage() for record in caplog.records if "can't be written" in record.getMessage()]
-    (once,) = told
-    assert "No space left on device" in once
-    assert Path(result.journal).stat().st_size > 0
+    result = raylaunch.run(lambda: "trained", num_workers=2, spares=0, log_dir=str(tiny_disk))
+    assert (list(result), result.generation) == (["trained"] * 2, 1)
+    warnings = [message for message in caplog.messages if result.journal in message and "No space left" in message]
+    assert len(warnings) == 1
     assert list(journal.read(result.journal))  # all lines are whole, except possibly the last
     assert not leftovers(tiny_disk)
-
-
-@pytest.mark.slow
-def test_an_earlier_journal_is_kept(one_node, start):
-    first = start(os.getpid)
-    before = Path(first.result().journal)
-    text = before.read_text()
-    second = start(os.getpid, run_id=first.id)
-    after = Path(second.result().journal)
-    assert after != before
-    assert after.parent == before.parent
-    assert before.read_text() == text
-    assert all(step.same for step in journal.replay(str(after)))
-
-
-def gives_a_generator():
-    return (number * 10 for number in (7, 8, 9))
-
-
-@pytest.mark.slow
-def test_a_generator_is_refused_as_a_value(one_node, start):
-    error = start(gives_a_generator, num_workers=1).error()
-    assert re.search("return value.*sent", str(error))

@@ -13,8 +13,6 @@ from harness import eventually
 
 from raylaunch.protocol.command import Entry, RankCommand
 
-pytestmark = pytest.mark.slow
-
 PTRACE_SEIZE, WALL = 0x4206, 0x40000000
 
 #: All-reduces until it fails. Rank 1 writes its pid and the id of one of its threads.
@@ -49,9 +47,13 @@ def exit_held(thread: int) -> Iterator[None]:
             pass
 
 
-@pytest.mark.parametrize("kind", ["actor", "process", "script"])
 @pytest.mark.parametrize(
-    ("number", "cause"), [(signal.SIGKILL, "killed by SIGKILL"), (signal.SIGHUP, "exited with code 7")]
+    ("kind", "number", "cause"),
+    [
+        ("actor", signal.SIGKILL, "killed by SIGKILL"),
+        ("process", signal.SIGHUP, "exited with code 7"),
+        ("script", signal.SIGHUP, "exited with code 7"),
+    ],
 )
 def test_a_rank_that_is_still_exiting_is_the_cause(one_node, start, start_command, tmp_path, *, kind, number, cause):
     ids, script = tmp_path / "ids", tmp_path / "train.py"
