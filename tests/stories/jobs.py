@@ -83,7 +83,8 @@ class JobCluster:
         def is_up() -> bool:
             assert node.poll() is None, f"ray start has ended:\n{said.read_text(errors='replace')}"
             with contextlib.suppress(OSError):  # urllib's errors too
-                return self.ask("/api/jobs/") == [] and len(self.rows("nodes")) == len(self._nodes)
+                self.ask("/api/jobs/")
+                return len(self.rows("nodes")) == len(self._nodes)
             return False
 
         try:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import ray
 import ray.cloudpickle
-from harness import eventually, nothing_is_left
+from harness import LONGEST, eventually, nothing_is_left
 from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -20,7 +20,6 @@ from raylaunch import ray_private
 from raylaunch.driver.caller import CLAIMS
 
 QUICK = {"spares": 0, "backend": None, "preload": ()}
-slow = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +55,7 @@ def sleeps(mark: Path) -> None:
 
 def calls(how: str, mark: Path, log_dir: Path) -> None:
     options = {**QUICK, "log_dir": log_dir}
-    if how in ("run", "actor"):
+    if how == "run":
         raylaunch.run(sleeps, args=(mark,), **options)
     elif how == "entering":
         mark.touch()
@@ -74,11 +73,11 @@ class Caller:
 
 
 @pytest.mark.parametrize(
-    "how", ["run", *(pytest.param(how, marks=slow) for how in ("entering", "future", "closing", "actor"))]
+    ("caller", "how"), [("task", "run"), ("task", "entering"), ("task", "closing"), ("actor", "future")]
 )
-def test_ray_cancel_stops_the_run_and_frees_everything(gpu_node, tmp_path, how):
+def test_ray_cancel_stops_the_run_and_frees_everything(gpu_node, tmp_path, caller, how):
     arguments = (how, tmp_path / "mark", tmp_path / "runs")
-    if how == "actor":
+    if caller == "actor":
         actor = ray.remote(Caller).remote()
         task = actor.call.remote(*arguments)
     else:
@@ -86,7 +85,7 @@ def test_ray_cancel_stops_the_run_and_frees_everything(gpu_node, tmp_path, how):
     eventually(lambda: (tmp_path / "mark").exists() or ray.wait([task], timeout=0)[0], "the task is there")
     ray.cancel(task)
     with pytest.raises(ray.exceptions.TaskCancelledError):
-        ray.get(task, timeout=60)
+        ray.get(task, timeout=LONGEST)
     nothing_is_left(tmp_path / "runs")
 
 
@@ -98,7 +97,6 @@ def place(crash: bool = False) -> tuple[str, str]:
     return ray.util.get_current_placement_group().id.hex(), "".join(gpus)
 
 
-@slow
 def test_runs_use_the_callers_bundles_one_after_another(in_group, tmp_path):
     def trial():
         options = {**QUICK, "use_gpu": True, "log_dir": tmp_path, "timeouts": raylaunch.Timeouts(last_call=60)}
@@ -115,7 +113,6 @@ def test_runs_use_the_callers_bundles_one_after_another(in_group, tmp_path):
     nothing_is_left(tmp_path)
 
 
-@slow
 def test_two_runs_at_once_get_different_bundles(in_group, tmp_path):
     def meets(mine: str, other: str) -> str:
         (tmp_path / mine).touch()
@@ -125,14 +122,13 @@ def test_two_runs_at_once_get_different_bundles(in_group, tmp_path):
 
     def trial():
         options = {**QUICK, "use_gpu": True, "isolation": "process"}  # forks take none of a bundle's resources
-        with raylaunch.Launcher(**options) as one, raylaunch.Launcher(**options) as two:
-            runs = [one.submit(meets, args=("a", "b")), two.submit(meets, args=("b", "a"))]
+        with raylaunch.Launcher(**options) as first, raylaunch.Launcher(**options) as second:
+            runs = [first.submit(meets, args=("a", "b")), second.submit(meets, args=("b", "a"))]
         return sorted(run.result()[0] for run in runs)
 
     assert in_group(trial, [{"CPU": 1}] + [{"CPU": 1, "GPU": 1}] * 2) == ["0", "1"]
 
 
-@slow
 @pytest.mark.parametrize(("bundles", "capture"), [(1, True), (2, False)])
 def test_without_bundles_for_workers_a_run_reserves_its_own(in_group, bundles, capture):
     def trial():
@@ -142,7 +138,6 @@ def test_without_bundles_for_workers_a_run_reserves_its_own(in_group, bundles, c
     assert callers != workers
 
 
-@slow
 def test_the_message_says_what_the_caller_holds(in_group):
     def waits():
         with pytest.raises(raylaunch.PlacementTimeout) as caught:

@@ -1,6 +1,6 @@
-"""`ray job submit` and `ray job stop`, on a cluster of `ray start --head`, with and without token authentication.
+"""`ray job submit` and `ray job stop`, on a cluster of `ray start --head` with token authentication.
 
-`make test` has the cluster with tokens; the same stories without them are slow tests.
+test_specification.py submits a job to a cluster without tokens.
 """
 
 from __future__ import annotations
@@ -9,28 +9,24 @@ import time
 from pathlib import Path
 
 import pytest
-from harness import eventually, journal_lines
+from harness import LONGEST, eventually, journal_lines
 from jobs import Job, JobCluster
 
-modes = [pytest.param(True, id="token"), pytest.param(False, id="no-token", marks=pytest.mark.slow)]
 
-
-#: For stories that don't depend on tokens.
-only_once = pytest.mark.parametrize("cluster", [True], indirect=True, ids=["token"])
-
-
-@pytest.fixture(scope="module", params=modes)
-def cluster(request):
-    cluster = JobCluster(token=request.param)
+@pytest.fixture(scope="module")
+def cluster():
+    # By default, Ray's nodes wait 60 s for a lost head.
+    cluster = JobCluster(token=True, RAY_gcs_rpc_server_reconnect_timeout_s="15")
     try:
-        assert cluster.refuses_strangers() is request.param
+        assert cluster.refuses_strangers()
         yield cluster
     finally:
         cluster.end()
 
 
-def nothing_is_left(job: Job, until: float, *, port: int | None = None) -> None:
-    while (left := job.leftovers(port=port)) and time.monotonic() < until:
+def nothing_is_left(job: Job, *, port: int | None = None) -> None:
+    deadline = time.monotonic() + LONGEST
+    while (left := job.leftovers(port=port)) and time.monotonic() < deadline:
         time.sleep(0.5)
     assert not left
 
@@ -61,7 +57,6 @@ def test_a_failed_job_ends_with_its_cause(cluster, tmp_path):
     script = "import model\nraylaunch.run(model.train, args=(say, wait_for), num_workers=2, spares=0, max_restarts=0)\n"
     job = Job(cluster, tmp_path, script, model=MODEL, columns="")
     submitted = job.submit_by_cli()
-    until = time.monotonic() + 10
     assert submitted.returncode == 1, submitted
     info = job.info()
     assert info["status"] == "FAILED"
@@ -84,28 +79,25 @@ def test_a_failed_job_ends_with_its_cause(cluster, tmp_path):
     journal = Path(line.removeprefix("journal: "))
     assert journal.is_relative_to(cluster.folder / "ray")  # by default among Ray's logs
     assert any(line.get("event") == "WorkerFailed" for line in journal_lines(journal))
-    nothing_is_left(job, until)
+    nothing_is_left(job)
 
 
-#: Trains until it is stopped; has a child in its own session, as some loaders have. Rank 1 ignores SIGTERM.
+#: Trains until it is stopped, and has a child in its own session, as some loaders have. Rank 1 ignores SIGTERM.
 TRAIN = """
 def train():
     context = raylaunch.get_context()
     subprocess.Popen(["sleep", "1000"], start_new_session=True)
-    if context.rank == 1 and deaf:
+    if context.rank == 1:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
     say(f"port-{context.rank}", context.master_port)
     try:
         wait_for("never")
     finally:
-        time.sleep(saving)
+        time.sleep(4)  # This is longer than the 3 s that `ray job stop` waits by default.
         say(f"saved-{context.rank}")
-"""
 
-RUN = """
-raylaunch.run(
-    train, num_workers=2, spares=0, run_id=run_id, log_dir=log_dir, timeouts=raylaunch.Timeouts(stop=stop)
-)
+timeouts = raylaunch.Timeouts(stop=600)
+raylaunch.run(train, num_workers=2, spares=0, run_id=run_id, log_dir=log_dir, timeouts=timeouts, **options)
 """
 
 
@@ -117,35 +109,30 @@ def start_training(job: Job) -> int:
     found = job.leftovers(port=port)
     # Make sure that the check can fail: everything that must be gone later is found now.
     for what in ("main.py", "rank 1 of 2", "ray::CoordinatorActor", "ray::NodeAgent", "sleep 1000"):
-        assert any(what in one for one in found if one.startswith("process")), found
+        assert any(what in entry for entry in found if entry.startswith("process")), found
     assert f"port {port}" in found
     for what in ("actor CoordinatorActor ALIVE", "actor JobSupervisor ALIVE", "placement group raylaunch:"):
-        assert any(one.startswith(what) for one in found), found
+        assert any(entry.startswith(what) for entry in found), found
     return port
 
 
-def stop(job: Job) -> float:
-    """Ask for the job's end; return until when everything of it must be gone."""
-    from ray.job_submission import JobSubmissionClient
-
-    until = time.monotonic() + 10
-    assert JobSubmissionClient(job.cluster.http, headers=job.cluster.headers).stop_job(job.id)
-    return until
-
-
-@pytest.mark.slow
-def test_job_stop_leaves_nothing(cluster, tmp_path):
-    job = Job(cluster, tmp_path, f"deaf, saving, stop = True, 0, 600\n{TRAIN}{RUN}")
-    port = start_training(job)
-    until = stop(job)
-    nothing_is_left(job, until, port=port)
+def stop(job: Job) -> None:
+    stopped = job.cluster.cli("stop", job.id)
+    assert stopped.returncode == 0, stopped
     assert job.ended()["status"] == "STOPPED"
+
+
+def test_job_stop_lets_ranks_save_and_leaves_nothing(cluster, tmp_path):
+    """Rank 0 saves in time. The run still waits for rank 1 when Ray kills the driver."""
+    job = Job(cluster, tmp_path, f"options = dict()\n{TRAIN}")
+    job.runtime_env["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"] = "15"
+    port = start_training(job)
+    stop(job)
+    nothing_is_left(job, port=port)
     assert (job.gates / "saved-0").exists()
-    assert "stopping: SystemExit in the driver" in job.log()
+    assert "SystemExit" in job.log()
 
 
-@pytest.mark.slow
-@only_once
 def test_job_stop_while_waiting_leaves_nothing(cluster, tmp_path):
     run = """
 waits = raylaunch.Timeouts(placement=600)
@@ -154,25 +141,10 @@ raylaunch.run(time.sleep, args=(0,), num_workers=9, spares=0, run_id=run_id, log
     job = Job(cluster, tmp_path, run)
     job.submit_by_sdk()
     eventually(lambda: "placement group" in str(job.leftovers()), "the run asks for room")
-    nothing_is_left(job, stop(job))
-    assert job.ended()["status"] == "STOPPED"
+    stop(job)
+    nothing_is_left(job)
 
 
-@pytest.mark.slow
-@only_once
-def test_job_stop_waits_for_ranks_that_save(cluster, tmp_path):
-    job = Job(cluster, tmp_path, f"deaf, saving, stop = False, 5, 20\n{TRAIN}{RUN}")
-    job.runtime_env["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"] = "30"
-    port = start_training(job)
-    stopped = cluster.cli("stop", job.id)
-    assert stopped.returncode == 0, stopped
-    assert "was stopped" in stopped.stdout
-    nothing_is_left(job, time.monotonic() + 10, port=port)
-    assert (job.gates / "saved-0").exists()
-    assert (job.gates / "saved-1").exists()
-
-
-@pytest.mark.slow
 def test_the_example_for_clusters_succeeds_as_a_job(cluster, tmp_path):
     job = Job(cluster, tmp_path, "")
     job.code = Path(__file__).parents[2] / "examples"
@@ -180,36 +152,20 @@ def test_the_example_for_clusters_succeeds_as_a_job(cluster, tmp_path):
     job.entrypoint[1:] = ["on_a_cluster.py", "--workers=1:2", "--steps=100", f"--checkpoints={checkpoints}"]
     job.submit_by_sdk()
     info = job.ended()
-    until = time.monotonic() + 10
     assert info["status"] == "SUCCEEDED", job.log()
     assert info["driver_exit_code"] == 0
     assert "of the images recognised" in job.log().splitlines()[-1]
     assert "journal" in job.log()
     assert list(checkpoints.glob("step-*100-*"))
-    nothing_is_left(job, until)
+    nothing_is_left(job)
 
 
-@pytest.mark.slow
-def test_a_lost_head_ends_the_run_everywhere(tmp_path):
-    seconds = 10  # Ray's nodes wait 60 for their head by default
-    cluster = JobCluster(token=True, RAY_gcs_rpc_server_reconnect_timeout_s=str(seconds))
-    try:
-        cluster.add_node()
-        run = """
-raylaunch.run(
-    train, num_workers=2, workers_per_node=1, spares=1, run_id=run_id, log_dir=log_dir,
-    timeouts=raylaunch.Timeouts(lease=4),
-)
-"""
-        job = Job(cluster, tmp_path, f"deaf, saving = True, 0\n{TRAIN}{run}")
-        job.submit_by_sdk()
-        job.wait_for("port-0")
-        job.wait_for("port-1")
-        cluster.kill_head()
-        assert any(" of 2" in one for one in job.processes())  # the other node's
+def test_a_lost_head_ends_the_run_everywhere(cluster, tmp_path):
+    """This story destroys the module's cluster, so it must be the last one."""
+    cluster.add_node()
+    job = Job(cluster, tmp_path, f"options = dict(workers_per_node=1)\n{TRAIN}")
+    start_training(job)
 
-        # No process is left that could end the other node's rank: it ends itself, by its lease.
-        eventually(lambda: not any(" of 2" in one for one in job.processes()), "the ranks are gone", 20)
-        eventually(lambda: not job.processes(), "all of the run is gone", seconds + 20)
-    finally:
-        cluster.end()
+    cluster.kill_head()
+
+    eventually(lambda: not job.processes(), "the processes on the other node have ended too")

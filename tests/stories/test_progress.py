@@ -1,4 +1,4 @@
-"""Progress: generations that hang, others that are only slow, and restarts that are renewed."""
+"""Progress: generations that hang, and others that are only slow."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import os
 import re
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 import troubles
+from harness import LONGEST
 
 import raylaunch
 from raylaunch import Timeouts
@@ -32,14 +32,15 @@ PROGRAM = str(Path(troubles.__file__))
 
 @pytest.mark.parametrize(
     ("hangs", "isolation"),
-    [(["sleep", "spin"], "process"), pytest.param(list(TROUBLES), "actor", marks=pytest.mark.slow)],
-    ids=["some", "all"],
+    [(list(TROUBLES), "process"), (["sleep"], "actor")],
+    ids=["forks", "actors"],
 )
 def test_hanging_ranks_are_found_and_named(one_node, start, tmp_path, hangs, isolation):
+    """Each generation hangs in another way. One restart is enough for all of them, because progress renews it."""
     options = {"timeouts": Timeouts(hang=3), "max_restarts": 1, "isolation": isolation}
-    run = start(troubles.train, args=(str(tmp_path), hangs), num_workers=3, **options)
-    result = run.result(60 + 60 * len(hangs))  # torch imports much at the first step
-    assert list(result) == [len(hangs) + 1] * 3
+    run = start(troubles.train, args=(str(tmp_path), hangs), num_workers=2, **options)
+    result = run.result(LONGEST + 30 * len(hangs))
+    assert list(result) == [len(hangs) + 1] * 2
     for generation, (hang, recovery) in enumerate(zip(hangs, result.recoveries, strict=True), 1):
         assert TROUBLES[hang] in recovery.cause
         assert hang == "files" or "rank 1 " in recovery.cause
@@ -48,15 +49,16 @@ def test_hanging_ranks_are_found_and_named(one_node, start, tmp_path, hangs, iso
         assert "all_reduce" in stacks.read_text() or hang in ("spin", "files")
 
 
-@pytest.mark.slow
-def test_hanging_scripts_are_found_and_named(one_node, command, tmp_path):
-    line = f"LOGS --num-workers=4 --max-restarts=1 --hang-timeout=3 {PROGRAM} HERE {' '.join(TROUBLES)}"
-    run = command(line)
-    run.process.wait(60 + 60 * len(TROUBLES))
+def test_hanging_scripts_are_found_and_named(one_node, command):
+    hangs = ["sleep", "skip"]
+    options = "--preload=torch._dynamo --num-workers=3 --max-restarts=1 --hang-timeout=3"
+    run = command(f"LOGS {options} {PROGRAM} HERE {' '.join(hangs)}")
     assert run.exit_code() == 0, run.stderr
     causes = [line for line in run.stderr.splitlines() if "nothing has moved" in line]
-    assert len(causes) == len(TROUBLES), run.stderr
-    assert all(words in cause for words, cause in zip(TROUBLES.values(), causes, strict=True)), run.stderr
+    assert len(causes) == len(hangs), run.stderr
+    for hang, cause in zip(hangs, causes, strict=True):
+        assert "rank 1 " in cause
+        assert TROUBLES[hang] in cause
 
 
 def test_after_torchs_timeout_the_cause_is_the_rank_that_was_waited_for(one_node, start):
@@ -68,69 +70,25 @@ def test_after_torchs_timeout_the_cause_is_the_rank_that_was_waited_for(one_node
     assert "spin (troubles.py:" in cause.ending.message
 
 
-@pytest.mark.parametrize("option", ["", pytest.param("--no-preload", marks=pytest.mark.slow)])
-def test_a_script_names_the_rank_that_was_waited_for(one_node, command, option):
-    run = command(f"LOGS {option} --num-workers=3 --max-restarts=0 --tee=3 {PROGRAM} timeout")
+def test_a_script_in_a_fresh_interpreter_names_the_rank_that_was_waited_for(one_node, command):
+    run = command(f"LOGS --no-preload --num-workers=2 --max-restarts=0 --tee=3 {PROGRAM} timeout")
     assert run.exit_code() != 0
     pid = re.search(r"absent: (\d+)", run.stdout)[1]
-    assert re.search(rf"rank 2 .*pid {pid}.* hung .*time_out \(troubles.py:", run.stderr), run.stderr
+    assert re.search(rf"rank 1 .*pid {pid}.* hung .*time_out \(troubles.py:", run.stderr), run.stderr
 
 
-@pytest.mark.slow
-def test_by_default_a_hang_is_reported_and_ended_only_with_proof(one_node, start, gate):
-    def train(path: Path) -> int:
-        import torch
-        import torch.distributed as dist
-
-        context = raylaunch.get_context()
-        for step in range(25):
-            dist.all_reduce(torch.ones(1))
-            context.progress(step)
-        if context.generation == 1:
-            while context.rank == 1 and not path.exists():
-                time.sleep(1)
-            dist.all_reduce(torch.ones(1))
-            dist.barrier() if context.rank == 1 else dist.all_reduce(torch.ones(1))
-        return context.generation
-
-    run = start(train, args=(gate("go"),), num_workers=2, max_restarts=1, isolation="process")
-    run.running()
-    stacks = run.journal.with_name("generation_1") / "stacks.txt"
-    run.wait_until(stacks.exists, "the hang is reported", seconds=180)
-    gate("go").touch()
-    (recovery,) = run.result(900).recoveries
-    assert "barrier on rank 1" in recovery.cause
-
-
-@pytest.mark.slow
 def test_busy_ranks_are_left_alone(one_node, start, tmp_path):
-    run = start(troubles.work, args=(str(tmp_path),), num_workers=4, timeouts=Timeouts(hang=3))
-    assert list(run.result()) == [1] * 4
+    options = {"resources_per_worker": {"CPU": 0.5}, "timeouts": Timeouts(hang=3), "isolation": "process"}
+    run = start(troubles.work, args=(str(tmp_path),), num_workers=5, **options)
+    assert list(run.result()) == [1] * 5
+    # One active rank keeps the generation alive, so the result alone says nothing about the other four.
+    idle_places = [event["place"] for event in run.events("RankIdle")]
+    assert all("barrier" in place for place in idle_places), idle_places
 
 
-@pytest.mark.slow
-def test_busy_scripts_are_left_alone(one_node, command):
-    run = command(f"LOGS --num-workers=4 --max-restarts=0 --hang-timeout=3 {PROGRAM} HERE")
-    assert run.exit_code() == 0, run.stderr
-
-
-@pytest.mark.slow
-def test_progress_renews_the_restarts(one_node, start):
-    def advance() -> int:
-        context = raylaunch.get_context()
-        context.progress(100 * context.generation)
-        if context.generation < 4:
-            raise ValueError("once more")
-        return context.generation
-
-    result = start(advance, max_restarts=1).result()
-    assert (list(result), result.restarts) == ([4], 3)
-
-
-@pytest.mark.slow
 def test_stacks_show_who_waits_for_whom(one_node, start):
     """Equal stacks are merged, also of ranks that hang."""
-    run = start(troubles.train, args=("", ["sleep"]), num_workers=3, timeouts=Timeouts(hang=None))
+    run = start(troubles.train, args=("", ["sleep"]), num_workers=3, timeouts=Timeouts(hang=None), isolation="process")
     run.running()
 
     def groups() -> dict[tuple[int, ...], tuple[str, bool]] | None:

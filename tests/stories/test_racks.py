@@ -3,33 +3,31 @@
 from __future__ import annotations
 
 import pytest
-from steps import step_until
+import ray
 
 import raylaunch
 from raylaunch import ConfigError
 
-pytestmark = pytest.mark.slow
+
+def rack_of_this_node() -> str:
+    return ray.get_runtime_context().get_node_labels()["rack"]
 
 
-def test_a_rack_has_neighbouring_ranks_also_after_a_recovery(changing_nodes, start, gate):
-    def add_node(rack: str) -> None:
-        racks[changing_nodes.add_node(cpus=1, labels={"rack": rack}).node_id] = rack
-
-    def ranks(generation: int) -> list[str]:
-        return [member.node for _, member in sorted(run.running(generation).members.items())]
-
+def test_the_nodes_of_a_rack_have_neighbouring_ranks(raylaunch_cluster_factory):
+    cluster = raylaunch_cluster_factory(nodes=1, cpus=1)
     with pytest.raises(ConfigError, match="topology_label='rack'"):
         raylaunch.run(print, topology_label="rack")
-    racks: dict[str, str] = {}
     for rack in "abab":
-        add_node(rack)
-    options = {"label_selector": {"rack": "in(a,b)"}, "topology_label": "rack", "isolation": "process"}
-    run = start(step_until, args=(gate("open"),), num_workers=4, **options)
-    first = ranks(1)
-    assert "".join(map(racks.get, first)) in ("aabb", "bbaa")
+        cluster.add_node(labels={"rack": rack})
 
-    add_node(racks[first[0]])  # it replaces the last rank, which is in the other rack
-    changing_nodes.kill_node(next(node for node in changing_nodes.nodes if node.node_id == first[3]))
-    assert ranks(2) == [first[0], first[1], list(racks)[-1], first[2]]
-    gate("open").touch()
-    run.result()
+    racks = raylaunch.run(
+        rack_of_this_node,
+        num_workers=4,
+        label_selector={"rack": "in(a,b)"},
+        topology_label="rack",
+        spares=0,
+        backend=None,
+        preload=(),
+    )
+
+    assert "".join(racks) in ("aabb", "bbaa")

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import signal
 
-import pytest
 from command_lines import said
-from harness import eventually
 
 #: In generation 1, the last rank saves on SIGTERM, slowly, and is killed while it writes a second checkpoint.
 SAVES_LATE = """
@@ -52,22 +50,19 @@ os.listdir = listdir
 """
 
 
-@pytest.mark.slow
 def test_a_run_can_be_stopped_while_the_file_system_hangs(one_node, command, tmp_path):
     (tmp_path / "sitecustomize.py").write_text(HANGS)
     line = "LOGS --num-workers=2 --shutdown-timeout=1000 train.py --resume={latest:hangs/*}"
     run = command(line, "say('started')", PYTHONPATH=str(tmp_path))
     run.wait_for("listing")
     run.signal(signal.SIGTERM)
-    eventually(lambda: run.process.poll() is not None, "the run is stopped")
     assert run.exit_code() == 143, run.stderr
     assert not (run.out / "started").exists()
 
 
-@pytest.mark.slow
 def test_a_folder_that_cannot_be_read_fails_the_generation(one_node, command, tmp_path):
     (tmp_path / "loop").symlink_to("loop")
-    run = command("LOGS --num-workers=2 train.py --resume={latest:loop/*}", "say('started')")
+    run = command("LOGS --num-workers=1 train.py --resume={latest:loop/*}", "say('started')")
     assert run.exit_code() == 1, run.stderr
     assert str(tmp_path / "loop") in run.stderr
     assert not (run.out / "started").exists()

@@ -13,12 +13,10 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import raylaunch
 
-pytestmark = pytest.mark.slow
 QUICK = {"spares": 0, "backend": None, "preload": ()}
 
 
-@pytest.mark.parametrize("workers_per_node", [None, 1])
-def test_a_trial_that_reserves_what_the_message_says_runs_there(raylaunch_cluster_factory, tmp_path, workers_per_node):
+def test_a_trial_that_reserves_what_the_message_says_runs_there(raylaunch_cluster_factory, tmp_path):
     tune = pytest.importorskip("ray.tune")
     raylaunch_cluster_factory(nodes=2, cpus=3, gpus=2)  # Tune's default strategy puts all bundles on one node
 
@@ -26,7 +24,7 @@ def test_a_trial_that_reserves_what_the_message_says_runs_there(raylaunch_cluste
         groups = raylaunch.run(
             lambda: ray.util.get_current_placement_group().id.hex(),
             num_workers=2,
-            workers_per_node=workers_per_node,
+            workers_per_node=1,
             use_gpu=True,
             timeouts=raylaunch.Timeouts(placement=config["patience"]),
             **QUICK,

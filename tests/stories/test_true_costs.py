@@ -30,9 +30,9 @@ sys.exit(count == "0")
 """
 
 
-@pytest.mark.parametrize("option", ["", pytest.param("--no-preload", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("option", ["--preload=torch._dynamo", "--no-preload"])
 def test_a_script_that_begins_again_has_costs_and_a_warning(one_node, command, tmp_path, option):
-    run = command(f"LOGS --spares=0 --max-restarts=1 {option} train.py", SCRIPT)
+    run = command(f"LOGS --max-restarts=1 {option} train.py", SCRIPT)
     assert run.exit_code() == 0, run.stderr
     (record,) = History(str(next((tmp_path / "runs").glob("*/journal.jsonl")))).runs
     (recovery,) = record.finish.recoveries
@@ -42,11 +42,11 @@ def test_a_script_that_begins_again_has_costs_and_a_warning(one_node, command, t
     assert run.stderr.count("20 steps were lost") == 1
 
 
-def train(folder: str, reports: str) -> None:
-    """Save at step 10, and die after step 15."""
+def train(path: Path, reports: str) -> None:
+    """Save at step 10, and die after step 15. Report each step "before" or "after" it is made, or "never"."""
     import torch
 
-    context, path = raylaunch.get_context(), Path(folder, "checkpoint")
+    context = raylaunch.get_context()
     weight = torch.nn.Parameter(torch.ones(1))
     weight.grad = torch.ones(1)
     optimizer = torch.optim.AdamW([weight])
@@ -65,15 +65,14 @@ def train(folder: str, reports: str) -> None:
             torch.save(optimizer.state_dict(), path)
 
 
-@pytest.mark.parametrize(
-    "reports", ["never", *(pytest.param(one, marks=pytest.mark.slow) for one in ("before", "after"))]
-)
-def test_a_function_repeats_exactly_the_steps_since_its_checkpoint(one_node, start, tmp_path, reports):
-    result = start(train, num_workers=1, args=(str(tmp_path), reports), max_restarts=1, spares=0).result()
-    (recovery,) = result.recoveries
-    assert recovery.repeated_steps == result.costs.repeated_steps == 5
-    assert result.costs.recovery_seconds == pytest.approx(recovery.reforming_seconds + recovery.setup_seconds)
-    assert 0 < result.costs.goodput < 1
+def test_a_function_repeats_exactly_the_steps_since_its_checkpoint(one_node, tmp_path):
+    with raylaunch.Launcher(num_workers=1, spares=0, isolation="process", log_dir=tmp_path / "runs") as launcher:
+        for reports in ("never", "before", "after"):
+            result = launcher.run(train, args=(tmp_path / reports, reports), max_restarts=1)
+            (recovery,) = result.recoveries
+            assert recovery.repeated_steps == result.costs.repeated_steps == 5, reports
+            assert result.costs.recovery_seconds == pytest.approx(recovery.reforming_seconds + recovery.setup_seconds)
+            assert 0 < result.costs.goodput < 1, reports
 
 
 OUTLIVES_SIGTERM = """
@@ -88,7 +87,6 @@ else:
 """
 
 
-@pytest.mark.slow
 def test_the_wait_for_old_ranks_is_shown_and_counted(one_node, command, tmp_path):
     run = command("LOGS --nproc-per-node=2 --max-restarts=1 --shutdown-timeout=600 train.py", OUTLIVES_SIGTERM)
     eventually(lambda: "--shutdown-timeout" in run.stderr, "a message about the wait")

@@ -89,16 +89,12 @@ def wait_in_the_kernel(fifo: Path) -> None:
 
 
 def work(folder: str) -> int:
-    """Be busy on each rank in another way, twice, for longer than a rank may hang. Return the generation."""
-    rank = raylaunch.get_context().rank
-    weights = torch.nn.Parameter(torch.ones(1))
-    optimizer = torch.optim.SGD([weights], lr=0.1)
-    file = Path(folder, f"data-{rank}")
-    for kinds in ((compile_in_a_child, evaluate, save, debug), (read, evaluate, read, evaluate)):
-        kinds[rank](file)
-        dist.barrier()
-        optimizer.step()
-    return raylaunch.get_context().generation
+    """Be busy on each of five ranks in another way, for longer than a rank may hang. Return the generation."""
+    context = raylaunch.get_context()
+    activities = (compile_in_a_child, evaluate, save, read, debug)
+    activities[context.rank](Path(folder, f"data-{context.rank}"))
+    dist.barrier()
+    return context.generation
 
 
 def compile_in_a_child(_: Path) -> None:
@@ -139,5 +135,5 @@ if __name__ == "__main__":
     if sys.argv[1] == "timeout":
         time_out()
     else:
-        train(sys.argv[1], sys.argv[2:]) if sys.argv[2:] else work(sys.argv[1])
+        train(sys.argv[1], sys.argv[2:])
     dist.destroy_process_group()
