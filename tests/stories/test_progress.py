@@ -91,7 +91,7 @@ def test_stacks_show_who_waits_for_whom(one_node, start):
     run = start(troubles.train, args=("", ["sleep"]), num_workers=3, timeouts=Timeouts(hang=None), isolation="process")
     run.running()
 
-    def groups() -> dict[tuple[int, ...], tuple[str, bool]] | None:
+    def groups() -> dict[tuple[int, ...], dict] | None:
         found = subprocess.run(
             [sys.executable, "-m", "raylaunch", "stacks", run.id, "--json"],
             env={**os.environ, "RAY_ADDRESS": one_node.address},
@@ -99,11 +99,13 @@ def test_stacks_show_who_waits_for_whom(one_node, start):
             check=True,
         )
         merged = {tuple(group["ranks"]): group for group in json.loads(found.stdout)["groups"]}
-        return merged if merged.keys() == {(0, 2), (1,)} else None
+        if merged.keys() != {(0, 2), (1,)}:
+            return None
+        # Ranks 0 and 2 can also have equal stacks earlier, such as during an import.
+        arrived = "all_reduce" in merged[0, 2]["place"] and "load_batch" in merged[1,]["place"]
+        return merged if arrived and merged[0, 2]["waits"] else None
 
-    merged = run.wait_until(groups, "ranks 0 and 2 wait for rank 1")
-    assert "all_reduce" in merged[0, 2]["place"]
-    assert merged[0, 2]["waits"]
-    assert "load_batch" in merged[1,]["place"]
+    merged = run.wait_until(groups, "ranks 0 and 2 wait in all_reduce, and rank 1 is in load_batch")
+    assert not merged[1,]["waits"]
     one_node.kill_worker(run, 1)
     assert list(run.result()) == [2] * 3
