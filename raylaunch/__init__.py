@@ -21,6 +21,7 @@ from raylaunch.api import Launcher, run
 from raylaunch.context import Context, get_context
 from raylaunch.coordinator.costs import Costs, Recovery
 from raylaunch.errors import (
+    CheckpointError,
     ConfigError,
     Ending,
     EndKind,
@@ -34,6 +35,7 @@ from raylaunch.errors import (
     RunInUseError,
     RunStoppedError,
     StateError,
+    StateUsageError,
 )
 from raylaunch.options import Timeouts
 from raylaunch.protocol.reports import Report
@@ -46,6 +48,7 @@ if TYPE_CHECKING:
     from raylaunch.state import State
 
 __all__ = [
+    "CheckpointError",
     "ConfigError",
     "Context",
     "Costs",
@@ -67,6 +70,7 @@ __all__ = [
     "RunStoppedError",
     "State",
     "StateError",
+    "StateUsageError",
     "Timeouts",
     "__version__",
     "get_context",

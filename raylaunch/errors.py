@@ -7,6 +7,9 @@
     │   ├── NoProgressError  `no_progress` generations in a row have failed without progress
     │   ├── RunStoppedError  `raylaunch stop` has stopped the run
     │   └── PlacementTimeout the cluster had no room within `timeouts.placement` (also a TimeoutError)
+    ├── StateError           a `State` can't be saved or restored (also a RuntimeError)
+    │   ├── CheckpointError  the storage has failed, which a restart may cure
+    │   └── StateUsageError  a `State` was used wrongly (also a ConfigError)
     ├── LauncherClosedError  a launcher was used outside of its with block (also a RuntimeError)
     └── InternalError        a bug in raylaunch: the coordinator got an event that is impossible in its state
 
@@ -42,6 +45,9 @@ LINE_LIMIT = 160
 #: NCCL's text for ncclSystemError, and the texts with which such an error says that a peer has ended.
 _SYSTEM_ERROR = re.compile("ncclSystemError|unhandled system error")
 _PEER_ENDED = re.compile("Connection (refused|reset|closed)|connection abort|Broken pipe")
+#: The line of a traceback that names the exception. It follows the last frame, which is indented.
+_RAISED = re.compile(r"^  .*\n([\w.]+)(?::|$)", re.MULTILINE)
+_PERMANENT_ERRORS = ("raylaunch.errors.StateError", "raylaunch.errors.StateUsageError")
 
 
 class EndKind(str, enum.Enum):
@@ -83,6 +89,17 @@ class Ending:
     def __post_init__(self) -> None:
         object.__setattr__(self, "message", _truncate(_encodable(self.message), MESSAGE_LIMIT))
         object.__setattr__(self, "traceback", _truncate(_encodable(self.traceback), TRACEBACK_LIMIT))
+        if self.is_permanent:
+            object.__setattr__(self, "fatal", True)
+
+    @property
+    def is_permanent(self) -> bool:
+        """Whether the worker has raised an error of raylaunch that would recur after a restart.
+
+        The traceback is searched, because the error file of torch's `@record` names a class without its module.
+        """
+        raised = _RAISED.findall(self.traceback)
+        return bool(raised) and raised[-1] in _PERMANENT_ERRORS
 
     @property
     def ambiguous(self) -> bool:
@@ -167,7 +184,18 @@ class RunInUseError(ConfigError):
 
 
 class StateError(RaylaunchError, RuntimeError):
-    """A `State` can't be saved or restored. Training never continues as if it had been."""
+    """A `State` can't be saved or restored.
+
+    A restart would raise the same error, so the run ends at once. The only exception is `CheckpointError`.
+    """
+
+
+class CheckpointError(StateError):
+    """A checkpoint can't be written, or the storage can't be reached. This may pass, so the run restarts as usual."""
+
+
+class StateUsageError(StateError, ConfigError):
+    """A `State` has got an invalid argument, or its methods were called in the wrong order."""
 
 
 class LauncherClosedError(RaylaunchError, RuntimeError):

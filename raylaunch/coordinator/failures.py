@@ -273,7 +273,9 @@ def record_late_failure(state: State, worker: int, ending: Ending) -> None:
 
 def fatal_reason(ending: Ending) -> str:
     """Return why a fatal ending isn't retried."""
-    return "a restart can't help" if ending.kind is EndKind.CANNOT_WORK else "no_retry names this exception"
+    if ending.kind is EndKind.CANNOT_WORK or ending.is_permanent:
+        return "a restart can't help"
+    return "no_retry names this exception"
 
 
 def collect_returned(state: State) -> None:

@@ -23,6 +23,7 @@ from raylaunch.protocol.agent_socket import (
     DROP_SNAPSHOTS,
     HEARTBEAT,
     IS_CURRENT,
+    IS_ELASTIC,
     KEEP_SNAPSHOT,
     NOTICE,
 )
@@ -47,10 +48,12 @@ class RankRequests:
     ) -> None:
         self._coordinator = coordinator
         self._lease = config.spec.timeouts.lease
+        self._size_range = config.spec.num_workers
         self._emit = emit
         self.snapshots = Snapshots(config.directory)
         self._handlers: dict[str, Callable[[Any], Awaitable[bool]]] = {
             IS_CURRENT: self._is_current,
+            IS_ELASTIC: self._is_elastic,
             HEARTBEAT: heartbeat,
             NOTICE: lambda text: self._forward(UserMessage(text)),
             KEEP_SNAPSHOT: self._keep_snapshot,
@@ -82,6 +85,10 @@ class RankRequests:
     async def _forward(self, event: AgentEvent) -> bool:
         self._emit(event)
         return True
+
+    async def _is_elastic(self, _: None) -> bool:
+        minimum, maximum = self._size_range
+        return minimum < maximum
 
     async def _keep_snapshot(self, name_and_path: list[str]) -> bool:
         return self.snapshots.keep(*name_and_path)

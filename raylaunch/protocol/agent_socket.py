@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterator
 AGENT_SOCKET = "agent.sock"
 #: Asks whether the generation with this number is the live one.
 IS_CURRENT = "is_current"
+#: Asks whether the world size of the run can change.
+IS_ELASTIC = "is_elastic"
 #: Carries a worker's number. The agent replies when the coordinator has confirmed it.
 HEARTBEAT = "heartbeat"
 #: Carries a message for the user.

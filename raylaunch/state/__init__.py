@@ -1,13 +1,23 @@
-"""`State`: what training needs in order to continue after a failure (ADR 32). It runs in the ranks.
+"""`State` saves and restores the state of a training run (ADR 32). This package runs in the ranks.
 
-    state.py        the public class: restores, and decides when to take a snapshot or write a checkpoint
-    contents.py     turns the user's objects into tensors and a pickled structure, and back
-    generators.py   the random generators
+    state.py        the public class
     batches.py      the position in the data
-    memory.py       snapshots in the memory of this node and of the next one
+    saver.py        chooses what to load, and decides when to take a snapshot or write a checkpoint
+    pace.py         the number of steps between two snapshots
+
+    contents.py     the user's entries, and the checks that they are restored exactly
+    capture.py      turns the entries into a tree and a list of tensors
+    restore.py      applies a tree to the entries
+    tree.py         the nodes of that tree, and its pickling
+    objects.py      the special cases of modules and optimizers
+    tensors.py      describes, allocates and compares tensors
+    generators.py   the global random generators
+
+    memory.py       snapshots in the memory of this node and of the next node
     parts.py        the layout of a snapshot's memfds
-    pace.py         how many steps lie between two snapshots
+    gpus.py         copies from a GPU into those memfds
     storage.py      checkpoints in a folder or at a URL
+    files.py        the file system of the checkpoints
     peers.py        collectives that don't touch the training's process group
 
 The node's agent holds the memfds (`node/snapshots.py`). `coordinator/snapshots.py` chooses among the snapshots.

@@ -1,336 +1,369 @@
-"""Turns the user's objects into tensors and a pickled structure, and back.
+"""The entries of a `State` on one rank: capturing them, loading them, and the checks around both.
 
-The structure has everything except the tensors' values. Loading starts from it, and not from the objects' own state
-dicts: that of a new optimizer is empty.
+The rule of this module is that an entry is restored exactly and in place, or the user is told that it can't be. If that
+is known in advance, the user is told at the first save at the latest, and not after the first failure.
 """
 
 from __future__ import annotations
 
-import copy
-import pickle
-import sys
 import time
 import zlib
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
 
-import cloudpickle
 import torch
 
-from raylaunch import torch_private
 from raylaunch.errors import StateError
+from raylaunch.state import tree
+from raylaunch.state.capture import Inventory, Walk
 from raylaunch.state.generators import get_generators
 from raylaunch.state.gpus import wait_for_gpus
+from raylaunch.state.messages import Messages
+from raylaunch.state.peers import Peers
+from raylaunch.state.restore import Restoration, brief, is_comparable, is_same
+from raylaunch.state.tensors import Chunk, Describer, Leaf, digest, element_sum, is_sharded, local_part, memory_of
+from raylaunch.state.tree import Structure
 
 DIFFERENT_TENSORS = "the ranks have different tensors in State: set an entry on all ranks, or put it into per_rank"
+#: A message lists at most this many differences.
+LISTED_DIFFERENCES = 4
+#: A sequence with more items than this counts as data, and not as a setting.
+SETTING_LENGTH = 64
 
 
-class Leaf(NamedTuple):
-    """A tensor's metadata, which replaces the tensor in the structure."""
-
-    key: str
-    dtype: torch.dtype
-    #: Of the whole tensor, if it is sharded.
-    shape: tuple[int, ...]
-    sharded: bool
-    on_gpu: bool
-
-
-class Chunk(NamedTuple):
-    """What a rank has of a tensor."""
-
-    leaf: Leaf
-    offsets: tuple[int, ...]
-    tensor: torch.Tensor
-    #: Whether it is a parameter or an optimizer's state. Masks, and a best loss, may well be infinite.
-    must_be_finite: bool = False
-
-
-class Structure(NamedTuple):
-    """One rank's entries, with a `Leaf` for each tensor."""
-
-    step: int
-    world_size: int
-    entries: dict[str, Any]
-    per_rank: dict[str, Any]
-    #: The entries that aren't plain values.
-    objects: frozenset[str]
-    generators: dict[str, Any]
-    saved_at: float
-    #: The lengths and global batch sizes with which `State.batches` has been called.
-    batch_sizes: frozenset[tuple[int, int]]
-
-
-@dataclass
+@dataclass(kw_only=True)
 class Capture:
-    """One rank's state between two steps. The tensors are the training's own, until they are copied."""
+    """The state of one rank between two steps. The tensors are the training's own, until they are copied."""
 
     step: int
-    structure: bytes = b""
-    #: Equal on all ranks.
-    replicated: list[Chunk] = field(default_factory=list)
-    #: Shards, buffers, and the tensors of `per_rank`.
-    own: list[Chunk] = field(default_factory=list)
+    #: The pickled `Structure`.
+    structure: bytes
+    #: The tensors that are equal on all ranks.
+    replicated: list[Chunk]
+    #: The shards, the buffers, and the tensors of `per_rank`.
+    own: list[Chunk]
+    #: The frozen parameters that are left out, by key.
+    skipped: dict[str, torch.Tensor]
+    definitions: tree.Definitions
 
     def signature(self) -> int:
-        """Return a checksum of the names and shapes of the replicated tensors. Their shares depend on these."""
+        """Return a checksum of the keys and shapes of the replicated tensors, on which the ranks' shares depend."""
         return zlib.crc32(repr([(chunk.leaf.key, chunk.leaf.shape) for chunk in self.replicated]).encode())
 
     def share(self, index: int, count: int) -> list[Chunk]:
-        """Return one of `count` shares of the replicated tensors, which are about equally large."""
+        """Divide the replicated tensors into `count` shares of about equal size, and return the share `index`."""
         shares: list[list[Chunk]] = [[] for _ in range(count)]
-        total, before = sum(chunk.tensor.nbytes for chunk in self.replicated) + 1, 0
+        total = sum(chunk.tensor.nbytes for chunk in self.replicated) + 1
+        position = 0
         for chunk in self.replicated:
-            shares[(before + chunk.tensor.nbytes // 2) * count // total].append(chunk)
-            before += chunk.tensor.nbytes
+            middle = position + chunk.tensor.nbytes // 2
+            shares[middle * count // total].append(chunk)
+            position += chunk.tensor.nbytes
         return shares[index]
+
+    def flat_entries(self) -> dict[str, Any]:
+        """Return a `Leaf` for each tensor of the entries, and each other value, under the key that DCP would use.
+
+        The key of a leaf differs from that key if the tensor is stored under another key, as a tied weight is.
+        """
+        return dict(tree.flatten(tree.loads(self.structure, self.definitions).entries))
 
 
 class Contents:
-    """The user's entries on one rank."""
+    """The entries of a State on one rank. All ranks create it together.
 
-    def __init__(self, entries: dict[str, Any], per_rank: dict[str, Any], rank: int, world_size: int) -> None:
-        self.entries, self.per_rank = entries, per_rank
-        self._rank, self._world_size = rank, world_size
-        #: When the last checkpoint was written, or else training began, in seconds since the epoch.
+    Raises:
+        StateError: An entry can't be restored exactly.
+    """
+
+    def __init__(
+        self,
+        entries: Mapping[str, Any],
+        *,
+        per_rank: Mapping[str, Any],
+        skip_frozen: Collection[str],
+        peers: Peers,
+        messages: Messages,
+    ) -> None:
+        self.entries = dict(entries)
+        self.per_rank = dict(per_rank)
+        #: When the last checkpoint was written, or else when training began, in seconds since the epoch.
         self.saved_at = time.time()
-        self.batch_sizes: frozenset[tuple[int, int]] = frozenset()
         #: The GPUs on which tensors have been found.
         self.gpus: set[torch.device] = set()
-        self._offsets: dict[Any, tuple[int, ...]] = {}
+        self.describer = Describer()
+        #: Whether this process has made a step. Until then, the program may not have finished its set-up.
+        self.has_stepped = False
+        self._peers = peers
+        self._messages = messages
+        self._inventory: Inventory | None = None
+        #: The checksums of the frozen parameters that are left out.
+        self._frozen: dict[str, int] = {}
+        self._loader_states: dict[str, Any] = {}
 
-    def capture(self, step: int) -> Capture:
-        """Return the state once the GPUs' pending work is done. Raises `StateError` for what can't be saved exactly."""
-        wait_for_gpus(self.gpus)  # a `state_dict` may read tensors
-        capture = Capture(step)
-        entries, per_rank = (
-            {name: self._capture_entry(name, value, capture, per_rank=own) for name, value in some.items()}
-            for some, own in ((self.entries, False), (self.per_rank, True))
+        initial = self._walk()
+        self._initial: Walk | None = initial
+        self._inventory = Inventory(initial)
+        self._settings = _settings_of(initial)
+        self._properties = initial.properties
+        prefixes = tuple(f"{name}." for name in skip_frozen)
+        skipped = {key: tensor for key, tensor in initial.frozen.items() if key.startswith(prefixes)}
+        self._frozen = self._checksums(skipped)
+
+    # -- saving ------------------------------------------------------------------------------------------------------
+
+    def capture(self, step: int, position: Any) -> Capture:
+        """Return the state, once the pending work of the GPUs is done. Raises `StateError` for an invalid entry."""
+        assert self._inventory is not None
+        wait_for_gpus(self.gpus)  # A `state_dict` may read tensors.
+        walk = self._walk()
+        wait_for_gpus(self.gpus)  # A `state_dict` may also compute tensors.
+        # A parameter that has been trained once differs from the one that the program loads.
+        self._frozen = {key: checksum for key, checksum in self._frozen.items() if key in walk.frozen}
+        if self.has_stepped:
+            self._warn_about_changed_properties(walk.properties)
+        structure = Structure(
+            step=step,
+            world_size=self._peers.size,
+            entries=walk.entries,
+            per_rank=walk.per_rank,
+            object_keys=self._inventory.required_keys,
+            generators=get_generators(),
+            saved_at=self.saved_at,
+            position=position,
+            settings=self._settings,
+            properties=walk.properties if self.has_stepped else self._properties,
+            frozen=self._frozen,
         )
-        if len({chunk.leaf.key for chunk in (*capture.replicated, *capture.own)}) < len(
-            capture.replicated + capture.own
-        ):
-            raise StateError("two tensors of State have the same name when its levels are joined by dots: rename one")
-        self.gpus |= {chunk.tensor.device for chunk in (*capture.replicated, *capture.own) if chunk.leaf.on_gpu}
-        wait_for_gpus(self.gpus)  # and it may compute some
-        objects = frozenset(name for name, value in self.entries.items() if _is_stateful(value))
         try:
-            structure = Structure(
-                step, self._world_size, entries, per_rank, objects, get_generators(), self.saved_at, self.batch_sizes
-            )
-            capture.structure = cloudpickle.dumps(structure)
-        except Exception as error:  # a pickler may raise anything
-            raise StateError(f"an entry of State can't be pickled: {error}") from error
-        return capture
+            pickled = tree.dumps(structure, self._inventory.definitions)
+        except Exception as error:  # A pickler may raise anything.
+            raise StateError(f"the state dict of an entry can't be pickled: {error}") from error
+        return Capture(
+            step=step,
+            structure=pickled,
+            replicated=walk.replicated,
+            own=walk.own,
+            skipped={key: walk.frozen[key] for key in self._frozen},
+            definitions=self._inventory.definitions,
+        )
 
-    def _capture_entry(self, name: str, value: Any, capture: Capture, *, per_rank: bool) -> Any:
-        is_module = isinstance(value, torch.nn.Module)
-        buffers = {local_part(buffer).data_ptr() for buffer in value.buffers()} if is_module else set()
-        trained = is_module or isinstance(value, torch.optim.Optimizer | torch.nn.Parameter)
+    def check_tensors(self, capture: Capture) -> None:
+        """Check the assumptions under which tensors are saved only once, or not at all. All ranks call this method.
 
-        def add(key: str, tensor: torch.Tensor) -> Leaf:
-            local, sharded = local_part(tensor).detach(), _is_sharded(tensor)
-            if type(local) is not torch.Tensor or local.layout is not torch.strided or local.is_quantized:
-                raise StateError(
-                    f"{key} is a {type(local).__name__} ({local.layout}): State saves only dense tensors and DTensors"
-                )
-            if sharded and (per_rank or any(placement.is_partial() for placement in tensor.placements)):
-                raise StateError(f"{key} is a DTensor that is partial, or in per_rank: State can't save that")
-            if sharded and tensor.device_mesh.size() < self._world_size:  # the stages of a pipeline have equal keys
-                raise StateError(f"{key} is a DTensor on only some of the ranks: State can't save that")
-            is_buffer = bool(local.numel()) and local.data_ptr() in buffers
-            if per_rank or (is_buffer and self._rank and not sharded):
-                key = rank_key(self._rank, key)
-            leaf = Leaf(key, tensor.dtype, tuple(tensor.shape), sharded, local.is_cuda)
-            chunk = Chunk(leaf, self.offsets(tensor), local, trained and not is_buffer)
-            (capture.own if per_rank or sharded or is_buffer else capture.replicated).append(chunk)
-            return leaf
-
-        return _map(_state_of(value), name, torch.Tensor, add)
-
-    def offsets(self, tensor: torch.Tensor) -> tuple[int, ...]:
-        """Return where this rank's part of a tensor begins."""
-        if not _is_sharded(tensor):
-            return (0,) * len(tensor.shape)
-        layout = tensor.shape, tensor.placements, id(tensor.device_mesh)
-        if layout not in self._offsets:
-            self._offsets[layout] = torch_private.shard_offsets(tensor)
-        return self._offsets[layout]
-
-    def load(self, structure: Structure, fill: Callable[[dict[str, torch.Tensor]], None], device: str) -> None:
-        """Load a saved state into the entries. `fill` writes its values into the tensors that it gets, by key."""
-        self._check(structure)
-        targets: dict[str, torch.Tensor] = {}
-        loaded = [
-            (own, name, _allocate(name, saved, own.get(name), targets, device))
-            for own, some in ((self.entries, structure.entries), (self.per_rank, structure.per_rank))
-            for name, saved in some.items()
-        ]
-        with torch.no_grad():
-            fill(targets)
-            for own, name, value in loaded:
-                _set(own, name, value)
-
-    def _check(self, structure: Structure) -> None:
-        """Raise `StateError` if a state is of another program. Plain values may have been added since."""
-        if structure.world_size != self._world_size and (names := [*structure.per_rank, *self.per_rank]):
+        Raises:
+            StateError: A replicated tensor differs between the ranks, or a skipped parameter has changed.
+        """
+        if self._peers.size > 1:
+            digests = {chunk.leaf.key: digest(chunk.tensor) for chunk in capture.replicated}
+            first, *others = self._peers.gather(digests)
+            for rank, other in enumerate(others, 1):
+                if first.keys() != other.keys():
+                    raise StateError(DIFFERENT_TENSORS)
+                if different := first.items() ^ other.items():
+                    raise differs_between_ranks(min(different)[0], f"rank 0 and rank {rank}")
+        if changed := self._checksums(capture.skipped).items() - self._frozen.items():
+            key = min(changed)[0]
             raise StateError(
-                f"it was saved by {structure.world_size} ranks, and there are {self._world_size} now, so per_rank's"
-                f" {names[0]!r} can't be restored. Continue with {structure.world_size} ranks. A training that changes"
-                " its size needs State.batches for the data, from its first step"
+                f"{key} has changed although it is frozen, so State must save it. Remove its entry from skip_frozen"
             )
-        objects = {name for name, value in self.entries.items() if _is_stateful(value)}
-        needed = {name for name, value in self.per_rank.items() if _is_stateful(value) or name in structure.entries}
-        kept = structure.per_rank.keys()
-        if different := (objects ^ structure.objects) | (needed - kept) | (kept - self.per_rank.keys()):
-            raise StateError(f"only one of it and this State has the entry {min(different)!r}")
-        for name, value in self.entries.items():
-            if isinstance(value, torch.nn.Module):
-                own, saved = value.state_dict(), structure.entries[name]
-                if different := own.keys() ^ saved.keys():
-                    raise StateError(f"it is of another model: only one of them has {name}.{min(different)}")
-                for key, parameter in value.named_parameters():
-                    if isinstance(leaf := saved.get(key), Leaf) and leaf.shape != tuple(parameter.shape):
-                        shapes = f"has the shape {leaf.shape} there, and {tuple(parameter.shape)} here"
-                        raise StateError(f"it is of another model: {name}.{key} {shapes}")
+
+    def _walk(self) -> Walk:
+        walk = Walk(
+            rank=self._peers.rank,
+            world_size=self._peers.size,
+            describer=self.describer,
+            inventory=self._inventory,
+            skipped=self._frozen,
+            # The `state_dict` of a StatefulDataLoader (torchdata 0.11) starts its iterator. Before the first step, that
+            # would fix the order of the samples before the program has called `set_epoch`.
+            loader_states=None if self.has_stepped else self._loader_states,
+        )
+        walk.visit_entries(self.entries, self.per_rank)
+        self.gpus |= {chunk.tensor.device for chunk in (*walk.replicated, *walk.own) if chunk.leaf.on_gpu}
+        return walk
+
+    def _checksums(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
+        """Return checksums of whole tensors, which don't depend on their sharding. All ranks call this method."""
+        checksums = {key: element_sum(local_part(tensor)) for key, tensor in tensors.items()}
+        sharded = {key: tensor for key, tensor in tensors.items() if is_sharded(tensor)}
+        if not sharded:
+            return checksums
+        own_shards = {
+            (key, self.describer.offsets(tensor)): checksums[key]
+            for key, tensor in sharded.items()
+            if local_part(tensor).numel()
+        }
+        # Replicas of a shard have the same offsets, so they count once.
+        all_shards = {shard: value for shards in self._peers.gather(own_shards) for shard, value in shards.items()}
+        checksums.update(dict.fromkeys(sharded, 0))
+        for (key, _), value in all_shards.items():
+            checksums[key] += value
+        return checksums
+
+    def _warn_about_changed_properties(self, properties: Mapping[str, str]) -> None:
+        if properties == self._properties:
+            return
+        changes = [
+            f"{name} was {before}, and is {properties[name]} now"
+            for name, before in self._properties.items()
+            if properties.get(name, before) != before
+        ]
+        new_tensors = [name for name in properties.keys() - self._properties.keys() if name.startswith("the shape")]
+        changes += [f"{name} is new" for name in sorted(new_tensors)]
+        if changes:
+            self._messages.warn_once(
+                f"{_listed(changes)}. State doesn't restore such a change, so a new process won't have it. Give the"
+                " model its tensors and the optimizer its groups before you create the State. Repeat a call of"
+                " requires_grad_ after you have created the State, depending on state.step",
+                topic="properties",
+            )
+
+    def suggest_skip_frozen(self) -> None:
+        """Suggest `skip_frozen` if frozen parameters are more than half of what is saved."""
+        walk = self._walk()
+        frozen = {memory_of(tensor): key for key, tensor in reversed(walk.frozen.items()) if key not in self._frozen}
+        frozen_keys = set(frozen.values())
+        chunks = [*walk.replicated, *walk.own]
+        frozen_bytes = sum(chunk.tensor.nbytes for chunk in chunks if chunk.leaf.key in frozen_keys)
+        total_bytes = sum(chunk.tensor.nbytes for chunk in chunks)
+        if 2 * frozen_bytes > total_bytes:
+            names = [name for name in self.entries if any(key.startswith(f"{name}.") for key in frozen_keys)]
+            self._messages.warn(
+                f"{frozen_bytes / total_bytes:.0%} of each snapshot are frozen parameters. If they never change, and"
+                f" the program loads them itself, skip_frozen={names!r} makes snapshots cheaper"
+            )
+
+    # -- loading -----------------------------------------------------------------------------------------------------
+
+    def unpickle(self, data: bytes) -> Structure:
+        """Return a saved structure. Raises `StateError` if it uses a class that the program lacks."""
+        assert self._inventory is not None
+        return tree.loads(data, self._inventory.definitions)
+
+    def prepare(self, structure: Structure, *, may_reset_per_rank: bool) -> Restoration:
+        """Check that a saved state fits the program, and allocate its tensors. All ranks call this method.
+
+        Args:
+            structure: The result of `unpickle`.
+            may_reset_per_rank: Whether the entries of `per_rank` keep their initial values at another world size.
+                Otherwise, that case is an error.
+
+        Raises:
+            StateError: The saved state doesn't fit the program.
+        """
+        assert self._initial is not None
+        assert self._inventory is not None
+        moved = (structure.entries.keys() & self.per_rank.keys()) | (structure.per_rank.keys() - self.per_rank.keys())
+        if moved:
+            raise StateError(f"the entry {min(moved)!r} is in per_rank in only one of the saved State and this State")
+        if missing := structure.object_keys - self._inventory.required_keys:
+            raise StateError(f"it has the object {min(missing)}, but this State doesn't. Add it to State(...)")
+        if added := self._inventory.required_keys - structure.object_keys:
+            raise StateError(f"this State has the object {min(added)}, but the saved State doesn't")
+        if structure.world_size != self._peers.size and structure.per_rank:
+            problem = (
+                f"it was saved by {structure.world_size} ranks, and there are {self._peers.size} now, so the entries"
+                f" {sorted(structure.per_rank)} of per_rank can't be restored"
+            )
+            if not may_reset_per_rank:
+                raise StateError(f"{problem}. Continue with {structure.world_size} ranks")
+            self._messages.warn(f"the state is loaded, but {problem}. They keep their initial values")
+            structure.per_rank = {}
+        restoration = Restoration(structure, self._initial, self.describer)
+        self._check_frozen(structure, self._initial)
+        return restoration
+
+    def _check_frozen(self, structure: Structure, initial: Walk) -> None:
+        if missing := structure.frozen.keys() - initial.tensors.keys():
+            raise StateError(f"it is of another model: only one of the two models has {min(missing)}")
+        unknown = {key: initial.tensors[key] for key in structure.frozen if key not in self._frozen}
+        checksums = self._frozen | self._checksums(unknown)
+        if different := structure.frozen.items() - checksums.items():
+            raise StateError(
+                f"the frozen parameter {min(different)[0]} was left out by skip_frozen, and has other values now. Load"
+                " the same weights as before, ahead of creating the State"
+            )
+
+    def apply(self, restoration: Restoration, *, is_same_run: bool) -> None:
+        """Restore the entries from filled targets, and report what differs afterwards. All ranks call this method.
+
+        Args:
+            restoration: The result of `prepare`.
+            is_same_run: Whether an earlier generation of this run has taken the snapshot.
+        """
+        assert self._initial is not None
+        structure = restoration.structure
+        restoration.apply(self.entries, self.per_rank)
+        self._loader_states = restoration.loader_states
+        self.saved_at = structure.saved_at
+        self._properties = structure.properties
+
+        # If the program has begun to skip parameters that were saved, these may differ from the ones that it loads.
+        loaded = {key: self._initial.tensors[key] for key in self._frozen if key not in structure.frozen}
+        for key, checksum in self._checksums(loaded).items():
+            if checksum != self._frozen[key]:
+                del self._frozen[key]
+
+        walk = self._walk()
+        is_same_size = structure.world_size == self._peers.size
+        if is_same_size:
+            self._report_differences(restoration.differences(walk))
+        if not (is_same_run and is_same_size):
+            self._report_overridden_settings(structure.settings, _settings_of(walk))
+        self._settings = {**self._settings, **structure.settings}
+
+    def finish_restoring(self) -> None:
+        """Release the program's initial objects, which it may replace later."""
+        self._initial = None
+
+    def _report_differences(self, own_differences: list[str]) -> None:
+        for rank, differences in enumerate(self._peers.gather(own_differences)):
+            if differences:
+                self._messages.warn(
+                    f"the entries on rank {rank} differ from the saved state after loading: {_listed(differences)}."
+                    " Check that load_state_dict restores everything that state_dict returns, and that the program"
+                    " builds the same objects as before"
+                )
+                return
+
+    def _report_overridden_settings(self, saved: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
+        overridden = [
+            f"{key} is {brief(value)} in the program, but was {brief(saved.get(key))} when the training began"
+            for key, value in self._settings.items()
+            if not (is_same(value, saved.get(key)) or is_same(value, loaded.get(key)))
+        ]
+        if overridden:
+            self._messages.warn(
+                f"the saved state overrides values that the program has changed: {_listed(overridden, limit=8)}. To"
+                " apply a new value, assign it after you have created the State, as in optimizer.param_groups[0]['lr']"
+                " = 0.001 or scheduler.T_max = 20. A scheduler may compute the rate from its base_lrs"
+            )
 
 
-def rank_key(rank: int, key: str) -> str:
-    """Return the key of something that belongs to one rank. DCP would merge the ranks' values under one key."""
-    return f"raylaunch.rank{rank}.{key}"
+def differs_between_ranks(key: str, ranks: str) -> StateError:
+    """Return the error for a replicated tensor that isn't equal on all ranks."""
+    return StateError(
+        f"{key} differs between {ranks}, but State would save only one of them. If that is intended, move its entry to"
+        " per_rank. If not, wrap the model in DDP"
+    )
 
 
-def plain_values(structure: bytes) -> Iterator[tuple[str, Any]]:
-    """Yield the entries' values other than tensors, under the keys that DCP gives them in a nested state dict."""
-
-    def flatten(key: str, value: Any) -> Iterator[tuple[str, Any]]:
-        if isinstance(value, Mapping):
-            for name, inner in value.items():
-                yield from flatten(f"{key}.{name}", inner)
-        elif isinstance(value, list) and any(isinstance(inner, Mapping | list | Leaf) for inner in value):
-            yield from flatten(key, dict(enumerate(value)))
-        elif not isinstance(value, Leaf):
-            yield key, value
-
-    for name, value in pickle.loads(structure).entries.items():  # noqa: S301 - by this process
-        yield from flatten(name, value)
+def _settings_of(walk: Walk) -> dict[str, Any]:
+    """Return the plain values of the entries that may be hyperparameters, by key."""
+    settings = {}
+    for key, value in tree.flatten(walk.entries):
+        is_internal = "._" in key or key.endswith((".params", ".param_names"))
+        is_data = isinstance(value, (list, tuple)) and len(value) > SETTING_LENGTH
+        if isinstance(value, Leaf):
+            if ".param_groups." in key and not value.shape and key in walk.tensors:  # A learning rate may be a tensor.
+                settings[key] = walk.tensors[key].item()
+        elif is_comparable(value) and not (is_internal or is_data):
+            settings[key] = value
+    return settings
 
 
-def first_non_finite(chunks: list[Chunk]) -> str:
-    """Return the key of a parameter or of an optimizer's state that has NaN or infinity, or ""."""
-    for chunk in chunks:
-        tensor = chunk.tensor
-        if chunk.must_be_finite and tensor.numel() and (tensor.is_floating_point() or tensor.is_complex()):
-            # A sum needs no memory. It may overflow, so look again if it isn't finite. fp8 has neither operation.
-            tensor = tensor.float() if tensor.element_size() == 1 else tensor
-            if not tensor.sum().isfinite() and not tensor.isfinite().all():
-                return chunk.leaf.key
-    return ""
-
-
-def digests(chunks: list[Chunk]) -> dict[str, int]:
-    """Return a checksum of each tensor, which is computed on its device."""
-    sums = {}
-    for chunk in chunks:
-        data = chunk.tensor.contiguous().view(-1).view(torch.uint8)
-        data = data.clone() if data.storage_offset() % 8 else data
-        whole = len(data) // 8 * 8
-        sums[chunk.leaf.key] = int(data[:whole].view(torch.int64).sum() + data[whole:].sum()) if len(data) else 0
-    return sums
-
-
-def _allocate(name: str, saved: Any, own: Any, targets: dict[str, torch.Tensor], device: str) -> Any:
-    """Return an entry's structure with tensors to load into, and add those to `targets`."""
-    live: dict[str, torch.Tensor] = {}
-    if isinstance(own, torch.optim.Optimizer):  # its state is sharded like its parameters
-        parameters = [parameter for group in own.param_groups for parameter in group["params"]]
-        live = {f"{name}.state.{index}": parameter for index, parameter in enumerate(parameters)}
-    else:
-        _map(_state_of(own), name, torch.Tensor, live.__setitem__)
-
-    def allocate(key: str, leaf: Leaf) -> torch.Tensor:
-        like = live.get(key, live.get(key.rpartition(".")[0]))
-        fits = like is not None and tuple(like.shape) == leaf.shape
-        if like is not None and fits and isinstance(own, torch.nn.Module):
-            tensor = like
-        elif like is not None and fits and _is_sharded(like):
-            tensor = torch.empty_like(like, dtype=leaf.dtype)
-        elif leaf.sharded and (like is None or _is_sharded(like)):
-            raise StateError(f"{key} is sharded, and {name!r} has no tensor of its shape that says how")
-        else:
-            tensor = torch.empty(leaf.shape, dtype=leaf.dtype, device=device if leaf.on_gpu else "cpu")
-        targets[leaf.key] = tensor
-        return tensor
-
-    return _map(saved, name, Leaf, allocate)
-
-
-def _set(entries: dict[str, Any], name: str, value: Any) -> None:
-    own = entries.get(name)
-    if _is_stateful(own):
-        try:
-            entries[name].load_state_dict(value)
-        except Exception as error:  # it is the user's
-            raise StateError(f"{name!r} doesn't accept its saved state: {error}") from error
-    else:
-        entries[name] = _in_place(own, value)
-
-
-def _in_place(own: Any, value: Any) -> Any:
-    """Return `own` with the contents of `value` if it is mutable, because the program may have it too. Else `value`."""
-    if isinstance(own, torch.Tensor) and isinstance(value, torch.Tensor):
-        if (own.shape, own.dtype) == (value.shape, value.dtype):
-            own.copy_(value)
-        else:
-            own.data = value.to(own.device)
-    elif type(own) is not type(value):
-        return value
-    elif isinstance(own, dict | set):
-        items = {name: _in_place(own.get(name), value[name]) for name in value} if isinstance(own, dict) else value
-        own.clear()
-        own.update(items)
-    elif type(own) in (list, tuple):
-        items = [_in_place(own[index], one) if index < len(own) else one for index, one in enumerate(value)]
-        if isinstance(own, tuple):
-            return tuple(items)
-        own[:] = items
-    elif isinstance(own, torch.Generator):
-        own.set_state(value.get_state())
-    elif hasattr(own, "__array_interface__") and own.ndim and (own.shape, own.dtype) == (value.shape, value.dtype):
-        own[...] = value
-    else:
-        return value
-    return own
-
-
-def _map(value: Any, key: str, kind: type, change: Callable[[str, Any], Any]) -> Any:
-    """Return a copy of nested dicts, lists and tuples in which the values of this type are changed."""
-    if isinstance(value, kind):
-        return change(key, value)
-    if isinstance(value, dict):
-        mapped = copy.copy(value)  # with the attribute `_metadata` of a module's state dict
-        for name, inner in value.items():
-            mapped[name] = _map(inner, f"{key}.{name}", kind, change)
-        return mapped
-    if type(value) in (list, tuple):
-        return type(value)(_map(inner, f"{key}.{index}", kind, change) for index, inner in enumerate(value))
-    return value
-
-
-def _is_stateful(value: Any) -> bool:
-    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
-
-
-def _state_of(value: Any) -> Any:
-    return value.state_dict() if _is_stateful(value) else value
-
-
-def _is_sharded(tensor: torch.Tensor) -> bool:
-    module = sys.modules.get("torch.distributed.tensor")  # without it there are no DTensors; it takes long to import
-    return module is not None and isinstance(tensor, module.DTensor)
-
-
-def local_part(tensor: torch.Tensor) -> torch.Tensor:
-    """Return this rank's shard of a DTensor, or a plain tensor itself."""
-    return tensor.detach().to_local() if _is_sharded(tensor) else tensor
+def _listed(descriptions: list[str], limit: int = LISTED_DIFFERENCES) -> str:
+    text = "; ".join(descriptions[:limit])
+    return text if len(descriptions) <= limit else f"{text}; and {len(descriptions) - limit} more"

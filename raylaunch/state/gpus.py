@@ -38,11 +38,11 @@ class Copier:
             for gpu in {source.device for source in sources if source.is_cuda}:
                 with torch.cuda.device(gpu), torch.cuda.stream(self._stream(gpu)):
                     for target, source in pairs:
-                        if source.device == gpu and source.is_contiguous():
+                        if source.device == gpu and source.stride() == target.stride():
                             target.copy_(source, non_blocking=True)
-            # A strided tensor needs a temporary one, and torch 2.14 reuses cached GPU memory only on its own stream.
+            # A tensor with gaps needs a temporary copy, and torch 2.14 reuses GPU memory only on the same stream.
             for target, source in pairs:
-                if not (source.is_cuda and source.is_contiguous()):
+                if not (source.is_cuda and source.stride() == target.stride()):
                     target.copy_(source)
         finally:
             for stream in self._streams.values():

@@ -12,7 +12,6 @@ import functools
 import itertools
 import json
 import os
-import pickle
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -25,9 +24,10 @@ from raylaunch.coordinator.snapshots import Label, Snapshot, is_complete, mirror
 from raylaunch.errors import StateError
 from raylaunch.protocol.agent_socket import DROP_SNAPSHOTS, KEEP_SNAPSHOT, SNAPSHOTS, ask_agent
 from raylaunch.protocol.linux import free_memory, open_memory_file
-from raylaunch.state.contents import Capture, Chunk, Contents, Structure, first_non_finite, local_part
+from raylaunch.state.contents import Capture
 from raylaunch.state.parts import HEADER_BYTES, Layout, Part, StoredChunk
 from raylaunch.state.peers import Peers
+from raylaunch.state.tensors import Chunk, Describer, first_non_finite, local_part, raw_bytes
 
 #: A new part has this many bytes to spare, for a structure that grows. Pages take memory only when they are written.
 SLACK_BYTES = 1 << 20
@@ -128,8 +128,18 @@ class Memory:
             self._ask(DROP_SNAPSHOTS, self._loaded)
             self._loaded = []
 
+    def abandon(self) -> None:
+        """Free the slot of a snapshot that has failed. The last committed snapshot stays.
+
+        The cause may be the death of an agent, after which the next generation needs the parts on the other nodes.
+        """
+        unfinished = [key for key in self._parts if key[0] == self._free_slot]
+        self._ask(DROP_SNAPSHOTS, [self._name_of(*key) for key in unfinished])
+        self._parts = {key: part for key, part in self._parts.items() if key not in unfinished}
+        self._copies = []
+
     def release(self) -> None:
-        """Free all snapshots."""
+        """Free all snapshots. A newer checkpoint must have been committed."""
         self._ask(DROP_SNAPSHOTS, [*self._loaded, *(self._name_of(*key) for key in self._parts)])
         self._parts, self._copies = {}, []
 
@@ -143,7 +153,7 @@ class Memory:
                 with open(open_memory_file("raylaunch-snapshot"), "r+b") as file:
                     file.truncate(size + SLACK_BYTES)
                     if not self._ask(KEEP_SNAPSHOT, [self._name_of(*key), f"/proc/{os.getpid()}/fd/{file.fileno()}"]):
-                        raise NoMemoryError("the node's agent can't open a rank's memory")
+                        raise NoMemoryError("a node's agent doesn't answer, or can't open a rank's memory")
                     self._parts[key] = Part(file.fileno())
             except OSError as error:
                 raise NoMemoryError(str(error)) from error
@@ -162,8 +172,11 @@ class Memory:
         found = self._peers.gather([label for label, _ in self._own_share()])
         return [label for labels in found for label in labels]
 
-    def loader(self, snapshot: Snapshot, contents: Contents) -> tuple[Structure, Callable[..., None]] | None:
-        """Return the arguments of `Contents.load`, or None if the snapshot is damaged. All ranks call it."""
+    def loader(self, snapshot: Snapshot, describer: Describer) -> tuple[bytes, Callable[..., None]] | None:
+        """Return the pickled structure and a function that fills tensors, or None if the snapshot is damaged.
+
+        All ranks call this method, and then the function.
+        """
         parts = {label: part for label, part in self._own_share() if label.snapshot == snapshot}
         tables = self._peers.gather({label: table for label, part in parts.items() if (table := part.read())})
         if not is_complete({label for some in tables for label in some}):
@@ -179,7 +192,7 @@ class Memory:
                     if 0 not in row.sizes:
                         sources[row.leaf.key][row.offsets] = ChunkSource(rank, label, row)
         structure = next(some[wanted][1] for some in tables if wanted in some)
-        return pickle.loads(structure), functools.partial(self._fill, sources, contents)  # noqa: S301 - of this run
+        return structure, functools.partial(self._fill, sources, describer)
 
     def keep_only(self, snapshot: Snapshot | None) -> None:
         """Free the parts of earlier generations, except those of this snapshot, which `commit` frees."""
@@ -192,14 +205,14 @@ class Memory:
     def _fill(
         self,
         sources: dict[str, dict[tuple[int, ...], ChunkSource]],
-        contents: Contents,
+        describer: Describer,
         targets: dict[str, torch.Tensor],
     ) -> None:
         """Copy the saved chunks into the tensors that they overlap. Those on other nodes are sent by their ranks."""
         peers, parts = self._peers, {part.label(): part for part in self._earlier.values()}
         copies = []
         for key, tensor in targets.items():
-            local, offsets = local_part(tensor), contents.offsets(tensor)
+            local, offsets = local_part(tensor), describer.offsets(tensor)
             overlaps = [(source, _overlap(source.row, offsets, local.shape)) for source in sources[key].values()]
             pieces = [(source, overlap[0], local[overlap[1]]) for source, overlap in overlaps if overlap]
             if sum(target.numel() for _, _, target in pieces) != local.numel():
@@ -207,7 +220,7 @@ class Memory:
             copies += pieces
         requests = peers.gather([source for source, _, _ in copies if source.rank not in self._local])
         sending = [
-            peers.send(_as_bytes(parts[source.label].view(source.row)), rank, tag)
+            peers.send(raw_bytes(parts[source.label].view(source.row)), rank, tag)
             for rank, some in enumerate(requests)
             for tag, source in enumerate(some)
             if source.rank == peers.rank
@@ -217,8 +230,10 @@ class Memory:
             if source.rank in self._local:
                 saved = parts[source.label].view(source.row)
             else:
-                saved = torch.empty(source.row.sizes, dtype=source.row.leaf.dtype, device="cpu")
-                peers.receive(_as_bytes(saved), source.rank, next(tags))
+                saved = torch.empty_strided(
+                    source.row.sizes, source.row.leaf.strides, dtype=source.row.leaf.dtype, device="cpu"
+                )
+                peers.receive(raw_bytes(saved), source.rank, next(tags))
             target.copy_(saved[within])
         for work in sending:
             work.wait()
@@ -255,7 +270,3 @@ def _overlap(row: StoredChunk, offsets: tuple[int, ...], sizes: torch.Size) -> t
         saved.append(slice(begin - saved_at, end - saved_at))
         local.append(slice(begin - at, end - at))
     return tuple(saved), tuple(local)
-
-
-def _as_bytes(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.view(-1).view(torch.uint8)

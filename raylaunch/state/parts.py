@@ -21,8 +21,8 @@ from typing import NamedTuple
 import torch
 
 from raylaunch.coordinator.snapshots import Label, Snapshot
-from raylaunch.state.contents import Chunk, Leaf
 from raylaunch.state.gpus import Copier
+from raylaunch.state.tensors import Chunk, Leaf
 
 HEADER_BYTES = 128
 #: The label, the position of the table, and the size. Then the checksum.
@@ -79,7 +79,9 @@ class Part:
     def view(self, row: StoredChunk) -> torch.Tensor:
         """Return a chunk, without a copy."""
         size = math.prod(row.sizes) * row.leaf.dtype.itemsize
-        return self.bytes[row.position : row.position + size].view(row.leaf.dtype).view(row.sizes)
+        return (
+            self.bytes[row.position : row.position + size].view(row.leaf.dtype).as_strided(row.sizes, row.leaf.strides)
+        )
 
     def clear(self) -> None:
         """Mark the part as unfinished."""

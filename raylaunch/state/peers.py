@@ -40,6 +40,11 @@ class Peers:
             dist.all_reduce(tensor, op=dist.ReduceOp.MAX, group=self.group)
         return list(tensor.tolist())
 
+    def extremes(self, numbers: Sequence[float]) -> tuple[list[float], list[float]]:
+        """Return the element-wise minimum and maximum over all ranks, by one collective."""
+        combined = self.maximum([*numbers, *(-number for number in numbers)])
+        return [-number for number in combined[len(numbers) :]], combined[: len(numbers)]
+
     def send(self, tensor: torch.Tensor, rank: int, tag: int = 0) -> Any:
         """Start to send a tensor, and return the work to wait for."""
         return dist.isend(tensor, rank, group=self.group, tag=tag)

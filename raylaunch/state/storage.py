@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import io
 import itertools
-import pickle
 import re
 import secrets
 import warnings
@@ -24,19 +23,14 @@ from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, Metadata
 from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, WriteItem, WriteItemType
 
 from raylaunch.coordinator.snapshots import Checkpoint
-from raylaunch.errors import StateError
+from raylaunch.errors import CheckpointError, StateError
 from raylaunch.rank.waiting import wait_until
-from raylaunch.state.contents import (
-    DIFFERENT_TENSORS,
-    Capture,
-    Chunk,
-    Structure,
-    first_non_finite,
-    plain_values,
-    rank_key,
-)
+from raylaunch.state.capture import rank_key
+from raylaunch.state.contents import DIFFERENT_TENSORS, Capture
 from raylaunch.state.files import Files
+from raylaunch.state.messages import Messages
 from raylaunch.state.peers import Peers
+from raylaunch.state.tensors import Chunk, Leaf, first_non_finite
 
 OWNER, COMMITTED = ".raylaunch", ".committed"
 #: How long a file that rank 0 has written may take to appear on other nodes, in seconds.
@@ -47,7 +41,8 @@ _FOLDER = re.compile(r"step-(\d+)-\w+")
 class Storage:
     """The checkpoints at one path. All ranks call each method together, unless it says otherwise."""
 
-    def __init__(self, path: str, keep: int, run_id: str, is_current: Callable[[], bool]) -> None:
+    def __init__(self, path: str, keep: int, run_id: str, is_current: Callable[[], bool], messages: Messages) -> None:
+        self._messages = messages
         self._keep, self._is_current = keep, is_current
         #: The names of this run's checkpoints end with it.
         self._tag = f"_{zlib.crc32(run_id.encode()):08x}"
@@ -63,7 +58,7 @@ class Storage:
         self._checked = False
 
     def checkpoints(self) -> list[Checkpoint]:
-        """Return the committed checkpoints. Raises `StateError` on all ranks if the path can't be used."""
+        """Return the committed checkpoints. Raises `CheckpointError` on all ranks if the path can't be used."""
         self._check()
         committed, owned = self._on_rank_0(lambda: (self._folders(COMMITTED), self._folders(OWNER)))
         self._inherited = set(owned)
@@ -76,7 +71,7 @@ class Storage:
     def write(self, capture: Capture, chunks: list[Chunk]) -> str:
         """Write a checkpoint with each rank's chunks, unless one isn't finite. Returns that one's key, or "".
 
-        Raises `StateError` on all ranks.
+        Raises `CheckpointError` on all ranks.
         """
         step, structure = capture.step, capture.structure
         if len(set(self._peers.gather(capture.signature()))) > 1:
@@ -89,7 +84,7 @@ class Storage:
         values: dict[str, Any] = {rank_key(self._peers.rank, "structure"): structure}
         if self._peers.rank == 0:
             values |= {
-                **dict(plain_values(structure)),
+                **{key: value for key, value in capture.flat_entries().items() if not isinstance(value, Leaf)},
                 "raylaunch.step": step,
                 "raylaunch.world_size": self._peers.size,
             }
@@ -98,12 +93,18 @@ class Storage:
             dcp.save({}, storage_writer=writer, planner=planner, process_group=group, no_dist=group is None)
         except dcp.CheckpointException as error:
             rank, (cause, _) = min(error.failures.items(), key=lambda failure: failure[0])
-            raise StateError(f"rank {rank} can't write to {self.url(name)}: {cause!r}") from None
+            raise CheckpointError(f"rank {rank} can't write to {self.url(name)}: {cause!r}") from None
         self._on_rank_0(lambda: self._commit(Checkpoint(step, name)))
+        if self.foreign:
+            other = self.url(max(self.foreign).name)
+            self._messages.warn_once(
+                f"another run has written {other}. Give each run its own path, or a new one may continue either",
+                topic="foreign",
+            )
         return ""
 
-    def loader(self, checkpoint: Checkpoint) -> tuple[Structure, Callable[[dict[str, torch.Tensor]], None]]:
-        """Return the arguments of `Contents.load`. Each rank reads on its own, so any of them may raise anything."""
+    def loader(self, checkpoint: Checkpoint) -> tuple[bytes, Callable[[dict[str, torch.Tensor]], None]]:
+        """Return the pickled structure and a function that fills tensors. Each rank reads on its own."""
 
         def fill(targets: dict[str, Any]) -> None:
             try:
@@ -117,14 +118,14 @@ class Storage:
             return values[key]
 
         rank = self._peers.rank if read("raylaunch.world_size") == self._peers.size else 0
-        return pickle.loads(read(rank_key(rank, "structure"))), fill  # noqa: S301 - as DCP does with its metadata
+        return read(rank_key(rank, "structure")), fill
 
     def url(self, name: str) -> str:
         """Return where a checkpoint is. Any rank may call this."""
         return f"{self.path}/{name}"
 
     def _check(self) -> None:
-        """Raise `StateError` unless rank 0 has been able to write to the path, and all ranks see the same folder."""
+        """Raise `CheckpointError` unless rank 0 can write to the path, and all ranks see the same folder."""
         if self._checked:
             return
         probe, problem = self._on_rank_0(lambda: self._create(f"{OWNER}-{secrets.token_hex(4)}")), ""
@@ -137,7 +138,7 @@ class Storage:
         problems = self._peers.gather(problem)
         self._on_rank_0(lambda: self._files.rm_file(probe))
         if any(problems):
-            raise StateError(next(filter(None, problems)))
+            raise CheckpointError(next(filter(None, problems)))
         self._checked = True
 
     def _explain(self, error: Exception) -> str:
@@ -148,7 +149,7 @@ class Storage:
     def _commit(self, new: Checkpoint) -> None:
         """Commit a checkpoint. Then remove all but the last `keep`, and those that were never finished."""
         if not self._is_current():
-            raise StateError("this generation has been replaced")
+            raise CheckpointError("this generation has been replaced")
         self._create(f"{new.name}/{COMMITTED}")
         with contextlib.suppress(Exception):  # the next checkpoint tries again; botocore's errors aren't OSErrors
             owned = set(self._folders(OWNER))
@@ -181,7 +182,7 @@ class Storage:
         return path
 
     def _on_rank_0(self, call: Callable[[], Any]) -> Any:
-        """Return rank 0's result of a call on all ranks, or raise `StateError` on all."""
+        """Return rank 0's result of a call on all ranks, or raise `CheckpointError` on all."""
         result, problem = None, ""
         if self._peers.rank == 0:
             try:
@@ -190,7 +191,7 @@ class Storage:
                 problem = self._explain(error)
         result, problem = self._peers.gather((result, problem))[0]
         if problem:
-            raise StateError(problem)
+            raise CheckpointError(problem)
         return result
 
 
@@ -220,5 +221,5 @@ def _item(chunk: Chunk) -> WriteItem:
     leaf, offsets = chunk.leaf, torch.Size(chunk.offsets)
     place = ChunkStorageMetadata(offsets, chunk.tensor.shape)
     data = TensorWriteData(place, TensorProperties(dtype=leaf.dtype), torch.Size(leaf.shape))
-    kind = WriteItemType.SHARD if leaf.sharded else WriteItemType.TENSOR
+    kind = WriteItemType.SHARD if leaf.sharding else WriteItemType.TENSOR
     return WriteItem(index=MetadataIndex(leaf.key, offsets), type=kind, tensor_data=data)

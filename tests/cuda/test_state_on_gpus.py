@@ -92,7 +92,7 @@ for step in state.steps(4):
     if RANK == "0":
         say(f"enqueued-{step}")
 page = state._meter._page
-say(f"times-{RANK}", {**state._pace.medians()._asdict(), "training": page.loop_seconds - page.blocked})
+say(f"times-{RANK}", {**state._saver._pace.medians()._asdict(), "training": page.loop_seconds - page.blocked})
 wait_for(f"times-{1 - int(RANK)}")
 sys.exit(1)
 """

@@ -22,7 +22,15 @@ import torch.distributed as dist
 
 from raylaunch.coordinator.commands import Assignment
 from raylaunch.node.snapshots import Snapshots
-from raylaunch.protocol.agent_socket import AGENT_SOCKET, DROP_SNAPSHOTS, IS_CURRENT, KEEP_SNAPSHOT, NOTICE, SNAPSHOTS
+from raylaunch.protocol.agent_socket import (
+    AGENT_SOCKET,
+    DROP_SNAPSHOTS,
+    IS_CURRENT,
+    IS_ELASTIC,
+    KEEP_SNAPSHOT,
+    NOTICE,
+    SNAPSHOTS,
+)
 from raylaunch.protocol.env import rank_env
 
 PRELOAD = [
@@ -30,6 +38,7 @@ PRELOAD = [
     "torch.distributed.fsdp",
     "raylaunch.state.storage",
     "raylaunch.state",
+    "pytest",
     "trainings",
     "nodes",
 ]
@@ -65,10 +74,9 @@ class Requests(socketserver.StreamRequestHandler):
                 node.snapshots.drop(value)
             elif kind == NOTICE:
                 node.cluster.messages.append(value)
-            refused = (kind == KEEP_SNAPSHOT and not node.snapshots.keep(*value)) or (
-                kind == IS_CURRENT and node.cluster.fenced
-            )
-        self.wfile.write(b"no\n" if refused else b"yes\n")
+            answers = {IS_CURRENT: not node.cluster.fenced, IS_ELASTIC: node.cluster.elastic}
+            answer = node.snapshots.keep(*value) if kind == KEEP_SNAPSHOT else answers.get(kind, True)
+        self.wfile.write(b"yes\n" if answer else b"no\n")
 
     def finish(self) -> None:
         self.rfile.close()
@@ -82,6 +90,7 @@ class Cluster:
         self.nodes: dict[str, Node] = {}
         self.generation = 0
         self.fenced = False
+        self.elastic = False
         #: What the last generation has told the user.
         self.messages: list[str] = []
 

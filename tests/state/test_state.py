@@ -11,7 +11,6 @@ import threading
 import time
 from pathlib import Path
 
-import numpy as np
 import psutil
 import pytest
 import torch
@@ -26,7 +25,9 @@ from raylaunch.protocol.control_page import read_steps
 from raylaunch.rank.step_counter import StepCounter
 from raylaunch.state import memory, parts, storage
 from raylaunch.state.contents import Contents
+from raylaunch.state.messages import Messages
 from raylaunch.state.pace import Times, interval
+from raylaunch.state.peers import Peers
 
 
 def first_step(outcomes) -> int:
@@ -155,17 +156,16 @@ def test_odd_tensors_return_exactly(cluster, tmp_path, agents):
     assert found == expected * 2
 
 
-def test_what_cannot_be_saved_is_refused_at_once():
-    class Subclass(torch.Tensor):
-        pass
-
-    for value in (torch.ones(1).as_subclass(Subclass), torch.ones(1).to_sparse(), threading.Lock()):
-        with pytest.raises(StateError):
-            raylaunch.State({"value": value})
-
-
 @pytest.mark.parametrize(
-    "options", [{"keep": 0}, {"overhead": 2}, {"save_every": math.nan}, {"path": "nowhere://a"}, {"per_rank": {"a": 1}}]
+    "options",
+    [
+        {"keep": 0},
+        {"overhead": 2},
+        {"save_every": math.nan},
+        {"path": "nowhere://a"},
+        {"per_rank": {"a": 1}},
+        {"skip_frozen": "a"},
+    ],
 )
 def test_invalid_arguments_are_refused(options):
     with pytest.raises(ConfigError):
@@ -189,7 +189,7 @@ def test_non_finite_weights_are_never_saved(cluster, tmp_path):
         if step == 20:
             model[0].weight.data.mul_(math.nan)
 
-    cluster.run("ab", train, "fsdp", 24, during=diverges, path=tmp_path / "run", save_every=0)
+    assert "NaN" in error_of(cluster.run("ab", train, "fsdp", 24, during=diverges, path=tmp_path / "run", save_every=0))
     assert len([message for message in cluster.messages if "NaN" in message]) == 1
     assert max(steps_in(tmp_path / "run")) <= 20
     assert 0 < first_step(cluster.run("ab", train, "fsdp", 21, path=tmp_path / "run")) <= 20
@@ -211,7 +211,7 @@ def test_memory_and_descriptors_stay_flat(cluster):
     def counts(total):
         state, open_files = raylaunch.State({"weight": torch.zeros(100)}, overhead=1.0), []
         for _ in state.steps(total):
-            state._save_now()
+            state._saver.save_now(state.step, None, must_succeed=True)
             open_files.append(len(os.listdir("/proc/self/fd")))
             if len(open_files) == 100:
                 early = psutil.Process().memory_info().rss
@@ -390,20 +390,6 @@ def test_a_tensor_that_only_one_rank_adds_is_an_error_and_spoils_nothing(cluster
     assert cluster.run("aa", adds, 5) == [False, False]
 
 
-@pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")  # in torch 2.9
-def test_mutable_entries_are_restored_in_place(tmp_path):
-    def count(total):
-        ema, losses, generator, array = {"weight": torch.zeros(1)}, [], torch.Generator(), np.zeros(1)
-        entries = {"ema": ema, "losses": losses, "generator": generator, "array": array, "config": lambda: 1}
-        for _ in raylaunch.State(entries, path=tmp_path / "run").steps(total):
-            ema["weight"] += 1
-            array += 1
-            losses.append(torch.rand(1, generator=generator).item())
-        return ema["weight"].item(), array[0], len(set(losses))
-
-    assert [count(2), count(3)] == [(2, 2, 2), (3, 3, 3)]
-
-
 def test_per_rank_entries_return_to_their_ranks_only_at_the_same_size(cluster, tmp_path):
     def own(total):
         state = raylaunch.State({}, per_rank={"own": torch.zeros(1), "name": ""}, path=tmp_path / "run")
@@ -456,9 +442,12 @@ def test_a_concurrent_run_at_the_same_path_is_reported_and_neither_loaded_nor_de
     path = tmp_path / "run"
 
     def another_run_writes(steps):
-        other = storage.Storage(str(path), 9, "another", lambda: True)
+        messages = Messages(rank=0, agent="")
+        other = storage.Storage(str(path), 9, "another", lambda: True, messages)
         for step in steps:
-            capture = Contents({"count": torch.tensor([-1.0])}, {}, 0, 1).capture(step)
+            capture = Contents(
+                {"count": torch.tensor([-1.0])}, per_rank={}, skip_frozen=(), peers=Peers(), messages=messages
+            ).capture(step, None)
             other.write(capture, capture.replicated)
 
     def counts(total, others=()):

@@ -1,0 +1,399 @@
+"""Walks through the entries of a `State`, and turns them into a tree and a list of tensors.
+
+`State` restores objects in place, because the program keeps using its own references to them. A type for which that is
+impossible is refused here. Only the values inside of a state dict may have any type that can be pickled: the object's
+`load_state_dict` expects a copy of them, as it would get from `torch.load`.
+
+The first walk happens when the State is created. Its result, the `Inventory`, is what a new process will have as well.
+Later walks record for each object whether it is in the inventory. If it is, a new process restores the saved contents
+into its own object. If the program has put another object in its place, a new process creates that object.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import random
+import sys
+import types
+import weakref
+from collections.abc import Collection, Hashable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, NoReturn
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from raylaunch.errors import StateError
+from raylaunch.state import objects, tree
+from raylaunch.state.tensors import Chunk, Describer, Leaf, is_sharded, local_part, memory_of
+from raylaunch.state.tree import SavedContainer, SavedObject, SavedValue
+
+
+@dataclass(frozen=True)
+class Scope:
+    """The facts about a value that follow from its place in the entries."""
+
+    per_rank: bool = False
+    in_state_dict: bool = False
+    in_optimizer: bool = False
+
+
+class Inventory:
+    """The objects that the entries had when the State was created. It doesn't keep them alive."""
+
+    def __init__(self, walk: Walk) -> None:
+        self.object_keys = frozenset(walk.stateful)
+        #: The keys of the stateful objects that aren't part of another object's state dict.
+        self.required_keys = frozenset(walk.required_keys)
+        self.definitions = walk.definitions
+        self._keys = {(id(value), type(value)): key for key, value in reversed(walk.mutable.items())}
+        # Lists and dicts can't have weak references. If a new container gets the id of a freed one, it is restored into
+        # an object that the program no longer uses, which is harmless. A freed tensor may be a view of data in use.
+        self._references: dict[str, weakref.ref[Any]] = {}
+        for key in self._keys.values():
+            with contextlib.suppress(TypeError):
+                self._references[key] = weakref.ref(walk.mutable[key])
+
+    def origin_of(self, value: Any) -> str | None:
+        """Return the key that an object had when the State was created, or None if the object is newer."""
+        key = self._keys.get((id(value), type(value)))
+        if key in self._references and self._references[key]() is not value:
+            return None
+        return key
+
+
+class Walk:
+    """One walk through a rank's entries. The attributes are its results.
+
+    Args:
+        rank: The rank of this process.
+        world_size: The number of ranks.
+        describer: Describes the tensors.
+        inventory: The result of the first walk, or None if this is the first walk.
+        skipped: The keys of the parameters that are left out as long as they are frozen.
+        loader_states: If not None, the state dicts to use for loaders, by key, instead of asking the loaders.
+    """
+
+    def __init__(
+        self,
+        *,
+        rank: int,
+        world_size: int,
+        describer: Describer,
+        inventory: Inventory | None,
+        skipped: Collection[str],
+        loader_states: Mapping[str, Any] | None,
+    ) -> None:
+        self._rank = rank
+        self._world_size = world_size
+        self._describer = describer
+        self._inventory = inventory
+        self._skipped = skipped
+        self._loader_states = loader_states
+
+        #: The trees of the entries, by name.
+        self.entries: dict[str, Any] = {}
+        self.per_rank: dict[str, Any] = {}
+        #: The tensors that are equal on all ranks.
+        self.replicated: list[Chunk] = []
+        #: The shards, the buffers, and the tensors of `per_rank`.
+        self.own: list[Chunk] = []
+        #: The program's objects by key: all tensors, those with a state dict, and the others that change in place.
+        self.tensors: dict[str, torch.Tensor] = {}
+        self.stateful: dict[str, Any] = {}
+        self.mutable: dict[str, Any] = {}
+        self.required_keys: set[str] = set()
+        #: The keys in the state dict of each module.
+        self.module_keys: dict[str, set[str]] = {}
+        #: The keys of the parameters of modules, and those of these parameters that don't require gradients.
+        self.parameter_keys: set[str] = set()
+        self.frozen: dict[str, torch.Tensor] = {}
+        #: The parameters of each group of each optimizer.
+        self.optimizer_parameters: dict[str, list[list[Leaf]]] = {}
+        #: See `Structure.properties`.
+        self.properties: dict[str, str] = {}
+        #: The classes and functions in the entries that can't be imported.
+        self.definitions: dict[tuple[str, str], Any] = {}
+
+        #: The node of each visited object, by id. The object is kept, so that its id isn't reused.
+        self._visited: dict[int, tuple[Any, Any]] = {}
+        self._visiting: set[int] = set()
+        self._stored: dict[Hashable, str] = {}
+        self._parameter_names: dict[int, str] = {}
+        self._optimizers: list[tuple[Optimizer, SavedObject]] = []
+        self._checked_definitions: set[Any] = set()
+
+    def visit_entries(self, entries: Mapping[str, Any], per_rank: Mapping[str, Any]) -> None:
+        """Visit all entries. Raises `StateError` for a value that can't be restored exactly."""
+        # Modules come first, because a tensor that occurs twice is stored under its first key, and in its first role.
+        seen: set[int] = set()
+        for name, value in entries.items():
+            self._visit_modules(name, value, seen)
+        self.entries = {name: self._visit(name, value, Scope()) for name, value in entries.items()}
+        self.per_rank = {name: self._visit(name, value, Scope(per_rank=True)) for name, value in per_rank.items()}
+        for optimizer, node in self._optimizers:
+            node.parameters = [self._describe_group(group) for group in optimizer.param_groups]
+            self.optimizer_parameters[node.key] = node.parameters
+        if self._inventory is not None and (missing := self._inventory.required_keys - self.stateful.keys()):
+            raise StateError(
+                f"the object {min(missing)} has been removed from the State, but a new process would have it again."
+                " Leave the object in the State, and record in another entry that it is no longer used"
+            )
+
+    def _visit_modules(self, key: str, value: Any, seen: set[int]) -> None:
+        if isinstance(value, nn.Module):
+            self._visit(key, value, Scope())
+        elif tree.is_container(value) and not objects.is_stateful(value) and id(value) not in seen:
+            seen.add(id(value))
+            items = tree.items_of(value)
+            pairs = items.items() if isinstance(items, dict) else enumerate(items)
+            for name, child in (*pairs, *tree.attributes_of(value).items()):
+                if type(child) not in tree.SCALAR_TYPES:
+                    self._visit_modules(f"{key}.{name}", child, seen)
+
+    def _visit(self, key: str, value: Any, scope: Scope) -> Any:
+        """Return the node of a value."""
+        if type(value) in tree.SCALAR_TYPES:
+            return value
+        if isinstance(value, torch.Tensor):
+            return self._visit_tensor(key, value, scope)
+        if id(value) in self._visiting:
+            raise StateError(f"{key} contains itself, which State can't save")
+        if id(value) not in self._visited:
+            self._visiting.add(id(value))
+            self._visited[id(value)] = (value, self._visit_new(key, value, scope))
+            self._visiting.remove(id(value))
+        node = self._visited[id(value)][1]
+        if isinstance(node, SavedObject):
+            self.stateful[key] = value
+            if not scope.in_state_dict:
+                self.required_keys.add(key)
+        return node
+
+    def _visit_new(self, key: str, value: Any, scope: Scope) -> Any:
+        if objects.is_stateful(value):
+            return self._visit_stateful(key, value, scope)
+        if tree.is_container(value):
+            return self._visit_container(key, value, scope)
+        if scope.in_state_dict:
+            if self._inventory is None and tree.is_immutable(value):
+                self._check_definition(key, type(value))
+            return value
+        if type(value) is set or is_array(value) or is_generator(value):
+            for item in value if type(value) is set else ():
+                self._check_immutable(key, item)
+            self.mutable[key] = value
+            return SavedValue(copy=value, origin=self._origin_of(value))
+        self._check_immutable(key, value)
+        return value
+
+    def _visit_container(self, key: str, container: Any, scope: Scope) -> SavedContainer:
+        origin = None
+        if not scope.in_state_dict or self._inventory is None:
+            self._check_definition(key, type(container))
+        if not scope.in_state_dict:
+            self.mutable[key] = container
+            origin = self._origin_of(container)
+        items = tree.items_of(container)
+        if isinstance(items, dict):
+            for name in items:
+                if type(name) not in tree.SCALAR_TYPES:
+                    self._check_immutable(f"a key of {key}", name, advice="Use names or numbers as keys")
+            items = {name: self._visit(f"{key}.{name}", item, scope) for name, item in items.items()}
+        elif not set(map(type, items)) <= tree.SCALAR_TYPES:
+            items = [self._visit(f"{key}.{index}", item, scope) for index, item in enumerate(items)]
+        attributes = tree.attributes_of(container)
+        attributes = {name: self._visit(f"{key}.{name}", item, scope) for name, item in attributes.items()}
+        option: Any = None
+        if isinstance(container, collections.deque):
+            option = container.maxlen
+        elif isinstance(container, collections.defaultdict):
+            option = container.default_factory
+        return SavedContainer(cls=type(container), items=items, attributes=attributes, option=option, origin=origin)
+
+    # -- objects with a state dict -----------------------------------------------------------------------------------
+
+    def _visit_stateful(self, key: str, value: Any, scope: Scope) -> Any:
+        if self._inventory is not None and key not in self._inventory.object_keys:
+            if scope.in_state_dict:
+                return value
+            raise StateError(
+                f"{key} is a {type(value).__name__} that was added after the State was created, so a new process has no"
+                " object to load its state into. Create the object before the State, or add only its state_dict()"
+            )
+        if isinstance(value, nn.Module):
+            return SavedObject(key=key, state=self._visit_module(key, value, scope))
+
+        self.properties[f"the class of {key}"] = type(value).__name__
+        differs_between_ranks = objects.is_loader(value) or objects.is_zero_optimizer(value)
+        if differs_between_ranks and not (scope.per_rank or scope.in_state_dict):
+            raise StateError(
+                f"{key} is a {type(value).__name__}, whose state differs between the ranks. Move it to per_rank"
+            )
+        is_optimizer = isinstance(value, Optimizer) and not objects.is_zero_optimizer(value)
+        inner_scope = replace(scope, in_state_dict=True, in_optimizer=is_optimizer)
+        node = SavedObject(key=key, state=self._visit(key, self._state_dict(key, value), inner_scope))
+        if is_optimizer:
+            self._optimizers.append((value, node))
+            self.properties[f"the number of parameters in the groups of {key}"] = str(
+                [len(group["params"]) for group in value.param_groups]
+            )
+        return node
+
+    def _state_dict(self, key: str, value: Any) -> Any:
+        if objects.is_zero_optimizer(value):
+            return objects.zero_state_dict(value)
+        if self._loader_states is not None and objects.is_loader(value):
+            return self._loader_states.get(key)
+        state = value.state_dict()
+        return dict(state) if state is value else state  # A subclass of dict may return itself.
+
+    def _visit_module(self, key: str, module: nn.Module, scope: Scope) -> SavedContainer:
+        # The state dict comes first, because its hook lets FSDP2 register the sharded parameters again.
+        state = module.state_dict()
+        unwrapped = objects.unwrapped_names(module)
+        parameters = {unwrapped(name): value for name, value in module.named_parameters(remove_duplicate=False)}
+        buffers = {unwrapped(name) for name, _ in module.named_buffers(remove_duplicate=False)}
+        inner_scope = replace(scope, in_state_dict=True)
+        self.module_keys[key] = set()
+        items = {}
+        for wrapped_name, value in state.items():
+            name = unwrapped(wrapped_name)
+            child_key = f"{key}.{name}"
+            self.module_keys[key].add(child_key)
+            if not isinstance(value, torch.Tensor):
+                items[name] = self._visit(child_key, value, inner_scope)
+                continue
+            self._check_tensor(child_key, value, scope)
+            parameter = parameters.get(name)
+            is_trained = parameter is not None and parameter.requires_grad
+            if parameter is not None:
+                self.parameter_keys.add(child_key)
+                self._parameter_names.setdefault(id(parameter), child_key)
+                self.properties[f"requires_grad of {child_key}"] = str(is_trained)
+                if not is_trained:
+                    self.frozen[child_key] = value
+            if parameter is not None or name in buffers:
+                self.properties[f"the shape of {child_key}"] = str(tuple(value.shape))
+            if child_key in self.frozen and child_key in self._skipped:
+                self.tensors[child_key] = value
+                continue
+            leaf = self._store(child_key, value, scope, is_buffer=name in buffers, must_be_finite=is_trained)
+            items[name] = leaf._replace(origin=child_key)
+        return SavedContainer(cls=dict, items=items, attributes={}, option=None, origin=None)
+
+    def _describe_group(self, group: Mapping[str, Any]) -> list[Leaf]:
+        given_names = group.get("param_names") or [""] * len(group["params"])
+        leaves = []
+        for parameter, given_name in zip(group["params"], given_names, strict=True):
+            name = self._parameter_names.get(id(parameter), given_name)
+            leaves.append(self._describer.describe(name, parameter))
+        return leaves
+
+    # -- tensors -----------------------------------------------------------------------------------------------------
+
+    def _visit_tensor(self, key: str, tensor: torch.Tensor, scope: Scope) -> Leaf:
+        self._check_tensor(key, tensor, scope)
+        self.mutable[key] = tensor
+        if not scope.in_optimizer:
+            self._parameter_names.setdefault(id(tensor), key)
+        is_trained = tensor.requires_grad and tensor.is_leaf
+        if is_trained or isinstance(tensor, nn.Parameter):
+            self.properties[f"requires_grad of {key}"] = str(is_trained)
+        leaf = self._store(key, tensor, scope, is_buffer=False, must_be_finite=is_trained or scope.in_optimizer)
+        return leaf._replace(origin=self._origin_of(tensor))
+
+    def _store(self, key: str, tensor: torch.Tensor, scope: Scope, *, is_buffer: bool, must_be_finite: bool) -> Leaf:
+        """Add a tensor to the chunks, unless a tensor with the same memory has been added. Return its leaf."""
+        if self.tensors.setdefault(key, tensor) is not tensor:
+            raise StateError(f"two tensors have the key {key}, which joins their names by dots. Rename one of them")
+        memory = memory_of(tensor)
+        if memory in self._stored:
+            return self._describer.describe(self._stored[memory], tensor)
+        # Rank 0 stores its buffers under their plain keys, so that `dcp.load` finds them.
+        belongs_to_rank = scope.per_rank or (is_buffer and self._rank > 0 and not is_sharded(tensor))
+        leaf = self._describer.describe(rank_key(self._rank, key) if belongs_to_rank else key, tensor)
+        if memory is not None:
+            self._stored[memory] = leaf.key
+        chunk = Chunk(leaf, self._describer.offsets(tensor), local_part(tensor), must_be_finite=must_be_finite)
+        is_replicated = not (scope.per_rank or is_buffer or is_sharded(tensor))
+        (self.replicated if is_replicated else self.own).append(chunk)
+        return leaf
+
+    def _check_tensor(self, key: str, tensor: torch.Tensor, scope: Scope) -> None:
+        if nn.parameter.is_lazy(tensor) or tensor.is_meta:
+            raise StateError(f"{key} has no values yet. Initialize the module before you create the State")
+        local = local_part(tensor)
+        if type(local) is not torch.Tensor or local.layout is not torch.strided or local.is_quantized:
+            raise StateError(
+                f"{key} is a {type(local).__name__} ({local.layout}), but State saves only dense tensors and DTensors"
+            )
+        if not is_sharded(tensor):
+            return
+        if scope.per_rank:
+            raise StateError(f"{key} is a DTensor. Move it from per_rank to the entries")
+        if any(placement.is_partial() for placement in tensor.placements):
+            raise StateError(f"{key} is a DTensor with a pending reduction. Call its redistribute() or full_tensor()")
+        if tensor.device_mesh.size() < self._world_size:  # The stages of a pipeline would have equal keys.
+            raise StateError(f"{key} is a DTensor on only some of the ranks, which State can't save")
+
+    # -- other values ------------------------------------------------------------------------------------------------
+
+    def _check_immutable(self, key: str, value: Any, advice: str = "") -> None:
+        if isinstance(value, (tuple, frozenset)):
+            self._check_definition(key, type(value))
+            for item in value:
+                self._check_immutable(key, item, advice)
+        elif isinstance(value, (type, types.FunctionType)):
+            self._check_definition(key, value)
+        elif isinstance(value, types.BuiltinFunctionType):
+            if not isinstance(value.__self__, (types.ModuleType, type(None))):
+                _refuse(key, value, advice)
+        elif not tree.is_immutable(value):
+            _refuse(key, value, advice)
+        elif type(value) not in tree.SCALAR_TYPES:
+            self._check_definition(key, type(value))
+
+    def _check_definition(self, key: str, definition: Any) -> None:
+        """Raise `StateError` unless a new process can find a class or a function, by its name or in its entries."""
+        if definition in self._checked_definitions:
+            return
+        self._checked_definitions.add(definition)
+        if tree.is_importable(definition):
+            return
+        name = tree.name_of(definition)
+        is_new = self._inventory is not None and self._inventory.definitions.get(name) is not definition
+        if is_new or self.definitions.setdefault(name, definition) is not definition:
+            raise StateError(
+                f"{key} uses {definition.__qualname__}, which a new process can't find by its name. Define it at the"
+                " top level of a module"
+            )
+
+    def _origin_of(self, value: Any) -> str | None:
+        return None if self._inventory is None else self._inventory.origin_of(value)
+
+
+def rank_key(rank: int, key: str) -> str:
+    """Return the key of a value that belongs to one rank. Under a common key, DCP would merge the ranks' values."""
+    return f"raylaunch.rank{rank}.{key}"
+
+
+def is_array(value: Any) -> bool:
+    """Return whether a value is a numpy array without Python objects."""
+    numpy = sys.modules.get("numpy")
+    return numpy is not None and type(value) is numpy.ndarray and not value.dtype.hasobject
+
+
+def is_generator(value: Any) -> bool:
+    """Return whether a value is a random generator of Python, numpy or torch."""
+    numpy_random = sys.modules.get("numpy.random")
+    if numpy_random is not None and isinstance(value, (numpy_random.Generator, numpy_random.RandomState)):
+        return True
+    return isinstance(value, torch.Generator) or type(value) is random.Random
+
+
+def _refuse(key: str, value: Any, advice: str) -> NoReturn:
+    advice = advice or "Give its class the methods state_dict and load_state_dict, or use a dataclass or a dict"
+    raise StateError(f"{key} is a {type(value).__name__}, which State can't restore in place. {advice}")

@@ -1,0 +1,577 @@
+"""State restores every entry exactly and in place, or it says that it can't. These tests need only one process.
+
+Each training in `TRAININGS` builds its objects and returns its entries, a function that makes one step, and a function
+that returns the result from the program's own references.
+"""
+
+from __future__ import annotations
+
+import collections
+import copy
+import dataclasses
+import enum
+import math
+import random
+import subprocess
+import sys
+import threading
+import types
+from typing import Any, NamedTuple
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import raylaunch
+from raylaunch import CheckpointError, StateError
+
+pytestmark = pytest.mark.filterwarnings("ignore:TypedStorage is deprecated")  # in torch 2.9
+
+STEPS = 8
+
+
+class Training(NamedTuple):
+    entries: dict[str, Any]
+    step: Any
+    result: Any
+    options: dict[str, Any] = {}  # noqa: RUF012
+
+
+def train(build, path, total=STEPS):
+    """Build a training as a new process would, continue it until `total`, and return its result."""
+    torch.manual_seed(0)
+    training = build()
+    state = raylaunch.State(training.entries, path=path, **training.options)
+    for step in state.steps(total):
+        training.step(step, state)
+    return plain(training.result(state))
+
+
+def plain(value):
+    """Return a value that is equal for two results only if their bits, dtypes and strides are equal."""
+    if isinstance(value, torch.Tensor):
+        return value.dtype, value.stride(), value.requires_grad, value.tolist()
+    if isinstance(value, np.ndarray):
+        return value.dtype, value.tolist()
+    if isinstance(value, nn.Module | torch.optim.Optimizer):
+        return plain(value.state_dict())
+    if isinstance(value, dict):
+        return type(value).__name__, [(name, plain(item)) for name, item in value.items()]
+    if isinstance(value, list | tuple | collections.deque):
+        return type(value).__name__, [plain(item) for item in value]
+    return value
+
+
+def descend(model, *optimizers, shape=(8, 4)):
+    dtype = next(model.parameters()).dtype
+    model(torch.randn(shape, dtype=dtype)).square().mean().backward()
+    for optimizer in optimizers:
+        optimizer.step()
+    model.zero_grad()
+
+
+TRAININGS = []
+
+
+def training(build):
+    TRAININGS.append(build)
+    return build
+
+
+@training
+def objects_in_containers():
+    model = nn.Linear(4, 4)
+    optimizers = [torch.optim.Muon([model.weight], lr=0.05), torch.optim.AdamW([model.bias], lr=0.05)]
+    schedulers = tuple(torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8) for optimizer in optimizers)
+
+    def step(*_):
+        descend(model, *optimizers)
+        for scheduler in schedulers:
+            scheduler.step()
+
+    entries = {"optimizers": optimizers, "all": {"models": {"student": model}, "schedulers": schedulers}}
+    return Training(entries, step, lambda state: (model, optimizers, state["optimizers"] is optimizers))
+
+
+class Progress(dict):
+    def __init__(self, total):
+        super().__init__(count=0)
+        self.total = total
+
+
+@dataclasses.dataclass(slots=True)
+class Stopper:
+    bad: int = 0
+    history: list = dataclasses.field(default_factory=list)
+    activation: type = nn.GELU
+
+
+class Record(NamedTuple):
+    step: int
+    value: torch.Tensor
+
+
+@training
+def standard_containers():
+    recent = collections.deque(maxlen=3)
+    progress = Progress(0)
+    stopper = Stopper()
+    by_parity = collections.defaultdict(list)
+    counts = collections.Counter()
+    seen = set()
+    array = np.zeros(2)
+
+    def step(step, state):
+        recent.append(step)
+        progress["count"] += 1
+        progress.total += step
+        stopper.bad += 1
+        stopper.history.append(Record(step, torch.rand(1)))
+        by_parity[step % 2].append(step)
+        counts[step % 3, "key"] += 1
+        seen.add(step)
+        array[:] += step
+        if step == 1:
+            state["late"] = [collections.deque(maxlen=2), collections.defaultdict(int), Progress(5), Stopper()]
+        if step > 1:
+            state["late"][0].append(step)
+            state["late"][1][step] += state["late"][2].total + state["late"][3].bad
+
+    entries = {"a": recent, "b": progress, "c": stopper, "d": by_parity, "e": counts, "f": seen, "g": array}
+    own = (recent, progress, stopper.history, by_parity, counts, seen, array)
+    return Training(entries, step, lambda state: (own, progress.total, stopper.bad, state["late"][:2]))
+
+
+@training
+def random_generators():
+    generators = [np.random.default_rng(0), np.random.RandomState(0), random.Random(0)]
+    torch_generator = torch.Generator().manual_seed(0)
+    drawn = []
+
+    def step(*_):
+        drawn.extend(generator.random() for generator in generators)
+        drawn.append(torch.rand(1, generator=torch_generator).item())
+
+    return Training({"generators": [*generators, torch_generator], "drawn": drawn}, step, lambda _: drawn)
+
+
+@training
+def local_classes():
+    class Phase(enum.Enum):
+        WARM_UP = 0
+        MAIN = 1
+
+    @dataclasses.dataclass(frozen=True)
+    class Stage:
+        phase: Phase
+
+    stages = [Stage(Phase.WARM_UP), Stage(Phase.MAIN)]
+
+    def step(step, state):
+        if step == 1:
+            state["stage"] = stages[1]
+            state["by_phase"][Phase.MAIN] = step
+
+    def result(state):
+        return state["stage"] == stages[1], stages[0].phase is Phase.WARM_UP, state["by_phase"][Phase.MAIN]
+
+    return Training({"stage": stages[0], "by_phase": {}}, step, result)
+
+
+@training
+def channels_last_with_a_fused_optimizer():
+    model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.Conv2d(4, 2, 1)).to(memory_format=torch.channels_last)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.02, fused=True)
+
+    def step(step, state):
+        descend(model, optimizer, shape=(2, 3, 5, 5))
+        if step == 1:
+            state["copy"] = model[0].weight.detach().clone()
+
+    return Training({"model": model, "optimizer": optimizer}, step, lambda state: (model, optimizer, state["copy"]))
+
+
+class MasterWeights(torch.optim.Optimizer):
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            state = self.state[parameter]
+            state.setdefault("kind", "master")
+            state.setdefault("master", parameter.detach().float()).sub_(parameter.grad, alpha=1e-3)
+            parameter.data.copy_(state["master"])
+
+
+@training
+def fp32_master_weights():
+    model = nn.Linear(4, 4, dtype=torch.bfloat16)
+    optimizer = MasterWeights(model.parameters(), {})
+    return Training({"model": model, "optimizer": optimizer}, lambda *_: descend(model, optimizer), lambda _: optimizer)
+
+
+@training
+def references_into_an_optimizer():
+    model = nn.Linear(4, 4)
+    rate = torch.tensor(0.1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=rate, momentum=0.9)
+    group = optimizer.param_groups[0]
+
+    def step(step, _):
+        rate.mul_(0.9)
+        group["momentum"] = 0.1 * (step + 1)
+        descend(model, optimizer)
+
+    return Training({"model": model, "optimizer": optimizer}, step, lambda _: model)
+
+
+@training
+def parameters_in_any_order():
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    parameters = list(model.named_parameters())
+    random.SystemRandom().shuffle(parameters)
+    optimizer = torch.optim.Adagrad(parameters, lr=0.1)
+    return Training({"optimizer": optimizer, "model": model}, lambda *_: descend(model, optimizer), lambda _: model)
+
+
+class WarmUp(torch.optim.lr_scheduler.LRScheduler):
+    """Like many schedulers in the wild, it has another scheduler, and so the optimizer, in its state dict."""
+
+    def __init__(self, optimizer, after):
+        self.after = after
+        self.optimizer = optimizer
+        self.steps = 0
+
+    def step(self):
+        self.steps += 1
+        if self.steps > 1:
+            self.after.step()
+
+
+@training
+def a_scheduler_inside_a_state_dict():
+    model = nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    scheduler = WarmUp(optimizer, torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5))
+
+    def step(*_):
+        descend(model, optimizer)
+        scheduler.step()
+
+    return Training({"model": model, "optimizer": optimizer, "scheduler": scheduler}, step, lambda _: model)
+
+
+@training
+def replaced_objects_are_left_alone():
+    """The initial values are the model's own tensors and a view of the data. Restoring must not write into these."""
+    model = nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    data = torch.arange(float(STEPS))
+
+    def step(step, state):
+        descend(model, optimizer)
+        state["batch"] = data[step : step + 1]
+        if step == 1:
+            state["best"] = copy.deepcopy(model.state_dict())
+
+    entries = {"best": model.state_dict(), "model": model, "optimizer": optimizer, "batch": data[:1]}
+    return Training(entries, step, lambda state: (model, data, state["best"], state["batch"]))
+
+
+@training
+def swapped_buffers_and_late_tensors():
+    first = torch.zeros(2)
+    second = torch.ones(2)
+    buffers = [first, second]
+    average = {}
+
+    def step(step, _):
+        buffers.reverse()
+        buffers[0] += step
+        if step >= 2:
+            average.setdefault("value", nn.Parameter(torch.zeros(2))).data.lerp_(first, 0.1)
+
+    return Training({"buffers": buffers, "average": average}, step, lambda _: (first, second, average))
+
+
+def tied_model():
+    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    model[1].weight = model[0].weight
+    return model
+
+
+@training
+def tied_weights_and_constant_infinities():
+    model = tied_model()
+    model.mask = nn.Parameter(torch.tensor([0, -math.inf]), requires_grad=False)
+    model.register_buffer("limit", torch.tensor(math.inf))
+    optimizer = torch.optim.Adam(model.parameters())
+    return Training({"model": model, "optimizer": optimizer}, lambda *_: descend(model, optimizer), lambda _: model)
+
+
+def adapted_model(width=4):
+    return nn.Sequential(nn.Linear(4, width).requires_grad_(False), nn.Linear(width, 1))
+
+
+@training
+def a_frozen_base():
+    model = adapted_model()
+    optimizer = torch.optim.Adam(model[1].parameters())
+    entries = {"model": model, "optimizer": optimizer}
+    return Training(entries, lambda *_: descend(model, optimizer), lambda _: model, {"skip_frozen": ["model"]})
+
+
+def said(caplog) -> list[str]:
+    """Return State's messages, except those that only say where training continues."""
+    return [message for message in caplog.messages if "continuing from" not in message]
+
+
+@pytest.mark.parametrize("build", TRAININGS, ids=lambda build: build.__name__)
+def test_a_resumed_training_equals_the_undisturbed_one(tmp_path, caplog, build):
+    expected = train(build, tmp_path / "undisturbed")
+    for total in (3, 5):
+        train(build, tmp_path / "resumed", total)
+    assert train(build, tmp_path / "resumed") == expected
+    assert said(caplog) == []
+
+
+SCRIPT = """
+import enum, sys, raylaunch
+class Phase(enum.Enum):
+    WARM_UP = 0
+class Progress(dict):
+    pass
+progress = Progress(count=0)
+state = raylaunch.State({"progress": progress}, path=sys.argv[1])
+for step in state.steps(int(sys.argv[2])):
+    progress["count"] += 1
+    if step == 0:
+        state["phase"] = Phase.WARM_UP
+print(progress["count"], state["phase"] is Phase.WARM_UP)
+"""
+
+
+@pytest.mark.heavy
+def test_the_classes_of_a_script_are_those_of_the_new_process(tmp_path):
+    for total in ("3", "6"):
+        printed = subprocess.check_output([sys.executable, "-c", SCRIPT, tmp_path, total], text=True)
+    assert printed.split() == ["6", "True"]
+
+
+# -- what is refused -------------------------------------------------------------------------------------------------
+
+
+class TensorSubclass(torch.Tensor):
+    pass
+
+
+def contains_itself():
+    items = []
+    items.append(items)
+    return items
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: types.SimpleNamespace(bad=0),
+        threading.Lock,
+        lambda: np.array([[], [1]], dtype=object),
+        lambda: {nn.Parameter(torch.ones(1)): 0},
+        lambda: torch.ones(1).as_subclass(TensorSubclass),
+        lambda: torch.ones(1).to_sparse(),
+        lambda: nn.LazyLinear(1),
+        lambda: [].append,
+        contains_itself,
+    ],
+)
+def test_a_value_that_cannot_be_restored_in_place_is_refused_at_once(make):
+    with pytest.raises(StateError, match=r"outer\.inner"):
+        raylaunch.State({"outer": {"inner": make()}})
+
+
+def local_class():
+    @dataclasses.dataclass
+    class Local:
+        pass
+
+    return Local()
+
+
+@pytest.mark.parametrize("make", [lambda: nn.Linear(1, 1), types.SimpleNamespace, local_class])
+def test_a_late_value_that_a_new_process_cannot_restore_is_refused_before_it_is_saved(tmp_path, make):
+    late = []
+    with pytest.raises(StateError, match=r"late\.0"):
+        train(lambda: Training({"late": late}, lambda *_: late.append(make()), None), tmp_path)
+    assert list(tmp_path.glob("step-*")) == []
+
+
+def test_a_stateful_loader_is_refused_until_it_is_in_per_rank():
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    loader = StatefulDataLoader(range(4))
+    with pytest.raises(StateError, match="per_rank"):
+        raylaunch.State({"data": [loader]})
+    raylaunch.State({}, per_rank={"data": [loader]})
+
+
+def test_a_diverged_training_does_not_end_as_if_it_had_been_saved(tmp_path):
+    model = nn.Linear(1, 1)
+    with pytest.raises(CheckpointError, match=r"model\.weight"):
+        train(lambda: Training({"model": model}, lambda *_: model.weight.data.fill_(math.nan), None), tmp_path)
+
+
+# -- what is reported ------------------------------------------------------------------------------------------------
+
+
+class Forgetful:
+    def __init__(self):
+        self.count = 0
+        self.average = torch.zeros(5000)
+
+    def state_dict(self):
+        return {"count": self.count, "average": self.average.clone()}
+
+    def load_state_dict(self, state):
+        self.average = state["average"].flip(0)
+
+
+def test_an_object_that_loads_something_else_is_reported(tmp_path, caplog):
+    def build():
+        forgetful = Forgetful()
+
+        def step(*_):
+            forgetful.count += 1
+            forgetful.average[0] += 1
+
+        return Training({"forgetful": forgetful}, step, lambda _: None)
+
+    train(build, tmp_path, 2)
+    train(build, tmp_path, 3)
+    (message,) = said(caplog)
+    assert "forgetful.count" in message
+    assert "forgetful.average" in message
+
+
+def test_a_cast_of_the_model_is_reported(tmp_path, caplog):
+    for dtype in (torch.float32, torch.bfloat16):
+        train(lambda: Training({"model": nn.Linear(1, 1, dtype=dtype)}, print, lambda _: None), tmp_path, 1)  # noqa: B023
+    (message,) = said(caplog)
+    assert "bfloat16" in message
+
+
+def test_overridden_hyperparameters_are_reported_and_can_be_applied(tmp_path, caplog):
+    def final_rate(rate, total, *, applies=False):
+        optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=rate)
+        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=total)
+        state = raylaunch.State({"optimizer": optimizer, "scheduler": scheduler}, path=tmp_path)
+        if applies:
+            optimizer.param_groups[0]["lr"] = rate
+            scheduler.T_max = total
+        for _ in state.steps(total):
+            optimizer.step()
+            scheduler.step()
+        return optimizer.param_groups[0]["lr"]
+
+    final_rate(0.1, 10)
+    final_rate(0.1, 10)
+    assert not [message for message in said(caplog) if "T_max" in message]
+    caplog.clear()
+    assert final_rate(0.001, 20, applies=True) == 0
+    (message,) = said(caplog)
+    assert all(fact in message for fact in ("optimizer.param_groups.0.lr", "0.001", "0.1", "scheduler.T_max"))
+
+
+@pytest.mark.parametrize("change", ["requires_grad", "group"])
+def test_a_change_of_structure_gets_one_warning(tmp_path, caplog, change):
+    def build():
+        model = adapted_model()
+        optimizer = torch.optim.SGD(model[1].parameters(), lr=0.1)
+
+        def step(step, _):
+            if step == 1 and change == "requires_grad":
+                model.requires_grad_(True)
+            elif step == 1:
+                optimizer.add_param_group({"params": model[0].parameters()})
+
+        return Training({"model": model, "optimizer": optimizer}, step, lambda _: None, {"save_every": 0})
+
+    train(build, tmp_path)
+    assert len([message for message in said(caplog) if "new process" in message]) == 1
+
+
+def test_an_unfreezing_that_is_repeated_after_a_resume_is_exact(tmp_path):
+    def build():
+        model = adapted_model()
+        optimizer = torch.optim.Adam(model.parameters())
+
+        def step(_, state):
+            model[0].requires_grad_(state.step >= 2)
+            descend(model, optimizer)
+
+        return Training({"model": model, "optimizer": optimizer}, step, lambda _: model, {"skip_frozen": ["model"]})
+
+    expected = train(build, tmp_path / "undisturbed")
+    train(build, tmp_path / "resumed", 4)
+    assert train(build, tmp_path / "resumed") == expected
+
+
+# -- wrappers, and frozen parameters ---------------------------------------------------------------------------------
+
+
+def test_another_memory_format_and_a_compiled_model_continue_a_training(tmp_path):
+    def build(*, changed):
+        model = nn.Sequential(nn.Conv2d(3, 4, 3))
+        model.to(memory_format=torch.channels_last if changed else torch.contiguous_format)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=0.02, fused=True)
+        wrapped = torch.compile(nn.Sequential(torch.compile(model[0]))) if changed else model
+        return Training(
+            {"model": wrapped, "optimizer": optimizer},
+            lambda *_: descend(model, optimizer, shape=(2, 3, 5, 5)),
+            lambda _: model[0].weight.flatten().tolist(),
+        )
+
+    expected = train(lambda: build(changed=False), tmp_path / "undisturbed")
+    train(lambda: build(changed=False), tmp_path / "resumed", 4)
+    assert train(lambda: build(changed=True), tmp_path / "resumed")[1] == pytest.approx(expected[1], abs=1e-5)
+
+
+def checkpoint_bytes(path) -> int:
+    return sum(file.stat().st_size for file in path.rglob("*.distcp"))
+
+
+def test_skip_frozen_is_suggested_once_and_leaves_the_base_out(tmp_path, caplog):
+    def build(**options):
+        model = nn.Sequential(nn.Linear(500, 500).requires_grad_(False), nn.Linear(500, 1))
+        return Training({"model": model}, lambda *_: None, lambda _: None, {"keep": 1, **options})
+
+    train(build, tmp_path, 1)
+    train(build, tmp_path, 2)
+    (message,) = said(caplog)
+    assert "skip_frozen=['model']" in message
+    assert checkpoint_bytes(tmp_path) > 1e6
+    train(lambda: build(skip_frozen=["model"]), tmp_path, 3)
+    assert checkpoint_bytes(tmp_path) < 1e5
+
+
+def test_tied_weights_are_stored_once(tmp_path):
+    model = nn.Sequential(nn.Linear(500, 500), nn.Linear(500, 500))
+    model[1].weight = model[0].weight
+    train(lambda: Training({"model": model}, lambda *_: None, lambda _: None), tmp_path, 1)
+    assert 1e6 < checkpoint_bytes(tmp_path) < 1.1e6
+
+
+def test_a_skipped_parameter_that_changes_is_an_error(tmp_path):
+    def build(*, changes):
+        model = adapted_model()
+        if changes == "before loading":
+            model[0].weight[0, 0] += 1
+
+        def step(*_):
+            if changes == "in a step":
+                model[0].weight.data[0, 0] += 1
+
+        return Training({"model": model}, step, lambda _: None, {"skip_frozen": ["model"]})
+
+    train(lambda: build(changes=""), tmp_path, 2)
+    for changes in ("before loading", "in a step"):
+        with pytest.raises(StateError, match=r"model\.0\.weight"):
+            train(lambda: build(changes=changes), tmp_path)  # noqa: B023

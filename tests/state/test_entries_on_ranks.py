@@ -1,0 +1,143 @@
+"""The entries whose restoring depends on several ranks: sharded tensors, replicas, wrappers and `per_rank`."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+import torch
+import torch.distributed as dist
+from test_state import error_of, steps_in
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, Shard, distribute_tensor
+
+import raylaunch
+
+
+def whole(value):
+    if isinstance(value, dict):
+        return {name: whole(item) for name, item in value.items()}
+    return (value.full_tensor() if isinstance(value, DTensor) else value).tolist()
+
+
+def late_shards(path, total):
+    """Train an FSDP2 model with a frozen base. Each step adds sharded tensors that a new process doesn't have."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 5).requires_grad_(False), nn.Linear(5, 2, bias=False))
+    fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+    weight = model[1].weight
+    optimizer = torch.optim.SGD([weight], lr=0.1)
+    average = {}
+    state = raylaunch.State(
+        {"model": model, "optimizer": optimizer, "average": average}, path=path, skip_frozen=["model"]
+    )
+    for step in state.steps(total):
+        model(torch.full((2, 4), float(step))).sum().backward()
+        optimizer.step()
+        rows = weight.grad.square().sum(1)
+        optimizer.state[weight]["rows"] = optimizer.state[weight].get("rows", 0) + rows
+        optimizer.zero_grad()
+        average.setdefault("weight", weight.detach().clone()).lerp_(weight.detach(), 0.1)
+        if step == 1:
+            state["best"] = copy.deepcopy(model.state_dict())
+    assert isinstance(state["best"]["1.weight"], DTensor)
+    return whole({"weight": weight, "rows": optimizer.state[weight], "average": average, "best": state["best"]})
+
+
+@pytest.mark.parametrize("agents", [True, False], ids=["memory", "storage"])
+def test_sharded_tensors_without_a_template_are_loaded_at_any_size(cluster, tmp_path, agents):
+    path = None if agents else tmp_path / "run"
+    expected = cluster.run("aa", late_shards, None, 4, agents=False)
+    assert isinstance(expected[0], dict), expected
+    cluster.run("aa", late_shards, path, 2, agents=agents)
+    assert cluster.run("aa", late_shards, path, 4, agents=agents) == expected
+    assert not [message for message in cluster.messages if "differ" in message]
+    assert cluster.run("aab", late_shards, path, 4, agents=agents) == expected[:1] * 3
+
+
+def test_a_sharded_tensor_is_loaded_although_the_state_has_no_mesh(cluster):
+    def run(total):
+        state = raylaunch.State({})
+        for _ in state.steps(total):
+            mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+            state["late"] = distribute_tensor(torch.arange(6.0).view(2, 3), mesh, [Shard(1)])
+        return state["late"].placements, whole(state["late"])
+
+    expected = cluster.run("aa", run, 1)
+    assert cluster.run("aaa", run, 1) == expected[:1] * 3
+
+
+def test_strides_are_kept_in_memory_and_between_nodes(cluster):
+    def run(total):
+        state = raylaunch.State({})
+        for _ in state.steps(total):
+            state["late"] = torch.arange(24.0).view(1, 2, 3, 4).contiguous(memory_format=torch.channels_last)
+        return state["late"].stride(), state["late"].tolist()
+
+    expected = cluster.run("a", run, 1)
+    assert cluster.run("ab", run, 1) == expected * 2
+
+
+@pytest.mark.parametrize("agents", [True, False], ids=["snapshots", "checkpoints"])
+def test_replicas_that_begin_to_differ_late_are_never_saved_as_a_mixture(cluster, tmp_path, agents):
+    def local_sgd():
+        counts = torch.zeros(5000, dtype=torch.int64)  # The ranks' values differ, but have the same sum.
+        state = raylaunch.State({"counts": counts}, path=tmp_path / "run" if not agents else None, overhead=1.0)
+        for step in state.steps(10):
+            counts[0 if step < 5 else dist.get_rank()] += 1
+
+    assert "counts" in error_of(cluster.run("aa", local_sgd, agents=agents))
+    assert steps_in(tmp_path / "run") == []
+
+
+def test_a_model_continues_with_and_without_ddp(cluster, tmp_path):
+    def run(total):
+        model = nn.Linear(1, 1, bias=False)
+        nn.init.zeros_(model.weight)
+        wrapped = nn.parallel.DistributedDataParallel(model) if dist.get_world_size() > 1 else model
+        for _ in raylaunch.State({"model": nn.ModuleDict({"inner": wrapped})}, path=tmp_path / "run").steps(total):
+            model.weight.data += 1
+        return model.weight.item()
+
+    assert cluster.run("aa", run, 2, agents=False) == [2, 2]
+    assert cluster.run("a", run, 3, agents=False) == [3]
+
+
+def test_a_zero_optimizer_is_refused_until_it_is_in_per_rank(cluster):
+    def run(total, place="per_rank"):
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
+        torch.manual_seed(0)
+        model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)))
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam, lr=0.1)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        arguments = {"entries": {"model": model, "scheduler": scheduler}, "per_rank": {}}
+        arguments[place]["optimizer"] = optimizer
+        for _ in raylaunch.State(**arguments).steps(total):
+            model(torch.randn(2, 4)).square().sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            scheduler.step()
+        return whole(model.state_dict())
+
+    assert "per_rank" in error_of(cluster.run("aa", run, 1, "entries", agents=False))
+    expected = cluster.run("aa", run, 5, agents=False)
+    assert isinstance(expected[0], dict), expected
+    cluster.run("aa", run, 2)
+    assert cluster.run("aa", run, 5) == expected
+
+
+def test_per_rank_in_an_elastic_run_is_announced_at_the_start_and_reset_at_a_resize(cluster):
+    def run(total):
+        state = raylaunch.State({"shared": 0}, per_rank={"own": 0})
+        for _ in state.steps(total):
+            state["shared"] += 1
+            state["own"] += 1
+        return state["shared"], state["own"]
+
+    cluster.elastic = True
+    for ranks, total, expected in (("a", 2, (2, 2)), ("aa", 3, (3, 1))):
+        assert set(cluster.run(ranks, run, total)) == {expected}
+        assert len([message for message in cluster.messages if "per_rank" in message]) == 1
