@@ -10,6 +10,7 @@ import collections
 import copy
 import dataclasses
 import enum
+import functools
 import math
 import random
 import subprocess
@@ -321,7 +322,8 @@ def a_frozen_base():
 
 def said(caplog) -> list[str]:
     """Return State's messages, except those that only say where training continues."""
-    return [message for message in caplog.messages if "continuing from" not in message]
+    messages = [record.getMessage() for record in caplog.records if record.name == "raylaunch"]
+    return [message for message in messages if "continuing from" not in message]
 
 
 @pytest.mark.parametrize("build", TRAININGS, ids=lambda build: build.__name__)
@@ -518,11 +520,13 @@ def test_an_unfreezing_that_is_repeated_after_a_resume_is_exact(tmp_path):
 
 
 def test_another_memory_format_and_a_compiled_model_continue_a_training(tmp_path):
+    compiled = functools.partial(torch.compile, backend="eager")
+
     def build(*, changed):
         model = nn.Sequential(nn.Conv2d(3, 4, 3))
         model.to(memory_format=torch.channels_last if changed else torch.contiguous_format)
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.02, fused=True)
-        wrapped = torch.compile(nn.Sequential(torch.compile(model[0]))) if changed else model
+        wrapped = compiled(nn.Sequential(compiled(model[0]))) if changed else model
         return Training(
             {"model": wrapped, "optimizer": optimizer},
             lambda *_: descend(model, optimizer, shape=(2, 3, 5, 5)),
