@@ -406,6 +406,7 @@ def test_a_late_value_that_a_new_process_cannot_restore_is_refused_before_it_is_
     assert list(tmp_path.glob("step-*")) == []
 
 
+@pytest.mark.filterwarnings("ignore:.set_vital. is deprecated")  # torchdata 0.11 calls it
 def test_a_stateful_loader_is_refused_until_it_is_in_per_rank():
     from torchdata.stateful_dataloader import StatefulDataLoader
 
