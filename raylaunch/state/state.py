@@ -243,7 +243,4 @@ def _open_memory(agent: str, path: str | os.PathLike[str] | None, context: Conte
 def _open_storage(path: str, keep: int, context: Context, messages: Messages) -> Storage:
     from raylaunch.state.storage import Storage  # DCP takes a second to import.
 
-    try:
-        return Storage(path, keep, context.run_id, context.is_current, messages)
-    except (ImportError, ValueError) as error:  # fsspec names the package that a URL needs.
-        raise StateUsageError(f"path={path!r}: {error}") from error
+    return Storage(path, keep, context.run_id, context.is_current, messages)
