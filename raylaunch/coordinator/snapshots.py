@@ -1,13 +1,17 @@
-"""Decides which snapshot or checkpoint a generation of `State` loads (ADR 32).
+"""Decides which snapshot or checkpoint a generation of `State` loads, and which snapshots it frees (ADR 32).
 
-All ranks call these pure functions with the same arguments, so they load the same step.
+All ranks call these pure functions with the same arguments, so they load the same step. A committed snapshot is freed
+only when a newer snapshot or checkpoint has been committed.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+import enum
+from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
+
+T = TypeVar("T")
 
 
 class Snapshot(NamedTuple):
@@ -42,6 +46,15 @@ class Label(NamedTuple):
     parts: int
 
 
+class SaveResult(enum.Enum):
+    """The result of an attempt to save, on which all ranks have agreed."""
+
+    SNAPSHOT_COMMITTED = enum.auto()
+    SNAPSHOT_FAILED = enum.auto()
+    #: Snapshots have stopped, and a checkpoint has superseded the last of them.
+    CHECKPOINT_COMMITTED = enum.auto()
+
+
 def is_complete(labels: Collection[Label]) -> bool:
     """Return whether these parts of one snapshot have all ranks' own state, and one node's replicated tensors."""
     whole = _whole(labels)
@@ -68,6 +81,54 @@ def candidates(labels: Collection[Label], checkpoints: Collection[Checkpoint]) -
             order.append(stored.pop())
         order.append(snapshot)
     return [*order, *reversed(stored)]
+
+
+def snapshots_to_keep(labels: Collection[Label], loaded: Snapshot | None) -> set[Snapshot]:
+    """Return the earlier snapshots that a generation keeps until it has committed a snapshot of its own.
+
+    That is usually the loaded snapshot. But if its ranks failed before they had mirrored it, it wouldn't survive the
+    loss of a node, so the snapshot before it is kept. The result has at most one snapshot of each generation.
+
+    Args:
+        labels: The labels of the parts on all nodes. The label of a mirrored part occurs twice.
+        loaded: The snapshot that the generation has loaded, or None.
+    """
+    if loaded is None:
+        return set()
+    parts: dict[Snapshot, list[Label]] = defaultdict(list)
+    for label in labels:
+        if label.snapshot <= loaded:
+            parts[label.snapshot].append(label)
+    kept: dict[int, Snapshot] = {}
+    for snapshot in sorted(parts, reverse=True):
+        if not is_complete(parts[snapshot]):
+            continue
+        copies = Counter(label for label in parts[snapshot] if label.node_rank == -1)
+        is_mirrored = min(copies.values()) > 1
+        if is_mirrored:
+            kept[snapshot.generation] = snapshot
+            break
+        kept.setdefault(snapshot.generation, snapshot)
+    return set(kept.values())
+
+
+def parts_to_free(
+    result: SaveResult, *, inherited: Collection[T], committed: Collection[T], attempted: Collection[T]
+) -> list[T]:
+    """Return the parts that are freed after an attempt to save.
+
+    Args:
+        result: The result of the attempt.
+        inherited: The parts of the snapshots that `snapshots_to_keep` has chosen.
+        committed: The parts in the slot that was committed before the attempt.
+        attempted: The parts in the other slot.
+    """
+    if result is SaveResult.SNAPSHOT_FAILED:
+        # The cause may be the death of an agent, after which the next generation needs the parts on the other nodes.
+        return [*attempted]
+    if result is SaveResult.SNAPSHOT_COMMITTED:
+        return [*inherited]  # The next snapshot reuses the memory of the older slot.
+    return [*inherited, *committed, *attempted]
 
 
 def mirror_targets(node_ranks: Sequence[int]) -> list[int]:

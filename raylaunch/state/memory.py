@@ -20,7 +20,15 @@ from typing import NamedTuple
 import torch
 
 from raylaunch.context import Context
-from raylaunch.coordinator.snapshots import Label, Snapshot, is_complete, mirror_targets
+from raylaunch.coordinator.snapshots import (
+    Label,
+    SaveResult,
+    Snapshot,
+    is_complete,
+    mirror_targets,
+    parts_to_free,
+    snapshots_to_keep,
+)
 from raylaunch.errors import StateError
 from raylaunch.protocol.agent_socket import DROP_SNAPSHOTS, KEEP_SNAPSHOT, SNAPSHOTS, ask_agent
 from raylaunch.protocol.linux import free_memory, open_memory_file
@@ -67,8 +75,13 @@ class Memory:
         self._copies: list[Chunk] = []
         #: The parts of earlier generations on this node, by name.
         self._earlier = dict(self._open_earlier())
-        #: The names of those that were loaded, until a newer snapshot is committed.
-        self._loaded: list[str] = []
+        # If the agent dies now, the node's ranks may have opened different parts. Loading needs them on all its ranks.
+        opened = peers.gather(list(self._earlier))
+        self._loadable = set(self._earlier).intersection(*(opened[rank] for rank in self._local))
+        #: The labels of the earlier parts on all nodes.
+        self._labels: list[Label] = []
+        #: The names of the earlier parts that are kept until a newer snapshot or checkpoint is committed.
+        self._inherited: list[str] = []
 
     # -- taking ------------------------------------------------------------------------------------------------------
 
@@ -123,25 +136,29 @@ class Memory:
 
     def commit(self) -> None:
         """Record that all ranks have sealed and mirrored the copy. That frees everything older."""
+        self._free_parts(SaveResult.SNAPSHOT_COMMITTED)
         self._free_slot = 1 - self._free_slot
-        if self._loaded:
-            self._ask(DROP_SNAPSHOTS, self._loaded)
-            self._loaded = []
 
     def abandon(self) -> None:
-        """Free the slot of a snapshot that has failed. The last committed snapshot stays.
-
-        The cause may be the death of an agent, after which the next generation needs the parts on the other nodes.
-        """
-        unfinished = [key for key in self._parts if key[0] == self._free_slot]
-        self._ask(DROP_SNAPSHOTS, [self._name_of(*key) for key in unfinished])
-        self._parts = {key: part for key, part in self._parts.items() if key not in unfinished}
-        self._copies = []
+        """Free the slot of a snapshot that has failed. The last committed snapshot stays."""
+        self._free_parts(SaveResult.SNAPSHOT_FAILED)
 
     def release(self) -> None:
         """Free all snapshots. A newer checkpoint must have been committed."""
-        self._ask(DROP_SNAPSHOTS, [*self._loaded, *(self._name_of(*key) for key in self._parts)])
-        self._parts, self._copies = {}, []
+        self._free_parts(SaveResult.CHECKPOINT_COMMITTED)
+
+    def _free_parts(self, result: SaveResult) -> None:
+        freed = parts_to_free(
+            result,
+            inherited=self._inherited,
+            committed=[self._name_of(slot, role) for slot, role in self._parts if slot != self._free_slot],
+            attempted=[self._name_of(slot, role) for slot, role in self._parts if slot == self._free_slot],
+        )
+        if freed:
+            self._ask(DROP_SNAPSHOTS, freed)
+        self._inherited = [name for name in self._inherited if name not in freed]
+        self._parts = {key: part for key, part in self._parts.items() if self._name_of(*key) not in freed}
+        self._copies = []
 
     def _part(self, role: str, size: int) -> Part:
         """Return a part of the free slot that has at least this size."""
@@ -170,7 +187,8 @@ class Memory:
     def labels(self) -> list[Label]:
         """Return the labels of the sealed parts on all nodes. All ranks call it."""
         found = self._peers.gather([label for label, _ in self._own_share()])
-        return [label for labels in found for label in labels]
+        self._labels = [label for labels in found for label in labels]
+        return self._labels
 
     def loader(self, snapshot: Snapshot, describer: Describer) -> tuple[bytes, Callable[..., None]] | None:
         """Return the pickled structure and a function that fills tensors, or None if the snapshot is damaged.
@@ -195,11 +213,17 @@ class Memory:
         return structure, functools.partial(self._fill, sources, describer)
 
     def keep_only(self, snapshot: Snapshot | None) -> None:
-        """Free the parts of earlier generations, except those of this snapshot, which `commit` frees."""
+        """Free the parts of earlier generations, except those that a restart would need. Call `labels` first.
+
+        Args:
+            snapshot: The snapshot that was loaded, or None.
+        """
+        kept = snapshots_to_keep(self._labels, snapshot)
         labels = {name: part.label() for name, part in self._earlier.items()}
-        self._loaded = [name for name, label in labels.items() if label is not None and label.snapshot == snapshot]
+        self._inherited = [name for name, label in labels.items() if label is not None and label.snapshot in kept]
+        self._labels = []
         self._earlier = {}  # unmaps them: forked loader workers would keep them for the whole generation
-        if dropped := list(labels.keys() - self._loaded):
+        if dropped := list(labels.keys() - self._inherited):
             self._ask(DROP_SNAPSHOTS, dropped)
 
     def _fill(
@@ -240,9 +264,8 @@ class Memory:
 
     def _own_share(self) -> list[tuple[Label, Part]]:
         """Return the sealed parts of earlier generations for which this rank speaks. A node's ranks share that work."""
-        parts = [
-            part for name, part in self._earlier.items() if int(name.split(".")[2]) % len(self._local) == self._index
-        ]
+        names = [name for name in sorted(self._loadable) if int(name.split(".")[2]) % len(self._local) == self._index]
+        parts = [self._earlier[name] for name in names]
         return [(label, part) for part in parts if (label := part.label()) is not None]
 
     def _open_earlier(self) -> Iterator[tuple[str, Part]]:

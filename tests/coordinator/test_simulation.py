@@ -10,6 +10,7 @@ from typing import ClassVar
 from unittest import mock
 
 import pytest
+from simulator import fake_memory
 from simulator.schedules import KINDS, Fault, draw
 from simulator.simulation import SimulationFailed, simulate
 
@@ -18,6 +19,7 @@ from raylaunch.coordinator import events as e
 from raylaunch.coordinator import exclusion
 from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.phase import Phase
+from raylaunch.coordinator.snapshots import SaveResult, parts_to_free
 from raylaunch.options import RunSpec
 
 
@@ -561,6 +563,17 @@ def first_failure(mutant: Callable[[], Coordinator], seeds: range = range(1000))
 def test_a_planted_bug_is_found(mutant: type[Mutant]):
     seed, report = first_failure(mutant, mutant.seeds)
     assert f"simulate({seed}, faults=[" in report
+
+
+def test_freeing_all_snapshots_after_a_failed_snapshot_is_found(monkeypatch):
+    def free_too_much(result, **parts):
+        has_failed = result is SaveResult.SNAPSHOT_FAILED
+        return parts_to_free(SaveResult.CHECKPOINT_COMMITTED if has_failed else result, **parts)
+
+    monkeypatch.setattr(fake_memory, "parts_to_free", free_too_much)
+    _, report = first_failure(Coordinator)
+    assert "was committed" in report
+    assert "kind='kill_agent'" in report
 
 
 def test_a_failure_is_shrunk_and_can_be_replayed():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylaunch.coordinator.snapshots import Checkpoint, Label, Snapshot, candidates, mirror_targets
+from raylaunch.coordinator.snapshots import Checkpoint, Label, Snapshot, candidates, mirror_targets, snapshots_to_keep
 
 #: How far a rank has got with a snapshot.
 NOT_BEGUN, COPYING, SEALED, MIRRORING, MIRRORED = range(5)
@@ -35,6 +35,20 @@ def test_a_committed_step_survives_the_loss_of_any_node(sizes, data):
         assert chosen == candidates(data.draw(st.permutations(labels)), [])[0]
         own = {label.index for label in labels if label.snapshot == chosen and label.node_rank < 0}
         assert own == set(range(len(nodes)))
+
+
+@given(st.lists(st.integers(1, 3), min_size=2, max_size=5), st.data())
+def test_the_snapshot_that_a_new_generation_keeps_survives_the_loss_of_any_node(sizes, data):
+    """Step 2 is committed. The ranks have sealed step 3, and fail while they mirror it."""
+    nodes = [node for node, size in enumerate(sizes) for _ in range(size)]
+    parts = []
+    for rank in range(len(nodes)):
+        parts += parts_of(nodes, 2, rank, own=True, mirror=True)
+        parts += parts_of(nodes, 3, rank, own=True, mirror=data.draw(st.booleans()))
+    labels = [label for _, label in parts]
+    (kept,) = snapshots_to_keep(labels, candidates(labels, [])[0])
+    for lost in range(len(sizes)):
+        assert candidates([label for node, label in parts if node != lost and label.snapshot == kept], []) == [kept]
 
 
 def test_the_newest_generation_comes_first_unless_storage_is_further():

@@ -17,6 +17,7 @@ from typing import Any
 from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
 from raylaunch.errors import UNHEALTHY, Ending, EndKind
+from simulator.fake_memory import FakeMemory
 from simulator.fake_parts import (
     CONNECTION_CLOSED,
     GROUP_TIMEOUT,
@@ -41,6 +42,7 @@ class FakeCluster:
         self.spec = schedule.spec
         self.clock = FakeClock(rng)
         self.placement = FakePlacement(self.spec, self.clock, self._begin)
+        self.memory = FakeMemory(self.clock)
         self.workers: dict[int, FakeWorker] = {}
         self.generations: dict[int, FakeGeneration] = {}
         self.wake: float | None = None
@@ -65,7 +67,7 @@ class FakeCluster:
             c.KeepStacks: lambda _: None,
             c.WakeAt: self._wake_at,
             c.Log: lambda _: None,
-            c.Finish: lambda _: None,
+            c.Finish: lambda _: self.memory.end_run(),
         }
         for slots in schedule.nodes:
             self.placement.add_node(slots)
@@ -192,6 +194,7 @@ class FakeCluster:
     def _promote(self, command: c.Promote) -> None:
         number = command.first.generation
         generation = self.generations.setdefault(number, FakeGeneration(number, command.first.world_size))
+        self.memory.promote(generation)
         for worker in [self.workers[number] for number in command.workers]:
             generation.members.append(worker)
             worker.generation = generation
@@ -221,6 +224,7 @@ class FakeCluster:
     def _formed(self, generation: FakeGeneration) -> None:
         if generation.broken or any(w.frozen for w in generation.members):
             return
+        self.memory.load(generation)
         seconds = self.clock.any(*self.clock.rng.choice(self.durations))
         for worker in generation.members:
             worker.state = "running"

@@ -320,6 +320,21 @@ class FakeFaults:
         self._lose(node, gracefully=fault.amount < 2, declared=fault.amount)
         return True
 
+    def kill_agent(self, fault: Fault) -> bool:
+        """Kill a node's agent while its ranks load or take a snapshot. The ranks outlive the agent by a moment."""
+        worker = self._worker(fault, "promoted", "joining", "running")
+        if worker is None:
+            return False
+        self.cluster.memory.kill_agent(worker.node)
+        self.clock.after(fault.amount, self._replace_agent, self.cluster.placement.nodes[worker.node])
+        return True
+
+    def _replace_agent(self, node: FakeNode) -> None:
+        for worker in self._on(node):
+            if worker.state in _RANKED:
+                self.cluster.die(worker, Ending(EndKind.KILLED))
+        self.cluster.memory.start_agent(node.name)
+
     def lose_two_nodes(self, fault: Fault) -> bool:
         """Remove two nodes at the same moment."""
         return self.lose_node(fault) and (self.lose_node(fault) or True)

@@ -78,6 +78,7 @@ KINDS: dict[str, Kind] = {
     # `draw` adds these from a stream of its own.
     "preempt": Kind(0, harm=0),
     "kill_slowly": Kind(0, 1, 10),
+    "kill_agent": Kind(0, 0.05, 1.5, harm=2),
 }
 #: The phases that a fault may wait for, with how often each is chosen.
 PHASES = {"RENDEZVOUS": 2, "PINGING": 3, "FORMING": 4, "RUNNING": 2, "SETTLING": 1, "STOPPING": 1}
@@ -123,6 +124,8 @@ def draw(seed: int) -> Schedule:
     faults = sorted((_fault(rng) for _ in range(count)), key=lambda fault: fault.at)
     added = [Fault(round(later.uniform(0, 30), 3), "preempt")] if later.random() < 0.2 else []
     added += [_fault(later, "kill_slowly")] if later.random() < 0.1 else []
+    agents = random.Random(f"kill_agent {seed}")
+    added += [_fault(agents, "kill_agent")] if agents.random() < 0.15 else []
     spec = replace(spec, topology_label="rack" if later.random() < 0.4 else None)
     if rng.randrange(10) >= LAUNCHERS:
         return Schedule(spec, nodes, (*faults, *added), asks=asks)
