@@ -46,7 +46,7 @@ LINE_LIMIT = 160
 _SYSTEM_ERROR = re.compile("ncclSystemError|unhandled system error")
 _PEER_ENDED = re.compile("Connection (refused|reset|closed)|connection abort|Broken pipe")
 #: The line of a traceback that names the exception. It follows the last frame, which is indented.
-_RAISED = re.compile(r"^  .*\n([\w.]+)(?::|$)", re.MULTILINE)
+_RAISED = re.compile(r'^  File ".*\n(?:  (?!File ").*\n)*([\w.]+)(?::|$)', re.MULTILINE)
 _PERMANENT_ERRORS = ("raylaunch.errors.StateError", "raylaunch.errors.StateUsageError")
 
 
@@ -97,7 +97,10 @@ class Ending:
         """Whether the worker has raised an error of raylaunch that would recur after a restart.
 
         The traceback is searched, because the error file of torch's `@record` names a class without its module.
+        A collateral error isn't permanent: the loss of a peer may have interrupted a collective in `load_state_dict`.
         """
+        if self.collateral:
+            return False
         raised = _RAISED.findall(self.traceback)
         return bool(raised) and raised[-1] in _PERMANENT_ERRORS
 

@@ -27,6 +27,8 @@ _OWN_FAULTS = {
     "CUDA error": ("CUDA error: ",),
     "unusable address": ("failed to listen",),
 }
+#: A StateError that quotes the `repr` of an error from the user's `state_dict` or `load_state_dict`.
+_QUOTED_BY_STATE = re.compile(r"(?:raylaunch\.errors\.)?StateError: .*?\b(RuntimeError|Dist\w*Error)\((.*)")
 #: How many exceptions of a chain `is_collateral` checks.
 _CHAIN_LIMIT = 32
 
@@ -59,6 +61,8 @@ def is_collateral_text(text: str) -> bool:
 
     torch's `@record` (2.13) writes the type without its module.
     """
+    if quoted := _QUOTED_BY_STATE.match(text):
+        text = f"{quoted[1]}: {quoted[2]}"
     if re.match(r"(torch\.distributed\.)?Dist\w*Error:", text):
         return not _is_own_fault(text)
     return text.startswith("RuntimeError:") and _is_collateral_runtime_error(text)
