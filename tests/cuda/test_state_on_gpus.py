@@ -107,3 +107,59 @@ def test_snapshots_work_unpinned_and_the_pace_counts_the_gpus_work_as_the_steps(
     times = said(run, "times-0")
     assert 0 < times["copy"] < 0.5 <= times["step"]
     assert times["training"] >= 1.0
+
+
+#: Only copies between equal strides are defined on a simulated GPU, so the values show that no copy has reordered them.
+#: The loop is left early, because the last checkpoint of a loop would look for NaN with a kernel.
+CHANNELS_LAST = """
+import torch, torch.distributed as dist, raylaunch
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("gloo")
+
+def numbers(first):
+    return torch.arange(first, first + 24.0).view(2, 3, 2, 2).contiguous(memory_format=torch.channels_last).cuda()
+
+def describe(tensor):
+    return [tensor.stride(), str(tensor.device), tensor.detach().cpu().flatten().tolist()]
+
+def train(name, path):
+    model = torch.nn.ParameterDict({"weight": torch.nn.Parameter(numbers(0))})
+    weight = model["weight"]
+    optimizer = torch.optim.Adam(model.parameters())
+    state = raylaunch.State({"model": model, "optimizer": optimizer, "late": None}, path=path, save_every=0, overhead=1)
+    if not state.step:
+        for step in state.steps(9):
+            if step == 0:
+                weight.detach().copy_(numbers(100))
+                optimizer.state[weight].update(step=torch.tensor(1.0), exp_avg=numbers(200), exp_avg_sq=numbers(300))
+                state["late"] = numbers(400)
+            if step == 2:  # The snapshot of step 1 is committed, and the checkpoint of that step is being written.
+                while not list(Path(path).glob("*/.committed")):
+                    time.sleep(0.01)
+                break
+    moments = optimizer.state[weight]
+    tensors = [weight, moments["exp_avg"], moments["exp_avg_sq"], state["late"]]
+    say(f"{name}-{RANK}", [describe(tensor) for tensor in tensors])
+
+is_first_start = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
+if is_first_start:
+    train("saved", "checkpoints")
+else:
+    train("memory", "checkpoints")
+    train("checkpoint", os.path.abspath("checkpoints"))  # Snapshots are found by the spelling of the path.
+dist.barrier()
+sys.exit(is_first_start)
+"""
+
+
+def test_channels_last_tensors_keep_their_strides_device_and_values(script):
+    run = script("--nproc-per-node=2 --max-restarts=1", CHANNELS_LAST, on=["two"])
+    assert run.exit_code() == 0, run.stderr
+    for rank in range(2):
+        expected = [[[12, 1, 6, 3], f"cuda:{rank}", list(range(first, first + 24))] for first in (100, 200, 300, 400)]
+        for name in ("saved", "memory", "checkpoint"):
+            assert said(run, f"{name}-{rank}") == expected, name
+    output = run.stdout + run.stderr
+    assert "continuing from the snapshot" in output
+    assert "continuing from the checkpoint" in output
+    assert "differ from the saved state" not in output
