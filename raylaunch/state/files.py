@@ -110,21 +110,14 @@ class Files:
             file.write(data)
 
     def write_atomically(self, path: str, data: bytes) -> None:
-        """Create a file that appears with all of its contents, or not at all."""
-        if self.is_local:
-            self.write(f"{path}.tmp", data)
-            self.rename(f"{path}.tmp", path)
-        else:
+        """Create a file that appears with all of its contents, or not at all, as every object in a store does."""
+        if not self.is_local:
             self.write(path, data)
-
-    def rename(self, path: str, new_path: str) -> None:
-        """Rename a file that fits into memory."""
-        if self.is_local:
-            os.replace(self._absolute(path), self._absolute(new_path))
-            self._sync_parent(self._absolute(new_path))
-        else:
-            self.write(new_path, self.read(path))
-            self.remove_file(path)
+            return
+        absolute = self._absolute(path)
+        self.write(f"{path}.tmp", data)
+        os.replace(f"{absolute}.tmp", absolute)
+        self._sync_parent(absolute)
 
     def make_folder(self, folder: str = "") -> None:
         """Create a folder and its parents, except in an object store, whose paths begin with a bucket."""
@@ -200,6 +193,8 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
         self.checksums = dict(checksums or {})
         self._files = files
         self._metadata: bytes | None = None
+        #: DCP's temporary files stay in memory until they are renamed, because an object store can't rename a file.
+        self._temporary: dict[str, io.BytesIO] = {}
 
     def attach(self, reader_or_writer: Any, folder: str) -> Any:
         """Make a `FileSystemReader` or a `FileSystemWriter` use this file system, and return it."""
@@ -214,6 +209,9 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
 
     def create_stream(self, path: str, mode: str) -> Any:
         """Return a context manager that opens a file."""
+        if path.endswith(".tmp"):
+            self._temporary[path] = io.BytesIO()
+            return contextlib.nullcontext(self._temporary[path])
         if mode != "rb":
             return self._create(path)
         if self._metadata is not None and posixpath.basename(path) == METADATA:
@@ -242,9 +240,9 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
                 raise stream.error
 
     def rename(self, path: str, new_path: str) -> None:
-        """Rename a file."""
-        self._files.rename(path, new_path)
-        self.checksums[posixpath.basename(new_path)] = self.checksums.pop(posixpath.basename(path))
+        """Write a temporary file under its final name."""
+        with self._create(new_path) as stream:
+            stream.write(self._temporary.pop(path).getvalue())
 
     def mkdir(self, path: str) -> None:
         """Create a folder."""

@@ -130,10 +130,13 @@ class Folders:
                 self._delete(folder.name)
 
     def discard(self, name: str) -> None:
-        """Free the space of a failed checkpoint, if it has a name, and of unfinished ones, which may fill the disk."""
+        """Delete the folder of a checkpoint that has failed."""
         with contextlib.suppress(Exception):  # The caller reports the failure, and the next checkpoint tries again.
-            if name:
-                self._files.remove_folder(name, first=COMMITTED, last=OWNER)
+            self._files.remove_folder(name, first=COMMITTED, last=OWNER)
+
+    def discard_unfinished(self) -> None:
+        """Delete the folders that killed processes have left. If these fill the disk, `prune` is never reached."""
+        with contextlib.suppress(Exception):
             for folder in self._deletable():
                 if not folder.is_committed:
                     self._delete(folder.name)

@@ -173,7 +173,7 @@ class Storage:
             manifest = Manifest(step=capture.step, files=self._write_files(name, capture, chunks))
             self._on_rank_0(lambda: self._commit(name, manifest))
         except CheckpointError:
-            self._on_rank_0(lambda: self._folders.discard(name))
+            self._on_rank_0(lambda: self._clean_up(name))
             raise
         self._on_rank_0(lambda: self._folders.prune(Checkpoint(capture.step, name)))
         return ""
@@ -211,6 +211,12 @@ class Storage:
         if not self._is_current():
             raise CheckpointError("this generation has been replaced")
         self._folders.commit(name, manifest)
+
+    def _clean_up(self, failed_name: str) -> None:
+        if failed_name:
+            self._folders.discard(failed_name)
+        if self._is_current():  # A replaced generation may have inherited the folder that its successor is writing.
+            self._folders.discard_unfinished()
 
     # -- checking the path -------------------------------------------------------------------------------------------
 

@@ -6,6 +6,7 @@ import itertools
 import os
 
 import pytest
+import test_storage
 import torch
 import torch.distributed as dist
 from test_state import error_of, first_step
@@ -94,3 +95,19 @@ def test_training_outlives_an_outage_and_a_node_that_is_lost_in_it(cluster, buck
     assert first_step(outcomes) == 30
     assert "ServiceUnavailable" in cluster.messages[0]
     assert bucket.steps()[-1] == 33
+
+
+def test_any_character_may_occur_in_a_key(cluster, bucket):
+    def resume_and_prune():
+        os.environ.update(bucket.env)
+        found = []
+        for name in ("a1", "a[1]", "a*", "a?b=c#d %20 e::f@g:ü"):
+            url = f"s3://{bucket.name}/{name}"
+            test_storage.train(url, 1, 2, keep=1)
+            found.append(test_storage.resumed_step(url))
+        return found
+
+    assert cluster.run("a", resume_and_prune, agents=False) == [[2] * 4]
+    listing = bucket.request("GET", bucket.name)
+    assert listing.count("/.committed</Key>") == 4
+    assert "step-000000001" not in listing
