@@ -23,7 +23,7 @@ from fsspec.implementations.local import LocalFileSystem
 from torch.distributed.checkpoint.filesystem import FileSystemBase
 
 from raylaunch.state.checksums import ChecksumWriter, FileChecksums, VerifyingReader
-from raylaunch.state.urls import open_file_system
+from raylaunch.state.urls import describe_error, open_file_system, without_password
 
 #: The pauses between the attempts to read a file, in seconds.
 RETRY_SECONDS = (0.1, 0.4, 1.5)
@@ -49,6 +49,17 @@ class Files:
     def __init__(self, url: str) -> None:
         self._fs, self.root = open_file_system(url)
         self.is_local = isinstance(self._fs, LocalFileSystem)
+        self._url = url
+
+    @contextlib.contextmanager
+    def hiding_password(self) -> Iterator[None]:
+        """Replace an error by one without the URL's password. DCP logs the errors that pass through it."""
+        try:
+            yield
+        except Exception as error:
+            if without_password(self._url) == self._url:
+                raise
+            raise OSError(describe_error(error, self._url)) from None
 
     def entries(self, folder: str = "") -> list[Entry]:
         """Return the entries of a folder. A missing folder has none, because an object store has no empty folders."""
@@ -220,7 +231,7 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
 
     @contextlib.contextmanager
     def _create(self, path: str) -> Iterator[ChecksumWriter]:
-        with self._files.create(path) as file:
+        with self._files.hiding_password(), self._files.create(path) as file:
             stream = ChecksumWriter(file)
             try:
                 yield stream
@@ -233,11 +244,12 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
     def _open(self, path: str) -> Iterator[VerifyingReader]:
         name = posixpath.basename(path)
         stream = VerifyingReader(name, self.checksums[name], functools.partial(self._files.read, path))
-        try:
-            yield stream
-        finally:
-            if stream.error is not None:
-                raise stream.error
+        with self._files.hiding_password():
+            try:
+                yield stream
+            finally:
+                if stream.error is not None:
+                    raise stream.error
 
     def rename(self, path: str, new_path: str) -> None:
         """Write a temporary file under its final name."""
@@ -246,15 +258,18 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
 
     def mkdir(self, path: str) -> None:
         """Create a folder."""
-        self._files.make_folder(path)
+        with self._files.hiding_password():
+            self._files.make_folder(path)
 
     def exists(self, path: str) -> bool:
         """Return whether a file exists."""
-        return self._files.exists(path)
+        with self._files.hiding_password():
+            return self._files.exists(path)
 
     def rm_file(self, path: str) -> None:
         """Remove a file."""
-        self._files.remove_file(path)
+        with self._files.hiding_password():
+            self._files.remove_file(path)
 
     def concat_path(self, path: str, suffix: str) -> str:
         """Return the path of a file in a folder."""
