@@ -21,9 +21,9 @@ from raylaunch.node.snapshots import Snapshots
 from raylaunch.protocol.agent_socket import (
     AGENT_SOCKET,
     DROP_SNAPSHOTS,
+    HAS_FIXED_SIZE,
     HEARTBEAT,
     IS_CURRENT,
-    IS_ELASTIC,
     KEEP_SNAPSHOT,
     NOTICE,
 )
@@ -53,7 +53,7 @@ class RankRequests:
         self.snapshots = Snapshots(config.directory)
         self._handlers: dict[str, Callable[[Any], Awaitable[bool]]] = {
             IS_CURRENT: self._is_current,
-            IS_ELASTIC: self._is_elastic,
+            HAS_FIXED_SIZE: self._has_fixed_size,
             HEARTBEAT: heartbeat,
             NOTICE: lambda text: self._forward(UserMessage(text)),
             KEEP_SNAPSHOT: self._keep_snapshot,
@@ -86,9 +86,9 @@ class RankRequests:
         self._emit(event)
         return True
 
-    async def _is_elastic(self, _: None) -> bool:
+    async def _has_fixed_size(self, _: None) -> bool:
         minimum, maximum = self._size_range
-        return minimum < maximum
+        return minimum == maximum
 
     async def _keep_snapshot(self, name_and_path: list[str]) -> bool:
         return self.snapshots.keep(*name_and_path)

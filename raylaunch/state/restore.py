@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import collections
 import copy
-import dataclasses
 import random
 from typing import Any
 
@@ -221,7 +220,7 @@ class Restoration:
             is_named_tuple = hasattr(cls, "_make")
             container = cls._make(items) if is_named_tuple else cls(items)
         else:
-            is_frozen = dataclasses.is_dataclass(cls) and cls.__dataclass_params__.frozen  # type: ignore[union-attr]
+            is_frozen = hasattr(cls, "__dataclass_params__") and cls.__dataclass_params__.frozen
             container = None if is_frozen else self._original(node)
             if container is None:
                 container = _empty_container(node)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylaunch.context import STEPS_LIMIT, Context, get_context
 from raylaunch.errors import StateUsageError
-from raylaunch.protocol.agent_socket import IS_ELASTIC, ask_agent
+from raylaunch.protocol.agent_socket import HAS_FIXED_SIZE, ask_agent
 from raylaunch.state.arguments import check_arguments, integer
 from raylaunch.state.batches import Batches
 from raylaunch.state.contents import Contents
@@ -121,7 +121,8 @@ class State:
             save_every=save_every,
             overhead=overhead,
         )
-        is_elastic = bool(agent and per_rank) and ask_agent(agent, f"{IS_ELASTIC} null", AGENT_TIMEOUT)
+        # A dead agent counts as "no", which must not lead to an error that ends the run.
+        is_elastic = bool(agent and per_rank) and not ask_agent(agent, f"{HAS_FIXED_SIZE} null", AGENT_TIMEOUT)
         saved = self._saver.restore(may_reset_per_rank=is_elastic)
 
         self.step = 0

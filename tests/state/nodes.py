@@ -25,8 +25,8 @@ from raylaunch.node.snapshots import Snapshots
 from raylaunch.protocol.agent_socket import (
     AGENT_SOCKET,
     DROP_SNAPSHOTS,
+    HAS_FIXED_SIZE,
     IS_CURRENT,
-    IS_ELASTIC,
     KEEP_SNAPSHOT,
     NOTICE,
     SNAPSHOTS,
@@ -74,7 +74,7 @@ class Requests(socketserver.StreamRequestHandler):
                 node.snapshots.drop(value)
             elif kind == NOTICE:
                 node.cluster.messages.append(value)
-            answers = {IS_CURRENT: not node.cluster.fenced, IS_ELASTIC: node.cluster.elastic}
+            answers = {IS_CURRENT: not node.cluster.fenced, HAS_FIXED_SIZE: not node.cluster.elastic}
             answer = node.snapshots.keep(*value) if kind == KEEP_SNAPSHOT else answers.get(kind, True)
         self.wfile.write(b"yes\n" if answer else b"no\n")
 
