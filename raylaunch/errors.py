@@ -201,6 +201,17 @@ class StateUsageError(StateError, ConfigError):
     """A `State` has got an invalid argument, or its methods were called in the wrong order."""
 
 
+class PlannedExit(SystemExit):
+    """Ends a rank before a planned change or a stop, after its `State` has saved everything.
+
+    The loops of `State` raise this exception. Like `sys.exit(0)`, it ends the function or the script without an error,
+    and `except Exception` doesn't catch it. After a planned change, raylaunch starts the program again.
+    """
+
+    def __init__(self, code: int = 0) -> None:
+        super().__init__(code)
+
+
 class LauncherClosedError(RaylaunchError, RuntimeError):
     """A launcher was used before its with block was entered or after it was left."""
 
@@ -388,6 +399,7 @@ def _truncate(text: str, limit: int) -> str:
 
 
 __all__ = [
+    "CheckpointError",
     "ConfigError",
     "EndKind",
     "Ending",
@@ -396,8 +408,11 @@ __all__ = [
     "LauncherClosedError",
     "NoProgressError",
     "PlacementTimeout",
+    "PlannedExit",
     "RaylaunchError",
     "RunFailedError",
     "RunInUseError",
     "RunStoppedError",
+    "StateError",
+    "StateUsageError",
 ]

@@ -1,7 +1,9 @@
 """`State` saves and restores the state of a training run (ADR 32). This package runs in the ranks.
 
     state.py        the public class
-    batches.py      the position in the data
+    loop.py         counts steps, epochs and samples, and finds the points at which the state can be saved
+    loader.py       the public loader
+    data.py         chooses and loads the batches
     saver.py        chooses what to load, and decides when to take a snapshot or write a checkpoint
     pace.py         the number of steps between two snapshots
 
@@ -23,6 +25,7 @@
 The node's agent holds the memfds (`node/snapshots.py`). `coordinator/snapshots.py` chooses among the snapshots.
 """
 
+from raylaunch.state.loader import Loader
 from raylaunch.state.state import State
 
-__all__ = ["State"]
+__all__ = ["Loader", "State"]

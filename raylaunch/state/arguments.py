@@ -8,7 +8,17 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+from torch.utils.data import DataLoader, IterableDataset
+
 from raylaunch.errors import StateUsageError
+
+#: The arguments of `DataLoader` that would interfere with the State's position, and what to do instead.
+_REFUSED_LOADER_OPTIONS = {
+    "batch_size": "pass global_batch_size, which is the size on all ranks together",
+    "sampler": "the loader shuffles and divides the samples itself; for another sampler, use a StatefulDataLoader",
+    "batch_sampler": "the loader forms the batches itself; for another sampler, use a StatefulDataLoader",
+    "generator": "pass seed",
+}
 
 
 def check_arguments(
@@ -28,6 +38,33 @@ def check_arguments(
         raise StateUsageError(f"save_every={save_every!r}: must be a number of seconds")
     if not (isinstance(overhead, int | float) and 0 <= overhead <= 1):
         raise StateUsageError(f"overhead={overhead!r}: must be a share of the training time, from 0 to 1")
+
+
+def check_name(name: Any) -> None:
+    """Raise `StateUsageError` if this isn't a valid name of an entry."""
+    if not isinstance(name, str) or name == "raylaunch":
+        raise StateUsageError(f"state[{name!r}]: the name of an entry must be a string other than 'raylaunch'")
+
+
+def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
+    """Raise `StateUsageError` if the data set or an option of `State.loader` is invalid."""
+    if isinstance(dataset, DataLoader):
+        raise StateUsageError("state.loader takes a data set, and creates the DataLoader itself. Pass loader.dataset")
+    has_indices = hasattr(dataset, "__len__") and (hasattr(dataset, "__getitem__") or hasattr(dataset, "__getitems__"))
+    if isinstance(dataset, IterableDataset) or not has_indices:
+        raise StateUsageError(
+            f"state.loader needs a data set with a length and indices, but has got a {type(dataset).__name__}. For"
+            " iterable data, put a StatefulDataLoader into per_rank, and use state.steps"
+        )
+    for name, advice in _REFUSED_LOADER_OPTIONS.items():
+        if name in options:
+            raise StateUsageError(f"state.loader doesn't take {name}: {advice}")
+    if not options.get("drop_last", True):
+        raise StateUsageError(
+            "drop_last=False: an epoch always drops its incomplete last step. endless() drops nothing"
+        )
+    if not options.get("in_order", True):
+        raise StateUsageError("in_order=False: the position in the data can only be saved if batches arrive in order")
 
 
 def integer(name: str, value: Any, least: int) -> int:

@@ -7,17 +7,19 @@ is known in advance, the user is told at the first save at the latest, and not a
 from __future__ import annotations
 
 import time
+import weakref
 import zlib
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader
 
 from raylaunch.errors import StateError
-from raylaunch.state import tree
+from raylaunch.state import objects, tree
 from raylaunch.state.capture import Inventory, Walk
-from raylaunch.state.generators import get_generators
+from raylaunch.state.generators import derive_seed, get_generators
 from raylaunch.state.gpus import wait_for_gpus
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import Peers
@@ -30,6 +32,8 @@ DIFFERENT_TENSORS = "the ranks have different tensors in State: set an entry on 
 LISTED_DIFFERENCES = 4
 #: A sequence with more items than this counts as data, and not as a setting.
 SETTING_LENGTH = 64
+#: `Contents.small_values` includes tensors with at most this many elements.
+SMALL_TENSOR = 1024
 
 
 @dataclass(kw_only=True)
@@ -110,6 +114,66 @@ class Contents:
         prefixes = tuple(f"{name}." for name in skip_frozen)
         skipped = {key: tensor for key, tensor in initial.frozen.items() if key.startswith(prefixes)}
         self._frozen = self._checksums(skipped)
+
+        stateful = list(initial.stateful.values())
+        self._has_scaler = any(isinstance(value, torch.amp.GradScaler) and value.is_enabled() for value in stateful)
+        trained = [value for value in stateful if isinstance(value, (torch.nn.Module, torch.optim.Optimizer))]
+        self._trained = [weakref.ref(value) for value in trained]
+        # Each iterator of a DataLoader draws a seed. A resumed process creates one iterator more than an undisturbed
+        # process, so that seed must not come from the training's generator.
+        self._loader_seed = torch.initial_seed()
+        self._loader_generator: torch.Generator | None = None
+        for value in stateful:
+            if isinstance(value, DataLoader) and value.generator is None:
+                self._loader_generator = self._loader_generator or torch.Generator()
+                value.generator = self._loader_generator
+        self.seed_loaders(0)
+
+    # -- the steps ---------------------------------------------------------------------------------------------------
+
+    def seed_loaders(self, step: int) -> None:
+        """Make the seeds of the workers of stateful loaders depend only on the step in which they are started."""
+        if self._loader_generator is not None:
+            self._loader_generator.manual_seed(derive_seed(self._loader_seed, step, self._peers.rank))
+
+    def warn_about_pending_gradients(self) -> None:
+        """Warn once if parameters have gradients. The caller has found that no optimizer has made a step."""
+        if self._has_scaler or self._peers.rank > 0:  # A scaler skips the optimizer's step if gradients overflow.
+            return
+        for reference in self._trained:
+            if _has_gradients(reference()):
+                self._trained = []
+                self._messages.warn(
+                    "a step has left gradients behind, although no optimizer has stepped. Gradients aren't saved, so a"
+                    " resume would lose them. Accumulate within one iteration of state.steps, or pass batches_per_step"
+                    " to state.loader in a loop over state.epochs"
+                )
+                return
+
+    def values(self) -> dict[str, Any]:
+        """Return this rank's tensors and plain values by key, except those of stateful loaders."""
+        walk = self._walk()
+        loaders = [key for key, value in walk.stateful.items() if objects.is_loader(value)]
+        loader_prefixes = tuple(f"{key}." for key in loaders)
+        values = {}
+        for key, value in tree.flatten({**walk.entries, **walk.per_rank}):
+            if f"{key}.".startswith(loader_prefixes):
+                continue
+            if not isinstance(value, Leaf):
+                values[key] = value
+            elif key in walk.tensors:
+                values[key] = local_part(walk.tensors[key])
+        return values
+
+    def small_values(self) -> dict[str, Any]:
+        """Return a comparable summary of each plain value and each small tensor, such as the sum of the losses."""
+        summaries: dict[str, Any] = {}
+        for key, value in self.values().items():
+            if isinstance(value, torch.Tensor):
+                summaries[key] = digest(value) if value.numel() <= SMALL_TENSOR else None
+            elif is_comparable(value):
+                summaries[key] = repr(value)
+        return summaries
 
     # -- saving ------------------------------------------------------------------------------------------------------
 
@@ -348,6 +412,16 @@ def differs_between_ranks(key: str, ranks: str) -> StateError:
         f"{key} differs between {ranks}, but State would save only one of them. If that is intended, move its entry to"
         " per_rank. If not, wrap the model in DDP"
     )
+
+
+def _has_gradients(owner: Any) -> bool:
+    """Return whether a module or an optimizer has a parameter whose gradient isn't zero."""
+    if isinstance(owner, torch.nn.Module):
+        parameters = list(owner.parameters())
+    else:
+        parameters = [parameter for group in getattr(owner, "param_groups", ()) for parameter in group["params"]]
+    gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+    return any(local_part(gradient).any() for gradient in gradients)
 
 
 def _settings_of(walk: Walk) -> dict[str, Any]:

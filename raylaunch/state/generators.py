@@ -1,23 +1,25 @@
-"""The states of the global random generators of Python, numpy, torch and the rank's GPU."""
+"""Saves, restores and seeds the global random generators of Python, numpy, torch and the rank's GPU."""
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import hashlib
 import importlib
 import random
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 
 
-def get_generators() -> dict[str, Any]:
+def get_generators(*, cuda: bool = True) -> dict[str, Any]:
     """Return the states of the generators that this process has."""
     states = {"python": random.getstate(), "torch": _bytes(torch.get_rng_state())}
     if "numpy.random" in sys.modules:
         states["numpy"] = sys.modules["numpy.random"].get_state(legacy=False)
-    if torch.cuda.is_initialized():
+    if cuda and torch.cuda.is_initialized():
         states["cuda"] = _bytes(torch.cuda.get_rng_state())
     return states
 
@@ -32,14 +34,36 @@ def set_generators(states: dict[str, Any]) -> None:
         torch.cuda.set_rng_state(_tensor(states["cuda"]))
 
 
-def seed_generators(states: dict[str, Any], step: int, rank: int) -> None:
-    """Seed the generators at another world size, from rank 0's states: the same way each time, and by rank."""
-    digest = hashlib.sha256(states["torch"] + f"{step} {rank}".encode()).digest()
-    seed = int.from_bytes(digest[:4], "little")
+def derive_seed(*parts: int | bytes) -> int:
+    """Return a 32-bit seed that is the same in every process for the same parts."""
+    return int.from_bytes(hashlib.sha256(repr(parts).encode()).digest()[:4], "little")
+
+
+def seed_generators(seed: int) -> None:
+    """Seed all generators."""
+    seed_cpu_generators(seed)
+    torch.manual_seed(seed)  # This includes the generators of the GPUs.
+
+
+def seed_cpu_generators(seed: int) -> None:
+    """Seed the generators of Python, numpy and torch's CPU."""
     random.seed(seed)
-    torch.manual_seed(seed)
-    if "numpy" in states:
-        importlib.import_module("numpy.random").seed(seed)
+    torch.default_generator.manual_seed(seed)
+    if "numpy" in sys.modules:
+        # With the same seed, numpy and torch would draw the same bits, because both use the Mersenne Twister.
+        importlib.import_module("numpy.random").seed(derive_seed(seed))
+
+
+@contextlib.contextmanager
+def preserve_cpu_generators() -> Iterator[None]:
+    """Restore the generators of Python, numpy and torch's CPU at the end of the block."""
+    if "numpy" in sys.modules:
+        importlib.import_module("numpy.random")  # numpy 2 imports this module at its first use.
+    states = get_generators(cuda=False)
+    try:
+        yield
+    finally:
+        set_generators(states)
 
 
 def _bytes(state: torch.Tensor) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import time
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
@@ -12,6 +13,9 @@ import torch.distributed as dist
 from raylaunch.rank.step_loop import AGREEMENT_GROUP, AGREEMENT_TIMEOUT
 
 T = TypeVar("T")
+
+#: The tag of the messages of `meet`. The transfers of snapshots count their tags from 0.
+_MEETING_TAG = 1 << 30
 
 
 class Peers:
@@ -44,6 +48,42 @@ class Peers:
         """Return the element-wise minimum and maximum over all ranks, by one collective."""
         combined = self.maximum([*numbers, *(-number for number in numbers)])
         return [-number for number in combined[len(numbers) :]], combined[: len(numbers)]
+
+    def meet(self, value: int, timeout: float) -> int:
+        """Send a number to the next rank, and return the number of the previous rank.
+
+        Unlike a collective, this can't be confused with a collective of a rank that is doing something else. If only
+        some of the ranks call this method, at least one of them raises `TimeoutError` after `timeout` seconds.
+        """
+        if self.size == 1:
+            return value
+        deadline = time.monotonic() + timeout
+        received = torch.tensor([0], device="cpu")
+        sending = self.send(torch.tensor([value], device="cpu"), (self.rank + 1) % self.size, _MEETING_TAG)
+        receiving = dist.irecv(received, (self.rank - 1) % self.size, group=self.group, tag=_MEETING_TAG)
+        try:
+            for work in (receiving, sending):
+                work.wait(dt.timedelta(seconds=timeout + 0.001))  # gloo rounds down to milliseconds.
+        except RuntimeError as error:
+            if time.monotonic() < deadline:  # A peer has died.
+                raise
+            raise TimeoutError from error
+        return int(received)
+
+    def is_usable(self) -> bool:
+        """Return False if the program has destroyed its process groups."""
+        if self.group is not None:
+            try:
+                dist.get_backend(self.group)
+            except (ValueError, RuntimeError):
+                return False
+        return True
+
+    def close(self) -> None:
+        """Destroy the group. All of this rank's collectives must have ended."""
+        if self.group is not None and self.is_usable():
+            dist.destroy_process_group(self.group)
+        self.group = None
 
     def send(self, tensor: torch.Tensor, rank: int, tag: int = 0) -> Any:
         """Start to send a tensor, and return the work to wait for."""

@@ -265,6 +265,22 @@ class Saver:
         jobs: list[Future[Any]] = [job for job in (self._voting, self._writing) if job is not None]
         wait(jobs, LEAVING_SECONDS)
 
+    def release_threads(self) -> None:
+        """Let the threads end after their current work, and unmap the snapshots. The agent keeps the snapshots."""
+        self._threads.shutdown(wait=False)
+        self._memory = None
+
+    def release_groups(self) -> None:
+        """Destroy the process groups. No work may be pending."""
+        self._peers.close()
+        if self._storage is not None:
+            self._storage.peers.close()
+
+    @property
+    def has_storage(self) -> bool:
+        """Whether checkpoints are written."""
+        return self._storage is not None
+
     @property
     def _takes_snapshots(self) -> bool:
         return self._memory is not None and self._overhead > 0

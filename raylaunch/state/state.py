@@ -1,22 +1,25 @@
-"""`State`: the public class, which restores a training and counts its steps."""
+"""`State`: the public class. It checks its arguments, and connects the entries, the saver and the loop."""
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import importlib.util
 import itertools
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from raylaunch.context import STEPS_LIMIT, Context, get_context
+import torch.distributed as dist
+
+from raylaunch.context import Context, get_context
 from raylaunch.errors import StateUsageError
 from raylaunch.protocol.agent_socket import HAS_FIXED_SIZE, ask_agent
-from raylaunch.state.arguments import check_arguments, integer
-from raylaunch.state.batches import Batches
+from raylaunch.state.arguments import check_arguments, check_loader_arguments, check_name, integer
 from raylaunch.state.contents import Contents
-from raylaunch.state.generators import seed_generators, set_generators
+from raylaunch.state.data import BatchSource, DataOrder
+from raylaunch.state.loader import Loader
+from raylaunch.state.loop import MEETING_SECONDS, Loop, Position
 from raylaunch.state.memory import AGENT_TIMEOUT, Memory
 from raylaunch.state.messages import Messages
 from raylaunch.state.pace import Meter
@@ -32,17 +35,23 @@ ONLY_IN_MEMORY = (
 )
 #: Numbers the States of a process. Those without a path find their snapshots by this number.
 _ORDINALS = itertools.count()
+#: `raylaunch.testing.check_resume` sets this variable in its ranks. Each State then ignores its path, takes a snapshot
+#: at every step, and gets a function from the observer, which it calls at each boundary of its loop.
+observer: Callable[[Contents, Saver], Callable[[Position], None]] | None = None
 
 
 class State:
     """Saves and restores the state of a training run. The constructor loads the newest snapshot or checkpoint.
 
-        state = raylaunch.State({"model": model, "optimizer": optimizer}, path="s3://bucket/run-7")
-        loader = DataLoader(data, batch_sampler=state.batches(len(data), global_batch_size=512))
-        for step, batch in zip(state.steps(100_000), loader):
-            train_step(batch)
-        if state.finished:
-            export(model)
+        with raylaunch.State({"model": model, "optimizer": optimizer}, path="s3://bucket/run-7") as state:
+            loader = state.loader(dataset, global_batch_size=512)
+            for epoch in state.epochs(90):
+                for index, batch in loader:
+                    train_step(batch)
+        export(model)
+
+    A State has one loop, over `epochs` or `steps`, and at most one `loader`. Before a planned change or a stop, the
+    loop saves everything and raises `PlannedExit`. So the code after the loop runs only when training is complete.
 
     Under raylaunch, snapshots are kept in the memory of each node and of the next node, where they outlive the ranks.
     Checkpoints are written to `path`. The newer of both is loaded, at any world size. Under torchrun and in a single
@@ -67,10 +76,6 @@ class State:
         overhead: The share of the training time for which snapshots may block training, from 0 to 1. With 1, a
             snapshot is taken after every step, whatever it costs.
 
-    Attributes:
-        step: The number of finished steps.
-        finished: False if `steps` has ended for a planned change or a stop. The program should then return.
-
     Raises:
         StateUsageError: An argument is invalid.
         CheckpointError: `path` can't be used.
@@ -94,6 +99,9 @@ class State:
             entries, path=path, per_rank=per_rank, skip_frozen=skip_frozen, save_every=save_every, overhead=overhead
         )
         keep = integer("keep", keep, 1)
+        if observer is not None:
+            path = None
+            overhead = 1.0
         context = get_context()
         peers = Peers()
         if peers.size == 1 < context.world_size:
@@ -102,136 +110,211 @@ class State:
             raise StateUsageError("State needs numpy, as torch's checkpoints and object collectives do: install it")
         agent = "" if context.rank_file is None else str(context.rank_file.parent)
 
-        self._context = context
         self._peers = peers
-        self._messages = Messages(rank=peers.rank, agent=agent)
-        self._meter = Meter(context.rank_file)
-        self._contents = Contents(
-            entries, per_rank=per_rank, skip_frozen=skip_frozen, peers=peers, messages=self._messages
-        )
+        messages = Messages(rank=peers.rank, agent=agent)
+        meter = Meter(context.rank_file)
+        self._contents = Contents(entries, per_rank=per_rank, skip_frozen=skip_frozen, peers=peers, messages=messages)
         self._contents.capture(0, None)  # This refuses a state dict that can't be pickled.
-        self._saver = Saver(
+        saver = Saver(
             self._contents,
             memory=_open_memory(agent, path, context, peers) if agent else None,
-            storage=None if path is None else _open_storage(os.fspath(path), keep, context, self._messages),
+            storage=None if path is None else _open_storage(os.fspath(path), keep, context, messages),
             peers=peers,
-            meter=self._meter,
-            messages=self._messages,
+            meter=meter,
+            messages=messages,
             local_world_size=context.local_world_size,
             save_every=save_every,
             overhead=overhead,
         )
         # A dead agent counts as "no", which must not lead to an error that ends the run.
         is_elastic = bool(agent and per_rank) and not ask_agent(agent, f"{HAS_FIXED_SIZE} null", AGENT_TIMEOUT)
-        saved = self._saver.restore(may_reset_per_rank=is_elastic)
+        saved = saver.restore(may_reset_per_rank=is_elastic)
 
-        self.step = 0
-        self.finished = True
-        self._batch_sizes: frozenset[tuple[int, int]] = frozenset()
-        self._restore_generators: Callable[[], None] = lambda: None
-        if saved is not None:
-            self.step, self._batch_sizes = saved.position
-            if saved.world_size == peers.size:
-                self._restore_generators = functools.partial(set_generators, saved.generators)
-            else:
-                self._restore_generators = functools.partial(seed_generators, saved.generators, self.step, peers.rank)
-        self._restored_step = self.step
+        self._loop = Loop(
+            saved,
+            contents=self._contents,
+            saver=saver,
+            peers=peers,
+            context=context,
+            meter=meter,
+            messages=messages,
+            at_boundary=None if observer is None else observer(self._contents, saver),
+        )
 
         is_first_start = saved is None and not context.restart_count
         if is_first_start:
-            if path is None:
-                self._messages.warn(f"without a path, {ONLY_IN_MEMORY if agent else 'nothing is saved'}")
+            if path is None and observer is None:
+                messages.warn(f"without a path, {ONLY_IN_MEMORY if agent else 'nothing is saved'}")
             self._contents.suggest_skip_frozen()
         if is_elastic and (is_first_start or context.generation == 1):
-            self._messages.warn(
+            messages.warn(
                 f"the size of this run can change, and the entries {sorted(per_rank)} of per_rank then return to their"
-                " initial values. To avoid that, give the run a fixed size, or let State choose the samples"
+                " initial values. To avoid that, give the run a fixed size, or use state.loader for the data"
             )
+
+    @property
+    def step(self) -> int:
+        """The number of finished steps."""
+        return self._loop.position.step
+
+    @property
+    def epoch(self) -> int:
+        """The number of finished epochs of the State's loader."""
+        return self._loop.position.epoch
 
     def __getitem__(self, name: str) -> Any:
         return self._entries_with(name)[name]
 
     def __setitem__(self, name: str, value: Any) -> None:
+        check_name(name)
         self._entries_with(name)[name] = value
 
-    def __contains__(self, name: object) -> bool:
-        return name in self._contents.entries or name in self._contents.per_rank
+    def __contains__(self, name: str) -> bool:
+        return name in self._entries_with(name)
 
-    def batches(
-        self, length: int, global_batch_size: int, *, shuffle: bool = True, seed: int = 0
-    ) -> Iterable[list[int]]:
-        """Return a batch sampler with this rank's part of each global batch, from the current step on and without end.
+    def __enter__(self) -> State:  # noqa: PYI034 - Self needs Python 3.11
+        self._loop.raise_planned_exit_again()
+        self._loop.is_in_with_block = True
+        return self
 
-        No sample is repeated or skipped, at any world size. The ranks' parts differ by at most one sample, and an
-        epoch's last batch is filled from the next epoch. Randomness in a loader's workers isn't restored.
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if kind is None:
+            self.close()
+        else:
+            self._loop.abort()
+
+    def loader(
+        self,
+        dataset: Any,
+        global_batch_size: int,
+        *,
+        batches_per_step: int = 1,
+        shuffle: bool = True,
+        seed: int = 0,
+        group: Any = None,
+        **options: Any,
+    ) -> Loader:
+        """Return the loader of the training data. All ranks call this method once, before the loop.
+
+            loader = state.loader(dataset, global_batch_size=512, num_workers=8, pin_memory=True)
+
+        The loader divides each global batch among the ranks, and State saves how many samples it has handed to the
+        program. So no sample is repeated or skipped after a resume, at any world size. If the world size doesn't divide
+        the global batch, the ranks' parts differ by one sample.
+
+        While a batch is loaded and collated, the CPU generators of Python, numpy and torch have a seed that belongs to
+        that batch and that rank. So augmentation is the same after a resume at the same world size, with any number of
+        workers. The training's own generators aren't affected.
 
         Args:
-            length: the number of samples in the data set.
-            global_batch_size: the number of samples in one step, on all ranks together.
-            shuffle: whether each epoch has another order.
-            seed: determines those orders. It must be the same on all ranks.
+            dataset: A map-style data set with a length, such as a `torch.utils.data.Dataset`.
+            global_batch_size: The number of samples in one batch, on all ranks together.
+            batches_per_step: The number of batches whose gradients are accumulated, in a loop over `epochs`.
+            shuffle: Whether each epoch has another order of the samples.
+            seed: The seed of those orders and of the augmentation. It must be the same on all ranks.
+            group: The data-parallel process group, if that isn't the default group. With tensor parallelism, pass
+                `mesh["dp"].get_group()`. Processes that have the same rank in their groups get the same batches.
+            options: Keyword arguments of `torch.utils.data.DataLoader`, such as `num_workers`, `collate_fn` and
+                `pin_memory`. The samplers, `batch_size` and `generator` aren't allowed.
 
         Raises:
-            ConfigError: an argument is invalid, or a rank would get no sample.
+            StateUsageError: An argument is invalid or differs between the ranks, the State already has a loader, or the
+                loop has begun.
         """
-        rank, size = self._peers.rank, self._peers.size
-        length, batch = integer("length", length, 1), integer("global_batch_size", global_batch_size, size)
-        earlier = sorted(one for of, one in self._batch_sizes if of == length)
-        if earlier and batch not in earlier and self.step == self._restored_step > 0:
-            self._messages.warn(
-                f"global_batch_size was {earlier[0]}, and is {batch} now, so samples are repeated or skipped once: the"
-                " position is the step times that size. Don't derive it from the world size"
-            )
-        self._batch_sizes |= {(length, batch)}
-        return Batches(length, batch, shuffle, integer("seed", seed, 0), rank, size, lambda: self.step)
+        self._loop.raise_planned_exit_again()
+        check_loader_arguments(dataset, options)
+        rank = self._peers.rank if group is None else dist.get_rank(group)
+        world_size = self._peers.size if group is None else dist.get_world_size(group)
+        if rank < 0:
+            raise StateUsageError(f"group: rank {self._peers.rank} isn't a member. Pass each rank's own group")
+        order = DataOrder(
+            length=integer("len(dataset)", len(dataset), 1),
+            global_batch_size=integer("global_batch_size", global_batch_size, world_size),
+            batches_per_step=integer("batches_per_step", batches_per_step, 1),
+            shuffle=bool(shuffle),
+            seed=integer("seed", seed, 0),
+        )
+        options.pop("drop_last", None)
+        try:
+            source = BatchSource(dataset, order=order, rank=rank, world_size=world_size, options=options)
+        except (TypeError, ValueError) as error:
+            raise StateUsageError(f"the DataLoader refuses the arguments of state.loader: {error}") from error
+        self._loop.attach(source)
+        return Loader(source, self._loop)
 
     def steps(self, total: int) -> Iterator[int]:
-        """Yield the numbers of the steps that remain, counted from 0. Between them, the state is saved.
+        """Yield the numbers of the remaining steps, counted from 0. The state is saved between two iterations.
 
-        The loop also ends before a planned change or a stop, at the same step on all ranks: see `finished`. At its end
-        a checkpoint is written. After a `break` or an exception nothing is saved, since the step may be half done.
+            for step in state.steps(100_000):
+                for _ in range(4):
+                    loss(model, next(batches)).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+        Each iteration must be a whole step, because gradients aren't saved. After the last iteration, a checkpoint is
+        written. If the saved loop is complete, nothing is yielded, unless `total` has changed.
+
+        Args:
+            total: The number of steps of the whole training.
 
         Raises:
-            ConfigError: `total` is invalid.
-            StateError: tensors differ between ranks, or the last checkpoint can't be written.
+            PlannedExit: The loop ends for a planned change or a stop, after everything has been saved.
+            StateUsageError: `total` is invalid, or the State already has a loop.
+            CheckpointError: The last checkpoint can't be written.
+            StateError: An entry can't be saved.
         """
-        return self._steps(integer("total", total, 0))
+        return self._loop.start("steps", integer("total", total, 0))
 
-    def _steps(self, total: int) -> Iterator[int]:
-        self._restore_generators()  # Only now, because the creation of a loader's iterator draws a number.
-        self._restore_generators = lambda: None
-        self.finished = True
-        planned = total if total < STEPS_LIMIT else None
-        saved_at = None
-        self._meter.begin(self.step, planned)
+    def epochs(self, total: int) -> Iterator[int]:
+        """Yield the numbers of the remaining epochs, counted from 0. Each epoch must iterate the State's `loader`.
 
-        def save() -> None:
-            nonlocal saved_at
-            with self._meter.blocking():  # A storage outage must not turn a planned change into a failure.
-                self._saver.save_now(self.step, self._position(), must_succeed=False)
-            saved_at = self.step
+            for epoch in state.epochs(90):
+                for index, batch in loader:
+                    train_step(batch)
+                scheduler.step()
 
-        try:
-            while self.step < total:
-                self._saver.save_if_due(self.step, self._position())
-                if not self._context.between_steps(self.step, planned, save=save):
-                    self.finished = False
-                    break
-                yield self.step
-                self.step += 1
-                self._contents.has_stepped = True
-                self._meter.stepped()
-        except GeneratorExit:
-            self._saver.wait_briefly()
-            raise
-        self._context.progress(self.step)
-        if saved_at != self.step:
-            self._saver.save_now(self.step, self._position(), must_succeed=True)
+        The state is saved between two steps of the inner loop, and between two epochs. The code below the inner loop
+        takes effect exactly once. The code above the inner loop runs again after a resume in the middle of an epoch, so
+        reset sums at the end of an epoch, and not at its beginning. In all other respects, this method is like `steps`.
 
-    def _position(self) -> Any:
-        return self.step, self._batch_sizes
+        Args:
+            total: The number of epochs of the whole training.
+        """
+        return self._loop.start("epochs", integer("total", total, 0))
+
+    def save(self) -> None:
+        """Write a checkpoint, whatever `save_every` says. All ranks call this method.
+
+        Outside of the loop, the method returns when the checkpoint is complete. Inside of the loop, the checkpoint is
+        written as soon as the current step has ended, or the current epoch if its last step has begun. A checkpoint
+        from the middle of a step couldn't be resumed exactly. A failure to write is then a warning.
+
+        Raises:
+            CheckpointError: The checkpoint can't be written.
+            StateUsageError: Another rank hasn't called this method, or the State has been closed.
+        """
+        self._loop.save()
+
+    def close(self, timeout: float = MEETING_SECONDS) -> None:
+        """Write the last checkpoint, mark the loop as complete, and release the State's threads and process groups.
+
+        The end of a `with` block calls this method. It is needed after a `break`, since a loop that runs to its end has
+        already been saved. Nothing is saved while an exception is being handled, because a step may be half done. The
+        entries can still be read afterwards.
+
+        Args:
+            timeout: How long to wait for the other ranks after a `break`, in seconds.
+
+        Raises:
+            CheckpointError: The checkpoint can't be written.
+            StateUsageError: The other ranks haven't left the loop at the same step.
+        """
+        self._loop.close(timeout)
 
     def _entries_with(self, name: str) -> dict[str, Any]:
+        self._loop.raise_planned_exit_again()
         return self._contents.per_rank if name in self._contents.per_rank else self._contents.entries
 
 
