@@ -1,0 +1,133 @@
+"""The ordinary training loops on several real ranks: kills, other world sizes, planned changes, and `break`."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+
+import pytest
+import torch.distributed as dist
+from loops import LOOPS, epochs_with_evaluation
+from test_state import error_of
+from trainings import die
+
+import raylaunch
+from raylaunch.context import step_loop
+
+
+def dies_at(number):
+    points = itertools.count()
+    return lambda _: die() if next(points) == number and dist.get_rank() == 1 else None
+
+
+@pytest.mark.parametrize("loop", LOOPS, ids=lambda loop: loop.__name__)
+def test_kills_in_steps_evaluations_and_the_export_change_no_bit(cluster, loop):
+    expected = cluster.run("ab", loop, lambda _: None, agents=False)
+    assert isinstance(expected[0], tuple), expected
+    for number in (3, 4, 2, 5):
+        cluster.run("ab", loop, dies_at(number), overhead=1.0)
+    cluster.run("ab", loop, lambda state: die() if state is None else None, overhead=1.0)
+    assert cluster.run("ab", loop, lambda _: None, overhead=1.0) == expected
+    assert "already complete" in cluster.messages[-1]
+
+
+def announce_a_planned_change():
+    """Do what the agent does before a drain. The ranks see the notice at the next boundary but one."""
+    page = step_loop(raylaunch.get_context().rank_file).page
+    page.leaves = 1
+    page.notice = 1
+
+
+def become_a_rank():
+    step_loop(raylaunch.get_context().rank_file)._is_child = False  # These ranks are started by multiprocessing.
+
+
+def test_no_sample_is_repeated_or_skipped_by_planned_changes_to_other_sizes(cluster):
+    def read():
+        become_a_rank()
+        seen = []
+        with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State({}) as state:
+            loader = state.loader(range(25), global_batch_size=4, batches_per_step=2)
+            for epoch in state.epochs(2):
+                for _, batch in loader:
+                    seen += [(epoch, sample) for sample in batch.tolist()]
+                    announce_a_planned_change()
+        return seen
+
+    seen = [sample for ranks in ("aa", "aab", "b") for rank in cluster.run(ranks, read) for sample in rank]
+    assert len(set(seen)) == len(seen) == 2 * 24
+
+
+def test_a_planned_exit_saves_first_skips_the_export_and_cannot_be_swallowed(cluster, tmp_path):
+    def swallows():
+        become_a_rank()
+        states = []
+
+        def point(state):
+            assert state is not None, "the export has run"
+            states.append(state)
+            if state.step == 1:
+                announce_a_planned_change()
+
+        with pytest.raises(SystemExit) as raised:
+            epochs_with_evaluation(point, path=tmp_path / "run")
+        for call in (states[0].save, states[0].close, lambda: states[0]["evaluations"], lambda: states[0].steps(1)):
+            with pytest.raises(raylaunch.PlannedExit):
+                call()
+        return raised.value.code, states[0].step
+
+    def resumes():
+        steps = []
+        result = epochs_with_evaluation(lambda state: steps.append(state and state.step), path=tmp_path / "run")
+        return steps[0], result
+
+    assert cluster.run("aa", swallows) == [(0, 3)] * 2
+    expected = cluster.run("aa", epochs_with_evaluation, lambda _: None, agents=False)
+    assert cluster.run("aa", resumes, agents=False) == [(3, result) for result in expected]
+
+
+def test_the_ranks_of_a_tensor_parallel_group_get_the_same_batches(cluster):
+    def read():
+        from torch.distributed.device_mesh import init_device_mesh
+
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))
+        with raylaunch.State({}) as state:
+            loader = state.loader(range(8), global_batch_size=4, group=mesh["dp"].get_group())
+            return [sample for _ in state.epochs(1) for _, batch in loader for sample in batch.tolist()]
+
+    first, second, third, fourth = cluster.run("aaaa", read, agents=False)
+    assert (first, third) == (second, fourth)
+    assert sorted(first + third) == list(range(8))
+
+
+def test_a_seed_that_differs_between_the_ranks_is_refused(cluster):
+    outcomes = cluster.run("aa", lambda: raylaunch.State({}).loader(range(8), 2, seed=dist.get_rank()), agents=False)
+    assert "seed" in error_of(outcomes)
+
+
+@pytest.mark.parametrize("other_rank", ["goes on", "breaks later"])
+def test_a_rank_that_breaks_alone_gets_an_error(cluster, tmp_path, other_rank):
+    def breaks():
+        state = raylaunch.State({}, path=tmp_path / "run")
+        for step in state.steps(5):
+            if (dist.get_rank(), step) == (1, 0):
+                break
+            if other_rank == "breaks later":  # It has then passed as many boundaries, but has made one step more.
+                import torch
+
+                torch.optim.SGD([torch.zeros(1)]).step()
+                break
+        state.close(timeout=1 if other_rank == "goes on" else 100)
+
+    assert "together" in error_of(cluster.run("aa", breaks, agents=False))
+    assert list(tmp_path.glob("run/step-*")) == []
+
+
+def test_close_destroys_the_groups_of_the_state(cluster, tmp_path):
+    def groups_after_close():
+        with raylaunch.State({}, path=tmp_path / "run") as state:
+            for _ in state.steps(2):
+                break
+        return dist.get_pg_count(), len(dist.distributed_c10d._world.pg_map)
+
+    assert cluster.run("aa", groups_after_close, agents=False) == [(3, 1)] * 2
