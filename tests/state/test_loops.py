@@ -48,8 +48,8 @@ def fails_at(number):
 
 
 @pytest.mark.parametrize("loop", LOOPS, ids=lambda loop: loop.__name__)
-def test_a_loop_that_fails_at_every_point_equals_the_undisturbed_one(tmp_path, caplog, loop):
-    """Each attempt gets one point further than the last, or begins again if it has saved a further step."""
+def test_a_loop_that_fails_again_and_again_equals_the_undisturbed_one(tmp_path, caplog, loop):
+    """Each attempt fails at another distance from its start, until an attempt reaches the end."""
     expected = loop(lambda _: None, path=tmp_path / "undisturbed")
     for number in itertools.cycle(range(8)):
         with contextlib.suppress(InjectedError):
