@@ -28,7 +28,7 @@ from torch.optim import Optimizer
 from raylaunch.errors import StateError
 from raylaunch.state import objects, tree
 from raylaunch.state.tensors import Chunk, Describer, Leaf, is_sharded, local_part, memory_of
-from raylaunch.state.tree import SavedContainer, SavedObject, SavedValue
+from raylaunch.state.tree import Property, SavedContainer, SavedObject, SavedValue
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ class Walk:
         #: The parameters of each group of each optimizer.
         self.optimizer_parameters: dict[str, list[list[Leaf]]] = {}
         #: See `Structure.properties`.
-        self.properties: dict[str, str] = {}
+        self.properties: dict[Property, str] = {}
         #: The classes and functions in the entries that can't be imported.
         self.definitions: dict[tuple[str, str], Any] = {}
 
@@ -124,6 +124,9 @@ class Walk:
         self._parameter_names: dict[int, str] = {}
         self._optimizers: list[tuple[Optimizer, SavedObject]] = []
         self._checked_definitions: set[Any] = set()
+        self._unvisited_states: list[tuple[SavedObject, Any, Scope]] = []
+        #: The ends of the names of the modules' buffers, such as "norm.running_mean".
+        self._buffer_endings: set[str] = set()
 
     def visit_entries(self, entries: Mapping[str, Any], per_rank: Mapping[str, Any]) -> None:
         """Visit all entries. Raises `StateError` for a value that can't be restored exactly."""
@@ -132,7 +135,9 @@ class Walk:
         for name, value in entries.items():
             self._visit_modules(name, value, seen)
         self.entries = {name: self._visit(name, value, Scope()) for name, value in entries.items()}
+        self._visit_states()
         self.per_rank = {name: self._visit(name, value, Scope(per_rank=True)) for name, value in per_rank.items()}
+        self._visit_states()
         for optimizer, node in self._optimizers:
             node.parameters = [self._describe_group(group) for group in optimizer.param_groups]
             self.optimizer_parameters[node.key] = node.parameters
@@ -211,7 +216,14 @@ class Walk:
             option = container.maxlen
         elif isinstance(container, collections.defaultdict):
             option = container.default_factory
-        return SavedContainer(cls=type(container), items=items, attributes=attributes, option=option, origin=origin)
+        return SavedContainer(
+            cls=type(container),
+            items=items,
+            attributes=attributes,
+            option=option,
+            origin=origin,
+            is_own_namespace=tree.is_own_namespace(container),
+        )
 
     # -- objects with a state dict -----------------------------------------------------------------------------------
 
@@ -223,10 +235,17 @@ class Walk:
                 f"{key} is a {type(value).__name__} that was added after the State was created, so a new process has no"
                 " object to load its state into. Create the object before the State, or add only its state_dict()"
             )
+        if not scope.in_state_dict:
+            self.mutable[key] = value
+            if (origin := self._origin_of(value)) not in (None, key):
+                raise StateError(
+                    f"the object {origin} has moved to {key}, but a new process would have it in its old place. Leave"
+                    " the objects where they are, and record their roles in another entry"
+                )
         if isinstance(value, nn.Module):
             return SavedObject(key=key, state=self._visit_module(key, value, scope))
 
-        self.properties[f"the class of {key}"] = type(value).__name__
+        self.properties[Property("class", key)] = type(value).__name__
         differs_between_ranks = objects.is_loader(value) or objects.is_zero_optimizer(value)
         if differs_between_ranks and not (scope.per_rank or scope.in_state_dict):
             raise StateError(
@@ -234,20 +253,31 @@ class Walk:
             )
         is_optimizer = isinstance(value, Optimizer) and not objects.is_zero_optimizer(value)
         inner_scope = replace(scope, in_state_dict=True, in_optimizer=is_optimizer)
-        node = SavedObject(key=key, state=self._visit(key, self._state_dict(key, value), inner_scope))
+        node = SavedObject(key=key, state=None)
+        self._unvisited_states.append((node, value, inner_scope))
         if is_optimizer:
             self._optimizers.append((value, node))
-            self.properties[f"the number of parameters in the groups of {key}"] = str(
-                [len(group["params"]) for group in value.param_groups]
-            )
+            sizes = [len(group["params"]) for group in value.param_groups]
+            self.properties[Property("sizes of the groups", key)] = str(sizes)
         return node
+
+    def _visit_states(self) -> None:
+        """Visit the state dicts. They come last, because a container in a state dict may also be an entry itself."""
+        while self._unvisited_states:
+            node, value, scope = self._unvisited_states.pop(0)
+            self._visiting.add(id(value))
+            node.state = self._visit(node.key, self._state_dict(node.key, value), scope)
+            self._visiting.remove(id(value))
 
     def _state_dict(self, key: str, value: Any) -> Any:
         if objects.is_zero_optimizer(value):
             return objects.zero_state_dict(value)
         if self._loader_states is not None and objects.is_loader(value):
             return self._loader_states.get(key)
-        state = value.state_dict()
+        try:
+            state = value.state_dict()
+        except (AttributeError, TypeError, NotImplementedError) as error:
+            raise StateError(f"the state_dict of {key} has raised {error!r}") from error
         return dict(state) if state is value else state  # A subclass of dict may return itself.
 
     def _visit_module(self, key: str, module: nn.Module, scope: Scope) -> SavedContainer:
@@ -258,6 +288,7 @@ class Walk:
         buffers = {unwrapped(name) for name, _ in module.named_buffers(remove_duplicate=False)}
         inner_scope = replace(scope, in_state_dict=True)
         self.module_keys[key] = set()
+        self._buffer_endings |= {_ending(name) for name in buffers} - {"weight", "bias"}
         items = {}
         for wrapped_name, value in state.items():
             name = unwrapped(wrapped_name)
@@ -271,18 +302,32 @@ class Walk:
             is_trained = parameter is not None and parameter.requires_grad
             if parameter is not None:
                 self.parameter_keys.add(child_key)
-                self._parameter_names.setdefault(id(parameter), child_key)
-                self.properties[f"requires_grad of {child_key}"] = str(is_trained)
+                first_name = self._parameter_names.setdefault(id(parameter), child_key)
+                self.properties[Property("requires_grad", child_key)] = str(is_trained)
+                self.properties[Property("shape", child_key)] = str(tuple(value.shape))
+                if first_name != child_key:
+                    self.properties[Property("tie", child_key)] = first_name
                 if not is_trained:
                     self.frozen[child_key] = value
-            if parameter is not None or name in buffers:
-                self.properties[f"the shape of {child_key}"] = str(tuple(value.shape))
             if child_key in self.frozen and child_key in self._skipped:
                 self.tensors[child_key] = value
                 continue
             leaf = self._store(child_key, value, scope, is_buffer=name in buffers, must_be_finite=is_trained)
             items[name] = leaf._replace(origin=child_key)
         return SavedContainer(cls=dict, items=items, attributes={}, option=None, origin=None)
+
+    def unsaved_parameters(self) -> list[str]:
+        """Return the keys of the optimizers of which some parameters, but not all, are in the entries."""
+        keys = []
+        for optimizer, node in self._optimizers:
+            parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+            saved = {
+                id(parameter) in self._parameter_names or memory_of(parameter) in self._stored
+                for parameter in parameters
+            }
+            if saved == {True, False}:
+                keys.append(node.key)
+        return keys
 
     def _describe_group(self, group: Mapping[str, Any]) -> list[Leaf]:
         given_names = group.get("param_names") or [""] * len(group["params"])
@@ -301,8 +346,10 @@ class Walk:
             self._parameter_names.setdefault(id(tensor), key)
         is_trained = tensor.requires_grad and tensor.is_leaf
         if is_trained or isinstance(tensor, nn.Parameter):
-            self.properties[f"requires_grad of {key}"] = str(is_trained)
-        leaf = self._store(key, tensor, scope, is_buffer=False, must_be_finite=is_trained or scope.in_optimizer)
+            self.properties[Property("requires_grad", key)] = str(is_trained)
+        # The best weights and a moving average contain copies of the buffers, which differ between the ranks of DDP.
+        is_buffer = not self._buffer_endings.isdisjoint((_ending(key), key.rpartition(".")[2]))
+        leaf = self._store(key, tensor, scope, is_buffer=is_buffer, must_be_finite=is_trained or scope.in_optimizer)
         return leaf._replace(origin=self._origin_of(tensor))
 
     def _store(self, key: str, tensor: torch.Tensor, scope: Scope, *, is_buffer: bool, must_be_finite: bool) -> Leaf:
@@ -392,6 +439,11 @@ def is_generator(value: Any) -> bool:
     if numpy_random is not None and isinstance(value, (numpy_random.Generator, numpy_random.RandomState)):
         return True
     return isinstance(value, torch.Generator) or type(value) is random.Random
+
+
+def _ending(name: str) -> str:
+    """Return the last two parts of a tensor's name, without those of wrappers."""
+    return ".".join(name.replace("_orig_mod.", "").split(".")[-2:])
 
 
 def _refuse(key: str, value: Any, advice: str) -> NoReturn:

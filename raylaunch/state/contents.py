@@ -6,6 +6,7 @@ is known in advance, the user is told at the first save at the latest, and not a
 
 from __future__ import annotations
 
+import pickle
 import time
 import weakref
 import zlib
@@ -18,20 +19,22 @@ from torch.utils.data import DataLoader
 
 from raylaunch.errors import StateError
 from raylaunch.state import objects, tree
-from raylaunch.state.capture import Inventory, Walk
+from raylaunch.state.capture import Inventory, Walk, is_array, is_generator
 from raylaunch.state.generators import derive_seed, get_generators
 from raylaunch.state.gpus import wait_for_gpus
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import Peers
 from raylaunch.state.restore import Restoration, brief, is_comparable, is_same
 from raylaunch.state.tensors import Chunk, Describer, Leaf, digest, element_sum, is_sharded, local_part, memory_of
-from raylaunch.state.tree import Structure
+from raylaunch.state.tree import Property, Structure
 
 DIFFERENT_TENSORS = "the ranks have different tensors in State: set an entry on all ranks, or put it into per_rank"
 #: A message lists at most this many differences.
 LISTED_DIFFERENCES = 4
 #: A sequence with more items than this counts as data, and not as a setting.
 SETTING_LENGTH = 64
+#: If an entry has more plain values than this, they are only in the structure. DCP takes 0.3 ms to write each value.
+FLAT_VALUES = 1000
 #: `Contents.small_values` includes tensors with at most this many elements.
 SMALL_TENSOR = 1024
 
@@ -71,7 +74,12 @@ class Capture:
 
         The key of a leaf differs from that key if the tensor is stored under another key, as a tied weight is.
         """
-        return dict(tree.flatten(tree.loads(self.structure, self.definitions).entries))
+        flat = {}
+        for name, node in tree.loads(self.structure, self.definitions).entries.items():
+            values = dict(tree.flatten({name: node}))
+            leaves = {key: value for key, value in values.items() if isinstance(value, Leaf)}
+            flat.update(leaves if len(values) - len(leaves) > FLAT_VALUES else values)
+        return flat
 
 
 class Contents:
@@ -132,21 +140,21 @@ class Contents:
     # -- the steps ---------------------------------------------------------------------------------------------------
 
     def seed_loaders(self, step: int) -> None:
-        """Make the seeds of the workers of stateful loaders depend only on the step in which they are started."""
+        """Make the seed that a stateful loader draws for a new epoch depend only on the step."""
         if self._loader_generator is not None:
             self._loader_generator.manual_seed(derive_seed(self._loader_seed, step, self._peers.rank))
 
     def warn_about_pending_gradients(self) -> None:
-        """Warn once if parameters have gradients. The caller has found that no optimizer has made a step."""
+        """Warn once if parameters have gradients. The caller has found that no optimizer has used them."""
         if self._has_scaler or self._peers.rank > 0:  # A scaler skips the optimizer's step if gradients overflow.
             return
         for reference in self._trained:
             if _has_gradients(reference()):
                 self._trained = []
                 self._messages.warn(
-                    "a step has left gradients behind, although no optimizer has stepped. Gradients aren't saved, so a"
-                    " resume would lose them. Accumulate within one iteration of state.steps, or pass batches_per_step"
-                    " to state.loader in a loop over state.epochs"
+                    "a step has left gradients behind, because it didn't end with an optimizer's step. Gradients"
+                    " aren't saved, so a resume would lose them. Accumulate within one iteration of state.steps, or"
+                    " pass batches_per_step to state.loader in a loop over state.epochs"
                 )
                 return
 
@@ -173,6 +181,10 @@ class Contents:
                 summaries[key] = digest(value) if value.numel() <= SMALL_TENSOR else None
             elif is_comparable(value):
                 summaries[key] = repr(value)
+            elif isinstance(value, torch.Generator):
+                summaries[key] = digest(value.get_state())
+            elif is_generator(value) or (is_array(value) and value.size <= SMALL_TENSOR):
+                summaries[key] = pickle.dumps(value)
         return summaries
 
     # -- saving ------------------------------------------------------------------------------------------------------
@@ -266,27 +278,41 @@ class Contents:
             checksums[key] += value
         return checksums
 
-    def _warn_about_changed_properties(self, properties: Mapping[str, str]) -> None:
+    def _warn_about_changed_properties(self, properties: Mapping[Property, str]) -> None:
         if properties == self._properties:
             return
-        changes = [
-            f"{name} was {before}, and is {properties[name]} now"
-            for name, before in self._properties.items()
-            if properties.get(name, before) != before
-        ]
-        new_tensors = [name for name in properties.keys() - self._properties.keys() if name.startswith("the shape")]
-        changes += [f"{name} is new" for name in sorted(new_tensors)]
+        changes = []
+        for fact in {**self._properties, **properties}:
+            before = self._properties.get(fact, "absent")
+            now = properties.get(fact, "absent")
+            # A plain tensor may come and go, because State creates it. A parameter has a shape, which reports that.
+            is_other_tensor = fact.name == "requires_grad" and "absent" in (before, now)
+            if before != now and not is_other_tensor:
+                changes.append(f"the {fact.name} of {fact.key} was {before}, and is {now} now")
         if changes:
             self._messages.warn_once(
-                f"{_listed(changes)}. State doesn't restore such a change, so a new process won't have it. Give the"
-                " model its tensors and the optimizer its groups before you create the State. Repeat a call of"
-                " requires_grad_ after you have created the State, depending on state.step",
+                f"{_listed(changes)}. State doesn't restore such a change, so a new process has only what the program"
+                " does itself. Give the model its parameters and the optimizer its groups before you create the State."
+                " Repeat a call of requires_grad_ after you have created the State, depending on state.step",
                 topic="properties",
             )
 
-    def suggest_skip_frozen(self) -> None:
-        """Suggest `skip_frozen` if frozen parameters are more than half of what is saved."""
+    def give_first_advice(self) -> None:
+        """Tell the user about entries that are incomplete or expensive. This is called once in a training."""
         walk = self._walk()
+        for key in walk.unsaved_parameters():
+            self._messages.warn(f"{key} trains a parameter that is in no entry, and won't be restored. Add it to State")
+        modules = {key: value for key, value in walk.stateful.items() if isinstance(value, torch.nn.Module)}
+        metrics = [f"{key}.{name}".strip(".") for key in modules for name in objects.unsaved_metrics(modules[key])]
+        if metrics:
+            self._messages.warn(
+                f"the state dict of the metric {metrics[0]} is empty, so the metric begins again after a resume. To"
+                " save it, call its persistent(True), and make it an entry of per_rank"
+            )
+        self._suggest_skip_frozen(walk)
+
+    def _suggest_skip_frozen(self, walk: Walk) -> None:
+        """Suggest `skip_frozen` if frozen parameters are more than half of what is saved."""
         frozen = {memory_of(tensor): key for key, tensor in reversed(walk.frozen.items()) if key not in self._frozen}
         frozen_keys = set(frozen.values())
         chunks = [*walk.replicated, *walk.own]
@@ -335,9 +361,18 @@ class Contents:
                 raise StateError(f"{problem}. Continue with {structure.world_size} ranks")
             self._messages.warn(f"the state is loaded, but {problem}. They keep their initial values")
             structure.per_rank = {}
-        restoration = Restoration(structure, self._initial, self.describer)
+        restoration = Restoration(structure, self._initial, self.describer, self._settings)
+        self._warn_about_other_classes(structure.properties, self._initial.properties)
         self._check_frozen(structure, self._initial)
         return restoration
+
+    def _warn_about_other_classes(self, saved: Mapping[Property, str], own: Mapping[Property, str]) -> None:
+        for fact, own_class in own.items():
+            if fact.name == "class" and saved.get(fact, own_class) != own_class:
+                self._messages.warn(
+                    f"the saved state of {fact.key} is of a {saved[fact]}, but is loaded into a {own_class}. Unless the"
+                    " two classes have the same state dict, use the old class, or choose another path"
+                )
 
     def _check_frozen(self, structure: Structure, initial: Walk) -> None:
         if missing := structure.frozen.keys() - initial.tensors.keys():
@@ -375,7 +410,7 @@ class Contents:
         if is_same_size:
             self._report_differences(restoration.differences(walk))
         if not (is_same_run and is_same_size):
-            self._report_overridden_settings(structure.settings, _settings_of(walk))
+            self._report_overridden_settings(structure, _settings_of(walk))
         self._settings = {**self._settings, **structure.settings}
 
     def finish_restoring(self) -> None:
@@ -392,17 +427,19 @@ class Contents:
                 )
                 return
 
-    def _report_overridden_settings(self, saved: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
-        overridden = [
-            f"{key} is {brief(value)} in the program, but was {brief(saved.get(key))} when the training began"
-            for key, value in self._settings.items()
-            if not (is_same(value, saved.get(key)) or is_same(value, loaded.get(key)))
-        ]
+    def _report_overridden_settings(self, structure: Structure, loaded: Mapping[str, Any]) -> None:
+        overridden = []
+        for key, value in self._settings.items():
+            if is_same(value, structure.settings.get(key)) or is_same(value, loaded.get(key)):
+                continue
+            before = brief(structure.settings[key]) if key in structure.settings else "absent"
+            overridden.append(f"{key} is {brief(value)} in the program, but was {before} when the training began")
         if overridden:
             self._messages.warn(
                 f"the saved state overrides values that the program has changed: {_listed(overridden, limit=8)}. To"
-                " apply a new value, assign it after you have created the State, as in optimizer.param_groups[0]['lr']"
-                " = 0.001 or scheduler.T_max = 20. A scheduler may compute the rate from its base_lrs"
+                " apply a new value once, assign it after you have created the State, as in `if state.step =="
+                f" {structure.step}: optimizer.param_groups[0]['lr'] = 0.001`, or likewise scheduler.T_max. Some"
+                " schedulers compute the rate from their base_lrs"
             )
 
 
@@ -410,7 +447,7 @@ def differs_between_ranks(key: str, ranks: str) -> StateError:
     """Return the error for a replicated tensor that isn't equal on all ranks."""
     return StateError(
         f"{key} differs between {ranks}, but State would save only one of them. If that is intended, move its entry to"
-        " per_rank. If not, wrap the model in DDP"
+        " per_rank, or declare it there with the value None. If not, synchronize the tensor, as DDP does for parameters"
     )
 
 
@@ -425,15 +462,20 @@ def _has_gradients(owner: Any) -> bool:
 
 
 def _settings_of(walk: Walk) -> dict[str, Any]:
-    """Return the plain values of the entries that may be hyperparameters, by key."""
+    """Return the values of the entries that may be hyperparameters, and the dtype and shape of each tensor, by key."""
     settings = {}
     for key, value in tree.flatten(walk.entries):
+        if isinstance(value, Leaf):
+            is_learning_rate = ".param_groups." in key and not value.shape and key in walk.tensors
+            if is_learning_rate:
+                settings[key] = walk.tensors[key].item()
+            elif key not in walk.parameter_keys and ".state." not in key:
+                settings[key] = f"{value.dtype} {list(value.shape)}"
+            continue
+        is_variable = key in walk.entries and not isinstance(walk.entries[key], tree.SavedContainer)
         is_internal = "._" in key or key.endswith((".params", ".param_names"))
         is_data = isinstance(value, (list, tuple)) and len(value) > SETTING_LENGTH
-        if isinstance(value, Leaf):
-            if ".param_groups." in key and not value.shape and key in walk.tensors:  # A learning rate may be a tensor.
-                settings[key] = walk.tensors[key].item()
-        elif is_comparable(value) and not (is_internal or is_data):
+        if is_comparable(value) and not (is_variable or is_internal or is_data):
             settings[key] = value
     return settings
 

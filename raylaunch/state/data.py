@@ -36,6 +36,10 @@ class DataOrder:
         """Return the number of complete steps in an epoch of which this many samples have been used."""
         return max(0, self.length - samples) // (self.global_batch_size * self.batches_per_step)
 
+    def batches_left(self, samples: int) -> int:
+        """Return the number of batches in those steps."""
+        return self.steps_left(samples) * self.batches_per_step
+
     def indices(self, epoch: int) -> torch.Tensor:
         """Return the indices of an epoch's samples, in the order in which they are used."""
         if not self.shuffle:
@@ -67,7 +71,7 @@ class BatchSource:
     ) -> None:
         self.dataset = dataset
         self.order = order
-        self.rank = rank
+        self._rank = rank
         self._requests = _Requests(order=order, rank=rank, world_size=world_size)
         # Each iterator draws a seed for its workers. Without a generator, it would draw from the training's generator.
         self._generator = torch.Generator()
@@ -83,7 +87,7 @@ class BatchSource:
         self._requests.epoch = epoch
         self._requests.samples = samples
         self._requests.count = count
-        self._generator.manual_seed(derive_seed(self.order.seed, epoch, samples, self.rank))
+        self._generator.manual_seed(derive_seed(self.order.seed, epoch, samples, self._rank))
         return iter(self._loader)
 
 

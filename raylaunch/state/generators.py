@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import hashlib
 import importlib
+import pickle
 import random
 import sys
 from collections.abc import Iterator
@@ -39,10 +40,19 @@ def derive_seed(*parts: int | bytes) -> int:
     return int.from_bytes(hashlib.sha256(repr(parts).encode()).digest()[:4], "little")
 
 
-def seed_generators(seed: int) -> None:
-    """Seed all generators."""
-    seed_cpu_generators(seed)
-    torch.manual_seed(seed)  # This includes the generators of the GPUs.
+def reseed_generators(salt: int) -> None:
+    """Give each generator a new seed, which depends on its present state and on the salt.
+
+    This is used at another world size, where the saved states don't fit. Generators that the program has seeded alike
+    on several ranks remain alike, so that decisions such as dropping a layer stay the same on those ranks.
+    """
+    states = get_generators()
+    random.seed(derive_seed(salt, repr(states["python"]).encode()))
+    torch.manual_seed(derive_seed(salt, states["torch"]))  # This includes the GPUs that aren't initialized yet.
+    if "numpy" in states:
+        importlib.import_module("numpy.random").seed(derive_seed(salt, pickle.dumps(states["numpy"])))
+    if "cuda" in states:
+        torch.cuda.manual_seed(derive_seed(salt, states["cuda"]))
 
 
 def seed_cpu_generators(seed: int) -> None:

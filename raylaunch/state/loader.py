@@ -31,10 +31,11 @@ class Loader:
         self._loop = loop
 
     def __len__(self) -> int:
-        return self._order.steps_left(0) * self._order.batches_per_step
+        return self._order.batches_left(0)
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
-        return self._loop.epoch_batches()
+        # A generator begins only at its first batch. `tqdm.auto` creates an iterator that it never uses.
+        yield from self._loop.epoch_batches()
 
     def endless(self) -> Iterator[Any]:
         """Return an iterator of the batches of all epochs, for a loop over `State.steps`.

@@ -12,6 +12,7 @@ Steps are counted by iterations and batches, so all ranks have the same boundari
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import logging
 import sys
@@ -27,7 +28,7 @@ from raylaunch.context import STEPS_LIMIT, Context
 from raylaunch.errors import PlannedExit, StateError, StateUsageError
 from raylaunch.state.contents import Contents
 from raylaunch.state.data import BatchSource, DataOrder
-from raylaunch.state.generators import derive_seed, get_generators, seed_generators, set_generators
+from raylaunch.state.generators import derive_seed, get_generators, reseed_generators, set_generators
 from raylaunch.state.messages import Messages
 from raylaunch.state.pace import Meter
 from raylaunch.state.peers import Peers
@@ -35,7 +36,7 @@ from raylaunch.state.saver import START_ANEW, Saver
 from raylaunch.state.tree import Structure
 
 #: How long a rank waits for the others to leave the loop or to call `save`, in seconds. It is long enough for one rank
-#: to export a model first.
+#: to write a log or a small model first.
 MEETING_SECONDS = 120.0
 
 
@@ -133,7 +134,8 @@ class Loop:
         self._resumed_values: dict[str, Any] = {}
         self._record = StepRecord()
         self._optimizer_hook: Any = None
-        self._is_save_requested = False
+        #: If `save` has been called since the last boundary, its timeout.
+        self._requested_save: float | None = None
         self._has_planned_exit = False
         self._outer_exception: BaseException | None = None
         self._unsaved_warning: weakref.finalize[Any, Any] | None = None
@@ -188,9 +190,8 @@ class Loop:
         if self._endless_batches is None:
             position = self.position
             self._endless_batches = self._source.start(epoch=position.epoch, samples=position.samples, count=None)
-        batch = next(self._endless_batches)
-        self._record.samples += self._source.order.global_batch_size
-        return batch
+        self._record.samples += self._source.order.global_batch_size  # A batch that fails to load is used up too.
+        return next(self._endless_batches)
 
     def epoch_batches(self) -> Iterator[tuple[int, Any]]:
         """Return the remaining batches of the current epoch, each with its index."""
@@ -209,19 +210,24 @@ class Loop:
         assert self._source is not None
         self._rejoin_resumed_epoch()
         order = self._source.order
-        steps = order.steps_left(self.position.samples)
-        count = steps * order.batches_per_step
-        batches = self._source.start(epoch=self.position.epoch, samples=self.position.samples, count=count)
-        index = (order.steps_left(0) - steps) * order.batches_per_step
-        for step_in_loop in range(steps):
-            if step_in_loop > 0:
+        epoch = self.position.epoch
+        count = order.batches_left(self.position.samples)
+        batches = self._source.start(epoch=epoch, samples=self.position.samples, count=count)
+        first_index = order.batches_left(0) - count
+        for index in range(first_index, first_index + count):
+            if index > first_index and index % order.batches_per_step == 0:
                 self._boundary()
-            for _ in range(order.batches_per_step):
-                batch = next(batches)
-                self._record.samples += order.global_batch_size
+            batch = next(batches)
+            self._record.samples += order.global_batch_size
+            self._record.has_optimized = False  # The optimizer must step after the last batch of a step.
+            try:
                 yield index, batch
-                index += 1
-            self._finish_step()
+            except GeneratorExit:
+                if self._phase is Phase.RUNNING and self.position.epoch == epoch:
+                    self._settle_interrupted_step()
+                raise
+            if (index + 1) % order.batches_per_step == 0:
+                self._finish_step()
         self._epoch_part = EpochPart.BELOW
 
     # -- the loops ---------------------------------------------------------------------------------------------------
@@ -249,6 +255,7 @@ class Loop:
                     " continue the training, change the loop's total"
                 )
             else:
+                self._warn_about_small_total()
                 self.position = replace(self.position, completed_total=None)
                 yield from self._steps() if self._kind == "steps" else self._epochs()
             self._complete()
@@ -275,6 +282,11 @@ class Loop:
         self._optimizer_hook = register_optimizer_step_post_hook(hook)
         self._meter.begin(self.position.step, self._planned_steps)
 
+    def _warn_about_small_total(self) -> None:
+        finished = self.position.step if self._kind == "steps" else self.position.epoch
+        if finished > self._total:
+            self._messages.warn(f"the loop is skipped, because {finished}/{self._total} {self._kind} are already done")
+
     def _steps_per_epoch(self) -> int:
         if self._source is None:
             raise StateUsageError(
@@ -293,9 +305,7 @@ class Loop:
         if self._saved_generators is None:
             return
         if self._is_resized:
-            # The ranks of a tensor-parallel group have the same data, and need the same random numbers.
-            rank = self._peers.rank if self._source is None else self._source.rank
-            seed_generators(derive_seed(self._saved_generators["torch"], self.position.step, rank))
+            reseed_generators(derive_seed(self._saved_generators["torch"], self.position.step))
         else:
             set_generators(self._saved_generators)
 
@@ -345,9 +355,9 @@ class Loop:
         self._require_open()
         try:
             self._contents.seed_loaders(self.position.step)
-            if self._is_save_requested:
-                self._is_save_requested = False
-                self._meet("call state.save()", MEETING_SECONDS)
+            if self._requested_save is not None:
+                self._meet("call state.save()", self._requested_save)
+                self._requested_save = None
                 self._save_between_steps()
             self._saver.save_if_due(self.position.step, self.position)
         except BaseException:
@@ -358,7 +368,6 @@ class Loop:
         if not self._context.between_steps(self.position.step, self._planned_steps, save=self._save_between_steps):
             self._has_planned_exit = True
             raise PlannedExit
-        self._record.has_optimized = False
 
     def _save_between_steps(self) -> None:
         with self._meter.blocking():  # An outage of the storage must not turn this into a failure.
@@ -396,6 +405,7 @@ class Loop:
     def _complete(self) -> None:
         self.position = replace(self.position, completed_total=self._total)
         self._context.progress(self.position.step)
+        self._requested_save = None
         self._saver.save_now(self.position.step, self.position, must_succeed=True)
         self._phase = Phase.COMPLETE
         if self._at_boundary is not None:
@@ -406,16 +416,20 @@ class Loop:
         if self._phase is not Phase.RUNNING or self._has_planned_exit:
             return
         self._phase = Phase.LEFT
+        self._settle_interrupted_step()
+        with contextlib.suppress(RuntimeError, ValueError):  # A peer may have died, or the groups may be destroyed.
+            self._peers.announce(self.position.step)
         self._saver.wait_briefly()
         if self._saver.has_storage and self._peers.rank == 0 and not self.is_in_with_block:
             self._unsaved_warning = weakref.finalize(self, _warn_about_unsaved_steps, self.position.step)
 
-    def _settle_after_break(self, timeout: float) -> None:
-        """Move the position to the boundary that corresponds to the program's `break`."""
+    def _complete_after_break(self, timeout: float) -> None:
+        """Complete a loop that the program has left by `break`. An epoch counts if its inner loop has begun."""
         self._settle_interrupted_step()
-        if self._kind == "epochs" and self._epoch_part is EpochPart.BELOW:
+        if self._kind == "epochs" and self._epoch_part is not EpochPart.ABOVE:
             self._finish_epoch()
         self._meet("leave the loop", timeout)
+        self._complete()
 
     def _meet(self, action: str, timeout: float) -> None:
         """Raise an error unless the other ranks do the same at this step. A collective would wait for them forever."""
@@ -433,57 +447,54 @@ class Loop:
         if problem:
             raise StateUsageError(
                 f"rank {self._peers.rank} wants to {action} at step {step}, but {problem}. All ranks must do that"
-                " together: base the decision on a value that is all-reduced or broadcast"
+                " together: base the decision on a value that is all-reduced or broadcast. If the other rank is only"
+                " busy, call dist.barrier() first, or pass a longer timeout to close or save"
             )
 
-    def save(self) -> None:
+    def save(self, timeout: float) -> None:
         """See `State.save`."""
         self._require_open()
-        if not self._saver.has_storage:
+        if not self._saver.has_storage and self._at_boundary is None:
             self._messages.warn_once("save() writes no checkpoint, because the State has no path", topic="save")
         self.position = replace(self.position, saves=self.position.saves + 1)
-        if self._phase is Phase.RUNNING:
-            self._is_save_requested = True
-            return
-        is_interrupted = self._phase is Phase.FAILED or (self._phase is Phase.LEFT and self._is_handling_exception())
-        if is_interrupted:
+        if self._is_interrupted():
             self._messages.warn("save() writes nothing after an exception in the loop, because a step may be half done")
-            return
-        if self._phase is Phase.LEFT:
-            self._settle_after_break(MEETING_SECONDS)
+        elif self._phase is Phase.RUNNING:
+            self._requested_save = timeout
+        elif self._phase is Phase.LEFT:
+            self._complete_after_break(timeout)
+            self._cancel_unsaved_warning()
         else:
-            self._meet("call state.save()", MEETING_SECONDS)
-        generators = get_generators()
-        if self._phase is Phase.SETTING_UP:
-            self._restore_generators()
-        self._saver.save_now(self.position.step, self.position, must_succeed=True)
-        set_generators(generators)
-        self._cancel_unsaved_warning()
+            self._meet("call state.save()", timeout)
+            generators = get_generators()
+            if self._phase is Phase.SETTING_UP:
+                self._restore_generators()
+            self._saver.save_now(self.position.step, self.position, must_succeed=True)
+            set_generators(generators)
 
     def close(self, timeout: float) -> None:
         """See `State.close`."""
         self.raise_planned_exit_again()
-        is_unfinished = self._phase in (Phase.RUNNING, Phase.LEFT)
         if self._phase is Phase.CLOSED:
             return
-        if self._phase is Phase.FAILED or (is_unfinished and self._is_handling_exception()):
+        is_unfinished = self._phase in (Phase.RUNNING, Phase.LEFT)
+        if self._is_interrupted() or (is_unfinished and self._is_handling_exception()):
             self._messages.warn("close() saves nothing after an exception in the loop, because a step may be half done")
             self.abort()
             return
         try:
             if is_unfinished:
-                self._settle_after_break(timeout)
-                self._complete()
-        except BaseException:
+                self._complete_after_break(timeout)
+        finally:
             self.abort()
-            raise
-        self.abort()
         self._saver.release_groups()
 
     def abort(self) -> None:
         """Close the State without saving. The process groups stay, because other ranks may be using them."""
         if self._phase is Phase.RUNNING and not self._has_planned_exit:
             self._saver.wait_briefly()
+        if self._requested_save is not None:
+            self._messages.warn("save() has written nothing, because the program has ended before the end of the step")
         self._phase = Phase.CLOSED
         self._endless_batches = None  # This ends the loader's workers.
         self._source = None
@@ -495,6 +506,10 @@ class Loop:
     def _cancel_unsaved_warning(self) -> None:
         if self._unsaved_warning is not None:
             self._unsaved_warning.detach()
+
+    def _is_interrupted(self) -> bool:
+        """Return whether an exception is known to have ended the loop."""
+        return self._phase is Phase.FAILED or (self._phase is Phase.LEFT and self._is_handling_exception())
 
     def _is_handling_exception(self) -> bool:
         """Return whether the caller is in a `finally` or `except` clause, for an exception newer than the loop."""

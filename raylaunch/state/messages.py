@@ -7,8 +7,8 @@ import logging
 
 from raylaunch.protocol.agent_socket import NOTICE, ask_agent
 
-#: The timeout for the agent's answer, in seconds.
-AGENT_TIMEOUT = 10.0
+#: How long the agent may take to accept a message, in seconds. Afterwards, the message is logged instead.
+DELIVERY_TIMEOUT = 10.0
 
 
 class Messages:
@@ -29,7 +29,7 @@ class Messages:
         if self._rank > 0:
             return
         request = f"{NOTICE} {json.dumps(f'State: {text}')}"
-        if not (self._agent and ask_agent(self._agent, request, AGENT_TIMEOUT)):
+        if not (self._agent and ask_agent(self._agent, request, DELIVERY_TIMEOUT)):
             logging.getLogger("raylaunch").warning("State: %s", text)
 
     def warn_once(self, text: str, *, topic: str) -> None:

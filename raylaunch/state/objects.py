@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from raylaunch.errors import StateError
 from raylaunch.state.tensors import Leaf
@@ -32,7 +33,9 @@ def is_stateful(value: Any) -> bool:
 
 def is_loader(value: Any) -> bool:
     """Return whether a stateful object is a source of data, such as a `StatefulDataLoader`, a sampler or a stream."""
-    return hasattr(type(value), "__iter__") and not isinstance(value, (nn.Module, Mapping, Sequence))
+    return hasattr(type(value), "__iter__") and not isinstance(
+        value, (nn.Module, Optimizer, LRScheduler, Mapping, Sequence)
+    )
 
 
 def is_zero_optimizer(value: Any) -> bool:
@@ -59,6 +62,31 @@ def unwrapped_names(module: nn.Module) -> Callable[[str], str]:
         return name
 
     return unwrapped
+
+
+def find_owner(module: nn.Module, name: str) -> tuple[nn.Module | None, str]:
+    """Return the submodule that has the tensor with this unwrapped name, or None, and the tensor's attribute."""
+    unwrapped = unwrapped_names(module)
+    # A wrapper and its module have the same unwrapped name, and the module comes later.
+    owners = {unwrapped(f"{path}.").strip("."): child for path, child in module.named_modules(remove_duplicate=False)}
+    path, _, attribute = name.rpartition(".")
+    return owners.get(path), attribute
+
+
+def replace_tensor(module: nn.Module, name: str, tensor: torch.Tensor) -> None:
+    """Give a parameter or a buffer new memory, as a program does that assigns to `.data` or to the buffer."""
+    owner, attribute = find_owner(module, name)
+    current = getattr(owner, attribute, None)
+    if isinstance(current, nn.Parameter):
+        current.data = tensor
+    elif owner is not None and hasattr(owner, attribute):
+        setattr(owner, attribute, tensor)
+
+
+def unsaved_metrics(module: nn.Module) -> list[str]:
+    """Return the names of the metrics of torchmetrics in a module whose state isn't in their state dict."""
+    metrics = [(name, child) for name, child in module.named_modules() if hasattr(type(child), "metric_state")]
+    return [name for name, metric in metrics if metric.metric_state.keys() - metric.state_dict().keys()]
 
 
 def load_module(module: nn.Module, state: Mapping[str, Any]) -> None:
@@ -139,7 +167,7 @@ def _saved_positions(key: str, saved_group: list[Leaf], own_group: list[Leaf]) -
 def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters: list[list[Leaf]]) -> None:
     """Load the state dict of an optimizer, and undo the changes that torch (2.13) makes to it while loading."""
     groups = optimizer.param_groups
-    states = optimizer.state
+    states = getattr(optimizer, "state", {})  # A wrapper of several optimizers may have none.
     groups_before = [dict(group) for group in groups]
     # An object that overrides the method may link its own attributes to the new containers.
     has_standard_loading = type(optimizer).load_state_dict is Optimizer.load_state_dict
@@ -161,11 +189,12 @@ def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters
 
     # torch casts all state to the dtype of its parameter, which would destroy fp32 master weights.
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    loaded_states = getattr(optimizer, "state", {})
     saved_dtypes = [leaf.dtype for group in saved_parameters for leaf in group]
     for index, (parameter, saved_dtype) in enumerate(zip(parameters, saved_dtypes, strict=True)):
         saved_state = state.get("state", {}).get(index)
-        if isinstance(saved_state, dict) and parameter.dtype == saved_dtype and parameter in optimizer.state:
-            _undo_casts(optimizer.state[parameter], saved_state)
+        if isinstance(saved_state, dict) and parameter.dtype == saved_dtype:
+            _undo_casts(loaded_states.get(parameter, {}), saved_state)
 
 
 def _replace_items(target: dict[Any, Any], source: dict[Any, Any]) -> None:

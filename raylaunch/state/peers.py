@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import time
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -18,6 +18,11 @@ T = TypeVar("T")
 _MEETING_TAG = 1 << 30
 
 
+class _Meeting(NamedTuple):
+    received: torch.Tensor
+    transfers: list[Any]
+
+
 class Peers:
     """All ranks of the default group. They must create it together. Without other ranks, nothing is sent."""
 
@@ -26,6 +31,7 @@ class Peers:
         self.rank: int = dist.get_rank() if joined else 0
         self.size: int = dist.get_world_size() if joined else 1
         self.group: Any = None
+        self._meeting: _Meeting | None = None
         if self.size > 1:  # with this description, hang detection doesn't take its timeout for the program's
             timeout = dt.timedelta(seconds=AGREEMENT_TIMEOUT)
             self.group = dist.new_group(backend="gloo", timeout=timeout, group_desc=AGREEMENT_GROUP)
@@ -49,26 +55,35 @@ class Peers:
         combined = self.maximum([*numbers, *(-number for number in numbers)])
         return [-number for number in combined[len(numbers) :]], combined[: len(numbers)]
 
+    def announce(self, value: int) -> None:
+        """Begin `meet` without waiting, so that the neighbors needn't wait for this rank's call of `meet`."""
+        if self.size > 1 and self._meeting is None:
+            received = torch.tensor([0], device="cpu")
+            sending = self.send(torch.tensor([value], device="cpu"), (self.rank + 1) % self.size, _MEETING_TAG)
+            receiving = dist.irecv(received, (self.rank - 1) % self.size, group=self.group, tag=_MEETING_TAG)
+            self._meeting = _Meeting(received=received, transfers=[receiving, sending])
+
     def meet(self, value: int, timeout: float) -> int:
         """Send a number to the next rank, and return the number of the previous rank.
 
         Unlike a collective, this can't be confused with a collective of a rank that is doing something else. If only
         some of the ranks call this method, at least one of them raises `TimeoutError` after `timeout` seconds.
         """
-        if self.size == 1:
+        self.announce(value)
+        meeting = self._meeting
+        self._meeting = None
+        if meeting is None:
             return value
         deadline = time.monotonic() + timeout
-        received = torch.tensor([0], device="cpu")
-        sending = self.send(torch.tensor([value], device="cpu"), (self.rank + 1) % self.size, _MEETING_TAG)
-        receiving = dist.irecv(received, (self.rank - 1) % self.size, group=self.group, tag=_MEETING_TAG)
         try:
-            for work in (receiving, sending):
-                work.wait(dt.timedelta(seconds=timeout + 0.001))  # gloo rounds down to milliseconds.
+            for transfer in meeting.transfers:
+                seconds_left = max(0.0, deadline - time.monotonic())
+                transfer.wait(dt.timedelta(seconds=seconds_left + 0.01))  # gloo rounds down, and 0 means no limit.
         except RuntimeError as error:
             if time.monotonic() < deadline:  # A peer has died.
                 raise
             raise TimeoutError from error
-        return int(received)
+        return int(meeting.received)
 
     def is_usable(self) -> bool:
         """Return False if the program has destroyed its process groups."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 import collections
 import copy
 import random
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -21,7 +22,7 @@ from raylaunch.errors import StateError
 from raylaunch.state import objects, tree
 from raylaunch.state.capture import Walk, is_array
 from raylaunch.state.tensors import Describer, Leaf, digest, is_sharded, local_part, memory_of
-from raylaunch.state.tree import SavedContainer, SavedObject, SavedValue, Structure
+from raylaunch.state.tree import Property, SavedContainer, SavedObject, SavedValue, Structure
 
 
 class Restoration:
@@ -31,6 +32,7 @@ class Restoration:
         structure: The saved tree.
         initial: The first walk through the program's entries.
         describer: The describer of that walk, which knows the program's meshes.
+        settings: The program's counterpart of `Structure.settings`.
 
     Attributes:
         targets: The tensors to fill, by their keys in the snapshot or the checkpoint.
@@ -40,20 +42,21 @@ class Restoration:
         StateError: The saved state doesn't fit the program.
     """
 
-    def __init__(self, structure: Structure, initial: Walk, describer: Describer) -> None:
+    def __init__(self, structure: Structure, initial: Walk, describer: Describer, settings: Mapping[str, Any]) -> None:
         self.structure = structure
         self.targets: dict[str, torch.Tensor] = {}
         self.loader_states: dict[str, Any] = {}
         self._initial = initial
         self._describer = describer
+        self._settings = settings
         #: All leaves, and the program's object for each node that has one. The keys are the nodes' ids.
         self._leaves: dict[int, Leaf] = {}
         self._restored: dict[int, Any] = {}
         self._prepared: set[int] = set()
         #: For optimizer state that had the layout of its parameter, the program's parameter, by the leaf's id.
         self._templates: dict[int, torch.Tensor] = {}
-        #: The ids of the leaves that belong to modules.
-        self._in_module: set[int] = set()
+        #: For each leaf of a module, the module and the tensor's name, by the leaf's id.
+        self._in_module: dict[int, tuple[nn.Module, str]] = {}
         self._digests: dict[str, int] = {}
         for node in (*structure.entries.values(), *structure.per_rank.values()):
             self._prepare(node)
@@ -79,22 +82,28 @@ class Restoration:
         if own is None:
             raise StateError(f"it has the object {node.key}, but this State doesn't")
         if isinstance(own, nn.Module):
-            self._prepare_module(node)
+            self._prepare_module(node, own)
         elif node.parameters is not None and node.key in self._initial.optimizer_parameters:
             objects.align_parameters(node, self._initial.optimizer_parameters[node.key])
             self._find_templates(node, own)
 
-    def _prepare_module(self, node: SavedObject) -> None:
-        items = node.state.items if isinstance(node.state, SavedContainer) else {}
-        saved = {f"{node.key}.{name}": value for name, value in dict(items).items()}
+    def _prepare_module(self, node: SavedObject, module: nn.Module) -> None:
+        items = dict(node.state.items) if isinstance(node.state, SavedContainer) else {}
         own_keys = self._initial.module_keys[node.key]
-        if different := (saved.keys() - own_keys) | (own_keys - saved.keys() - self.structure.frozen.keys()):
-            raise StateError(f"it is of another model: only one of the two models has {min(different)}")
-        for key, leaf in saved.items():
+        unsaved = own_keys - {f"{node.key}.{name}" for name in items} - self.structure.frozen.keys()
+        if unsaved:
+            raise StateError(f"it is of another model: it lacks {min(unsaved)}")
+        for name, leaf in items.items():
+            key = f"{node.key}.{name}"
+            was_parameter = Property("shape", key) in self.structure.properties
+            if key not in own_keys:
+                owner, attribute = objects.find_owner(module, name)
+                is_empty_buffer = not was_parameter and getattr(owner, attribute, False) is None
+                if not is_empty_buffer:
+                    raise StateError(f"it is of another model: the program's model lacks {key}")
             if not isinstance(leaf, Leaf):
                 continue
-            self._in_module.add(id(leaf))
-            # A buffer may change its shape while it is loaded, as that of an observer for quantization does.
+            self._in_module[id(leaf)] = (module, name)
             if key in self._initial.parameter_keys and leaf.shape != tuple(self._initial.tensors[key].shape):
                 own_shape = tuple(self._initial.tensors[key].shape)
                 raise StateError(f"it is of another model: {key} had the shape {leaf.shape}, and has {own_shape} now")
@@ -117,9 +126,10 @@ class Restoration:
         saved_class = node.cls if isinstance(node, SavedContainer) else type(node.copy)
         if type(own) is not saved_class:
             raise StateError(f"{node.origin} was a {saved_class.__name__}, and is a {type(own).__name__} now")
-        if isinstance(node, SavedValue) and is_array(own):
+        if isinstance(node, SavedValue) and is_array(node.copy):
+            array: Any = own
             before = f"{node.copy.dtype} and {node.copy.shape}"
-            now = f"{own.dtype} and {own.shape}"
+            now = f"{array.dtype} and {array.shape}"
             if before != now:
                 raise StateError(f"the dtype and the shape of {node.origin} were {before}, and are {now} now")
 
@@ -138,10 +148,16 @@ class Restoration:
         may_shard = torch.distributed.is_initialized() and not is_unsharded_now
 
         # The program's own tensors come first, so that an alias of such a tensor becomes an alias again.
-        for leaf in leaves:
-            if self._fits(leaf, originals[id(leaf)]):
-                self._restored[id(leaf)] = originals[id(leaf)]
-                self.targets.setdefault(leaf.key, originals[id(leaf)].detach())
+        keys_by_memory: dict[Any, str] = {}
+        for leaf in sorted(leaves, key=lambda leaf: id(leaf) not in self._in_module):
+            own = originals[id(leaf)]
+            if not self._fits(leaf, own):
+                continue
+            # Two tensors may share their memory in the set-up and be separated later, as in `teacher.data = student`.
+            memory = memory_of(own)
+            if memory is None or keys_by_memory.setdefault(memory, leaf.key) == leaf.key:
+                self._restored[id(leaf)] = own
+                self.targets.setdefault(leaf.key, own.detach())
         for leaf in leaves:
             if leaf.key in self.targets:
                 continue
@@ -154,7 +170,14 @@ class Restoration:
         if not isinstance(own, torch.Tensor) or tuple(own.shape) != leaf.shape:
             return False
         # As in `load_state_dict`, a module keeps the dtype that the program has chosen. `differences` reports that.
-        return own.dtype == leaf.dtype or id(leaf) in self._in_module
+        keeps_dtype = id(leaf) in self._in_module and not self._is_replaceable(leaf)
+        return own.dtype == leaf.dtype or keeps_dtype
+
+    def _is_replaceable(self, leaf: Leaf) -> bool:
+        """Return whether the program begins with the same kind of tensor as before, which training may have changed."""
+        assert leaf.origin is not None
+        is_parameter = leaf.origin in self._initial.parameter_keys
+        return not is_parameter and self._settings.get(leaf.origin) == self.structure.settings.get(leaf.origin)
 
     # -- phase 3 -----------------------------------------------------------------------------------------------------
 
@@ -174,8 +197,12 @@ class Restoration:
             if memory_of(own) != memory_of(target):  # The saved tensors shared their memory, but these don't.
                 own.copy_(target)
             return own
+        if id(leaf) in self._in_module:
+            if leaf.origin in self._initial.parameter_keys or self._is_replaceable(leaf):
+                objects.replace_tensor(*self._in_module[id(leaf)], target)
+            return target
         own = self._original(leaf)
-        if isinstance(own, torch.Tensor) and not (id(leaf) in self._in_module or is_sharded(own) or is_sharded(target)):
+        if isinstance(own, torch.Tensor) and not (is_sharded(own) or is_sharded(target)):
             own.data = target.to(own.device)  # The program has changed the shape or the dtype in the same way.
             return own
         if leaf.is_parameter:
@@ -209,6 +236,8 @@ class Restoration:
             elif state is not None:  # Otherwise, the loader hadn't been used yet.
                 self.loader_states[node.key] = copy.deepcopy(state)
                 own.load_state_dict(state)
+        except (torch.AcceleratorError, torch.OutOfMemoryError):  # Another node may cure these errors.
+            raise
         except Exception as error:  # The user's `load_state_dict` may raise anything.
             raise StateError(f"{node.key} doesn't accept its saved state: {error!r}") from error
         return own
@@ -230,6 +259,7 @@ class Restoration:
         return container
 
     def _restore_items(self, container: Any, node: SavedContainer) -> None:
+        base: Any
         if isinstance(container, dict):
             base = tree.dict_base(container)
             base.clear(container)
@@ -302,6 +332,8 @@ def _empty_container(node: SavedContainer) -> Any:
     """Create a container without calling its constructor, whose arguments are unknown."""
     cls: Any = node.cls
     container = cls.__new__(cls)
+    if node.is_own_namespace:
+        object.__setattr__(container, "__dict__", container)
     if isinstance(container, collections.deque):
         collections.deque.__init__(container, (), node.option)
     elif isinstance(container, collections.defaultdict):

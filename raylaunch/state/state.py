@@ -145,7 +145,7 @@ class State:
         if is_first_start:
             if path is None and observer is None:
                 messages.warn(f"without a path, {ONLY_IN_MEMORY if agent else 'nothing is saved'}")
-            self._contents.suggest_skip_frozen()
+            self._contents.give_first_advice()
         if is_elastic and (is_first_start or context.generation == 1):
             messages.warn(
                 f"the size of this run can change, and the entries {sorted(per_rank)} of per_rank then return to their"
@@ -284,18 +284,22 @@ class State:
         """
         return self._loop.start("epochs", integer("total", total, 0))
 
-    def save(self) -> None:
+    def save(self, timeout: float = MEETING_SECONDS) -> None:
         """Write a checkpoint, whatever `save_every` says. All ranks call this method.
 
         Outside of the loop, the method returns when the checkpoint is complete. Inside of the loop, the checkpoint is
         written as soon as the current step has ended, or the current epoch if its last step has begun. A checkpoint
-        from the middle of a step couldn't be resumed exactly. A failure to write is then a warning.
+        from the middle of a step couldn't be resumed exactly. A failure to write is then a warning. After a
+        `break`, the checkpoint marks the loop as complete, as that of `close` does.
+
+        Args:
+            timeout: How long to wait for the other ranks, in seconds.
 
         Raises:
             CheckpointError: The checkpoint can't be written.
             StateUsageError: Another rank hasn't called this method, or the State has been closed.
         """
-        self._loop.save()
+        self._loop.save(timeout)
 
     def close(self, timeout: float = MEETING_SECONDS) -> None:
         """Write the last checkpoint, mark the loop as complete, and release the State's threads and process groups.

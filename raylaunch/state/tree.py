@@ -27,7 +27,7 @@ import types
 import uuid
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import cloudpickle
 import torch
@@ -55,6 +55,13 @@ _IMMUTABLE_TYPES = (
 Definitions = Mapping[tuple[str, str], Any]
 
 
+class Property(NamedTuple):
+    """Names a fact about an object, such as the "class" of "optimizer"."""
+
+    name: str
+    key: str
+
+
 @dataclass(eq=False)
 class SavedContainer:
     """A dict, list, tuple, deque or dataclass, or an instance of a subclass."""
@@ -66,6 +73,8 @@ class SavedContainer:
     option: Any
     #: The key that the container had when the State was created, or None if the program has added it since.
     origin: str | None
+    #: See `is_own_namespace`.
+    is_own_namespace: bool = False
 
 
 @dataclass(eq=False)
@@ -106,8 +115,8 @@ class Structure:
     position: Any
     #: The plain values with which the training began, such as the initial learning rate.
     settings: dict[str, Any]
-    #: Properties of the objects that a state dict doesn't restore, such as `requires_grad`.
-    properties: dict[str, str]
+    #: The facts about the objects that a state dict doesn't restore, such as `requires_grad`.
+    properties: dict[Property, str]
     #: The checksums of the frozen parameters that were left out.
     frozen: dict[str, int]
 
@@ -140,16 +149,26 @@ def attributes_of(container: Any) -> dict[str, Any]:
     if type(container) in (dict, list, tuple):
         return {}
     attributes: dict[str, Any] = {}
-    with contextlib.suppress(AttributeError):
-        own = object.__getattribute__(container, "__dict__")
-        if own is not container:  # A common recipe for a dict with attribute access sets `self.__dict__ = self`.
-            attributes.update(own)
+    if not is_own_namespace(container):
+        attributes.update(_namespace(container))
     for cls in type(container).__mro__:
         slots = vars(cls).get("__slots__", ())
         for name in {slots} if isinstance(slots, str) else set(slots) - {"__dict__", "__weakref__"}:
             with contextlib.suppress(AttributeError):
                 attributes[name] = object.__getattribute__(container, name)
     return dict(sorted(attributes.items()))
+
+
+def is_own_namespace(container: Any) -> bool:
+    """Return whether a dict has attribute access by the common recipe `self.__dict__ = self`."""
+    return type(container) is not dict and _namespace(container) is container
+
+
+def _namespace(container: Any) -> Any:
+    try:
+        return object.__getattribute__(container, "__dict__")
+    except AttributeError:
+        return {}
 
 
 def dict_base(container: dict[Any, Any]) -> Any:

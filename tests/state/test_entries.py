@@ -293,6 +293,71 @@ def swapped_buffers_and_late_tensors():
     return Training({"buffers": buffers, "average": average}, step, lambda _: (first, second, average))
 
 
+@training
+def a_teacher_that_begins_as_an_alias():
+    student = nn.Linear(4, 4)
+    teacher = nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(student.parameters(), lr=0.1)
+    pairs = list(zip(teacher.parameters(), student.parameters(), strict=True))
+    for average, parameter in pairs:
+        average.data = parameter.data
+
+    def step(*_):
+        descend(student, optimizer)
+        for average, parameter in pairs:
+            average.data = 0.9 * average.data + 0.1 * parameter.data
+
+    entries = {"teacher": teacher, "student": student, "optimizer": optimizer}
+    return Training(entries, step, lambda _: (student, teacher))
+
+
+@training
+def buffers_that_are_assigned():
+    model = nn.Module()
+    zeros = torch.zeros(1)
+    for name, value in (("first", zeros), ("second", zeros), ("late", None), ("integer", torch.tensor(0))):
+        model.register_buffer(name, value)
+
+    def step(step, _):
+        model.first = model.first + 1
+        model.second = torch.cat([model.second, model.first])
+        model.late = torch.ones(2) if model.late is None else model.late + step
+        model.integer = 0.9 * model.integer + 1
+
+    return Training({"model": nn.Sequential(model)}, step, lambda _: model)
+
+
+class Namespace(dict):
+    def __init__(self, **items):
+        super().__init__(items)
+        self.__dict__ = self
+
+
+class Holder:
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
+
+    def state_dict(self):
+        return dict(vars(self))
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+@training
+def entries_that_are_also_in_a_state_dict():
+    history = []
+    generator = np.random.default_rng(0)
+    holder = Holder(history=history, generator=generator, counters=Namespace(steps=0))
+
+    def step(*_):
+        holder.counters.steps += 1
+        holder.history.append(generator.random())
+
+    entries = {"holder": holder, "history": history, "generator": generator}
+    return Training(entries, step, lambda _: (history, holder.counters))
+
+
 def tied_model():
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     model[1].weight = model[0].weight
@@ -416,6 +481,12 @@ def test_a_stateful_loader_is_refused_until_it_is_in_per_rank():
     raylaunch.State({}, per_rank={"data": [loader]})
 
 
+def test_objects_that_swap_their_places_are_refused(tmp_path):
+    models = [nn.Linear(1, 1), nn.Linear(1, 1)]
+    with pytest.raises(StateError, match=r"models\.1"):
+        train(lambda: Training({"models": models}, lambda *_: models.reverse(), None), tmp_path, 1)
+
+
 def test_a_diverged_training_does_not_end_as_if_it_had_been_saved(tmp_path):
     model = nn.Linear(1, 1)
     with pytest.raises(CheckpointError, match=r"model\.weight"):
@@ -454,9 +525,32 @@ def test_an_object_that_loads_something_else_is_reported(tmp_path, caplog):
     assert "forgetful.average" in message
 
 
+def test_a_trained_parameter_that_is_in_no_entry_is_reported(tmp_path, caplog):
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.Adam([*model.parameters(), nn.Parameter(torch.ones(1))])
+    raylaunch.State({"model": model, "adam": optimizer}, path=tmp_path)
+    (message,) = said(caplog)
+    assert "adam" in message
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "fact"),
+    [
+        (lambda: nn.Parameter(torch.ones(2)), lambda: nn.Parameter(torch.ones(3)), "[3]"),
+        (Holder, type("Other", (Holder,), {}), "Other"),
+    ],
+    ids=["shape", "class"],
+)
+def test_an_entry_that_the_program_has_changed_is_reported(tmp_path, caplog, before, after, fact):
+    train(lambda: Training({"entry": before()}, print, lambda _: None), tmp_path, 1)
+    raylaunch.State({"entry": after()}, path=tmp_path)
+    (message,) = said(caplog)
+    assert fact in message
+
+
 def test_a_cast_of_the_model_is_reported(tmp_path, caplog):
-    for dtype in (torch.float32, torch.bfloat16):
-        train(lambda: Training({"model": nn.Linear(1, 1, dtype=dtype)}, print, lambda _: None), tmp_path, 1)  # noqa: B023
+    for total, dtype in enumerate((torch.float32, torch.bfloat16), 1):
+        train(lambda: Training({"model": nn.Linear(1, 1, dtype=dtype)}, print, lambda _: None), tmp_path, total)  # noqa: B023
     (message,) = said(caplog)
     assert "bfloat16" in message
 
@@ -466,7 +560,7 @@ def test_overridden_hyperparameters_are_reported_and_can_be_applied(tmp_path, ca
         optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=rate)
         scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=total)
         state = raylaunch.State({"optimizer": optimizer, "scheduler": scheduler}, path=tmp_path)
-        if applies:
+        if applies and state.step == 10:
             optimizer.param_groups[0]["lr"] = rate
             scheduler.T_max = total
         for _ in state.steps(total):
@@ -480,10 +574,13 @@ def test_overridden_hyperparameters_are_reported_and_can_be_applied(tmp_path, ca
     caplog.clear()
     assert final_rate(0.001, 20, applies=True) == 0
     (message,) = said(caplog)
-    assert all(fact in message for fact in ("optimizer.param_groups.0.lr", "0.001", "0.1", "scheduler.T_max"))
+    assert all(
+        fact in message
+        for fact in ("state.step == 10", "optimizer.param_groups.0.lr", "0.001", "0.1", "scheduler.T_max")
+    )
 
 
-@pytest.mark.parametrize("change", ["requires_grad", "group"])
+@pytest.mark.parametrize("change", ["requires_grad", "group", "removal"])
 def test_a_change_of_structure_gets_one_warning(tmp_path, caplog, change):
     def build():
         model = adapted_model()
@@ -492,6 +589,8 @@ def test_a_change_of_structure_gets_one_warning(tmp_path, caplog, change):
         def step(step, _):
             if step == 1 and change == "requires_grad":
                 model.requires_grad_(True)
+            elif step == 1 and change == "removal":
+                model[0].bias = None
             elif step == 1:
                 optimizer.add_param_group({"params": model[0].parameters()})
 

@@ -92,6 +92,23 @@ def test_replicas_that_begin_to_differ_late_are_never_saved_as_a_mixture(cluster
     assert steps_in(tmp_path / "run") == []
 
 
+def test_the_best_weights_of_a_model_with_batch_norm_return_to_each_rank(cluster):
+    def run(total):
+        torch.manual_seed(dist.get_rank())
+        model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.BatchNorm1d(2)))
+        state = raylaunch.State({"model": model})
+        for _ in state.steps(total):
+            model(torch.randn(4, 2)).sum().backward()
+            state["best"] = copy.deepcopy(model.state_dict())
+        return whole(state["best"])
+
+    first, second = cluster.run("aa", run, 2)
+    assert isinstance(first, dict), first
+    assert first != second
+    assert cluster.run("aa", run, 2) == [first, second]
+    assert cluster.run("a", run, 2) == [first]
+
+
 def test_a_model_continues_with_and_without_ddp(cluster, tmp_path):
     def run(total):
         model = nn.Linear(1, 1, bias=False)

@@ -55,7 +55,7 @@ def test_a_loop_that_fails_again_and_again_equals_the_undisturbed_one(tmp_path, 
         with contextlib.suppress(InjectedError):
             assert loop(fails_at(number), path=tmp_path / "disturbed") == expected
             break
-    assert [message for message in said(caplog) if "already complete" not in message] == []
+    assert all("already complete" in message or "save()" in message for message in said(caplog))
 
 
 def test_a_complete_loop_is_skipped_with_a_message_unless_its_total_has_changed(tmp_path, caplog):
@@ -84,6 +84,31 @@ def test_a_training_continues_exactly_after_a_break_and_a_new_total(tmp_path, br
 
     assert run("stopped", 5, stop=2) == run("stopped", 5)
     assert run("stopped", 6) == run("undisturbed", 6)
+
+
+@pytest.mark.parametrize("ending", ["close", "save"])
+def test_an_early_stop_in_a_shortened_epoch_is_final_and_can_be_extended(tmp_path, ending):
+    def run(path, total, *, stops):
+        weight = nn.Parameter(torch.zeros(()))
+        optimizer = torch.optim.SGD([weight], lr=1.0)
+        state = raylaunch.State({"weight": weight, "optimizer": optimizer, "steps": []}, path=tmp_path / path)
+        loader = state.loader(range(9), 1)
+        for epoch in state.epochs(total):
+            iter(loader)  # tqdm.auto does this.
+            for index, batch in loader:
+                weight.grad = batch.sum().float()
+                optimizer.step()
+                if index == 2:
+                    break
+            state["steps"].append(state.step)
+            if stops and epoch == 0:
+                break
+        getattr(state, ending)()
+        return state["steps"], weight.item()
+
+    assert run("stopped", 2, stops=True) == run("stopped", 2, stops=False)
+    assert run("stopped", 3, stops=False) == run("undisturbed", 3, stops=False)
+    assert run("stopped", 3, stops=False)[0] == [3, 6, 9]
 
 
 def saved_step(path) -> int:
@@ -250,6 +275,20 @@ def test_pending_gradients_are_reported_once(tmp_path, caplog, has_scaler):
     assert ["batches_per_step" in message for message in said(caplog)] == ([] if has_scaler else [True])
 
 
+def test_an_optimizer_step_before_the_last_batch_of_a_step_is_reported(tmp_path, caplog):
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with raylaunch.State({"model": model, "optimizer": optimizer}, path=tmp_path) as state:
+        loader = state.loader(range(4), 1, batches_per_step=2)
+        for _ in state.epochs(1):
+            for index, _ in loader:
+                model(torch.ones(1)).backward()
+                if index % 2 == 0:
+                    optimizer.step()
+                    optimizer.zero_grad()
+    assert ["gradients" in message for message in said(caplog)] == [True]
+
+
 def test_a_reset_above_the_inner_loop_is_reported_after_a_resume(tmp_path, caplog):
     def run(point):
         with raylaunch.State({"loss_sum": 0.0}, path=tmp_path) as state:
@@ -287,8 +326,8 @@ MISUSES = {
     "steps inside of epochs": lambda state: in_epochs(state, lambda _: state.steps(1)),
     "two loaders": lambda state: [loader_of(state), loader_of(state)],
     "a loader inside of the loop": lambda state: [loader_of(state) for _ in state.steps(1)],
-    "the loader outside of the loop": lambda state: iter(loader_of(state)),
-    "the loader with steps": lambda state: zip(state.steps(1), loader_of(state), strict=False),
+    "the loader outside of the loop": lambda state: list(loader_of(state)),
+    "the loader with steps": lambda state: list(zip(state.steps(1), loader_of(state), strict=False)),
     "a batch before the loop": lambda state: next(loader_of(state).endless()),
     "endless with epochs": lambda state: in_epochs(state, lambda loader: next(loader.endless())),
     "the loader twice in an epoch": lambda state: in_epochs(state, lambda loader: [list(loader), list(loader)]),

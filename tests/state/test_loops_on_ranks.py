@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import random
+import time
 
 import pytest
+import torch
 import torch.distributed as dist
 from loops import LOOPS, epochs_with_evaluation
 from test_state import error_of
@@ -43,7 +46,7 @@ def become_a_rank():
 
 
 def test_no_sample_is_repeated_or_skipped_by_planned_changes_to_other_sizes(cluster):
-    def read():
+    def read(*, leaves):
         become_a_rank()
         seen = []
         with contextlib.suppress(raylaunch.PlannedExit), raylaunch.State({}) as state:
@@ -51,10 +54,13 @@ def test_no_sample_is_repeated_or_skipped_by_planned_changes_to_other_sizes(clus
             for epoch in state.epochs(2):
                 for _, batch in loader:
                     seen += [(epoch, sample) for sample in batch.tolist()]
-                    announce_a_planned_change()
+                    if leaves:
+                        announce_a_planned_change()
         return seen
 
-    seen = [sample for ranks in ("aa", "aab", "b") for rank in cluster.run(ranks, read) for sample in rank]
+    generations = [cluster.run(ranks, read, leaves=ranks != "b") for ranks in ("aa", "aab", "b")]
+    assert all(samples for generation in generations for samples in generation)
+    seen = [sample for generation in generations for samples in generation for sample in samples]
     assert len(set(seen)) == len(seen) == 2 * 24
 
 
@@ -100,6 +106,33 @@ def test_the_ranks_of_a_tensor_parallel_group_get_the_same_batches(cluster):
     assert sorted(first + third) == list(range(8))
 
 
+def test_generators_that_were_seeded_alike_stay_alike_at_another_size(cluster):
+    def draws(total):
+        random.seed(0)
+        torch.manual_seed(dist.get_rank())
+        with raylaunch.State({}) as state:
+            return [(random.random(), torch.rand(1).item()) for _ in state.steps(total)]
+
+    ((before,),) = cluster.run("a", draws, 1)
+    (first,), (second,) = cluster.run("aa", draws, 2)
+    assert before[0] != first[0] == second[0]
+    assert len({before[1], first[1], second[1]}) == 3
+
+
+def test_the_other_ranks_wait_for_an_export_between_the_break_and_close(cluster, tmp_path):
+    def exports():
+        state = raylaunch.State({}, path=tmp_path / "run")
+        for _ in state.steps(5):
+            break
+        dist.barrier()
+        if dist.get_rank() == 0:
+            time.sleep(3)  # The export takes longer than the timeout.
+        state.close(timeout=2)
+        return True
+
+    assert cluster.run("aa", exports, agents=False) == [True, True]
+
+
 def test_a_seed_that_differs_between_the_ranks_is_refused(cluster):
     outcomes = cluster.run("aa", lambda: raylaunch.State({}).loader(range(8), 2, seed=dist.get_rank()), agents=False)
     assert "seed" in error_of(outcomes)
@@ -113,8 +146,6 @@ def test_a_rank_that_breaks_alone_gets_an_error(cluster, tmp_path, other_rank):
             if (dist.get_rank(), step) == (1, 0):
                 break
             if other_rank == "breaks later":  # It has then passed as many boundaries, but has made one step more.
-                import torch
-
                 torch.optim.SGD([torch.zeros(1)]).step()
                 break
         state.close(timeout=1 if other_rank == "goes on" else 100)
