@@ -66,12 +66,12 @@ class Ballast:
 def recover(device: str) -> tuple[int, list[str]]:
     """Train, with a kill in generation 1. Returns the resumed step, and the models that the kill has changed."""
     context, training = raylaunch.get_context(), Training(device)
-    state = raylaunch.State({**training.models, **training.optimizers}, overhead=1.0)
-    resumed = state.step
-    for step in state.steps(STEPS):
-        training.step()
-        if (step, context.generation, context.rank) == (KILLED_AT, 1, context.world_size - 1):
-            os.kill(os.getpid(), signal.SIGKILL)
+    with raylaunch.State({**training.models, **training.optimizers}, overhead=1.0) as state:
+        resumed = state.step
+        for step in state.steps(STEPS):
+            training.step()
+            if (step, context.generation, context.rank) == (KILLED_AT, 1, context.world_size - 1):
+                os.kill(os.getpid(), signal.SIGKILL)
     undisturbed = Training(device)
     for _ in range(STEPS):
         undisturbed.step()
@@ -83,11 +83,11 @@ def time_copies(device: str, size: int) -> dict[str, Any]:
     """Return the shortest times for which a snapshot and a plain `copy_` of this many bytes block, in seconds."""
     ballast, target = Ballast(size, device), torch.empty(size, dtype=torch.uint8)
     plain = min(timeit.repeat(lambda: target.copy_(ballast.tensor), number=1, repeat=3))
-    state = raylaunch.State({}, per_rank={"ballast": ballast}, overhead=1.0)
-    pauses, saves, ended = [], ballast.saves, time.monotonic()
-    for _ in state.steps(STEPS):
-        if ballast.saves > saves:
-            pauses.append(time.monotonic() - ended)
-        time.sleep(2e-9 * size)  # a step, during which the checksum is computed
-        saves, ended = ballast.saves, time.monotonic()
+    with raylaunch.State({}, per_rank={"ballast": ballast}, overhead=1.0) as state:
+        pauses, saves, ended = [], ballast.saves, time.monotonic()
+        for _ in state.steps(STEPS):
+            if ballast.saves > saves:
+                pauses.append(time.monotonic() - ended)
+            time.sleep(2e-9 * size)  # a step, during which the checksum is computed
+            saves, ended = ballast.saves, time.monotonic()
     return {"bytes": size, "snapshot": min(pauses), "plain": plain}

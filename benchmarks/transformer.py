@@ -130,13 +130,18 @@ def train(order: Order, note: Callable[[int], None]) -> None:
     """Resume, call `note` with the number of finished steps, and train without end. Each step's end is recorded."""
     folder, training = Path(order.folder), Training(order.options["parallel"])
     if order.options["state"]:
-        state = training.state(folder / "checkpoints")
-        first, steps = state.step, state.steps(ENDLESS)
+        with training.state(folder / "checkpoints") as state:
+            note(state.step)
+            _record_steps(training, state.steps(ENDLESS), folder)
     else:
         checkpoints = Checkpoints(training, folder / "checkpoints")
         first = checkpoints.load()
-        steps = _saving_steps(checkpoints, first, folder)
-    note(first)
+        note(first)
+        _record_steps(training, _saving_steps(checkpoints, first, folder), folder)
+
+
+def _record_steps(training: Training, steps: Iterator[int], folder: Path) -> None:
+    """Make the steps, and write the time at which each step has ended."""
     with open(folder / f"steps-{dist.get_rank()}.txt", "a", buffering=1, encoding="ascii") as file:
         for step in steps:
             training.step()
@@ -172,14 +177,14 @@ def costs(order: Order) -> None:
     # Each rank snapshots its share of the state, also of a replicated one.
     share = 3 * sum(parameter.numel() for parameter in training.model.parameters()) // dist.get_world_size()
     source, target = torch.ones(share), torch.ones(share)
-    every_step = training.state(overhead=1.0).steps(ENDLESS)
-    for count in range(WARM_UPS + 2 * REPEATS):
-        copy, snapshot = _slowest(lambda: target.copy_(source)), _slowest(lambda: next(every_step))
-        training.step()
-        if count >= WARM_UPS:
-            blocked["copy_"].append(copy)
-            blocked["raylaunch"].append(snapshot)
-    every_step.close()
+    with training.state(overhead=1.0) as state:
+        every_step = state.steps(ENDLESS)
+        for count in range(WARM_UPS + 2 * REPEATS):
+            copy, snapshot = _slowest(lambda: target.copy_(source)), _slowest(lambda: next(every_step))
+            training.step()
+            if count >= WARM_UPS:
+                blocked["copy_"].append(copy)
+                blocked["raylaunch"].append(snapshot)
 
     def plain() -> int:
         for _ in range(PLAIN_STEPS):
@@ -198,14 +203,15 @@ def costs(order: Order) -> None:
         checkpoints.wait()
         return int(interval["steps"])
 
-    paced = training.state().steps(ENDLESS)
-    with_state()  # it takes a snapshot at every step until it knows their cost
-    overheads: dict[str, list[float]] = {"raylaunch": [], "dcp.async_save": []}
-    before = _seconds_per_step(plain)
-    for name, window in [("raylaunch", with_state), ("dcp.async_save", with_checkpoints)] * REPEATS:
-        saving, after = _seconds_per_step(window), _seconds_per_step(plain)
-        overheads[name].append(saving / statistics.mean((before, after)) - 1)
-        before = after
+    with training.state() as state:
+        paced = state.steps(ENDLESS)
+        with_state()  # it takes a snapshot at every step until it knows their cost
+        overheads: dict[str, list[float]] = {"raylaunch": [], "dcp.async_save": []}
+        before = _seconds_per_step(plain)
+        for name, window in [("raylaunch", with_state), ("dcp.async_save", with_checkpoints)] * REPEATS:
+            saving, after = _seconds_per_step(window), _seconds_per_step(plain)
+            overheads[name].append(saving / statistics.mean((before, after)) - 1)
+            before = after
     if dist.get_rank() == 0:
         order.tell("costs", {"blocked": blocked, "overhead": overheads})
 

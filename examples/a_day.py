@@ -24,21 +24,22 @@ PATIENCE = 120.0
 
 
 def train(folder: Path) -> int:
-    """Train until the day is over. Each rank logs its steps. Return the last step."""
+    """Train until the day is over. Each rank logs its steps. Return the number of finished steps."""
     context = raylaunch.get_context()
     weights = torch.nn.Parameter(torch.zeros(1))
     optimizer = torch.optim.SGD([weights], lr=0.1)
-    state = raylaunch.State({"weights": weights, "optimizer": optimizer}, overhead=1)  # a snapshot after every step
-    for step in state.steps(10**9):
-        in_trouble(context, folder)
-        weights.grad = torch.tensor([float((folder / "evening").exists())])
-        dist.all_reduce(weights.grad)
-        if weights.grad.item():
-            break
-        optimizer.step()
-        with (folder / f"steps-{context.rank}").open("a") as log:
-            log.write(f"{context.generation} {step + 1}\n")
-        time.sleep(0.01)
+    # With overhead=1, a snapshot is taken after every step.
+    with raylaunch.State({"weights": weights, "optimizer": optimizer}, overhead=1) as state:
+        for step in state.steps(10**9):
+            in_trouble(context, folder)
+            weights.grad = torch.tensor([float((folder / "evening").exists())])
+            dist.all_reduce(weights.grad)
+            if weights.grad.item():
+                break
+            optimizer.step()
+            with (folder / f"steps-{context.rank}").open("a") as log:
+                log.write(f"{context.generation} {step + 1}\n")
+            time.sleep(0.01)
     return state.step
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import TensorDataset
 
 import raylaunch
 
@@ -39,7 +39,8 @@ def train(
 ) -> dict[str, Any]:
     """Train with DDP, or with FSDP2 if `sharded`. Returns the number of steps, the accuracy, and DDP's weights.
 
-    All ranks call `should_stop` at the beginning of each step. `state_options` are arguments of State, such as `path`.
+    All ranks call `should_stop` at the beginning of each step, and must get the same answer. `state_options` are
+    arguments of State, such as `path`.
     """
     torch.manual_seed(0)  # the same initial weights in every run
     model: nn.Module = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
@@ -54,18 +55,18 @@ def train(
         model(data.tensors[0][:1]).sum().backward()
     optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)
 
-    state = raylaunch.State({"model": model, "optimizer": optimizer}, **state_options)
-    loader = DataLoader(data, batch_sampler=state.batches(len(data), global_batch_size=96))
-    for step, (images, labels) in zip(state.steps(steps), loader, strict=False):
-        if should_stop(step):
-            break
-        loss = nn.functional.cross_entropy(model(images), labels)
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
-    if not state.finished:  # the group is about to change, and this function will be called again
-        return {}
+    with raylaunch.State({"model": model, "optimizer": optimizer}, **state_options) as state:
+        batches = state.loader(data, global_batch_size=96).endless()
+        for step in state.steps(steps):
+            if should_stop(step):
+                break
+            images, labels = next(batches)
+            loss = nn.functional.cross_entropy(model(images), labels)
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
 
+    # A planned change ends the function inside of the loop, so this code runs only when training is complete.
     with torch.no_grad():
         images, labels = test_data.tensors
         accuracy = (model(images).argmax(1) == labels).float().mean().item()

@@ -39,16 +39,16 @@ def train(lr: float) -> None:
 
     model = DistributedDataParallel(nn.Linear(1, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
-    state = raylaunch.State({"model": model, "optimizer": optimizer}, overhead=1)
-    for step, batch in zip(state.steps(STEPS), batches(), strict=False):
-        if (lr, step, context.rank, context.restart_count) == (0.1, 15, 0, 0):  # a failure, for the demonstration
-            os.kill(os.getpid(), signal.SIGKILL)
-        loss = nn.functional.mse_loss(model(batch["x"]), batch["y"])
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
-        if context.rank == 0 and (step + 1) % REPORT_EVERY == 0:
-            context.report({"loss": loss.item(), "steps": step + 1, "restarts": context.restart_count})
+    with raylaunch.State({"model": model, "optimizer": optimizer}, overhead=1) as state:
+        for step, batch in zip(state.steps(STEPS), batches(), strict=False):
+            if (lr, step, context.rank, context.restart_count) == (0.1, 15, 0, 0):  # a failure, for the demonstration
+                os.kill(os.getpid(), signal.SIGKILL)
+            loss = nn.functional.mse_loss(model(batch["x"]), batch["y"])
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            if context.rank == 0 and (step + 1) % REPORT_EVERY == 0:
+                context.report({"loss": loss.item(), "steps": step + 1, "restarts": context.restart_count})
 
 
 def trial(config: dict[str, float]) -> None:
