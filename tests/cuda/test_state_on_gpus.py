@@ -10,10 +10,10 @@ torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("gloo")
 restart = os.environ["TORCHELASTIC_RESTART_COUNT"]
 value = torch.tensor([0.0]).cuda()
-state = raylaunch.State({}, per_rank={"value": value}, path="checkpoints")
-for step in state.steps(2):
-    value.copy_(torch.tensor([10.0 * int(RANK) + step]))
-    torch.cuda.manual_seed(7 + int(RANK))
+with raylaunch.State({}, per_rank={"value": value}, path="checkpoints") as state:
+    for step in state.steps(2):
+        value.copy_(torch.tensor([10.0 * int(RANK) + step]))
+        torch.cuda.manual_seed(7 + int(RANK))
 say(f"value-{restart}-{RANK}", [value.item(), torch.cuda.initial_seed(), state["value"] is value])
 dist.barrier()
 sys.exit(restart == "0")
@@ -27,6 +27,7 @@ def test_a_gpus_state_survives_a_restart(script):
 
 
 #: The steps run on a stream of their own, which neither waits for the default stream nor is waited for.
+#: The State isn't closed, because that would take another snapshot and release the pinned memory.
 OWN_STREAM = """
 import ctypes, gc, torch, torch.distributed as dist, raylaunch
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
@@ -91,8 +92,8 @@ for step in state.steps(4):
     dist.all_reduce(other)
     if RANK == "0":
         say(f"enqueued-{step}")
-page = state._meter._page
-say(f"times-{RANK}", {**state._saver._pace.medians()._asdict(), "training": page.loop_seconds - page.blocked})
+page = state._loop._meter._page
+say(f"times-{RANK}", {**state._loop._saver._pace.medians()._asdict(), "training": page.loop_seconds - page.blocked})
 wait_for(f"times-{1 - int(RANK)}")
 sys.exit(1)
 """
@@ -110,7 +111,7 @@ def test_snapshots_work_unpinned_and_the_pace_counts_the_gpus_work_as_the_steps(
 
 
 #: Only copies between equal strides are defined on a simulated GPU, so the values show that no copy has reordered them.
-#: The loop is left early, because the last checkpoint of a loop would look for NaN with a kernel.
+#: The loop is left early and the State isn't closed, because the last checkpoint would look for NaN with a kernel.
 CHANNELS_LAST = """
 import torch, torch.distributed as dist, raylaunch
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))

@@ -16,10 +16,10 @@ from raylaunch.state import storage
 
 def counts(path, total, entries=(), per_rank=(), during=lambda *_: None):
     """Return the step at which it has begun."""
-    state = raylaunch.State({"weight": torch.ones(2), **dict(entries)}, per_rank=dict(per_rank), path=path)
-    began = state.step
-    for step in state.steps(total):
-        during(step, state)
+    with raylaunch.State({"weight": torch.ones(2), **dict(entries)}, per_rank=dict(per_rank), path=path) as state:
+        began = state.step
+        for step in state.steps(total):
+            during(step, state)
     return began
 
 

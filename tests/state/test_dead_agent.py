@@ -23,15 +23,15 @@ def train(total):
     """Return the step at which training continues, after checking the values that were loaded."""
     entries = {"weights": torch.zeros(4), "grows": torch.zeros(1)}
     own = torch.zeros(1)
-    state = raylaunch.State(entries, per_rank={"own": own}, overhead=1.0)
-    first_step = state.step
-    assert state["weights"].tolist() == [first_step] * 4
-    assert own.item() == first_step * (dist.get_rank() + 1)
-    for step in state.steps(total):
-        state["weights"].add_(1)
-        own.add_(dist.get_rank() + 1)
-        if step == GROWS_IN_STEP:
-            state["grows"] = torch.zeros(memory.SLACK_BYTES)
+    with raylaunch.State(entries, per_rank={"own": own}, overhead=1.0) as state:
+        first_step = state.step
+        assert state["weights"].tolist() == [first_step] * 4
+        assert own.item() == first_step * (dist.get_rank() + 1)
+        for step in state.steps(total):
+            state["weights"].add_(1)
+            own.add_(dist.get_rank() + 1)
+            if step == GROWS_IN_STEP:
+                state["grows"] = torch.zeros(memory.SLACK_BYTES)
     return first_step
 
 

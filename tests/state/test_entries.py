@@ -43,9 +43,9 @@ def train(build, path, total=STEPS):
     """Build a training as a new process would, continue it until `total`, and return its result."""
     torch.manual_seed(0)
     training = build()
-    state = raylaunch.State(training.entries, path=path, **training.options)
-    for step in state.steps(total):
-        training.step(step, state)
+    with raylaunch.State(training.entries, path=path, **training.options) as state:
+        for step in state.steps(total):
+            training.step(step, state)
     return plain(training.result(state))
 
 
@@ -407,11 +407,11 @@ class Phase(enum.Enum):
 class Progress(dict):
     pass
 progress = Progress(count=0)
-state = raylaunch.State({"progress": progress}, path=sys.argv[1])
-for step in state.steps(int(sys.argv[2])):
-    progress["count"] += 1
-    if step == 0:
-        state["phase"] = Phase.WARM_UP
+with raylaunch.State({"progress": progress}, path=sys.argv[1]) as state:
+    for step in state.steps(int(sys.argv[2])):
+        progress["count"] += 1
+        if step == 0:
+            state["phase"] = Phase.WARM_UP
 print(progress["count"], state["phase"] is Phase.WARM_UP)
 """
 
@@ -559,13 +559,13 @@ def test_overridden_hyperparameters_are_reported_and_can_be_applied(tmp_path, ca
     def final_rate(rate, total, *, applies=False):
         optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=rate)
         scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=total)
-        state = raylaunch.State({"optimizer": optimizer, "scheduler": scheduler}, path=tmp_path)
-        if applies and state.step == 10:
-            optimizer.param_groups[0]["lr"] = rate
-            scheduler.T_max = total
-        for _ in state.steps(total):
-            optimizer.step()
-            scheduler.step()
+        with raylaunch.State({"optimizer": optimizer, "scheduler": scheduler}, path=tmp_path) as state:
+            if applies and state.step == 10:
+                optimizer.param_groups[0]["lr"] = rate
+                scheduler.T_max = total
+            for _ in state.steps(total):
+                optimizer.step()
+                scheduler.step()
         return optimizer.param_groups[0]["lr"]
 
     final_rate(0.1, 10)

@@ -59,10 +59,10 @@ def test_sharded_tensors_without_a_template_are_loaded_at_any_size(cluster, tmp_
 
 def test_a_sharded_tensor_is_loaded_although_the_state_has_no_mesh(cluster):
     def run(total):
-        state = raylaunch.State({})
-        for _ in state.steps(total):
-            mesh = init_device_mesh("cpu", (dist.get_world_size(),))
-            state["late"] = distribute_tensor(torch.arange(6.0).view(2, 3), mesh, [Shard(1)])
+        with raylaunch.State({}) as state:
+            for _ in state.steps(total):
+                mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+                state["late"] = distribute_tensor(torch.arange(6.0).view(2, 3), mesh, [Shard(1)])
         return state["late"].placements, whole(state["late"])
 
     expected = cluster.run("aa", run, 1)
@@ -71,9 +71,9 @@ def test_a_sharded_tensor_is_loaded_although_the_state_has_no_mesh(cluster):
 
 def test_strides_are_kept_in_memory_and_between_nodes(cluster):
     def run(total):
-        state = raylaunch.State({})
-        for _ in state.steps(total):
-            state["late"] = torch.arange(24.0).view(1, 2, 3, 4).contiguous(memory_format=torch.channels_last)
+        with raylaunch.State({}) as state:
+            for _ in state.steps(total):
+                state["late"] = torch.arange(24.0).view(1, 2, 3, 4).contiguous(memory_format=torch.channels_last)
         return state["late"].stride(), state["late"].tolist()
 
     expected = cluster.run("a", run, 1)
@@ -84,9 +84,9 @@ def test_strides_are_kept_in_memory_and_between_nodes(cluster):
 def test_replicas_that_begin_to_differ_late_are_never_saved_as_a_mixture(cluster, tmp_path, agents):
     def local_sgd():
         counts = torch.zeros(5000, dtype=torch.int64)  # The ranks' values differ, but have the same sum.
-        state = raylaunch.State({"counts": counts}, path=tmp_path / "run" if not agents else None, overhead=1.0)
-        for step in state.steps(10):
-            counts[0 if step < 5 else dist.get_rank()] += 1
+        with raylaunch.State({"counts": counts}, path=tmp_path / "run" if not agents else None, overhead=1.0) as state:
+            for step in state.steps(10):
+                counts[0 if step < 5 else dist.get_rank()] += 1
 
     assert "counts" in error_of(cluster.run("aa", local_sgd, agents=agents))
     assert steps_in(tmp_path / "run") == []
@@ -148,10 +148,10 @@ def test_a_zero_optimizer_is_refused_until_it_is_in_per_rank(cluster):
 
 def test_per_rank_in_an_elastic_run_is_announced_at_the_start_and_reset_at_a_resize(cluster):
     def run(total):
-        state = raylaunch.State({"shared": 0}, per_rank={"own": 0})
-        for _ in state.steps(total):
-            state["shared"] += 1
-            state["own"] += 1
+        with raylaunch.State({"shared": 0}, per_rank={"own": 0}) as state:
+            for _ in state.steps(total):
+                state["shared"] += 1
+                state["own"] += 1
         return state["shared"], state["own"]
 
     cluster.elastic = True

@@ -23,9 +23,9 @@ from raylaunch.state import parts, storage
 )
 def test_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(cluster, tmp_path, owner, method):
     def add(amount, total):
-        state = raylaunch.State({"sum": torch.zeros(1)}, path=tmp_path / "run", overhead=1.0, keep=1)
-        for _ in state.steps(total):
-            state["sum"] += amount
+        with raylaunch.State({"sum": torch.zeros(1)}, path=tmp_path / "run", overhead=1.0, keep=1) as state:
+            for _ in state.steps(total):
+                state["sum"] += amount
         return state["sum"].item()
 
     def freezes():
@@ -60,7 +60,7 @@ def test_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(cluster
     assert method == "__init__" or error_of(outcomes)
     cluster.fenced = False
     assert cluster.run("a", add, 1, 12) == newer
-    assert "in memory" in cluster.messages[-1]
+    assert any("step 12 in memory" in message for message in cluster.messages)
 
 
 @pytest.mark.parametrize("workers", [0, 2])

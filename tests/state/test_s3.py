@@ -49,9 +49,9 @@ def test_a_file_of_several_parts_returns_exactly(cluster, bucket):
     def count(total):
         os.environ.update(bucket.env)
         values = torch.arange(30_000_000, dtype=torch.int32)
-        state = raylaunch.State({"large": values.clone(), "small": torch.zeros(1)}, path=f"s3://{bucket.name}/")
-        for _ in state.steps(total):
-            state["large"] += 1
+        with raylaunch.State({"large": values.clone(), "small": torch.zeros(1)}, path=f"s3://{bucket.name}/") as state:
+            for _ in state.steps(total):
+                state["large"] += 1
         return state.step, torch.equal(state["large"], values + state.step)
 
     assert [cluster.run("a", count, total, agents=False) for total in (2, 1)] == [[(2, True)]] * 2

@@ -211,7 +211,7 @@ def test_memory_and_descriptors_stay_flat(cluster):
     def counts(total):
         state, open_files = raylaunch.State({"weight": torch.zeros(100)}, overhead=1.0), []
         for _ in state.steps(total):
-            state._saver.save_now(state.step, None, must_succeed=True)
+            state._loop._saver.save_now(state.step, state._loop.position, must_succeed=True)
             open_files.append(len(os.listdir("/proc/self/fd")))
             if len(open_files) == 100:
                 early = psutil.Process().memory_info().rss
@@ -309,7 +309,7 @@ def timed(overhead: float, snapshots: int):
     for _ in state.steps(10**6):
         began, enough = time.monotonic(), torch.tensor([len(taken) >= snapshots], dtype=torch.int32)
         dist.all_reduce(enough)
-        if enough:
+        if enough:  # The State isn't closed, because its last snapshot would count in the measurements.
             break
         time.sleep(0.01)
         between.append(began - ended)
@@ -331,27 +331,6 @@ def test_the_measured_overhead_is_within_the_budget_and_the_ranks_agree(cluster,
         assert sum(between) / 2 < blocked <= sum(between)
 
 
-@pytest.mark.parametrize("leaves", ["break", "raise"])
-def test_half_a_step_is_never_saved(cluster, tmp_path, leaves):
-    def counts():
-        state = raylaunch.State({"count": torch.zeros(1)}, path=tmp_path / "run", overhead=1.0)
-        loaded = state.step, state["count"].item()
-        for step in state.steps(9):
-            state["count"] += 0.5
-            if step == 2:
-                if leaves == "raise":
-                    raise ValueError
-                break
-            state["count"] += 0.5
-        return loaded, state.finished
-
-    cluster.run("a", counts)
-    leaves = "break"
-    (((step, count), finished),) = cluster.run("a", counts)
-    assert (count, finished) == (step, True)
-    assert step > 0
-
-
 def test_the_loaded_step_is_reported_exactly_and_a_missing_path_is_mentioned_once(cluster):
     """Neither steps for warming up nor a loop that has nothing left to do count as repeated steps."""
 
@@ -369,7 +348,7 @@ def test_the_loaded_step_is_reported_exactly_and_a_missing_path_is_mentioned_onc
 
     for loaded, total in ((0, 3), (3, 5), (5, 5)):
         assert cluster.run("aa", warms_up, total) == [(loaded, total, (total, -1))] * 2
-        assert ["path" in message for message in cluster.messages] == [not loaded]
+        assert sum("path" in message for message in cluster.messages) == (0 if loaded else 1)
 
 
 def test_tensors_that_differ_between_ranks_are_an_error(cluster):
@@ -378,10 +357,10 @@ def test_tensors_that_differ_between_ranks_are_an_error(cluster):
 
 def test_a_tensor_that_only_one_rank_adds_is_an_error_and_spoils_nothing(cluster, tmp_path):
     def adds(total):
-        state = raylaunch.State({"weight": torch.ones(9)}, path=tmp_path / "run", keep=1)
-        for step in state.steps(total):
-            if (step, dist.get_rank()) == (5, 0):
-                state["best"] = torch.ones(1)
+        with raylaunch.State({"weight": torch.ones(9)}, path=tmp_path / "run", keep=1) as state:
+            for step in state.steps(total):
+                if (step, dist.get_rank()) == (5, 0):
+                    state["best"] = torch.ones(1)
         return "best" in state
 
     cluster.run("aa", adds, 2)
@@ -392,10 +371,10 @@ def test_a_tensor_that_only_one_rank_adds_is_an_error_and_spoils_nothing(cluster
 
 def test_per_rank_entries_return_to_their_ranks_only_at_the_same_size(cluster, tmp_path):
     def own(total):
-        state = raylaunch.State({}, per_rank={"own": torch.zeros(1), "name": ""}, path=tmp_path / "run")
-        for _ in state.steps(total):
-            state["own"] += dist.get_rank() + 1
-            state["name"] += str(dist.get_rank())
+        with raylaunch.State({}, per_rank={"own": torch.zeros(1), "name": ""}, path=tmp_path / "run") as state:
+            for _ in state.steps(total):
+                state["own"] += dist.get_rank() + 1
+                state["name"] += str(dist.get_rank())
         return state["own"].item(), state["name"]
 
     cluster.run("ab", own, 1)
@@ -405,9 +384,9 @@ def test_per_rank_entries_return_to_their_ranks_only_at_the_same_size(cluster, t
 
 
 def test_two_snapshots_of_one_step_are_never_mixed(cluster):
-    """The program changes its state between two loops, and only rank 0 seals the changed one."""
+    """The program changes and saves its state after the loop, and only rank 0 seals the changed state."""
 
-    def two_loops(dies):
+    def saves_again(dies):
         state = raylaunch.State({}, per_rank={"phase": torch.zeros(1)}, overhead=1.0)
         if not dies:
             return state.step, state["phase"].item()
@@ -422,10 +401,10 @@ def test_two_snapshots_of_one_step_are_never_mixed(cluster):
             die()
 
         memory.Memory.seal = seal_on_rank_0
-        return list(state.steps(sys.maxsize))
+        return state.save()
 
-    cluster.run("aa", two_loops, True)
-    assert cluster.run("aa", two_loops, False) == [(2, 0.0), (2, 0.0)]
+    assert cluster.run("aa", saves_again, True) == [None, None]
+    assert cluster.run("aa", saves_again, False) == [(2, 0.0), (2, 0.0)]
 
 
 def test_the_loaded_snapshot_is_unmapped_before_a_loader_forks(cluster):
@@ -451,23 +430,13 @@ def test_a_concurrent_run_at_the_same_path_is_reported_and_neither_loaded_nor_de
             other.write(capture, capture.replicated)
 
     def counts(total, others=()):
-        state = raylaunch.State({"count": torch.zeros(1)}, path=path, keep=1)
-        another_run_writes(others)
-        for _ in state.steps(total):
-            state["count"] += 1
+        with raylaunch.State({"count": torch.zeros(1)}, path=path, keep=1) as state:
+            another_run_writes(others)
+            for _ in state.steps(total):
+                state["count"] += 1
         return state["count"].item()
 
     assert cluster.run("a", counts, 3, (1, 50)) == [3]
     assert sorted(steps_in(path)) == [1, 3, 50]
     assert len([message for message in cluster.messages if str(path) in message]) == 1
     assert cluster.run("a", counts, 4) == [4]
-
-
-def test_another_global_batch_size_is_reported(cluster):
-    def counts(total, size):
-        state = raylaunch.State({})
-        return list(zip(state.steps(total), state.batches(10, size), strict=False))
-
-    for total, size, warns in ((2, 4, False), (3, 4, False), (4, 2, True)):
-        cluster.run("a", counts, total, size)
-        assert any("global_batch_size" in message for message in cluster.messages) == warns

@@ -40,8 +40,9 @@ def new_state(path, *, size=4, entries=None, **options):
 
 def finish(state, total):
     """Run the one loop of a State, which ends with a checkpoint."""
-    for _ in state.steps(total):
-        state["count"] += 1
+    with state:
+        for _ in state.steps(total):
+            state["count"] += 1
 
 
 def train(path, *totals, **options):
@@ -201,8 +202,7 @@ def test_the_later_checkpoint_of_a_step_sorts_last_and_replaces_the_earlier_one(
         state = new_state(tmp_path, entries={"value": -1})
         assert state["value"] == value - 1
         state["value"] = value
-        capture = state._contents.capture(0, state._position())
-        state._saver._storage.write(capture, capture.replicated)
+        state.save()
         (folder,) = tmp_path.glob("step-000000000-*")
         names.append(folder.name)
         if value == 0:

@@ -16,7 +16,6 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
-from torch.utils.data import DataLoader
 
 import raylaunch
 
@@ -30,7 +29,6 @@ class Outcome:
     weights: dict[str, Any] = field(default_factory=dict)
     #: This rank's samples by step.
     samples: dict[int, list[int]] = field(default_factory=dict)
-    finished: bool = False
 
 
 def die() -> None:
@@ -57,20 +55,20 @@ def train(kind: str, total: int = 8, *, during=lambda *_: None, width: int = 7, 
     for seed in (torch.manual_seed, random.seed, np.random.seed):
         seed(1 + dist.get_rank())
     entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "sum": 0}
-    state = raylaunch.State(entries, **{"overhead": 1.0, **options})
-    outcome = Outcome(whole(model, optimizer))
-    loader = DataLoader(range(SAMPLES), batch_sampler=state.batches(SAMPLES, BATCH))
-    for step, indices in zip(state.steps(total), loader, strict=False):
-        outcome.samples[step] = indices.tolist()
-        optimizer.zero_grad()
-        (trained(data[indices]).square().mean() * (random.random() + np.random.rand())).backward()  # noqa: NPY002
-        optimizer.step()
-        time.sleep(0.01)
-        during(step, model)
-        scheduler.step()
-        state["sum"] += step
+    with raylaunch.State(entries, **{"overhead": 1.0, **options}) as state:
+        outcome = Outcome(whole(model, optimizer))
+        batches = state.loader(range(SAMPLES), global_batch_size=BATCH).endless()
+        for step in state.steps(total):
+            indices = next(batches)
+            outcome.samples[step] = indices.tolist()
+            optimizer.zero_grad()
+            (trained(data[indices]).square().mean() * (random.random() + np.random.rand())).backward()  # noqa: NPY002
+            optimizer.step()
+            time.sleep(0.01)
+            during(step, model)
+            scheduler.step()
+            state["sum"] += step
     outcome.weights = {**whole(model, optimizer), "sum": state["sum"], "buffer": model[1].running_mean.tolist()}
-    outcome.finished = state.finished
     return outcome
 
 

@@ -38,13 +38,18 @@ class Counter:
         self._check_values()
 
     def count_to(self, total: int, before_step: Callable[[int], bool | None] = lambda _: None) -> int:
-        """Train until step `total`, or until `before_step(step)` is true. Return the number of steps in this call."""
+        """Train until step `total`, or until `before_step(step)` is true on all ranks, and close the State.
+
+        Returns:
+            The number of steps that this process has made.
+        """
         first_step = self.state.step
-        for step in self.state.steps(total):
-            if before_step(step):
-                break
-            for tensor in self._tensors.values():
-                tensor.add_(1)
+        with self.state as state:
+            for step in state.steps(total):
+                if before_step(step):
+                    break
+                for tensor in self._tensors.values():
+                    tensor.add_(1)
         self._check_values()
         return self.state.step - first_step
 

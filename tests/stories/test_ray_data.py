@@ -36,21 +36,20 @@ def test_every_generation_gets_equal_shards(one_node, start):
         context = raylaunch.get_context()
         with pytest.raises(raylaunch.ConfigError, match="'train'"):
             context.dataset_shard("tarin")
-        shard, state = (
-            context.dataset_shard("train"),
-            raylaunch.State({"model": torch.nn.ParameterList([torch.ones(1)])}),
-        )
-        began_at, rows = state.step, []
+        shard = context.dataset_shard("train")
+        rows = []
 
         def batches():
             while True:
                 yield from shard.iter_torch_batches(batch_size=10, device=context.device)
 
-        for step, batch in zip(state.steps(12), batches(), strict=False):
-            rows += batch["id"].tolist()
-            dist.barrier()
-            if (context.generation, context.rank, step) == (1, 1, 7):
-                os.kill(os.getpid(), signal.SIGKILL)
+        with raylaunch.State({"model": torch.nn.ParameterList([torch.ones(1)])}) as state:
+            began_at = state.step
+            for step, batch in zip(state.steps(12), batches(), strict=False):
+                rows += batch["id"].tolist()
+                dist.barrier()
+                if (context.generation, context.rank, step) == (1, 1, 7):
+                    os.kill(os.getpid(), signal.SIGKILL)
         eventually(lambda: len(readers()) == 2, "only this generation reads")
         return began_at, rows[:50]
 
@@ -142,18 +141,18 @@ def test_reading_goes_on_through_growth_and_a_drain(changing_nodes, start, tmp_p
 
     def train():
         context = raylaunch.get_context()
-        state = raylaunch.State({"model": torch.nn.ParameterList([torch.ones(1)])}, overhead=1)
 
         def batches():
             while True:
                 yield from context.dataset_shard("train").iter_batches(batch_size=4)
 
-        for _ in zip(state.steps(10**9), batches(), strict=False):
-            (tmp_path / f"read-{context.generation}-{context.world_size}").touch()
-            done = torch.tensor(int((tmp_path / "enough").exists()))
-            dist.all_reduce(done)
-            if done:
-                break
+        with raylaunch.State({"model": torch.nn.ParameterList([torch.ones(1)])}, overhead=1) as state:
+            for _ in zip(state.steps(10**9), batches(), strict=False):
+                (tmp_path / f"read-{context.generation}-{context.world_size}").touch()
+                done = torch.tensor(int((tmp_path / "enough").exists()))
+                dist.all_reduce(done)
+                if done:
+                    break
 
     def reads(generation: int, world_size: int) -> None:
         run.wait_until((tmp_path / f"read-{generation}-{world_size}").exists, f"generation {generation} reads")

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import signal
 from collections import Counter
+from dataclasses import dataclass, field
 
 import pytest
 import ray
@@ -212,34 +213,57 @@ def test_a_run_is_submitted_with_ray_job_submit(tmp_path):
         cluster.end()
 
 
+@dataclass
+class Metrics:
+    """The program's own record of its training, which `State` restores in place."""
+
+    batches: int = 0
+    validation_losses: list[float] = field(default_factory=list)
+
+
 def train_with_state(*, killed_in_step: int | None) -> dict:
-    """Train a model with dropout on shuffled data. Return the step at which this process began, and the weights."""
+    """Train a model with dropout for three epochs of eight steps, and evaluate it after each epoch."""
     import torch
 
     context = raylaunch.get_context()
     torch.manual_seed(0)
-    data = torch.randn(64, 4)
+    training_data = torch.randn(64, 4)
+    validation_data = torch.randn(16, 4)
     layers = torch.nn.Sequential(torch.nn.Dropout(0.2), torch.nn.Linear(4, 1))
     model = torch.nn.parallel.DistributedDataParallel(layers)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
+    metrics = Metrics()
 
-    state = raylaunch.State({"model": model, "optimizer": optimizer}, overhead=1.0)
-    first_step = state.step
-    for step, batch in zip(state.steps(20), state.batches(len(data), global_batch_size=8), strict=False):
-        if step == killed_in_step and context.rank == 1 and context.restart_count == 0:
-            os.kill(os.getpid(), signal.SIGKILL)
-        optimizer.zero_grad()
-        model(data[batch]).square().mean().backward()
-        optimizer.step()
-    return {"first_step": first_step, "weights": layers[1].weight.tolist()}
+    entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "metrics": metrics}
+    with raylaunch.State(entries, overhead=1.0) as state:
+        first_step = state.step
+        loader = state.loader(training_data, global_batch_size=8)
+        for _epoch in state.epochs(3):
+            model.train()
+            for _index, batch in loader:
+                if state.step == killed_in_step and context.rank == 1 and context.restart_count == 0:
+                    os.kill(os.getpid(), signal.SIGKILL)
+                model(batch).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                metrics.batches += 1
+            scheduler.step()
+            model.eval()
+            with torch.no_grad():
+                metrics.validation_losses.append(model(validation_data).square().mean().item())
+    return {"first_step": first_step, "weights": layers[1].weight.tolist(), "metrics": metrics}
 
 
 @pytest.mark.matrix
 def test_state_resumes_after_a_kill_with_the_result_of_an_undisturbed_run(two_nodes, start):
     undisturbed = start(train_with_state, kwargs={"killed_in_step": None}, num_workers=2, isolation="process").result()
 
-    killed = start(train_with_state, kwargs={"killed_in_step": 10}, num_workers=2).result()
+    killed = start(train_with_state, kwargs={"killed_in_step": 12}, num_workers=2).result()
 
     assert killed.restarts == 1
-    assert 0 < killed[0]["first_step"] <= 10
+    assert 8 < killed[0]["first_step"] <= 12, "training has resumed in the middle of the second epoch"
     assert killed[0]["weights"] == killed[1]["weights"] == undisturbed[0]["weights"]
+    assert killed[0]["metrics"] == undisturbed[0]["metrics"]
+    assert killed[0]["metrics"].batches == 24
+    assert len(killed[0]["metrics"].validation_losses) == 3

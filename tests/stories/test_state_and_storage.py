@@ -110,11 +110,17 @@ WITH_LOADER = """
 import counting
 from torch.utils.data import DataLoader
 
-counter = counting.Counter()
-counter.count_to(3)
-loader = iter(DataLoader(range(9), num_workers=1, multiprocessing_context="fork", collate_fn=lambda _: time.sleep(999)))
-say("ready", [os.getpid(), loader._workers[0].pid])
-wait_for("never")
+def wait_for_ever(_):
+    wait_for("never")
+
+def before_step(step):
+    if step == 3:
+        loader = DataLoader(range(9), num_workers=1, multiprocessing_context="fork", collate_fn=wait_for_ever)
+        batches = iter(loader)
+        say("ready", [os.getpid(), batches._workers[0].pid])
+        wait_for("never")
+
+counting.Counter(overhead=1.0).count_to(9, before_step)
 """
 
 

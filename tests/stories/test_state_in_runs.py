@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import signal
 import time
@@ -9,8 +10,9 @@ from pathlib import Path
 
 import counting
 import psutil
+import pytest
 from command_lines import said
-from harness import cli, eventually
+from harness import LONGEST, cli, eventually
 from steps import any_rank, record_step, steps_made, wait_for_steps
 
 import raylaunch
@@ -34,11 +36,13 @@ def before_step(step):
     dist.barrier()
     if (step, RANK, restart) == (10, "1", "0"):
         os.kill(os.getpid(), signal.SIGKILL)
+    if RANK == "0":
+        say("last-step", step)
     if step == 20:
         say("far")
 
 counter.count_to(counting.FOREVER, before_step)
-say(f"end-{RANK}", [counter.state.step, counter.state.finished])
+say("exported")
 """
 
 #: Each rank fills a node, and the run grows without delay. A wrong value in the state ends the run.
@@ -56,6 +60,10 @@ def snapshots_held() -> int:
     return sum("raylaunch-snapshot" in path for process in processes for path in open_files(process.pid))
 
 
+def checkpoint_steps(path: Path) -> list[int]:
+    return sorted(int(file.parent.name.split("-")[1]) for file in path.glob("*/.committed"))
+
+
 def test_a_script_resumes_from_memory_and_saves_when_it_is_stopped(one_node, command, tmp_path):
     counting.copy_to(tmp_path)
     run = command("LOGS --preload=counting --nproc-per-node=2 --max-restarts=1 --shutdown-timeout=600 train.py", SCRIPT)
@@ -66,9 +74,9 @@ def test_a_script_resumes_from_memory_and_saves_when_it_is_stopped(one_node, com
     step = said(run, "loaded-1-0")
     assert 0 < step <= 10
     assert said(run, "loaded-1-1") == step
-    last, finished = said(run, "end-0")
-    assert not finished
-    assert [path.parent.name.split("-")[1] for path in tmp_path.glob("checkpoints/*/.committed")] == [f"{last:09d}"]
+    last = said(run, "last-step") + 1
+    assert checkpoint_steps(tmp_path / "checkpoints") == [last]
+    assert not (tmp_path / "exported").exists()
     eventually(lambda: not snapshots_held(), "the memory is free")
     assert run.stderr.count("continuing from") == 1
 
@@ -79,6 +87,58 @@ def test_a_script_resumes_from_memory_and_saves_when_it_is_stopped(one_node, com
     assert status.costs.repeated_steps in (10 - step, 11 - step), "rank 0 may have finished step 10"
     assert f"checkpoint of step {last}" in details(status, time.time())
     assert History(status.journal).runs[-1].saved == saved
+
+
+#: This script and `count_until` never ask whether they should stop.
+STOPPED_SCRIPT = """
+import counting, raylaunch
+
+def before_step(step):
+    say("last-step", step)
+    say("run-id", raylaunch.get_context().run_id)
+    time.sleep(0.05)
+
+counting.Counter(path="checkpoints").count_to(counting.FOREVER, before_step)
+say("exported")
+"""
+
+
+def test_raylaunch_stop_saves_a_script_and_skips_the_code_after_its_loop(one_node, command, tmp_path):
+    counting.copy_to(tmp_path)
+    run = command("LOGS --nproc-per-node=1 --shutdown-timeout=600 train.py", STOPPED_SCRIPT)
+    run.wait_for("run-id")
+
+    cli(one_node, "stop", said(run, "run-id")).communicate(timeout=LONGEST)
+
+    assert run.exit_code() != 0, "a pipeline must not continue as if training were complete"
+    assert checkpoint_steps(tmp_path / "checkpoints") == [said(run, "last-step") + 1], run.stderr
+    assert not (tmp_path / "exported").exists()
+
+
+def test_raylaunch_stop_saves_a_function_and_skips_the_code_after_its_loop(one_node, start, tmp_path):
+    path = tmp_path / "checkpoints"
+    run = start(count_until, args=(tmp_path / "never",), kwargs={"path": path}, num_workers=1, isolation="process")
+    wait_for_steps(run, tmp_path, ranks=1)
+
+    cli(one_node, "stop", run.id).communicate(timeout=LONGEST)
+
+    assert isinstance(run.error(), raylaunch.RunStoppedError)
+    assert checkpoint_steps(path) == [len(steps_made(tmp_path))]
+    assert exporting_generations(tmp_path) == []
+
+
+REFUSED_SCRIPT = """
+import argparse, raylaunch
+say("attempt-" + os.environ["TORCHELASTIC_RESTART_COUNT"])
+raylaunch.State({"arguments": argparse.Namespace(best=0)})
+"""
+
+
+def test_a_refused_entry_ends_a_script_without_a_restart(one_node, command, tmp_path):
+    run = command("LOGS --nproc-per-node=1 --max-restarts=3 train.py", REFUSED_SCRIPT)
+    assert run.exit_code() == 1
+    assert "StateError" in run.stderr
+    assert [path.name for path in tmp_path.glob("attempt-*")] == ["attempt-0"]
 
 
 def fail_in_step_5() -> None:
@@ -100,14 +160,26 @@ def test_the_report_of_a_failed_function_has_the_last_snapshot(one_node, start, 
     assert caplog.text.count("continuing from") == len(history.generations) - 1
 
 
-def test_a_launchers_runs_have_their_own_memory(one_node, tmp_path):
-    with raylaunch.Launcher(num_workers=1, spares=0, isolation="process", log_dir=tmp_path) as launcher:
+def add_a_refused_entry() -> None:
+    raylaunch.State({"arguments": argparse.Namespace(best=0)})
+
+
+def test_a_launchers_runs_have_their_own_memory_and_a_refused_entry_causes_no_restart(one_node, tmp_path):
+    with raylaunch.Launcher(num_workers=1, spares=0, max_restarts=3, isolation="process", log_dir=tmp_path) as launcher:
         assert [launcher.run(counting.count_to, args=(total,))[0] for total in (3, 5)] == [3, 5]
         eventually(lambda: not snapshots_held(), "an idle launcher holds no snapshots")
 
+        with pytest.raises(raylaunch.RunFailedError, match="arguments") as caught:
+            launcher.run(add_a_refused_entry)
+        assert isinstance(caught.value.__cause__, raylaunch.StateError)
+        assert caught.value.root_cause.generation == 3, "each of the three runs has had one generation"
+
 
 def count_until(enough: Path, **options) -> None:
-    """Train with a sharded and a replicated tensor until the file `enough` exists. Record the steps beside it."""
+    """Train with a sharded and a replicated tensor until the file `enough` exists.
+
+    The steps are recorded beside that file, and so are the generations that reach the code after the loop.
+    """
 
     def before_step(step: int) -> bool:
         if any_rank(enough.exists()):
@@ -117,6 +189,12 @@ def count_until(enough: Path, **options) -> None:
         return False
 
     counting.Counter(sharded=True, **options).count_to(counting.FOREVER, before_step)
+    enough.with_name(f"exported-{raylaunch.get_context().generation}").touch()
+
+
+def exporting_generations(folder: Path) -> list[int]:
+    """Return the generations that have run the code after the loop of `count_until`."""
+    return sorted(int(path.name.removeprefix("exported-")) for path in folder.glob("exported-*"))
 
 
 def replace_all_nodes(cluster, run, folder: Path) -> int:
@@ -147,7 +225,9 @@ def test_without_a_path_the_state_survives_each_change_that_keeps_a_node(changin
     moved = replace_all_nodes(changing_nodes, run, tmp_path)
     enough.touch()
 
-    assert run.result().restarts == 1
+    result = run.result()
+    assert result.restarts == 1
+    assert exporting_generations(tmp_path) == [result.generation], "growth and drains skip the code after the loop"
     since_the_loss = steps_made(tmp_path, since_generation=recovered)
     since_the_move = steps_made(tmp_path, since_generation=moved)
     first_step = since_the_loss[0]
@@ -165,7 +245,10 @@ def test_with_a_path_the_state_follows_a_run_that_leaves_all_of_its_nodes(changi
     replace_all_nodes(changing_nodes, run, tmp_path)
     enough.touch()
 
-    assert run.result().restarts == 0
+    result = run.result()
+    assert result.restarts == 0
+    assert exporting_generations(tmp_path) == [result.generation]
     made = steps_made(tmp_path)
     assert made == list(range(len(made)))
+    assert checkpoint_steps(tmp_path / "checkpoints")[-1] == len(made), "the loop is saved after its break"
     assert "steps were lost" not in caplog.text
