@@ -76,7 +76,7 @@ def test_a_script_resumes_from_memory_and_saves_when_it_is_stopped(one_node, com
     assert said(run, "loaded-1-1") == step
     last = said(run, "last-step") + 1
     assert checkpoint_steps(tmp_path / "checkpoints") == [last]
-    assert not (tmp_path / "exported").exists()
+    assert not (run.out / "exported").exists()
     eventually(lambda: not snapshots_held(), "the memory is free")
     assert run.stderr.count("continuing from") == 1
 
@@ -112,7 +112,7 @@ def test_raylaunch_stop_saves_a_script_and_skips_the_code_after_its_loop(one_nod
 
     assert run.exit_code() != 0, "a pipeline must not continue as if training were complete"
     assert checkpoint_steps(tmp_path / "checkpoints") == [said(run, "last-step") + 1], run.stderr
-    assert not (tmp_path / "exported").exists()
+    assert not (run.out / "exported").exists()
 
 
 def test_raylaunch_stop_saves_a_function_and_skips_the_code_after_its_loop(one_node, start, tmp_path):
@@ -138,7 +138,7 @@ def test_a_refused_entry_ends_a_script_without_a_restart(one_node, command, tmp_
     run = command("LOGS --nproc-per-node=1 --max-restarts=3 train.py", REFUSED_SCRIPT)
     assert run.exit_code() == 1
     assert "StateError" in run.stderr
-    assert [path.name for path in tmp_path.glob("attempt-*")] == ["attempt-0"]
+    assert [path.name for path in run.out.glob("attempt-*")] == ["attempt-0"]
 
 
 def fail_in_step_5() -> None:
@@ -165,12 +165,12 @@ def add_a_refused_entry() -> None:
 
 
 def test_a_launchers_runs_have_their_own_memory_and_a_refused_entry_causes_no_restart(one_node, tmp_path):
-    with raylaunch.Launcher(num_workers=1, spares=0, max_restarts=3, isolation="process", log_dir=tmp_path) as launcher:
+    with raylaunch.Launcher(num_workers=1, spares=0, isolation="process", log_dir=tmp_path) as launcher:
         assert [launcher.run(counting.count_to, args=(total,))[0] for total in (3, 5)] == [3, 5]
         eventually(lambda: not snapshots_held(), "an idle launcher holds no snapshots")
 
         with pytest.raises(raylaunch.RunFailedError, match="arguments") as caught:
-            launcher.run(add_a_refused_entry)
+            launcher.run(add_a_refused_entry, max_restarts=3)
         assert isinstance(caught.value.__cause__, raylaunch.StateError)
         assert caught.value.root_cause.generation == 3, "each of the three runs has had one generation"
 
