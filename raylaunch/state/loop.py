@@ -249,13 +249,13 @@ class Loop:
     def _run(self) -> Iterator[int]:
         self._begin()
         try:
-            if self.position.completed_total == self._total:
+            finished = self.position.step if self._kind == "steps" else self.position.epoch
+            if self.position.completed_total == self._total or finished > self._total:
                 self._messages.warn(
-                    f"the training is already complete, after {self.position.step} steps, so the loop is skipped. To"
-                    " continue the training, change the loop's total"
+                    f"the training is already complete, after {finished} {self._kind}, so the loop is skipped. To train"
+                    f" longer, pass a larger total than {max(finished, self._total)} to state.{self._kind}"
                 )
             else:
-                self._warn_about_small_total()
                 self.position = replace(self.position, completed_total=None)
                 yield from self._steps() if self._kind == "steps" else self._epochs()
             self._complete()
@@ -281,11 +281,6 @@ class Loop:
         hook = torch_private.hidden_from_dynamo(self._record.after_optimizer_step)
         self._optimizer_hook = register_optimizer_step_post_hook(hook)
         self._meter.begin(self.position.step, self._planned_steps)
-
-    def _warn_about_small_total(self) -> None:
-        finished = self.position.step if self._kind == "steps" else self.position.epoch
-        if finished > self._total:
-            self._messages.warn(f"the loop is skipped, because {finished}/{self._total} {self._kind} are already done")
 
     def _steps_per_epoch(self) -> int:
         if self._source is None:
@@ -403,7 +398,8 @@ class Loop:
     # -- the end -----------------------------------------------------------------------------------------------------
 
     def _complete(self) -> None:
-        self.position = replace(self.position, completed_total=self._total)
+        if self.position.completed_total is None:
+            self.position = replace(self.position, completed_total=self._total)
         self._context.progress(self.position.step)
         self._requested_save = None
         self._saver.save_now(self.position.step, self.position, must_succeed=True)

@@ -164,8 +164,10 @@ class Saver:
             )
         if self._memory:
             self._memory.keep_only(source if isinstance(source, Snapshot) else None)
-        if source is not None:
-            self._messages.warn(f"continuing from {self._describe(source)}")
+        if source is not None and structure is not None:
+            is_resized = structure.world_size != self._peers.size
+            sizes = f", with {self._peers.size} instead of {structure.world_size} ranks" if is_resized else ""
+            self._messages.warn(f"continuing from {self._describe(source)}{sizes}")
         if isinstance(source, Snapshot):
             self._meter.record_snapshot(step)
         elif structure is not None:
