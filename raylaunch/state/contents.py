@@ -438,7 +438,7 @@ class Contents:
             self._messages.warn(
                 f"the saved state overrides values that the program has changed: {_listed(overridden, limit=8)}. To"
                 " apply a new value once, assign it after you have created the State, as in `if state.step =="
-                f" {structure.step}: optimizer.param_groups[0]['lr'] = ...`. The settings of a scheduler are its attributes"
+                f" {structure.step}: optimizer.param_groups[0]['lr'] = ...`. Set attributes of a scheduler likewise"
             )
 
 
