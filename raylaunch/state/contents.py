@@ -74,7 +74,7 @@ class Capture:
 
         The key of a leaf differs from that key if the tensor is stored under another key, as a tied weight is.
         """
-        flat = {}
+        flat: dict[str, Any] = {}
         for name, node in tree.loads(self.structure, self.definitions).entries.items():
             values = dict(tree.flatten({name: node}))
             leaves = {key: value for key, value in values.items() if isinstance(value, Leaf)}
