@@ -27,7 +27,7 @@ from torch.optim import Optimizer
 
 from raylaunch.errors import StateError
 from raylaunch.state import objects, tree
-from raylaunch.state.tensors import Chunk, Describer, Leaf, is_sharded, local_part, memory_of
+from raylaunch.state.tensors import PLAIN_TYPES, Chunk, Describer, Leaf, TensorLayout, is_sharded, local_part
 from raylaunch.state.tree import Property, SavedContainer, SavedObject, SavedValue
 
 
@@ -178,6 +178,8 @@ class Walk:
         return node
 
     def _visit_new(self, key: str, value: Any, scope: Scope) -> Any:
+        if type(value) in (dict, list, tuple):
+            return self._visit_container(key, value, scope)
         if objects.is_stateful(value):
             return self._visit_stateful(key, value, scope)
         if tree.is_container(value):
@@ -312,8 +314,10 @@ class Walk:
             if child_key in self.frozen and child_key in self._skipped:
                 self.tensors[child_key] = value
                 continue
-            leaf = self._store(child_key, value, scope, is_buffer=name in buffers, must_be_finite=is_trained)
-            items[name] = leaf._replace(origin=child_key)
+            stored_key, layout = self._store(
+                child_key, value, scope, is_buffer=name in buffers, must_be_finite=is_trained
+            )
+            items[name] = layout.leaf(stored_key, origin=child_key)
         return SavedContainer(cls=dict, items=items, attributes={}, option=None, origin=None)
 
     def unsaved_parameters(self) -> list[str]:
@@ -321,10 +325,7 @@ class Walk:
         keys = []
         for optimizer, node in self._optimizers:
             parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-            saved = {
-                id(parameter) in self._parameter_names or memory_of(parameter) in self._stored
-                for parameter in parameters
-            }
+            saved = {id(parameter) in self._parameter_names or self._is_stored(parameter) for parameter in parameters}
             if saved == {True, False}:
                 keys.append(node.key)
         return keys
@@ -334,7 +335,7 @@ class Walk:
         leaves = []
         for parameter, given_name in zip(group["params"], given_names, strict=True):
             name = self._parameter_names.get(id(parameter), given_name)
-            leaves.append(self._describer.describe(name, parameter))
+            leaves.append(self._describer.layout(parameter, local_part(parameter)).leaf(name))
         return leaves
 
     # -- tensors -----------------------------------------------------------------------------------------------------
@@ -342,34 +343,58 @@ class Walk:
     def _visit_tensor(self, key: str, tensor: torch.Tensor, scope: Scope) -> Leaf:
         self._check_tensor(key, tensor, scope)
         self.mutable[key] = tensor
+        is_trained = tensor.requires_grad and tensor.is_leaf
+        is_parameter = False
+        is_buffer = False
         if not scope.in_optimizer:
             self._parameter_names.setdefault(id(tensor), key)
-        is_trained = tensor.requires_grad and tensor.is_leaf
-        if is_trained or isinstance(tensor, nn.Parameter):
+            is_parameter = isinstance(tensor, nn.Parameter)
+            # The best weights and a moving average contain copies of the buffers, which differ between DDP's ranks.
+            is_buffer = not self._buffer_endings.isdisjoint((_ending(key), key.rpartition(".")[2]))
+        if is_trained or is_parameter:
             self.properties[Property("requires_grad", key)] = str(is_trained)
-        # The best weights and a moving average contain copies of the buffers, which differ between the ranks of DDP.
-        is_buffer = not self._buffer_endings.isdisjoint((_ending(key), key.rpartition(".")[2]))
-        leaf = self._store(key, tensor, scope, is_buffer=is_buffer, must_be_finite=is_trained or scope.in_optimizer)
-        return leaf._replace(origin=self._origin_of(tensor))
+        must_be_finite = is_trained or scope.in_optimizer
+        stored_key, layout = self._store(key, tensor, scope, is_buffer=is_buffer, must_be_finite=must_be_finite)
+        origin = self._origin_of(tensor)
+        return layout.leaf(stored_key, is_parameter=is_parameter, requires_grad=is_trained, origin=origin)
 
-    def _store(self, key: str, tensor: torch.Tensor, scope: Scope, *, is_buffer: bool, must_be_finite: bool) -> Leaf:
-        """Add a tensor to the chunks, unless a tensor with the same memory has been added. Return its leaf."""
+    def _store(
+        self, key: str, tensor: torch.Tensor, scope: Scope, *, is_buffer: bool, must_be_finite: bool
+    ) -> tuple[str, TensorLayout]:
+        """Add a tensor to the chunks, unless a tensor with the same memory has been added.
+
+        Returns:
+            The key under which the values are stored, and the tensor's layout.
+        """
         if self.tensors.setdefault(key, tensor) is not tensor:
             raise StateError(f"two tensors have the key {key}, which joins their names by dots. Rename one of them")
-        memory = memory_of(tensor)
+        local = local_part(tensor)
+        layout = self._describer.layout(tensor, local)
+        memory = (local.data_ptr(), layout)
         if memory in self._stored:
-            return self._describer.describe(self._stored[memory], tensor)
+            return self._stored[memory], layout
+        is_plain = layout.sharding is None
         # Rank 0 stores its buffers under their plain keys, so that `dcp.load` finds them.
-        belongs_to_rank = scope.per_rank or (is_buffer and self._rank > 0 and not is_sharded(tensor))
-        leaf = self._describer.describe(rank_key(self._rank, key) if belongs_to_rank else key, tensor)
-        if memory is not None:
-            self._stored[memory] = leaf.key
-        chunk = Chunk(leaf, self._describer.offsets(tensor), local_part(tensor), must_be_finite=must_be_finite)
-        is_replicated = not (scope.per_rank or is_buffer or is_sharded(tensor))
-        (self.replicated if is_replicated else self.own).append(chunk)
-        return leaf
+        belongs_to_rank = scope.per_rank or (is_buffer and is_plain and self._rank > 0)
+        stored_key = rank_key(self._rank, key) if belongs_to_rank else key
+        if not layout.is_empty:
+            self._stored[memory] = stored_key
+        is_replicated = is_plain and not (scope.per_rank or is_buffer)
+        chunks = self.replicated if is_replicated else self.own
+        chunks.append(Chunk(layout.leaf(stored_key), layout.offsets, local, must_be_finite))
+        return stored_key, layout
+
+    def _is_stored(self, tensor: torch.Tensor) -> bool:
+        local = local_part(tensor)
+        return (local.data_ptr(), self._describer.layout(tensor, local)) in self._stored
 
     def _check_tensor(self, key: str, tensor: torch.Tensor, scope: Scope) -> None:
+        if (
+            type(tensor) in PLAIN_TYPES
+            and tensor.layout is torch.strided
+            and not (tensor.is_meta or tensor.is_quantized)
+        ):
+            return
         if nn.parameter.is_lazy(tensor) or tensor.is_meta:
             raise StateError(f"{key} has no values yet. Initialize the module before you create the State")
         local = local_part(tensor)

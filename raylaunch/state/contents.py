@@ -6,11 +6,13 @@ is known in advance, the user is told at the first save at the latest, and not a
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import pickle
 import time
 import weakref
 import zlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -37,6 +39,18 @@ SETTING_LENGTH = 64
 FLAT_VALUES = 1000
 #: `Contents.small_values` includes tensors with at most this many elements.
 SMALL_TENSOR = 1024
+
+
+@contextlib.contextmanager
+def _garbage_collector_paused() -> Iterator[None]:
+    """Keep the many temporary objects of a capture from causing a full collection, for which training would wait."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 @dataclass(kw_only=True)
@@ -189,6 +203,7 @@ class Contents:
 
     # -- saving ------------------------------------------------------------------------------------------------------
 
+    @_garbage_collector_paused()
     def capture(self, step: int, position: Any) -> Capture:
         """Return the state, once the pending work of the GPUs is done. Raises `StateError` for an invalid entry."""
         assert self._inventory is not None
@@ -246,6 +261,7 @@ class Contents:
             )
 
     def _walk(self) -> Walk:
+        self.describer.trim_cache()
         walk = Walk(
             rank=self._peers.rank,
             world_size=self._peers.size,

@@ -19,10 +19,12 @@ import torch.distributed as dist
 from raylaunch import torch_private
 from raylaunch.errors import StateError
 
+PLAIN_TYPES = (torch.Tensor, torch.nn.Parameter)
 #: The width of the matrix that `digest` sums, in 64-bit words. It is a prime, so that it divides few tensors' rows.
 _DIGEST_COLUMNS = 1021
 #: `element_sum` widens this many elements at a time, which limits its temporary memory to 32 MB.
 _SUM_BLOCK = 1 << 22
+_CACHED_LAYOUTS = 10_000
 _INTEGER_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 
 
@@ -72,36 +74,58 @@ class Chunk(NamedTuple):
     must_be_finite: bool = False
 
 
+class TensorLayout:
+    """The facts about a tensor that don't depend on its values or its address. Equal layouts are the same object."""
+
+    def __init__(self, tensor: torch.Tensor, sharding: Sharding | None) -> None:
+        local = local_part(tensor)
+        self.dtype = tensor.dtype
+        self.shape = tuple(tensor.shape)
+        self.strides = dense_strides(local.shape, local.stride())
+        self.sharding = sharding
+        self.on_gpu = local.is_cuda
+        self.is_empty = local.numel() == 0
+        #: The index in the whole tensor at which this rank's part begins.
+        self.offsets = (0,) * len(self.shape) if sharding is None else torch_private.shard_offsets(tensor)
+
+    def leaf(
+        self, key: str, *, is_parameter: bool = False, requires_grad: bool = False, origin: str | None = None
+    ) -> Leaf:
+        """Return the description of a tensor that has this layout."""
+        return Leaf(
+            key, self.dtype, self.shape, self.strides, self.sharding, self.on_gpu, is_parameter, requires_grad, origin
+        )
+
+
 class Describer:
-    """Describes tensors. It caches the results for DTensors, which are expensive to compute at every snapshot."""
+    """Describes tensors, and allocates tensors by their descriptions.
+
+    Training waits while a snapshot describes thousands of tensors. These have few different layouts, which are cached.
+    """
 
     def __init__(self) -> None:
         self._meshes: dict[Any, Mesh] = {}
         self._placements: dict[int | str | None, Any] = {}
-        self._offsets: dict[Hashable, tuple[int, ...]] = {}
+        self._layouts: dict[Hashable, TensorLayout] = {}
 
-    def describe(self, key: str, tensor: torch.Tensor) -> Leaf:
-        """Return the description of a dense tensor or a DTensor."""
-        local = local_part(tensor)
-        return Leaf(
-            key=key,
-            dtype=tensor.dtype,
-            shape=tuple(tensor.shape),
-            strides=dense_strides(local.shape, local.stride()),
-            sharding=self._sharding(tensor) if is_sharded(tensor) else None,
-            on_gpu=local.is_cuda,
-            is_parameter=isinstance(tensor, torch.nn.Parameter),
-            requires_grad=tensor.requires_grad and tensor.is_leaf,
-        )
+    def layout(self, tensor: torch.Tensor, local: torch.Tensor) -> TensorLayout:
+        """Return the layout of a dense tensor or a DTensor. `local` is this rank's part of the tensor."""
+        sharded = is_sharded(tensor)
+        distribution = (tensor.placements, tensor.device_mesh) if sharded else None
+        facts = (local.dtype, tensor.shape, local.stride(), local.device, local.is_conj(), distribution)
+        layout = self._layouts.get(facts)
+        if layout is None:
+            layout = self._layouts[facts] = TensorLayout(tensor, self._sharding(tensor) if sharded else None)
+        return layout
+
+    def trim_cache(self) -> None:
+        """Limit the cache, which a tensor that grows in every step would fill. Call this only between two walks."""
+        if len(self._layouts) > _CACHED_LAYOUTS:
+            self._layouts.clear()
 
     def offsets(self, tensor: torch.Tensor) -> tuple[int, ...]:
         """Return the index in the whole tensor at which this rank's part begins."""
-        if not is_sharded(tensor):
-            return (0,) * len(tensor.shape)
-        layout = (tensor.shape, tensor.placements, tensor.device_mesh)
-        if layout not in self._offsets:
-            self._offsets[layout] = torch_private.shard_offsets(tensor)
-        return self._offsets[layout]
+        return self.layout(tensor, local_part(tensor)).offsets
 
     def allocate(self, leaf: Leaf, *, may_shard: bool) -> torch.Tensor:
         """Return an uninitialized tensor for a leaf. All ranks must allocate their DTensors in the same order.
@@ -188,6 +212,8 @@ class Describer:
 
 def is_sharded(tensor: Any) -> bool:
     """Return whether an object is a DTensor."""
+    if type(tensor) in PLAIN_TYPES:
+        return False
     module = sys.modules.get("torch.distributed.tensor")  # Importing it takes long, and without it no DTensor exists.
     return module is not None and isinstance(tensor, module.DTensor)
 
