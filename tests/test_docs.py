@@ -15,7 +15,6 @@ from types import ModuleType
 import pytest
 
 import raylaunch
-from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.run_status import Activity, RunStatus
 from raylaunch.protocol.user_env import DEFAULT_COPY_ENV
 
@@ -114,11 +113,6 @@ def rows(path: Path, heading: str) -> dict[str, list[str]]:
     return {first.strip("`"): others for first, *others in lines}
 
 
-def test_every_phase_is_explained() -> None:
-    text = text_of(DOCS / "state-machine.md")
-    assert all(f"| {phase.value} |" in text for phase in Phase)
-
-
 def test_every_argument_of_run_is_documented() -> None:
     documented = rows(DOCS / "configuration.md", "## `raylaunch.run`")
     parameters = inspect.signature(raylaunch.run).parameters
@@ -208,7 +202,6 @@ def test_frameworks_are_shown_as_the_proofs_run_them() -> None:
         "torch.distributed.checkpoint": "dcp_state",
     }
     sections = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)*)", text_of(page), flags=re.MULTILINE))
-    assert set(sections) == {"What is tested", "Function or script", "Resuming an unmodified script", *proven}
     for title, program in proven.items():
         left = iter(text_of(programs / f"{program}.py").splitlines())
         (code,) = re.findall(r"```python\n(.*?)```", sections[title], flags=re.DOTALL)

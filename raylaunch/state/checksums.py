@@ -19,6 +19,10 @@ BLOCKS_PER_REQUEST = 32
 CACHED_BLOCKS = 4
 
 
+class UnreadableError(Exception):
+    """A snapshot or a checkpoint is damaged, so an older one is tried."""
+
+
 class ChecksumError(Exception):
     """The contents of a file differ from the contents that were written."""
 

@@ -18,6 +18,7 @@ import torch
 from raylaunch.coordinator.snapshots import Checkpoint, Snapshot, candidates
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.rank.waiting import wait_until
+from raylaunch.state.checksums import UnreadableError
 from raylaunch.state.contents import DIFFERENT_TENSORS, Capture, Contents, differs_between_ranks
 from raylaunch.state.gpus import wait_for_gpus
 from raylaunch.state.memory import Memory, NoMemoryError, require_memory
@@ -59,10 +60,6 @@ class Plan(NamedTuple):
 
     times: Times = Times()
     checkpoint_is_due: bool = False
-
-
-class UnreadableError(Exception):
-    """A snapshot or a checkpoint is damaged, so an older one is tried. All ranks raise this error together."""
 
 
 class Saver:

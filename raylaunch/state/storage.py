@@ -28,13 +28,12 @@ from raylaunch.coordinator.snapshots import Checkpoint
 from raylaunch.errors import CheckpointError, StateError, StateUsageError
 from raylaunch.rank.waiting import wait_until
 from raylaunch.state.capture import rank_key
-from raylaunch.state.checksums import FileChecksums, Manifest
+from raylaunch.state.checksums import FileChecksums, Manifest, UnreadableError
 from raylaunch.state.contents import DIFFERENT_TENSORS, Capture
 from raylaunch.state.files import CheckpointFiles, Files
 from raylaunch.state.folders import COMMITTED, OWNER, Folders
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import Peers
-from raylaunch.state.saver import UnreadableError
 from raylaunch.state.tensors import Chunk, Leaf, first_non_finite
 from raylaunch.state.urls import describe_error, without_password
 

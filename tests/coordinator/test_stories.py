@@ -1313,6 +1313,14 @@ def test_failures_while_stopping_restart_nothing():
     assert (story.finish.outcome, story.finish.restarts) == (Outcome.STOPPED, 0)
 
 
+def test_a_stop_ends_as_soon_as_all_ranks_are_dead():
+    story = Story(2).run("a", "b")
+    story.send(e.StopRequested, "enough")
+    story.lose(story.rank(0))
+    story.lose(story.rank(1))
+    assert story.finish.outcome is Outcome.STOPPED
+
+
 def test_events_after_the_end_change_nothing():
     story = Story(2).run("a", "b").warm()
     spare = story.spare_of(0)

@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -47,6 +48,45 @@ def test_hanging_ranks_are_found_and_named(one_node, start, tmp_path, hangs, iso
         assert hang == "files" or "waiting in all_reduce (troubles.py:" in recovery.cause
         stacks = run.journal.with_name(f"generation_{generation}") / "stacks.txt"
         assert "all_reduce" in stacks.read_text() or hang in ("spin", "files")
+
+
+#: A sitecustomize.py that shortens the limits of `hang="auto"` in the agent, from minutes to seconds.
+SHORT_LIMITS = """
+import sys
+if any("default_worker" in word for word in sys.orig_argv):
+    from raylaunch.node import hang_watch
+    hang_watch.AUTO_SECONDS = hang_watch.EARLY_SECONDS = 3.0
+    hang_watch.POLL_INTERVAL = 0.4
+"""
+
+
+def test_by_default_a_hang_is_reported_and_ended_only_with_proof(one_node, start, gate, tmp_path):
+    """Rank 1 first only keeps rank 0 waiting. Later, the two ranks call different collectives."""
+
+    def train(go_on: Path) -> None:
+        import torch
+        import torch.distributed as dist
+
+        context = raylaunch.get_context()
+        if context.generation > 1:
+            return
+        while context.rank == 1 and not go_on.exists():
+            time.sleep(1)
+        dist.all_reduce(torch.ones(1))
+        if context.rank == 1:
+            dist.barrier()
+        else:
+            dist.all_reduce(torch.ones(1))
+
+    (tmp_path / "sitecustomize.py").write_text(SHORT_LIMITS)
+    options = {"runtime_env": {"env_vars": {"PYTHONPATH": str(tmp_path)}}, "max_restarts": 1, "isolation": "process"}
+    run = start(train, args=(gate("go on"),), num_workers=2, **options)
+    stacks = run.journal.with_name("generation_1") / "stacks.txt"
+    run.wait_until(stacks.exists, "a report of the hang")
+    assert run.running().generation == 1
+    gate("go on").touch()
+    (recovery,) = run.result().recoveries
+    assert "barrier on rank 1" in recovery.cause
 
 
 def test_hanging_scripts_are_found_and_named(one_node, command):

@@ -113,6 +113,7 @@ def test_what_cannot_be_read_is_refused(one_node):
             raylaunch.run(print, datasets=datasets)
 
 
+@pytest.mark.quick
 def test_a_starved_dataset_is_reported_and_the_advised_maximum_works(one_node, start, caplog):
     import ray.data
 
@@ -135,6 +136,7 @@ def test_a_starved_dataset_is_reported_and_the_advised_maximum_works(one_node, s
     assert "Ray Data" not in caplog.text
 
 
+@pytest.mark.quick
 def test_reading_goes_on_through_growth_and_a_drain(changing_nodes, start, tmp_path):
     """Each node has one worker, and a CPU for reading."""
     import ray.data

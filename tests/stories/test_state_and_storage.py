@@ -1,4 +1,4 @@
-"""`State` when the driver, the head or the storage fails, and under torchrun. ADR 32 has the numbers."""
+"""`State` when the driver, the head or the storage fails, and under torchrun."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`State` under real agents. `tests/state` has the cases that need no Ray; ADR 32 has the numbers."""
+"""`State` under real agents. `tests/state` has the cases that need no Ray."""
 
 from __future__ import annotations
 

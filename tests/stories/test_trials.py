@@ -16,8 +16,10 @@ import raylaunch
 QUICK = {"spares": 0, "backend": None, "preload": ()}
 
 
+@pytest.mark.proof  # Tune needs pandas and pyarrow.
 def test_a_trial_that_reserves_what_the_message_says_runs_there(raylaunch_cluster_factory, tmp_path):
-    tune = pytest.importorskip("ray.tune")
+    from ray import tune
+
     raylaunch_cluster_factory(nodes=2, cpus=3, gpus=2)  # Tune's default strategy puts all bundles on one node
 
     def trial(config):
