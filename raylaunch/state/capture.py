@@ -69,7 +69,6 @@ class Walk:
 
     Args:
         rank: The rank of this process.
-        world_size: The number of ranks.
         describer: Describes the tensors.
         inventory: The result of the first walk, or None if this is the first walk.
         skipped: The keys of the parameters that are left out as long as they are frozen.
@@ -80,14 +79,12 @@ class Walk:
         self,
         *,
         rank: int,
-        world_size: int,
         describer: Describer,
         inventory: Inventory | None,
         skipped: Collection[str],
         loader_states: Mapping[str, Any] | None,
     ) -> None:
         self._rank = rank
-        self._world_size = world_size
         self._describer = describer
         self._inventory = inventory
         self._skipped = skipped
@@ -408,8 +405,8 @@ class Walk:
             raise StateError(f"{key} is a DTensor. Move it from per_rank to the entries")
         if any(placement.is_partial() for placement in tensor.placements):
             raise StateError(f"{key} is a DTensor with a pending reduction. Call its redistribute() or full_tensor()")
-        if tensor.device_mesh.size() < self._world_size:  # The stages of a pipeline would have equal keys.
-            raise StateError(f"{key} is a DTensor on only some of the ranks, which State can't save")
+        if tensor.device_mesh.get_coordinate() is None:
+            raise StateError(f"{key} is a DTensor of which this rank has no part, which State can't save")
 
     # -- other values ------------------------------------------------------------------------------------------------
 

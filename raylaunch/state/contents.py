@@ -13,7 +13,7 @@ import time
 import weakref
 import zlib
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -83,6 +83,13 @@ class Capture:
             position += chunk.tensor.nbytes
         return shares[index]
 
+    def without_tensors(self) -> Capture:
+        """Return a copy that doesn't keep the training's tensors alive, but has the same signature."""
+        nothing = torch.empty(0, device="cpu")
+        return replace(
+            self, replicated=[chunk._replace(tensor=nothing) for chunk in self.replicated], own=[], skipped={}
+        )
+
     def flat_entries(self) -> dict[str, Any]:
         """Return a `Leaf` for each tensor of the entries, and each other value, under the key that DCP would use.
 
@@ -136,6 +143,8 @@ class Contents:
         prefixes = tuple(f"{name}." for name in skip_frozen)
         skipped = {key: tensor for key, tensor in initial.frozen.items() if key.startswith(prefixes)}
         self._frozen = self._checksums(skipped)
+        self._check_sub_meshes(initial.own)
+        self._warn_about_other_gpus()
 
         stateful = list(initial.stateful.values())
         self._has_scaler = any(isinstance(value, torch.amp.GradScaler) and value.is_enabled() for value in stateful)
@@ -147,7 +156,7 @@ class Contents:
         self._loader_generator: torch.Generator | None = None
         for value in stateful:
             if isinstance(value, DataLoader) and value.generator is None:
-                self._loader_generator = self._loader_generator or torch.Generator()
+                self._loader_generator = self._loader_generator or torch.Generator(torch.get_default_device())
                 value.generator = self._loader_generator
         self.seed_loaders(0)
 
@@ -254,17 +263,49 @@ class Contents:
                     raise StateError(DIFFERENT_TENSORS)
                 if different := first.items() ^ other.items():
                     raise differs_between_ranks(min(different)[0], f"rank 0 and rank {rank}")
+        self._check_sub_meshes(capture.own)
         if changed := self._checksums(capture.skipped).items() - self._frozen.items():
             key = min(changed)[0]
             raise StateError(
                 f"{key} has changed although it is frozen, so State must save it. Remove its entry from skip_frozen"
             )
 
+    def _check_sub_meshes(self, chunks: list[Chunk]) -> None:
+        """Check that the DTensors on parts of the world are replicas of each other. All ranks call this method.
+
+        With FSDP2 and tensor parallelism, a parameter outside of the plan is sharded on each data-parallel mesh, and
+        only one of these copies is saved. The stages of a pipeline have the same keys too, but other values.
+        """
+        size = self._peers.size
+        shards = [chunk for chunk in chunks if chunk.leaf.sharding and len(chunk.leaf.sharding.mesh.ranks) < size]
+        own = [
+            (chunk.leaf.key, chunk.offsets, digest(chunk.tensor) if chunk.tensor.numel() else None) for chunk in shards
+        ]
+        all_ranks = self._peers.gather(own)
+        own_keys = {key for key, _, _ in own}
+        digests: dict[tuple[str, tuple[int, ...]], int] = {}
+        for rank_shards in all_ranks:
+            different = own_keys ^ {key for key, _, _ in rank_shards}
+            for key, offsets, checksum in rank_shards:
+                if checksum is not None and digests.setdefault((key, offsets), checksum) != checksum:
+                    different.add(key)
+            if different:
+                raise StateError(
+                    f"{min(different)} is a DTensor on only some of the ranks, and the other ranks have no equal copy."
+                    " State can't save the stages of a pipeline. With tensor parallelism, seed all ranks alike"
+                )
+
+    def _warn_about_other_gpus(self) -> None:
+        if others := [gpu for gpu in self.gpus if gpu.index != torch.cuda.current_device()]:
+            self._messages.warn(
+                f"an entry is on {others[0]}, which isn't the current device. State saves only the random generator of"
+                " the current device, and creates new tensors there. Call torch.cuda.set_device before you create it"
+            )
+
     def _walk(self) -> Walk:
         self.describer.trim_cache()
         walk = Walk(
             rank=self._peers.rank,
-            world_size=self._peers.size,
             describer=self.describer,
             inventory=self._inventory,
             skipped=self._frozen,

@@ -74,7 +74,7 @@ class BatchSource:
         self._rank = rank
         self._requests = _Requests(order=order, rank=rank, world_size=world_size)
         # Each iterator draws a seed for its workers. Without a generator, it would draw from the training's generator.
-        self._generator = torch.Generator()
+        self._generator = torch.Generator(torch.get_default_device())
         collate = options.get("collate_fn") or default_collate
         own_options = {"batch_size": None, "collate_fn": _unchanged, "generator": self._generator}
         self._loader = DataLoader(_Batches(dataset, collate), sampler=self._requests, **{**options, **own_options})

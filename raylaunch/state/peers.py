@@ -1,4 +1,4 @@
-"""Collectives of `State`, in a gloo group of their own. One thread at a time may use a `Peers`."""
+"""Collectives of `State`, in a gloo group of their own. Only one thread at a time may call the collectives."""
 
 from __future__ import annotations
 

@@ -409,6 +409,7 @@ class Saver:
             try:
                 require_memory(sum(chunk.tensor.nbytes for chunk in chunks) * self._local_world_size)
                 chunks = [chunk._replace(tensor=chunk.tensor.to("cpu", copy=True)) for chunk in chunks]
+                capture = capture.without_tensors()
             except NoMemoryError:
                 lacks_memory = True
         self._checkpoint_position = position

@@ -151,7 +151,8 @@ class Describer:
             shard.shape, dense_strides(shard.shape, leaf.strides), dtype=leaf.dtype, device=device
         )
         strides = dense_strides(leaf.shape, leaf.strides)
-        return dtensor.DTensor.from_local(shard, mesh, placements, shape=torch.Size(leaf.shape), stride=strides)
+        tensor = dtensor.DTensor.from_local(shard, mesh, placements, shape=torch.Size(leaf.shape), stride=strides)
+        return tensor.to(device)  # `from_local` has moved an offloaded shard to the device of the mesh.
 
     def _sharding(self, tensor: torch.Tensor) -> Sharding:
         from torch.distributed.tensor import Replicate, Shard
@@ -228,7 +229,15 @@ def memory_of(tensor: torch.Tensor) -> Hashable | None:
     local = local_part(tensor)
     if not local.numel():
         return None
-    return local.device, local.data_ptr(), local.dtype, tensor.shape, local.stride(), local.is_conj()
+    return (
+        local.device,
+        local.data_ptr(),
+        local.dtype,
+        tensor.shape,
+        local.stride(),
+        local.is_conj(),
+        is_sharded(tensor),
+    )
 
 
 def dense_strides(shape: Sequence[int], strides: Sequence[int]) -> tuple[int, ...]:

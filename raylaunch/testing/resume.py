@@ -69,7 +69,7 @@ def check_resume(
     The function is run once without a failure and once with a killed rank. After each step, the entries of its State
     are compared between the two runs. If they differ, a third run shows whether the function is repeatable at all. The
     State's `path` is neither read nor written, but other effects of the function happen in each run. Use a small model
-    and few steps.
+    and few steps. Sets, random generators and stateful loaders are compared only through their effect on other entries.
 
     Args:
         train_fn: The training function, as for `raylaunch.run`.

@@ -69,6 +69,35 @@ def test_a_sharded_tensor_is_loaded_although_the_state_has_no_mesh(cluster):
     assert cluster.run("aaa", run, 1) == expected[:1] * 3
 
 
+def test_tensor_parallelism_with_parameters_outside_of_the_plan_resumes_but_a_pipeline_is_refused(cluster, tmp_path):
+    def run(total, *, is_pipeline=False, path=None):
+        from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
+        mesh = init_device_mesh("cpu", (dist.get_world_size() // 2, 2), mesh_dim_names=("dp", "tp"))
+        torch.manual_seed(mesh["tp"].get_local_rank() if is_pipeline else 0)
+        model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 8), nn.Linear(8, 4))
+        if not is_pipeline:
+            parallelize_module(model, mesh["tp"], {"1": ColwiseParallel(), "2": RowwiseParallel()})
+        fully_shard(model, mesh=mesh["dp"])
+        optimizer = torch.optim.Adam(model.parameters(), foreach=False)
+        with raylaunch.State({"model": model, "optimizer": optimizer}, path=path) as state:
+            batches = state.loader(torch.arange(64.0).view(16, 4), 4, group=mesh["dp"].get_group()).endless()
+            for step in state.steps(total):
+                model(next(batches)).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                if step == 0:
+                    state["best"] = copy.deepcopy(model.state_dict())
+        return whole({"last": model.state_dict(), "best": state["best"]})
+
+    expected = cluster.run("aabb", run, 3, agents=False)
+    assert isinstance(expected[0], dict), expected
+    cluster.run("aabb", run, 1, path=tmp_path / "run")
+    assert cluster.run("aabb", run, 3, path=tmp_path / "run") == expected
+    assert cluster.run("aa", run, 3, path=tmp_path / "run", agents=False) == expected[:2]
+    assert "pipeline" in error_of(cluster.run("aa", run, 1, is_pipeline=True, agents=False))
+
+
 def test_strides_are_kept_in_memory_and_between_nodes(cluster):
     def run(total):
         with raylaunch.State({}) as state:

@@ -298,7 +298,7 @@ def test_snapshots_are_as_frequent_as_the_overhead_allows(times, overhead, steps
 
 
 def timed(overhead: float, snapshots: int):
-    """Make steps of 10 ms, with 16 MB on each rank: too much for a snapshot at every step.
+    """Make steps of 40 ms, with 16 MB on each rank: too much for a snapshot at every step.
 
     Returns the steps of the snapshots, the seconds in and between all steps, and what State has measured.
     """
@@ -311,7 +311,7 @@ def timed(overhead: float, snapshots: int):
         dist.all_reduce(enough)
         if enough:  # The State isn't closed, because its last snapshot would count in the measurements.
             break
-        time.sleep(0.01)
+        time.sleep(0.04)
         between.append(began - ended)
         ended = time.monotonic()
         inside.append(ended - began)
