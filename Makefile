@@ -72,10 +72,10 @@ examples: $(READY)  ## the small examples
 test: $(READY)  ## the fast tests, and the stories that show the specification: about 5 minutes on 2 cores
 	$(PYTEST) -m "($(FAST_TESTS)) and not slow and $(ORDINARY_TESTS)"
 
-test-stories: $(READY)  ## the other stories, and the tests that take several seconds: about 25 minutes
+test-stories: $(READY)  ## the other stories, and the tests that take several seconds: about 40 minutes
 	$(PYTEST) -m "not ($(FAST_TESTS)) and not slow and $(ORDINARY_TESTS)"
 
-test-left-out: $(PROOFS_READY)  ## only what CI leaves out; CONTRIBUTING.md lists it
+test-left-out: $(PROOFS_READY) examples  ## only what CI leaves out; CONTRIBUTING.md lists it
 	$(PYTEST) -m "slow or (proof and not quick)"
 	$(BIN)/python -m benchmarks.scale --nodes 10 --json
 	$(BIN)/python -m benchmarks.gpu_check --fake 2
