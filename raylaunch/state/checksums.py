@@ -34,7 +34,7 @@ class FileChecksums(NamedTuple):
     blocks: list[int]
 
 
-class Manifest(NamedTuple):
+class CommitMarker(NamedTuple):
     """The contents of a checkpoint's commit marker."""
 
     step: int
@@ -46,7 +46,7 @@ class Manifest(NamedTuple):
         return b"%08x\n%b" % (zlib.crc32(body), body)
 
     @classmethod
-    def decode(cls, data: bytes) -> Manifest:
+    def decode(cls, data: bytes) -> CommitMarker:
         """Return an encoded manifest. Raises `ChecksumError` if it is damaged."""
         checksum, _, body = data.partition(b"\n")
         if not body or checksum != b"%08x" % zlib.crc32(body):

@@ -182,7 +182,7 @@ class Contents:
                 return
 
     def values(self) -> dict[str, Any]:
-        """Return this rank's tensors and plain values by key, except those of stateful loaders."""
+        """Return this rank's tensors and plain values by key, without the stateful loaders."""
         walk = self._walk()
         loaders = [key for key, value in walk.stateful.items() if objects.is_loader(value)]
         loader_prefixes = tuple(f"{key}." for key in loaders)
@@ -258,10 +258,10 @@ class Contents:
         if self._peers.size > 1:
             digests = {chunk.leaf.key: digest(chunk.tensor) for chunk in capture.replicated}
             first, *others = self._peers.gather(digests)
-            for rank, other in enumerate(others, 1):
-                if first.keys() != other.keys():
+            for rank, rank_digests in enumerate(others, 1):
+                if first.keys() != rank_digests.keys():
                     raise StateError(DIFFERENT_TENSORS)
-                if different := first.items() ^ other.items():
+                if different := first.items() ^ rank_digests.items():
                     raise differs_between_ranks(min(different)[0], f"rank 0 and rank {rank}")
         self._check_sub_meshes(capture.own)
         if changed := self._checksums(capture.skipped).items() - self._frozen.items():

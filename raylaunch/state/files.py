@@ -31,7 +31,7 @@ RETRY_SECONDS = (0.1, 0.4, 1.5)
 METADATA = ".metadata"
 
 
-class Entry(NamedTuple):
+class FolderEntry(NamedTuple):
     """An entry of a folder. A symbolic link never counts as a folder."""
 
     name: str
@@ -61,13 +61,17 @@ class Files:
                 raise
             raise OSError(describe_error(error, self._url)) from None
 
-    def entries(self, folder: str = "") -> list[Entry]:
+    def entries(self, folder: str = "") -> list[FolderEntry]:
         """Return the entries of a folder. A missing folder has none, because an object store has no empty folders."""
         path = self._absolute(folder)
         if self.is_local:  # fsspec fails at a symbolic link that it can't follow.
             with contextlib.suppress(FileNotFoundError), os.scandir(path) as found:
                 return [
-                    Entry(name=item.name, is_folder=item.is_dir(follow_symlinks=False), is_link=item.is_symlink())
+                    FolderEntry(
+                        name=item.name,
+                        is_folder=item.is_dir(follow_symlinks=False),
+                        is_link=item.is_symlink(),
+                    )
                     for item in found
                 ]
             return []
@@ -81,7 +85,9 @@ class Files:
                 continue
             is_link = bool(detail.get("islink")) or detail["type"] == "link"
             name = posixpath.basename(detail["name"].rstrip("/"))
-            entries.append(Entry(name=name, is_folder=detail["type"] == "directory" and not is_link, is_link=is_link))
+            entries.append(
+                FolderEntry(name=name, is_folder=detail["type"] == "directory" and not is_link, is_link=is_link)
+            )
         return entries
 
     def exists(self, path: str) -> bool:

@@ -23,8 +23,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raylaunch.coordinator.snapshots import Checkpoint
-from raylaunch.state.checksums import Manifest
-from raylaunch.state.files import Entry, Files
+from raylaunch.state.checksums import CommitMarker
+from raylaunch.state.files import Files, FolderEntry
 from raylaunch.state.messages import Messages
 
 OWNER = ".raylaunch"
@@ -107,7 +107,7 @@ class Folders:
         self._files.make_folder(name)
         self._files.write(f"{name}/{OWNER}", _owner_marker(name))
 
-    def commit(self, name: str, manifest: Manifest) -> None:
+    def commit(self, name: str, manifest: CommitMarker) -> None:
         """Mark a checkpoint as complete. All of its files must have been synced."""
         for file in {OWNER, *manifest.files} - {entry.name for entry in self._files.entries(name)}:
             if not self._files.exists(f"{name}/{file}"):  # NFS may have cached the listing.
@@ -141,13 +141,13 @@ class Folders:
                 if not folder.is_committed:
                     self._delete(folder.name)
 
-    def _entries(self) -> list[Entry]:
+    def _entries(self) -> list[FolderEntry]:
         entries = self._files.entries()
         if self._inherited is None:
             self._inherited = {entry.name for entry in entries}
         return entries
 
-    def _inspect(self, entry: Entry) -> Folder | None:
+    def _inspect(self, entry: FolderEntry) -> Folder | None:
         """Return the description of an entry, or None unless it is a real folder whose marker names it."""
         name = _NAME.fullmatch(entry.name)
         if name is None or not entry.is_folder:
@@ -175,7 +175,7 @@ class Folders:
                 )
             return None
         try:
-            return Checkpoint(Manifest.decode(self._files.read(f"{name}/{COMMITTED}")).step, name)
+            return Checkpoint(CommitMarker.decode(self._files.read(f"{name}/{COMMITTED}")).step, name)
         except Exception:  # The attempt to load this checkpoint reports the damage.
             return Checkpoint(int(step_in_name[1]) if step_in_name else 0, name)
 

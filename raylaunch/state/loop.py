@@ -4,7 +4,7 @@ A snapshot is only correct at a *boundary*: a point from which the program conti
 there by the loop or by a new start. The loop's iterators run at exactly these points.
 
 - In `steps`, the beginning of each iteration is a boundary.
-- In `epochs`, the beginning of each epoch is a boundary, and so is the beginning of each step after the epoch's first.
+- In `epochs`, the beginning of each epoch is a boundary. The beginning of each later step is a boundary too.
   There is no boundary between an epoch's last step and the code at its end. So that code takes effect exactly once.
 
 Steps are counted by iterations and batches, so all ranks have the same boundaries without any communication.
@@ -59,7 +59,7 @@ class Position:
     epoch_generators: dict[str, Any] | None = field(default=None, compare=False)
 
 
-class Phase(enum.Enum):
+class LoopPhase(enum.Enum):
     """The phases of a loop in one process."""
 
     SETTING_UP = enum.auto()
@@ -122,7 +122,7 @@ class Loop:
         if self._is_resized:
             self.position = replace(self.position, epoch_generators=None)
 
-        self._phase = Phase.SETTING_UP
+        self._phase = LoopPhase.SETTING_UP
         self._kind = ""
         self._total = 0
         self._planned_steps: int | None = None
@@ -155,13 +155,13 @@ class Loop:
                 "this State already has a loader. Create the loader once, before the loop, and use a plain DataLoader"
                 " for evaluation"
             )
-        if self._phase is not Phase.SETTING_UP:
+        if self._phase is not LoopPhase.SETTING_UP:
             raise StateUsageError("state.loader must be called before the loop begins")
         first, *others = self._peers.gather(source.order)
-        for rank, other in enumerate(others, 1):
-            if other != first:
+        for rank, order in enumerate(others, 1):
+            if order != first:
                 raise StateUsageError(
-                    f"the loaders of rank 0 and rank {rank} differ: {_changes(first, other)}. Give state.loader the"
+                    f"the loaders of rank 0 and rank {rank} differ: {_changes(first, order)}. Give state.loader the"
                     " whole data set and the same seed on all ranks; it divides the samples itself"
                 )
         saved = self.position.order
@@ -181,7 +181,7 @@ class Loop:
         self._require_open()
         if self._kind == "epochs":
             raise StateUsageError("endless() belongs to state.steps. Inside state.epochs, iterate the loader itself")
-        if self._phase is not Phase.RUNNING:
+        if self._phase is not LoopPhase.RUNNING:
             raise StateUsageError(
                 "a batch was taken outside of the loop over state.steps, so a resume couldn't repeat it. Call next() in"
                 " the loop's body, or put state.steps first in zip(). Use a plain DataLoader for other purposes"
@@ -196,7 +196,7 @@ class Loop:
     def epoch_batches(self) -> Iterator[tuple[int, Any]]:
         """Return the remaining batches of the current epoch, each with its index."""
         self._require_open()
-        if self._kind != "epochs" or self._phase is not Phase.RUNNING:
+        if self._kind != "epochs" or self._phase is not LoopPhase.RUNNING:
             raise StateUsageError(
                 "the loader can only be iterated inside of a loop over state.epochs. With state.steps, take the batches"
                 " from loader.endless(). Use a plain DataLoader for other purposes"
@@ -223,7 +223,7 @@ class Loop:
             try:
                 yield index, batch
             except GeneratorExit:
-                if self._phase is Phase.RUNNING and self.position.epoch == epoch:
+                if self._phase is LoopPhase.RUNNING and self.position.epoch == epoch:
                     self._settle_interrupted_step()
                 raise
             if (index + 1) % order.batches_per_step == 0:
@@ -263,7 +263,7 @@ class Loop:
             self._after_leaving()
             raise
         except BaseException:
-            self._phase = Phase.FAILED
+            self._phase = LoopPhase.FAILED
             raise
         finally:
             self._optimizer_hook.remove()
@@ -276,7 +276,7 @@ class Loop:
         self._planned_steps = steps if steps < STEPS_LIMIT else None
         self._restore_generators()  # Only now, because the program's set-up may draw random numbers.
         self.position = replace(self.position, loop=self._kind)
-        self._phase = Phase.RUNNING
+        self._phase = LoopPhase.RUNNING
         self._outer_exception = sys.exc_info()[1]
         hook = torch_private.hidden_from_dynamo(self._record.after_optimizer_step)
         self._optimizer_hook = register_optimizer_step_post_hook(hook)
@@ -356,7 +356,7 @@ class Loop:
                 self._save_between_steps()
             self._saver.save_if_due(self.position.step, self.position)
         except BaseException:
-            self._phase = Phase.FAILED
+            self._phase = LoopPhase.FAILED
             raise
         if self._at_boundary is not None:
             self._at_boundary(self.position)
@@ -403,15 +403,15 @@ class Loop:
         self._context.progress(self.position.step)
         self._requested_save = None
         self._saver.save_now(self.position.step, self.position, must_succeed=True)
-        self._phase = Phase.COMPLETE
+        self._phase = LoopPhase.COMPLETE
         if self._at_boundary is not None:
             self._at_boundary(self.position)
 
     def _after_leaving(self) -> None:
         """Handle the end of the loop's iterator. It can't tell `break` from an exception, so nothing is saved here."""
-        if self._phase is not Phase.RUNNING or self._has_planned_exit:
+        if self._phase is not LoopPhase.RUNNING or self._has_planned_exit:
             return
-        self._phase = Phase.LEFT
+        self._phase = LoopPhase.LEFT
         self._settle_interrupted_step()
         with contextlib.suppress(RuntimeError, ValueError):  # A peer may have died, or the groups may be destroyed.
             self._peers.announce(self.position.step)
@@ -455,15 +455,15 @@ class Loop:
         self.position = replace(self.position, saves=self.position.saves + 1)
         if self._is_interrupted():
             self._messages.warn("save() writes nothing after an exception in the loop, because a step may be half done")
-        elif self._phase is Phase.RUNNING:
+        elif self._phase is LoopPhase.RUNNING:
             self._requested_save = timeout
-        elif self._phase is Phase.LEFT:
+        elif self._phase is LoopPhase.LEFT:
             self._complete_after_break(timeout)
             self._cancel_unsaved_warning()
         else:
             self._meet("call state.save()", timeout)
             generators = get_generators()
-            if self._phase is Phase.SETTING_UP:
+            if self._phase is LoopPhase.SETTING_UP:
                 self._restore_generators()
             self._saver.save_now(self.position.step, self.position, must_succeed=True)
             set_generators(generators)
@@ -471,9 +471,9 @@ class Loop:
     def close(self, timeout: float) -> None:
         """See `State.close`."""
         self.raise_planned_exit_again()
-        if self._phase is Phase.CLOSED:
+        if self._phase is LoopPhase.CLOSED:
             return
-        is_unfinished = self._phase in (Phase.RUNNING, Phase.LEFT)
+        is_unfinished = self._phase in (LoopPhase.RUNNING, LoopPhase.LEFT)
         if self._is_interrupted() or (is_unfinished and self._is_handling_exception()):
             self._messages.warn("close() saves nothing after an exception in the loop, because a step may be half done")
             self.abort()
@@ -487,11 +487,11 @@ class Loop:
 
     def abort(self) -> None:
         """Close the State without saving. The process groups stay, because other ranks may be using them."""
-        if self._phase is Phase.RUNNING and not self._has_planned_exit:
+        if self._phase is LoopPhase.RUNNING and not self._has_planned_exit:
             self._saver.wait_briefly()
         if self._requested_save is not None:
             self._messages.warn("save() has written nothing, because the program has ended before the end of the step")
-        self._phase = Phase.CLOSED
+        self._phase = LoopPhase.CLOSED
         self._endless_batches = None  # This ends the loader's workers.
         self._source = None
         if self._optimizer_hook is not None:
@@ -505,7 +505,7 @@ class Loop:
 
     def _is_interrupted(self) -> bool:
         """Return whether an exception is known to have ended the loop."""
-        return self._phase is Phase.FAILED or (self._phase is Phase.LEFT and self._is_handling_exception())
+        return self._phase is LoopPhase.FAILED or (self._phase is LoopPhase.LEFT and self._is_handling_exception())
 
     def _is_handling_exception(self) -> bool:
         """Return whether the caller is in a `finally` or `except` clause, for an exception newer than the loop."""
@@ -513,7 +513,7 @@ class Loop:
 
     def _require_open(self) -> None:
         self.raise_planned_exit_again()
-        if self._phase is Phase.CLOSED:
+        if self._phase is LoopPhase.CLOSED:
             raise StateUsageError("this State has been closed. Move this call into its `with` block")
 
 

@@ -55,7 +55,7 @@ class Vote(NamedTuple):
     background_seconds: float = 0.0
 
 
-class Plan(NamedTuple):
+class VoteResult(NamedTuple):
     """The result of a vote."""
 
     times: Times = Times()
@@ -93,7 +93,7 @@ class Saver:
         self._overhead = overhead
         self._pace = Pace()
         self._threads = ThreadPoolExecutor(2, "raylaunch-state", _gpu_selector())
-        self._voting: Future[Plan] | None = None
+        self._voting: Future[VoteResult] | None = None
         self._writing: Future[None] | None = None
         #: The memory of a node that had no room for a new snapshot. It keeps the last one until a checkpoint is newer.
         self._full_memory: Memory | None = None
@@ -333,7 +333,7 @@ class Saver:
 
     def _complete_snapshot(
         self, step: int, vote: Vote, *, memory: Memory | None, problem: str, sample_key: str
-    ) -> Plan:
+    ) -> VoteResult:
         """Vote with the other ranks, and commit the copy in `memory`. This runs in a thread, during the next step."""
         began = time.monotonic()
         non_finite_key = memory.non_finite() if memory is not None and not problem else ""
@@ -362,7 +362,7 @@ class Saver:
             self._agreed_signature = highest.signature
             self._commit_snapshot(memory, step)
             self._pace.backgrounds.append(time.monotonic() - began)
-        return Plan(
+        return VoteResult(
             times=Times(step=highest.step_seconds, copy=highest.copy_seconds, background=highest.background_seconds),
             checkpoint_is_due=bool(lowest.checkpoint_is_due and not highest.non_finite),
         )
@@ -386,10 +386,10 @@ class Saver:
         consequence = "a failure now costs the steps since the last checkpoint" if self._storage else "set State's path"
         self._messages.warn(f"no more snapshots are taken: {reason}; {consequence}")
 
-    def _wait_for_vote(self) -> Plan:
+    def _wait_for_vote(self) -> VoteResult:
         voting = self._voting
         self._voting = None
-        return Plan() if voting is None else voting.result()
+        return VoteResult() if voting is None else voting.result()
 
     def _check_tensors(self, capture: Capture) -> None:
         self._contents.check_tensors(capture)

@@ -285,7 +285,7 @@ class State:
         return self._loop.start("epochs", integer("total", total, 0))
 
     def save(self, timeout: float = MEETING_SECONDS) -> None:
-        """Write a checkpoint, whatever `save_every` says. All ranks call this method.
+        """Write a checkpoint, regardless of `save_every`. All ranks call this method.
 
         Outside of the loop, the method returns when the checkpoint is complete. Inside of the loop, the checkpoint is
         written as soon as the current step has ended, or the current epoch if its last step has begun. A checkpoint

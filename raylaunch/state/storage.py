@@ -28,7 +28,7 @@ from raylaunch.coordinator.snapshots import Checkpoint
 from raylaunch.errors import CheckpointError, StateError, StateUsageError
 from raylaunch.rank.waiting import wait_until
 from raylaunch.state.capture import rank_key
-from raylaunch.state.checksums import FileChecksums, Manifest, UnreadableError
+from raylaunch.state.checksums import CommitMarker, FileChecksums, UnreadableError
 from raylaunch.state.contents import DIFFERENT_TENSORS, Capture
 from raylaunch.state.files import CheckpointFiles, Files
 from raylaunch.state.folders import COMMITTED, OWNER, Folders
@@ -117,7 +117,7 @@ class Storage:
             CheckpointError: The whole path has become unreachable.
         """
         name = checkpoint.name
-        manifest = self._read(lambda: Manifest.decode(self._files.read(f"{name}/{COMMITTED}")))
+        manifest = self._read(lambda: CommitMarker.decode(self._files.read(f"{name}/{COMMITTED}")))
         files = CheckpointFiles(self._files, manifest.files)
         self._read(lambda: files.preload_metadata(name))
 
@@ -169,7 +169,7 @@ class Storage:
                 self._check_probe(self._on_rank_0(self._create_probe))
             name = self._on_rank_0(lambda: self._folders.new_name(capture.step))
             self._on_rank_0(lambda: self._folders.create(name))
-            manifest = Manifest(step=capture.step, files=self._write_files(name, capture, chunks))
+            manifest = CommitMarker(step=capture.step, files=self._write_files(name, capture, chunks))
             self._on_rank_0(lambda: self._commit(name, manifest))
         except CheckpointError:
             self._on_rank_0(lambda: self._clean_up(name))
@@ -206,7 +206,7 @@ class Storage:
             return {file: sums for of_rank in self.peers.gather(files.checksums) for file, sums in of_rank.items()}
         raise CheckpointError(problem)
 
-    def _commit(self, name: str, manifest: Manifest) -> None:
+    def _commit(self, name: str, manifest: CommitMarker) -> None:
         if not self._is_current():
             raise CheckpointError("this generation has been replaced")
         self._folders.commit(name, manifest)

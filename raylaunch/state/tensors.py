@@ -93,7 +93,15 @@ class TensorLayout:
     ) -> Leaf:
         """Return the description of a tensor that has this layout."""
         return Leaf(
-            key, self.dtype, self.shape, self.strides, self.sharding, self.on_gpu, is_parameter, requires_grad, origin
+            key=key,
+            dtype=self.dtype,
+            shape=self.shape,
+            strides=self.strides,
+            sharding=self.sharding,
+            on_gpu=self.on_gpu,
+            is_parameter=is_parameter,
+            requires_grad=requires_grad,
+            origin=origin,
         )
 
 

@@ -244,7 +244,7 @@ def find_definition(module: str, qualname: str, known: Definitions | None = None
 def dumps(structure: Structure, known: Definitions) -> bytes:
     """Pickle a structure. `known` has the definitions that the entries used when the State was created."""
 
-    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    class StructurePickler(cloudpickle.Pickler):  # type: ignore[misc]
         def reducer_override(self, value: Any) -> Any:
             if isinstance(value, (type, types.FunctionType)):
                 name = name_of(value)
@@ -254,17 +254,17 @@ def dumps(structure: Structure, known: Definitions) -> bytes:
             return NotImplemented
 
     file = io.BytesIO()
-    Pickler(file).dump(structure)
+    StructurePickler(file).dump(structure)
     return file.getvalue()
 
 
 def loads(data: bytes, known: Definitions) -> Structure:
     """Unpickle the result of `dumps`. Raises `StateError` if it refers to a class that the program lacks."""
 
-    class Unpickler(pickle.Unpickler):
+    class StructureUnpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
             found = super().find_class(module, name)
             return functools.partial(find_definition, known=known) if found is find_definition else found
 
-    structure: Structure = Unpickler(io.BytesIO(data)).load()
+    structure: Structure = StructureUnpickler(io.BytesIO(data)).load()
     return structure

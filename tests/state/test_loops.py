@@ -1,7 +1,7 @@
 """The ordinary training loops resume exactly. These tests need only one process.
 
 A failure is an exception at a chosen point of the program, after which a new State continues from the path. A call of
-`save` in each step stands for the snapshots of a run. test_loops_on_ranks.py kills real ranks.
+`save` in each step replaces the snapshots of a run. test_loops_on_ranks.py kills real ranks.
 """
 
 from __future__ import annotations
