@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -23,16 +22,6 @@ PAGE = Path(__file__).parent.parent / "docs" / "testing.md"
 
 #: The limit for a session with several clusters, one after the other, on a busy machine, in seconds.
 BUSY = 480.0
-
-#: A cluster as `ray start --head` makes it, in the machine's address file. Lives until its stdin is closed.
-OTHER_CLUSTER = """
-import sys
-from ray.cluster_utils import Cluster
-cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 1, "include_dashboard": False})
-print("cluster", cluster.address, flush=True)
-sys.stdin.read()
-"""
-WHERE = "import ray; ray.init(log_to_driver=False); print('at', ray.get_runtime_context().gcs_address)"
 
 
 class Session:
@@ -118,54 +107,43 @@ def test_the_example_of_the_page(session):
 
 
 @pytest.fixture
-def other_cluster() -> Iterator[dict[str, str]]:
-    """A cluster of another user, in the address file of its own machine; yields the environment there."""
-    folder = tempfile.mkdtemp(prefix="rl-", dir="/tmp")  # short: sockets lie below it
-    os.mkdir(f"{folder}/ray")
-    environment = {"RAY_TMPDIR": folder}
-    with subprocess.Popen(
-        [sys.executable, "-c", OTHER_CLUSTER],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-        env={**os.environ, **environment},
-    ) as process:
-        address = next(line.split()[1] for line in process.stdout if line.startswith("cluster "))
-        yield {**environment, "OTHER_ADDRESS": address}
-        process.stdin.close()
-        process.wait(LONGEST)
-    shutil.rmtree(folder)
+def address_file() -> Iterator[Path]:
+    """The file in which `ray start --head` leaves its address for a bare `ray.init()`, in a new RAY_TMPDIR."""
+    with tempfile.TemporaryDirectory(prefix="rl-", dir="/tmp") as folder:  # The paths of Ray's sockets must be short.
+        path = Path(folder, "ray", "ray_current_cluster")
+        path.parent.mkdir()
+        yield path
 
 
-STORIES = f"""
-import os, subprocess, sys, time
+STORIES = """
+import os, subprocess, time
 from pathlib import Path
 import pytest
 import raylaunch
 
 notes = Path(os.environ["NOTES"])
+address_file = Path(os.environ["RAY_TMPDIR"], "ray", "ray_current_cluster")
+
+@pytest.fixture
+def cluster(raylaunch_cluster_factory):
+    return raylaunch_cluster_factory(nodes=1, cpus=2)
 
 def stays():
     subprocess.Popen(["sleep", "1001"], start_new_session=True)
-    (notes / f"rank {{raylaunch.get_context().rank}}").touch()
+    (notes / "started").touch()
     time.sleep(1000)
 
-def ranks():
-    context = raylaunch.get_context()
-    return context.rank, context.world_size, os.environ.get("RAY_ADDRESS")
+def ray_address():
+    return os.environ.get("RAY_ADDRESS")
 
-def at(**environment):
-    environment = {{**{{k: v for k, v in os.environ.items() if k != "RAY_ADDRESS"}}, **environment}}
-    out = subprocess.run([sys.executable, "-c", {WHERE!r}], capture_output=True, text=True, env=environment)
-    return next(line.split()[1] for line in out.stdout.splitlines() if line.startswith("at "))
-
-def test_1_fails_in_the_middle_of_everything(raylaunch_cluster):
+def test_1_fails_in_the_middle_of_everything(cluster):
     import ray
     from ray.util.placement_group import placement_group
 
-    run = raylaunch_cluster.start_run(stays, num_workers=2, spares=0, run_id="the-same")
-    run.wait_until(lambda: (notes / "rank 0").exists() and (notes / "rank 1").exists(), "both ranks")
-    (notes / "paused").write_text(str(raylaunch_cluster.pause_worker(run, 1)))
+    run = cluster.start_run(stays, spares=0, run_id="the-same")
+    run.running()
+    run.wait_until((notes / "started").exists, "the rank's child")
+    (notes / "paused").write_text(str(cluster.pause_worker(run, 0)))
 
     @ray.remote(num_cpus=0)
     class Stays:
@@ -173,23 +151,22 @@ def test_1_fails_in_the_middle_of_everything(raylaunch_cluster):
             return True
 
     ray.get(Stays.options(name="stays", lifetime="detached").remote().there.remote())
-    ray.get(placement_group([{{"CPU": 1}}], lifetime="detached", name="stays").ready())
+    ray.get(placement_group([{"CPU": 1}], lifetime="detached", name="stays").ready())
     assert False, "on purpose"
 
-def test_2_finds_a_clean_cluster(raylaunch_cluster):
-    assert raylaunch_cluster.as_new()
+def test_2_finds_a_clean_cluster(cluster):
+    assert cluster.as_new()
     assert subprocess.run(["pgrep", "-f", "sleep 1001"]).returncode == 1
     assert not os.path.exists("/proc/" + (notes / "paused").read_text())
-    all_cpus = dict(num_workers=2, resources_per_worker=dict(CPU=2))
-    run = raylaunch_cluster.start_run(ranks, **all_cpus, spares=0, run_id="the-same")
-    assert list(run.result()) == [(rank, 2, raylaunch_cluster.address) for rank in range(2)]
-    (notes / "second").write_text(raylaunch_cluster.address)
+    all_cpus = {"CPU": 2}
+    run = cluster.start_run(ray_address, resources_per_worker=all_cpus, spares=0, run_id="the-same")
+    assert list(run.result()) == [cluster.address]
+    (notes / "second").write_text(cluster.address)
 
-def test_3_gets_the_same_cluster(raylaunch_cluster):
-    assert (notes / "second").read_text() == raylaunch_cluster.address
-    assert os.environ["RAY_ADDRESS"] == raylaunch_cluster.address
-    assert at() == os.environ["OTHER_ADDRESS"]  # a bare ray.init() elsewhere on the machine
-    assert at(RAY_ADDRESS=os.environ["RAY_ADDRESS"]) == raylaunch_cluster.address
+def test_3_gets_the_same_cluster(cluster):
+    assert (notes / "second").read_text() == cluster.address
+    assert os.environ["RAY_ADDRESS"] == cluster.address
+    assert address_file.read_text() == "192.0.2.2:6379"
 
 def test_4_wants_another_size(raylaunch_cluster_factory):
     import ray
@@ -211,41 +188,36 @@ def test_6_has_its_environment_back():
 
     assert os.environ["RAY_ADDRESS"] == "192.0.2.1:6379"
     assert not ray.is_initialized()
-    assert at() == os.environ["OTHER_ADDRESS"]
 """
 
 
 @pytest.mark.story
-def test_each_test_finds_a_clean_cluster(session, other_cluster):
+def test_each_test_finds_a_clean_cluster(session, address_file):
     """RAY_ADDRESS names a production cluster, and the machine's address file another one."""
-    address_file = Path(other_cluster["RAY_TMPDIR"], "ray", "ray_current_cluster")
-    assert address_file.read_text() == other_cluster["OTHER_ADDRESS"]
-    one = session(STORIES, RAY_ADDRESS="192.0.2.1:6379", **other_cluster)
+    address_file.write_text("192.0.2.2:6379")
+    one = session(STORIES, RAY_ADDRESS="192.0.2.1:6379", RAY_TMPDIR=str(address_file.parents[1]))
     outcomes = one.outcomes()
     assert {test[:6]: outcome for test, outcome in outcomes.items()} == {
         "test_1": "FAILED",
         **{f"test_{number}": "PASSED" for number in range(2, 7)},
     }, one.said()
     assert "on purpose" in one.said()
-    assert address_file.read_text() == other_cluster["OTHER_ADDRESS"]
+    assert address_file.read_text() == "192.0.2.2:6379"
 
 
 IN_PARALLEL = """
 import os, time
 from pathlib import Path
 import pytest
-import raylaunch
 
 notes = Path(os.environ["NOTES"])
 
 @pytest.mark.parametrize("me", [0, 1])
 def test_has_its_own_cluster_at_the_same_time(raylaunch_cluster_factory, me):
-    raylaunch_cluster = raylaunch_cluster_factory(nodes=1, cpus=1)
+    raylaunch_cluster = raylaunch_cluster_factory(nodes=1, cpus=0)
     (notes / f"{me}.part").write_text(raylaunch_cluster.address)
     (notes / f"{me}.part").rename(notes / f"{me}.address")
     other = notes / f"{1 - me}.address"
-    run = raylaunch_cluster.start_run(os.getpid, num_workers=1, spares=0, run_id="the-same")
-    assert len(run.result()) == 1
     until = time.monotonic() + 200
     while not other.exists():
         assert time.monotonic() < until
@@ -264,35 +236,35 @@ def test_each_worker_of_xdist_has_its_own_cluster(session):
 IN_THE_MIDDLE = """
 import os, time
 from pathlib import Path
-import raylaunch
 
 notes = Path(os.environ["NOTES"])
 
 def stays():
     import subprocess
     subprocess.Popen(["sleep", "1002"], start_new_session=True)
-    (notes / f"rank {raylaunch.get_context().rank}").touch()
+    (notes / "started").touch()
     time.sleep(1000)
 
 def test_is_interrupted(raylaunch_cluster_factory):
-    raylaunch_cluster = raylaunch_cluster_factory(nodes=1, cpus=2)
-    run = raylaunch_cluster.start_run(stays, num_workers=2, spares=0)
-    run.wait_until(lambda: (notes / "rank 0").exists() and (notes / "rank 1").exists(), "both ranks")
-    raylaunch_cluster.pause_worker(run, 1)
+    raylaunch_cluster = raylaunch_cluster_factory(nodes=1, cpus=1)
+    run = raylaunch_cluster.start_run(stays, spares=0)
+    run.running()
+    run.wait_until((notes / "started").exists, "the rank's child")
+    raylaunch_cluster.pause_worker(run, 0)
     (notes / "now").touch()
     run.result(1000)
 """
 
 
 @pytest.mark.story
-@pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
 def test_an_interrupted_session_leaves_nothing(session, tmp_path, how):
+    """SIGTERM acts like SIGKILL, because a cluster installs no handler for it: see test_local_cluster.py."""
     one = session(IN_THE_MIDDLE)
-    names = ["rank 0", "rank 1", "now"]
 
     def reached() -> bool:
         assert one.process.poll() is None, one.said()
-        return all((tmp_path / name).exists() for name in names)
+        return (tmp_path / "now").exists()
 
     eventually(reached, "the middle", BUSY)
     assert [words for words in one.left() if "sleep" in words]

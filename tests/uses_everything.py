@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 
 import raylaunch
-from raylaunch import distutils
+from raylaunch import cli, distutils
 from raylaunch.elastic import split_batch
 from raylaunch.testing import LocalCluster
 from raylaunch.torchrun import LaunchConfig, elastic_launch
@@ -46,6 +46,7 @@ def train(folder):
     while raylaunch.get_context().between_steps(step, save=(folder / "saved").touch):
         model(torch.ones(1)).sum().backward()
         optimizer.step()
+        (folder / "stepped").touch()
         time.sleep(0.01)
         step += 1
 
@@ -62,29 +63,33 @@ assert not [name for name in ("numpy", "pytest", "aiohttp") if importlib.util.fi
 assert distutils.all_reduce(3) == 3
 Path("script.py").write_text(SCRIPT)
 
-with LocalCluster(nodes=1, cpus=2) as cluster:
-    with raylaunch.Launcher(num_workers=2, spares=0, isolation="process") as launcher:
+with LocalCluster(nodes=1, cpus=2):
+    with raylaunch.Launcher(name="held", num_workers=2, spares=0, isolation="process", log_dir=Path.cwd()) as launcher:
         result = launcher.run(collectives)
-    assert list(result) == [torch.tensor([1])] * 2
-    assert "<iframe" in result._repr_html_()
-    halves = raylaunch.ElasticLauncher("cpu:0-1")(lambda: split_batch(torch.arange(4)).tolist())
-    assert list(halves) == [[0, 1], [2, 3]]
+        assert list(result) == [torch.tensor([1])] * 2
+        assert "<iframe" in result._repr_html_()
+
+        training = launcher.submit(train, args=(Path.cwd(),))
+        while not Path("stepped").exists():
+            assert not training.done(), training.exception()
+            time.sleep(0.05)
+        assert "held" in command("status")
+        assert "rank" in command("stacks", "held-2")
+        command("stop", "held-2")
+        assert isinstance(training.exception(), raylaunch.RunStoppedError)
+        assert Path("saved").exists()
+
+    assert cli.main(["report", "held/journal.jsonl", "-o", "run.html"]) == 0
+    assert "held-2" in Path("run.html").read_text()
+    assert cli.main(["replay", "held/journal.jsonl"]) == 0
+
+    on_an_actor = raylaunch.ElasticLauncher("cpu:0", run_options={"spares": 0})
+    assert list(on_an_actor(lambda: split_batch(torch.arange(4)).tolist())) == [[0, 1, 2, 3]]
     assert elastic_launch(LaunchConfig(1, 1, 1, spares=0), abs)(-1) == {0: 1}
 
     assert "sum 6" in command("run", "--nproc-per-node=2", "--spares=0", "--rdzv-id=script", "script.py")
     assert "sum 6" in command("logs", "script")
     assert "--use-env" in python("-m", "raylaunch.launch", "--help")
 
-    run = cluster.start_run(train, args=(Path.cwd(),), num_workers=1, spares=0)
-    run.running()
-    assert run.id in command("status")
-    assert "rank 0" in command("stacks", run.id)
-    command("stop", run.id)
-    assert isinstance(run.error(), raylaunch.RunStoppedError)
-    assert Path("saved").exists()
-
-    command("report", str(run.journal), "-o", "run.html")
-    assert run.id in Path("run.html").read_text()
-    command("replay", str(run.journal))
     doctor = subprocess.run([sys.executable, "-m", "raylaunch", "doctor"], capture_output=True, text=True, check=False)
     assert "versions" in doctor.stdout, doctor.stderr  # its exit code depends on the machine
