@@ -1,6 +1,7 @@
 """run() works wherever Python does, and a driver that is interrupted or stopped leaves nothing behind.
 
 For killed drivers, see test_nothing_left.py. For Ray tasks as drivers, see test_callers.py.
+For a second interrupt, see test_launcher.py and test_run_command.py.
 """
 
 from __future__ import annotations
@@ -8,7 +9,6 @@ from __future__ import annotations
 import os
 import signal
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -18,7 +18,6 @@ from harness import eventually, leftovers, listens, nothing_is_left
 from steps import step_until
 
 import raylaunch
-from raylaunch.driver.signals import ONE_REQUEST_SECONDS
 
 #: Ray tasks and actors that call run() need this module, as they would with a working_dir.
 CODE = {"env_vars": {"PYTHONPATH": os.pathsep.join(str(folder) for folder in Path(__file__).parents[:2])}}
@@ -133,27 +132,6 @@ raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir, timeouts=raylaunc
     driver.signal(signal.SIGTERM)  # `timeout` sends two signals, which are one request
     assert driver.exit_code() == signal.SIGTERM
     assert (driver.gates / "saved").exists()
-    nothing_is_left(driver.log_dir)
-
-
-def test_a_second_interrupt_kills_at_once(one_node, drive):
-    """The rank ignores SIGTERM, and `timeouts.stop` is longer than the test waits."""
-    driver = drive("""
-def train():
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    say("deaf")
-    wait_for("never")
-
-raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir, timeouts=raylaunch.Timeouts(stop=600))
-""")
-    driver.wait_for("deaf")
-    driver.signal(signal.SIGINT)
-    driver.wait_for_event("StopRequested")
-    assert leftovers(driver.log_dir)
-    time.sleep(ONE_REQUEST_SECONDS)  # an earlier signal would count as the same request
-    driver.signal(signal.SIGINT)
-    assert driver.exit_code() != 0
-    assert "KeyboardInterrupt" in driver.said()
     nothing_is_left(driver.log_dir)
 
 
