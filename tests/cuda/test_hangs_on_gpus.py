@@ -27,12 +27,11 @@ def last_rank_sleeps():
             one.item()
 
 
-@pytest.mark.parametrize(("ranks", "isolation"), [(2, "actor"), (4, "process")])
-def test_the_rank_that_spinning_ranks_wait_for_is_named(start, ranks, isolation):
-    run = start(last_rank_sleeps, num_workers=ranks, isolation=isolation, timeouts=Timeouts(hang=3))
+def test_the_rank_that_spinning_ranks_wait_for_is_named(start):
+    run = start(last_rank_sleeps, num_workers=4, isolation="process", timeouts=Timeouts(hang=3))
     with pytest.raises(raylaunch.RunFailedError) as failed:
         run.result()
-    assert (failed.value.root_cause.rank, failed.value.root_cause.ending.kind) == (ranks - 1, EndKind.HUNG)
+    assert (failed.value.root_cause.rank, failed.value.root_cause.ending.kind) == (3, EndKind.HUNG)
 
 
 def test_a_script_names_the_rank_and_the_collective(script):

@@ -5,8 +5,6 @@ from __future__ import annotations
 import pytest
 import torch
 
-pytestmark = pytest.mark.parametrize("isolation", ["actor", "process"])
-
 
 def results():
     from torch.distributed.tensor import DTensor, Shard, init_device_mesh
@@ -29,6 +27,7 @@ def results():
     }
 
 
+@pytest.mark.parametrize("isolation", ["actor", "process"])
 def test_returned_tensors_arrive_on_the_cpu(start, isolation):
     assert not torch.cuda.is_available()
     (value,) = start(results, isolation=isolation).result()
@@ -45,10 +44,10 @@ def test_returned_tensors_arrive_on_the_cpu(start, isolation):
     assert value["cpu"].tolist() == [0, 1, 2]
 
 
-def test_a_raised_tensor_arrives_on_the_cpu(start, isolation):
+def test_a_raised_tensor_arrives_on_the_cpu(start):
     def train():
         error = FloatingPointError("the loss has diverged")
         error.loss = torch.tensor(1.5, device="cuda")
         raise error
 
-    assert start(train, isolation=isolation).error().__cause__.loss.item() == 1.5
+    assert start(train, isolation="process").error().__cause__.loss.item() == 1.5

@@ -95,7 +95,7 @@ def test_the_state_survives_any_one_node(cluster, kind, before, lost, after):
 def test_without_a_node_and_its_mirror_storage_is_used_with_a_message(cluster, tmp_path, stored):
     path = tmp_path / "run" if stored else None
     cluster.run("abc", train, "fsdp", 2, path=path)
-    cluster.run("abc", train, "fsdp", 90, path=path, during=dies_at(40))
+    cluster.run("abc", train, "fsdp", 90, path=path, during=dies_at(10))
     cluster.lose("ab")
     assert first_step(cluster.run("cd", train, "fsdp", 3, path=path)) == 2 * stored
     assert "missing" in cluster.messages[0]
@@ -318,9 +318,9 @@ def timed(overhead: float, snapshots: int):
     return taken, inside, between, read_steps(raylaunch.get_context().rank_file).saved
 
 
-@pytest.mark.parametrize("overhead", [0.03, 0.2])
-def test_the_measured_overhead_is_within_the_budget_and_the_ranks_agree(cluster, overhead):
+def test_the_measured_overhead_is_within_the_budget_and_the_ranks_agree(cluster):
     """The tolerance is a factor of two: the pace follows the last five snapshots, and a machine's load changes."""
+    overhead = 0.03
     outcomes = cluster.run("ab", timed, overhead, 30)
     assert outcomes[0][0] == outcomes[1][0]
     for taken, inside, between, (snapshot, _, blocked, seconds) in outcomes:

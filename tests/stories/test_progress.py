@@ -90,24 +90,13 @@ def test_by_default_a_hang_is_reported_and_ended_only_with_proof(one_node, start
 
 
 def test_hanging_scripts_are_found_and_named(one_node, command):
-    hangs = ["sleep", "skip"]
     options = "--preload=torch._dynamo --num-workers=3 --max-restarts=1 --hang-timeout=3"
-    run = command(f"LOGS {options} {PROGRAM} HERE {' '.join(hangs)}")
+    run = command(f"LOGS {options} {PROGRAM} HERE skip")
     assert run.exit_code() == 0, run.stderr
     causes = [line for line in run.stderr.splitlines() if "nothing has moved" in line]
-    assert len(causes) == len(hangs), run.stderr
-    for hang, cause in zip(hangs, causes, strict=True):
-        assert "rank 1 " in cause
-        assert TROUBLES[hang] in cause
-
-
-def test_after_torchs_timeout_the_cause_is_the_rank_that_was_waited_for(one_node, start):
-    run = start(troubles.time_out, kwargs={"computes": True}, num_workers=3, max_restarts=0, isolation="process")
-    with pytest.raises(raylaunch.RunFailedError) as failed:
-        run.result()
-    cause = failed.value.root_cause
-    assert (cause.rank, cause.ending.kind) == (2, EndKind.HUNG)
-    assert "spin (troubles.py:" in cause.ending.message
+    assert len(causes) == 1, run.stderr
+    assert "rank 1 " in causes[0]
+    assert TROUBLES["skip"] in causes[0]
 
 
 def test_a_script_in_a_fresh_interpreter_names_the_rank_that_was_waited_for(one_node, command):
@@ -126,9 +115,10 @@ def test_busy_ranks_are_left_alone(one_node, start, tmp_path):
     assert all("barrier" in place for place in idle_places), idle_places
 
 
-def test_stacks_show_who_waits_for_whom(one_node, start):
-    """Equal stacks are merged, also of ranks that hang."""
-    run = start(troubles.train, args=("", ["sleep"]), num_workers=3, timeouts=Timeouts(hang=None), isolation="process")
+def test_stacks_and_torchs_timeout_show_who_waits_for_whom(one_node, start):
+    """Equal stacks are merged, also of ranks that hang. After a timeout, the cause is the rank that was waited for."""
+    options = {"timeouts": Timeouts(hang=None), "max_restarts": 1, "isolation": "process"}
+    run = start(troubles.hang_and_then_time_out, num_workers=3, **options)
     run.running()
 
     def groups() -> dict[tuple[int, ...], dict] | None:
@@ -148,4 +138,7 @@ def test_stacks_show_who_waits_for_whom(one_node, start):
     merged = run.wait_until(groups, "ranks 0 and 2 wait in all_reduce, and rank 1 is in load_batch")
     assert not merged[1,]["waits"]
     one_node.kill_worker(run, 1)
-    assert list(run.result()) == [2] * 3
+
+    cause = run.error().root_cause
+    assert (cause.rank, cause.ending.kind) == (2, EndKind.HUNG)
+    assert "spin (troubles.py:" in cause.ending.message

@@ -127,20 +127,6 @@ def test_raylaunch_stop_saves_a_function_and_skips_the_code_after_its_loop(one_n
     assert exporting_generations(tmp_path) == []
 
 
-REFUSED_SCRIPT = """
-import argparse, raylaunch
-say("attempt-" + os.environ["TORCHELASTIC_RESTART_COUNT"])
-raylaunch.State({"arguments": argparse.Namespace(best=0)})
-"""
-
-
-def test_a_refused_entry_ends_a_script_without_a_restart(one_node, command, tmp_path):
-    run = command("LOGS --nproc-per-node=1 --max-restarts=3 train.py", REFUSED_SCRIPT)
-    assert run.exit_code() == 1
-    assert "StateError" in run.stderr
-    assert [path.name for path in run.out.glob("attempt-*")] == ["attempt-0"]
-
-
 def fail_in_step_5() -> None:
     def before_step(step: int) -> None:
         if step == 5:
@@ -149,30 +135,32 @@ def fail_in_step_5() -> None:
     counting.Counter().count_to(9, before_step)
 
 
-def test_the_report_of_a_failed_function_has_the_last_snapshot(one_node, start, caplog):
-    run = start(fail_in_step_5, num_workers=1, max_restarts=1, isolation="process")
-    history = History(run.error().journal)
-    saved = history.runs[-1].saved
-    assert (saved.checkpoint_step, saved.steps_since_checkpoint) == (None, 5)
-    assert 0 < saved.snapshot_step == 5 - saved.steps_at_risk
-    assert f"step {saved.snapshot_step}" in page(history)
-    assert caplog.text.count("only in memory") == 1
-    assert caplog.text.count("continuing from") == len(history.generations) - 1
-
-
 def add_a_refused_entry() -> None:
     raylaunch.State({"arguments": argparse.Namespace(best=0)})
 
 
-def test_a_launchers_runs_have_their_own_memory_and_a_refused_entry_causes_no_restart(one_node, tmp_path):
+def test_each_run_of_a_launcher_has_its_own_state(one_node, tmp_path, caplog):
+    """A failed run reports its last snapshot, later runs begin at step 0, and a refused entry causes no restart."""
     with raylaunch.Launcher(num_workers=1, spares=0, isolation="process", log_dir=tmp_path) as launcher:
+        with pytest.raises(raylaunch.RunFailedError) as failed:
+            launcher.run(fail_in_step_5, max_restarts=1)
+        generations = failed.value.root_cause.generation
+        assert caplog.text.count("only in memory") == 1
+        assert caplog.text.count("continuing from") == generations - 1 > 0
+
         assert [launcher.run(counting.count_to, args=(total,))[0] for total in (3, 5)] == [3, 5]
         eventually(lambda: not snapshots_held(), "an idle launcher holds no snapshots")
 
-        with pytest.raises(raylaunch.RunFailedError, match="arguments") as caught:
+        with pytest.raises(raylaunch.RunFailedError, match="arguments") as refused:
             launcher.run(add_a_refused_entry, max_restarts=3)
-        assert isinstance(caught.value.__cause__, raylaunch.StateError)
-        assert caught.value.root_cause.generation == 3, "each of the three runs has had one generation"
+        assert isinstance(refused.value.__cause__, raylaunch.StateError)
+        assert refused.value.root_cause.generation == generations + 3, "each later run has had one generation"
+
+    history = History(failed.value.journal)
+    saved = history.runs[0].saved
+    assert (saved.checkpoint_step, saved.steps_since_checkpoint) == (None, 5)
+    assert 0 < saved.snapshot_step == 5 - saved.steps_at_risk
+    assert f"step {saved.snapshot_step}" in page(history)
 
 
 def count_until(enough: Path, **options) -> None:

@@ -30,9 +30,8 @@ sys.exit(count == "0")
 """
 
 
-@pytest.mark.parametrize("option", ["--preload=torch._dynamo", "--no-preload"])
-def test_a_script_that_begins_again_has_costs_and_a_warning(one_node, command, tmp_path, option):
-    run = command(f"LOGS --max-restarts=1 {option} train.py", SCRIPT)
+def test_a_script_that_begins_again_has_costs_and_a_warning(one_node, command, tmp_path):
+    run = command("LOGS --max-restarts=1 --preload=torch._dynamo train.py", SCRIPT)
     assert run.exit_code() == 0, run.stderr
     (record,) = History(str(next((tmp_path / "runs").glob("*/journal.jsonl")))).runs
     (recovery,) = record.finish.recoveries

@@ -68,15 +68,22 @@ def spin() -> None:
         hashlib.pbkdf2_hmac("sha256", b"", b"", 2**31 - 1)
 
 
-def time_out(*, computes: bool = False) -> int:
-    """In the first generation, let the others wait for the last rank, until torch's timeout."""
+def time_out(*, computes: bool = False) -> None:
+    """Let the other ranks wait for the last rank, until torch's timeout."""
     context = raylaunch.get_context()
     group = dist.new_group(timeout=dt.timedelta(seconds=3))
-    if (context.generation, context.rank) == (1, context.world_size - 1):
+    if context.rank == context.world_size - 1:
         print("absent:", os.getpid())
         spin() if computes else time.sleep(1000)
     dist.all_reduce(torch.ones(1), group=group)
-    return context.generation
+
+
+def hang_and_then_time_out() -> None:
+    """Let rank 1 hang in the first generation. In later generations, the last rank computes until torch's timeout."""
+    if raylaunch.get_context().generation == 1:
+        train("", ["sleep"])
+    else:
+        time_out(computes=True)
 
 
 def wait_in_the_kernel(fifo: Path) -> None:
