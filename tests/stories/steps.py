@@ -39,6 +39,12 @@ def step_until(enough: Path, steps: Path | None = None) -> tuple[int, int, int]:
     return context.rank, context.world_size, context.generation
 
 
+def wait_for_file(path: Path) -> None:
+    """Wait until `path` exists. This needs no process group, and less CPU time than `step_until`."""
+    while not path.exists():
+        time.sleep(0.02)
+
+
 def step_and_save_until(enough: Path) -> int:
     """Step until the file `enough` exists, and save before each planned change. Return the number of steps.
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from pathlib import Path
 
 import psutil
 import pytest
 from drivers import Driver
 from harness import actor_pids, eventually, nothing_is_left, runs
-from steps import step_until, wait_for_more_steps
+from steps import step_until, wait_for_file, wait_for_more_steps
 
 import raylaunch
 from raylaunch.driver import coordinator_link
@@ -68,10 +67,32 @@ def test_killed_while_forming_training_and_collecting_it_costs_no_restart(one_no
     assert list(run.result()) == [(0, 2, 1), (1, 2, 1)]
 
 
-def test_killed_with_a_rank_and_while_re_forming_it_costs_one_restart(one_node, start, gate):
-    run = start(step_until, args=(gate("enough"),))
-    victim = run.running().members[0].process.pid
-    os.kill(victim, signal.SIGKILL)
+def answer_and_wait(question: Path, answer: Path, enough: Path) -> None:
+    wait_for_file(question)
+    if raylaunch.get_context().is_current():
+        answer.touch()
+    wait_for_file(enough)
+
+
+def test_killed_while_quiet_stopped_or_killed_with_a_rank_it_adds_no_restart(one_node, start, gate):
+    run = start(answer_and_wait, args=(gate("question"), gate("answer"), gate("enough")))
+    rank = run.running().members[0].process.pid
+
+    # No event makes the driver call the coordinator, but the driver must restore it within the rank's lease.
+    run.wait_for_event("Tick")  # the last one that the coordinator had requested: now nothing is due
+    kill_coordinator(one_node)
+    gate("question").touch()
+    run.wait_until(gate("answer").exists, "the answer that the rank is current")
+    assert run.running().generation == 1
+
+    # With the default lease, the driver replaces a stopped coordinator before the rank ends itself.
+    frozen = coordinator_pid(one_node)
+    os.kill(frozen, signal.SIGSTOP)
+    eventually(lambda: not runs(frozen), "the coordinator is killed")
+    assert run.running().generation == 1
+
+    # The coordinator dies together with the rank, and again while the next generation forms.
+    os.kill(rank, signal.SIGKILL)
     kill_coordinator(one_node)
     run.wait_for_event("WorkerStarted", count=2)
     kill_coordinator(one_node)
@@ -79,35 +100,6 @@ def test_killed_with_a_rank_and_while_re_forming_it_costs_one_restart(one_node, 
     result = run.result()
     assert result.restarts == 1
     assert "SIGKILL" in result.recoveries[0].cause
-
-
-def ask_whether_current(question: Path) -> bool:
-    while not question.exists():
-        time.sleep(0.02)
-    return raylaunch.get_context().is_current()
-
-
-def test_killed_while_quiet_it_answers_again(one_node, start, gate):
-    """No event makes the driver call the coordinator, but the driver must restore it within the rank's lease."""
-    run = start(ask_whether_current, args=(gate("question"),))
-    run.running()
-    run.wait_for_event("Tick")  # the last one that the coordinator had requested: now nothing is due
-    kill_coordinator(one_node)
-    gate("question").touch()
-    result = run.result()
-    assert (result[0], result.generation) == (True, 1)
-
-
-def test_stopped_for_good_it_is_replaced(one_node, start, gate):
-    """With the default lease, the driver replaces the coordinator before the ranks end themselves."""
-    run = start(step_until, args=(gate("enough"),))
-    run.running()
-    frozen = coordinator_pid(one_node)
-    os.kill(frozen, signal.SIGSTOP)
-    eventually(lambda: not runs(frozen), "the coordinator is killed")
-    run.running()
-    gate("enough").touch()
-    assert run.result().generation == 1
 
 
 STOPS_SLOWLY = """

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 from harness import actor_pids, eventually, runs
-from steps import step_until
+from steps import step_until, wait_for_file
 from test_coordinator_dies import coordinator_pid
 
 import raylaunch
@@ -41,18 +41,16 @@ def signal_all(processes: list[psutil.Process], number: signal.Signals) -> None:
 
 
 def test_a_stopped_rank_is_given_up(two_nodes, start, gate):
-    run = start(step_until, args=(gate("enough"),), timeouts=Timeouts(unresponsive=SILENCE))
+    run = start(wait_for_file, args=(gate("never"),), max_restarts=0, timeouts=Timeouts(unresponsive=SILENCE))
     run.running()
     stopped = two_nodes.pause_worker(run.id, 0)
+    assert re.search("rank 0.*unresponsive", str(run.error()))
     eventually(lambda: not runs(stopped), "the stopped rank is killed")
-    gate("enough").touch()
-    (recovery,) = run.result().recoveries
-    assert re.search("rank 0.*unresponsive", recovery.cause)
 
 
 def test_a_short_stop_costs_nothing(two_nodes, start, gate, caplog):
     """The rank's lease expires while the rank is stopped, but its generation is still the live one."""
-    run = start(step_until, args=(gate("enough"),), timeouts=Timeouts(lease=SILENCE))
+    run = start(wait_for_file, args=(gate("enough"),), timeouts=Timeouts(lease=SILENCE))
     run.running()
     stopped = two_nodes.pause_worker(run.id, 0)
     try:
@@ -64,35 +62,31 @@ def test_a_short_stop_costs_nothing(two_nodes, start, gate, caplog):
     assert run.result().generation == 1
 
 
-def test_a_worker_without_its_coordinator_ends_itself(two_nodes, start, gate, monkeypatch):
+def test_a_rank_ends_if_its_agent_or_its_coordinator_is_stopped(two_nodes, start, gate, monkeypatch):
     monkeypatch.setattr(coordinator_link, "ANSWER_SECONDS", 600)  # The driver must not replace the coordinator first.
-    run = start(step_until, args=(gate("enough"),), timeouts=Timeouts(lease=SILENCE))
-    rank = run.running().members[0].process.pid
-    coordinator = coordinator_pid(two_nodes)
-    os.kill(coordinator, signal.SIGSTOP)
-    try:
-        eventually(lambda: not runs(rank), "the rank ends itself")
-    finally:
-        os.kill(coordinator, signal.SIGCONT)
-        gate("enough").touch()
-    assert "lease" in run.result().recoveries[0].cause
-
-
-def test_a_stopped_agent_is_one_recovery(two_nodes, start, gate):
-    run = start(step_until, args=(gate("enough"),), timeouts=Timeouts(lease=SILENCE))
+    run = start(wait_for_file, args=(gate("enough"),), timeouts=Timeouts(lease=SILENCE))
     rank = run.running().members[0]
     agent = agent_pid(two_nodes, rank.node)
     os.kill(agent, signal.SIGSTOP)
     eventually(lambda: not runs(agent) and not runs(rank.process.pid), "the agent and its rank are gone")
-    gate("enough").touch()
-    (recovery,) = run.result().recoveries
-    assert "agent" in recovery.cause
+
+    next_rank = run.running(generation=2).members[0]
+    coordinator = coordinator_pid(two_nodes)
+    os.kill(coordinator, signal.SIGSTOP)
+    try:
+        eventually(lambda: not runs(next_rank.process.pid), "the rank without a coordinator ends itself")
+    finally:
+        os.kill(coordinator, signal.SIGCONT)
+        gate("enough").touch()
+    after_agent, after_coordinator, *_ = run.result().recoveries
+    assert "agent" in after_agent.cause
+    assert "lease" in after_coordinator.cause
 
 
 def test_a_killed_agent_is_one_recovery(two_nodes, start, gate):
     """The dead agent's spare is gone too, and no generation must be wasted on it."""
-    run = start(step_until, args=(gate("enough"),), num_workers=2, workers_per_node=1, spares="auto")
-    rank = run.running(spares=2).members[0]
+    run = start(wait_for_file, args=(gate("enough"),), spares="auto")
+    rank = run.running(spares=1).members[0]
     os.kill(agent_pid(two_nodes, rank.node), signal.SIGKILL)
     eventually(lambda: not runs(rank.process.pid), "the agent's rank is gone")
     gate("enough").touch()
@@ -114,12 +108,11 @@ def commit_while_current(enough: Path, commits: Path) -> int:
 
 
 def test_a_frozen_rank_0_commits_nothing(two_nodes, start, gate, tmp_path):
-    frozen = two_nodes.add_node(resources={"not_the_head": 1})
-    resources = {"CPU": 1, "not_the_head": 1}
-    run = start(commit_while_current, args=(gate("enough"), tmp_path), resources_per_worker=resources)
+    head, frozen = two_nodes.nodes
+    run = start(commit_while_current, args=(gate("enough"), tmp_path), exclude_nodes=[head.node_id])
     pid = run.running().members[0].process.pid
     eventually((tmp_path / "1").exists, "rank 0 has committed")
-    replacement = two_nodes.add_node(resources={"not_the_head": 1})
+    two_nodes.add_node()
 
     processes = [raylet_of(frozen), *raylet_of(frozen).children(recursive=True)]
     signal_all(processes, signal.SIGSTOP)
@@ -133,7 +126,6 @@ def test_a_frozen_rank_0_commits_nothing(two_nodes, start, gate, tmp_path):
     # The rank may have been frozen in a commit that was allowed before, so the time of its question counts.
     assert max(map(float, (tmp_path / "1").read_text().split())) < replaced
     two_nodes.forget_node(frozen)
-    two_nodes.kill_node(replacement)
 
 
 def step_with_children(enough: Path, pids: Path) -> tuple[int, int, int]:
