@@ -53,6 +53,11 @@ def status(cluster: Any, run: str) -> dict[str, Any]:
     return known.get(run, {"state": "unknown"})
 
 
+def states() -> dict[str, Activity]:
+    """Return the states that `raylaunch status` would show, without the cost of a process."""
+    return {known.run: known.state for known in published()}
+
+
 def test_a_run_is_watched_through_a_failure(two_nodes, start, tmp_path):
     """`raylaunch stacks`, `logs` and `status`, and the gauges for Prometheus."""
     run = start(train, num_workers=2, args=(str(tmp_path),), isolation="process")
@@ -248,7 +253,7 @@ def train():
         os._exit(3)
     say("training")
     time.sleep(1000)
-raylaunch.run(train, isolation="process", backend=None, preload=(), log_dir=os.path.relpath(log_dir), run_id=run_id)
+raylaunch.run(train, isolation="process", spares=0, log_dir=os.path.relpath(log_dir), run_id=run_id)
 """
     driver = Driver(two_nodes, tmp_path, script)
     try:
@@ -256,7 +261,7 @@ raylaunch.run(train, isolation="process", backend=None, preload=(), log_dir=os.p
         assert f"raylaunch status {driver.run_id}" in driver.said()
     finally:
         driver.end()
-    eventually(lambda: status(two_nodes, driver.run_id)["state"] == "died", "the driver's death is seen")
+    eventually(lambda: states().get(driver.run_id) is Activity.DIED, "the driver's death is seen")
     assert command(two_nodes, "logs", driver.run_id, "--generation", "1") == "the exit record\n"
     monkeypatch.setenv("RAY_ADDRESS", two_nodes.address)
     elsewhere = [sys.executable, "-c", ELSEWHERE, str(driver.log_dir)]
@@ -278,7 +283,7 @@ def test_the_doctor_needs_no_free_cpu_and_leaves_nothing_behind(two_nodes):
     assert {check["name"]: check["ok"] for check in checks if check["ok"] is not True} == {}
     assert checks[-1]["name"] == "gloo"
     assert doctor.returncode == 0
-    assert "doctor" not in cli(two_nodes, "status", "--json").communicate()[0]
+    assert not [run for run in states() if "doctor" in run]
     assert not list(Path(two_nodes.log_dir).glob("raylaunch/doctor-*"))
     assert not list(Path(two_nodes.log_dir).parent.glob("raylaunch-status/doctor-*"))
     eventually(lambda: not list(Path("/tmp").glob("raylaunch-doctor-*")), "the folders of the test run are gone")
