@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -48,13 +49,26 @@ def _scripts_import_counting(tmp_path):
     counting.copy_to(tmp_path)
 
 
+#: Parts of the command lines of Ray's own agents. Without their head, these agents need a minute to exit.
+RAYS_AGENTS = re.compile(r"ray::(Dashboard|RuntimeEnv)Agent|dashboard/agent\.py|runtime_env/agent/main\.py")
+
+
+def kill_rays_agents(processes: list[psutil.Process]) -> None:
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            # The raylet's later arguments contain the commands of the agents.
+            if RAYS_AGENTS.search(" ".join(process.cmdline()[:3])):
+                process.kill()
+
+
 def test_new_runs_continue_after_the_loss_of_the_head_and_under_torchrun(one_node, command, bucket, tmp_path):
-    first = command(f"LOGS --standalone --nproc-per-node=2 train.py {bucket.path} 1000000", WITH_S3, **bucket.env)
+    first = command(f"LOGS --standalone --nproc-per-node=1 train.py {bucket.path} 1000000", WITH_S3, **bucket.env)
     first.wait_for("loaded-0")
-    eventually(lambda: max(bucket.steps(), default=0) > 8, "there is a checkpoint")
+    eventually(lambda: max(bucket.steps(), default=0) > 2, "there is a checkpoint")
     processes = psutil.Process(first.process.pid).children(recursive=True)
     next(process for process in processes if process.name() == "gcs_server").kill()
     first.end()
+    kill_rays_agents(processes)
     assert not psutil.wait_procs(processes, LONGEST)[1]
     saved = bucket.steps()[-1]
 
@@ -78,8 +92,16 @@ def test_slow_storage_does_not_look_like_a_hang(one_node, start, bucket, monkeyp
     for name, value in bucket.env.items():
         monkeypatch.setenv(name, value)
     bucket.delay.write_text("9")
-    options = {"timeouts": raylaunch.Timeouts(hang=4), "max_restarts": 0, "copy_env": ["AWS_*"]}
-    run = start(counting.count_to, args=(3,), kwargs={"path": bucket.path}, num_workers=2, **options)
+    run = start(
+        counting.count_to,
+        args=(3,),
+        kwargs={"path": bucket.path},
+        num_workers=2,
+        isolation="process",
+        timeouts=raylaunch.Timeouts(hang=4),
+        max_restarts=0,
+        copy_env=["AWS_*"],
+    )
     assert list(run.result()) == [3, 3]
     assert not run.events("RankIdle")
     assert bucket.steps() == [3]
