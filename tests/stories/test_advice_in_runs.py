@@ -42,8 +42,7 @@ def test_the_drivers_version_of_a_module_can_be_shipped(gpu_node, tmp_path, monk
     monkeypatch.syspath_prepend(tmp_path / "old")  # the workers get it
     message = failure(raylaunch.run, module.train, **QUICK)
     advised = keyword_in(message, "runtime_env", str(tmp_path / "new"))
-    for isolation in ("actor", "process"):
-        assert list(raylaunch.run(module.train, isolation=isolation, **QUICK, **advised)) == ["new"]
+    assert list(raylaunch.run(module.train, **QUICK, **advised)) == ["new"]
 
 
 def test_what_needs_ray_runs_in_actors(gpu_node):

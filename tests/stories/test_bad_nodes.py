@@ -40,6 +40,7 @@ def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
     run = start(
         train,
         num_workers=(1, 2),
+        isolation="process",
         resources_per_worker={"CPU": 2},
         timeouts=Timeouts(last_call=120),  # long enough for the check
         health_check=lambda: os.mkdir(checked),  # raises an error when it is called again

@@ -100,15 +100,16 @@ def place(crash: bool = False) -> tuple[str, str]:
 def test_runs_use_the_callers_bundles_one_after_another(in_group, tmp_path):
     def trial():
         options = {**QUICK, "use_gpu": True, "log_dir": tmp_path, "timeouts": raylaunch.Timeouts(last_call=60)}
-        first = raylaunch.run(place, args=(True,), num_workers=2, **{**options, "spares": "auto"})
+        first = raylaunch.run(place, args=(True,), **{**options, "spares": "auto"})
         next_trial = placement_group([{"GPU": 2}])  # it waits, and must not block growth
         second = raylaunch.run(place, num_workers=(1, 8), **options)
         remove_placement_group(next_trial)
-        return ray.util.get_current_placement_group().id.hex(), first.restarts, sorted(first), sorted(second)
+        return ray.util.get_current_placement_group().id.hex(), first.restarts, first[0], sorted(second)
 
     group, restarts, first, second = in_group(trial, [{"CPU": 1}] + [{"CPU": 1, "GPU": 1}] * 2)
     assert restarts == 1
-    assert first == second == [(group, "0"), (group, "1")]
+    assert second == [(group, "0"), (group, "1")]
+    assert first in second
     assert not ray_private.keys(group.encode(), CLAIMS)
     nothing_is_left(tmp_path)
 

@@ -48,13 +48,15 @@ def import_from(path: Path, name: str, monkeypatch):
 @pytest.mark.parametrize("isolation", ["actor", "process"])
 def test_local_folders_are_uploaded_and_actors_share_large_arrays(one_node, start, tmp_path, monkeypatch, isolation):
     """`working_dir` and `py_modules` are the advice for a module that only the driver has."""
-    for folder in ("project", "package"):
+    for folder in ("project", "package", "old"):
         (tmp_path / folder).mkdir()
     (tmp_path / "package/__init__.py").write_text(f"NAME = {isolation!r}")
     (tmp_path / "project/left_out").touch()
     (tmp_path / "project/only_here.py").write_text("import os, package\ndef look(): return package.NAME, os.listdir()")
     package = import_from(tmp_path / "package/__init__.py", "package", monkeypatch)
     look = import_from(tmp_path / "project/only_here.py", "only_here", monkeypatch).look
+    (tmp_path / "old/only_here.py").touch()
+    monkeypatch.syspath_prepend(tmp_path / "old")  # The uploaded module must take precedence over this version.
     in_closure = np.arange(2**18)
 
     def train(first, small, tensor, *, nested):

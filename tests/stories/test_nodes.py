@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import time
-from pathlib import Path
-
 import pytest
 import ray
 from harness import actor_pids, eventually, journal_lines
 from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
-from steps import step_and_save_until, steps_made, wait_for_steps
+from steps import step_and_save_until, steps_made, wait_for_file, wait_for_steps
 
 import raylaunch
 from raylaunch import Timeouts
@@ -22,28 +19,30 @@ NO_GROUP = {"backend": None, "preload": ()}
 ELASTIC = {"num_workers": (1, 2), "resources_per_worker": WHOLE_NODE, "timeouts": Timeouts(min_generation_age=0)}
 
 
-def wait_for_file(path: Path) -> None:
-    while not path.exists():
-        time.sleep(0.02)
-
-
 def nodes_of(status) -> set[str]:
     return {member.node for member in status.members.values()}
 
 
 @pytest.fixture
-def other_job(two_nodes):
-    """The placement group of another job, which fills the second node."""
-    group = placement_group([WHOLE_NODE], bundle_label_selector=[{"ray.io/node-id": two_nodes.nodes[1].node_id}])
-    ray.get(group.ready())
-    yield group
-    remove_placement_group(group)
+def occupy():
+    """Return a function that fills a node with the placement group of another job."""
+    groups = []
+
+    def occupy(node):
+        group = placement_group([WHOLE_NODE], bundle_label_selector=[{"ray.io/node-id": node.node_id}])
+        groups.append(group)
+        ray.get(group.ready())
+        return group
+
+    yield occupy
+    for group in groups:
+        remove_placement_group(group)
 
 
 def test_a_fixed_run_waits_for_a_node(two_nodes, start, gate):
-    run = start(wait_for_file, args=(gate("enough"),), num_workers=2, workers_per_node=1, spares="auto", **NO_GROUP)
+    run = start(wait_for_file, args=(gate("enough"),), num_workers=2, workers_per_node=1, **NO_GROUP)
     staying, lost = two_nodes.nodes
-    assert nodes_of(run.running(spares=2)) == {staying.node_id, lost.node_id}
+    assert nodes_of(run.running()) == {staying.node_id, lost.node_id}
 
     two_nodes.kill_node(lost)
     run.wait_for_event("NodeLost")
@@ -92,25 +91,7 @@ def pending_groups() -> set[str]:
     return {group["name"] for group in placement_group_table().values() if group["state"] == "PENDING"}
 
 
-def test_growth_waits_while_another_job_waits(two_nodes, other_job, start, gate):
-    run = start(wait_for_file, args=(gate("enough"),), **ELASTIC, **NO_GROUP)
-    run.running()
-    eventually(pending_groups, "the run requests the second node")
-    queued_job = placement_group([WHOLE_NODE] * 2, name="queued-job")  # It needs more than the node that becomes free.
-    try:
-        eventually(lambda: pending_groups() == {"queued-job"}, "the run withdraws its request")
-        remove_placement_group(other_job)
-        eventually(lambda: ray.available_resources().get("CPU") == 2, "the run leaves the free node alone")
-        assert len(run.running().members) == 1
-    finally:
-        remove_placement_group(queued_job)
-
-    assert len(run.running(generation=2).members) == 2
-    gate("enough").touch()
-    assert run.result().restarts == 0
-
-
-def test_an_agent_arrives_before_growth_and_leaves_after_a_drain(two_nodes, other_job, start, tmp_path):
+def test_growth_yields_to_other_jobs_and_an_agent_stays_only_while_it_is_useful(two_nodes, occupy, start, tmp_path):
     """An early agent saves time, and an agent on a drained node would keep an autoscaler from removing that node."""
     node = two_nodes.nodes[1]
     enough = tmp_path / "enough"
@@ -118,13 +99,23 @@ def test_an_agent_arrives_before_growth_and_leaves_after_a_drain(two_nodes, othe
     def agent_pids() -> list[int]:
         return actor_pids(node, "NodeAgent")
 
+    other_job = occupy(node)
     eventually(lambda: not agent_pids(), "the agents of earlier runs have ended")
     run = start(step_and_save_until, args=(enough,), spares="auto", isolation="process", **ELASTIC)
     wait_for_steps(run, tmp_path, ranks=1)
+    eventually(pending_groups, "the run requests the second node")
     eventually(agent_pids, "an agent starts while the other job has the node")
-    queued_job = placement_group([WHOLE_NODE])
-    eventually(lambda: not agent_pids(), "the agent ends while a third job waits")
-    remove_placement_group(queued_job)
+
+    queued_job = placement_group([WHOLE_NODE] * 2, name="queued-job")  # It needs more than the node that becomes free.
+    try:
+        eventually(lambda: pending_groups() == {"queued-job"}, "the run withdraws its request")
+        eventually(lambda: not agent_pids(), "the agent ends while a third job waits")
+        remove_placement_group(other_job)
+        eventually(lambda: ray.available_resources().get("CPU") == 2, "the run leaves the free node alone")
+        assert len(run.running().members) == 1
+        other_job = occupy(node)
+    finally:
+        remove_placement_group(queued_job)
     early_pids = eventually(agent_pids, "another agent starts")
 
     remove_placement_group(other_job)
