@@ -54,6 +54,7 @@ class JobCluster:
         self._port = ports["port"]
         self.http = f"http://127.0.0.1:{ports['dashboard-port']}"
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
+        self.environment["RAY_worker_niceness"] = "0"  # tests/conftest.py says why.
         self.environment |= {"RAY_AUTH_MODE": "token" if token else "disabled", **environment}
         self.headers: dict[str, str] = {}
         if token:

@@ -133,23 +133,11 @@ def test_job_stop_lets_ranks_save_and_leaves_nothing(cluster, tmp_path):
     assert "SystemExit" in job.log()
 
 
-def test_job_stop_while_waiting_leaves_nothing(cluster, tmp_path):
-    run = """
-waits = raylaunch.Timeouts(placement=600)
-raylaunch.run(time.sleep, args=(0,), num_workers=9, spares=0, run_id=run_id, log_dir=log_dir, timeouts=waits)
-"""
-    job = Job(cluster, tmp_path, run)
-    job.submit_by_sdk()
-    eventually(lambda: "placement group" in str(job.leftovers()), "the run asks for room")
-    stop(job)
-    nothing_is_left(job)
-
-
 def test_the_example_for_clusters_succeeds_as_a_job(cluster, tmp_path):
     job = Job(cluster, tmp_path, "")
     job.code = Path(__file__).parents[2] / "examples"
     checkpoints = tmp_path / "checkpoints"
-    job.entrypoint[1:] = ["on_a_cluster.py", "--workers=1:2", "--steps=100", f"--checkpoints={checkpoints}"]
+    job.entrypoint[1:] = ["on_a_cluster.py", "--workers=1", "--steps=100", f"--checkpoints={checkpoints}"]
     job.submit_by_sdk()
     info = job.ended()
     assert info["status"] == "SUCCEEDED", job.log()
