@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import CommandRun, Run, eventually, nothing_is_left
+from harness import LONGEST, CommandRun, Run, cli, eventually, nothing_is_left
 from hypothesis import settings
 from s3_server import Bucket, S3Server
 
@@ -106,8 +106,14 @@ def _starter(request: pytest.FixtureRequest, tmp_path: Path, kind: Any) -> Itera
         return run
 
     yield start
-    for run in runs:
-        eventually(run.done, f"run {run.id} is over")
+    try:
+        for run in runs:
+            eventually(run.done, f"run {run.id} is over")
+    finally:
+        # A test that has failed may have left its run behind. The run would hold the resources of the next tests.
+        for run in runs:
+            if not run.done():
+                cli(cluster, "stop", run.id, "--now").communicate(timeout=LONGEST)
     nothing_is_left(tmp_path / "runs")
 
 
