@@ -14,7 +14,8 @@ CUDA_VENV := .venv-cuda
 CUDA_READY := $(CUDA_VENV)/.ready
 
 # Two test files run at a time, in the order of tests/conftest.py, which lets them share clusters.
-PYTEST := $(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder --durations=10
+# After the crash of a test process, pytest-xdist 3.8 would start another process, and then wait forever.
+PYTEST := $(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder --max-worker-restart=0 --durations=10
 # pyproject.toml explains the marks.
 FAST_TESTS := spec or not (story or heavy)
 ORDINARY_TESTS := not proof and not hosts

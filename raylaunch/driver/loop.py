@@ -61,6 +61,24 @@ CANCEL_SECONDS = 1.0
 #: How long `start` waits until the first agents are requested, in seconds. The caller's imports would delay them.
 PRESTART_SECONDS = 0.5
 
+_SHUT_DOWN = "ray.shutdown() was called during the run, which ended its workers"
+#: The loops of this process whose threads are running.
+_running_loops: set[DriverLoop] = set()
+
+
+def abandon_all_runs(timeout: float) -> None:
+    """End all runs and launchers of this process at once, and wait up to `timeout` seconds for their threads.
+
+    Call this function before `ray.shutdown()`. Ray 2.60 ends the whole process if another thread calls Ray, or merely
+    drops an object reference, while `ray.shutdown()` destroys the process's core worker.
+    """
+    deadline = time.monotonic() + timeout
+    loops = list(_running_loops)
+    for loop in loops:
+        loop.abandon()
+    for loop in loops:
+        loop.wait(max(0.0, deadline - time.monotonic()))
+
 
 class DriverLoop:
     """Carries out one run or, if `held`, the runs of a launcher, one after the other."""
@@ -227,6 +245,10 @@ class DriverLoop:
             return LauncherClosedError(f"launcher {self._spec.run_id} is closed")
         if isinstance(self._error, (ConfigError, ConnectionError)):
             return self._error
+        # A call after `ray.shutdown()` makes Ray 2.60 open a new session, in which the run's actors are unknown.
+        in_new_session = type(self._error).__name__ == "ActorHandleNotFoundError"
+        if in_new_session or not ray.is_initialized():
+            return ConfigError(_SHUT_DOWN)
         error = InternalError(f"the launcher itself failed: {self._error!r}; please report it")
         error.__cause__ = self._error
         return error
@@ -234,6 +256,7 @@ class DriverLoop:
     # -- the loop ------------------------------------------------------------------------------------------------------
 
     def _work(self) -> None:
+        _running_loops.add(self)
         try:
             asyncio.set_event_loop(self._loop)
             self._loop.run_until_complete(self._main_task)
@@ -252,6 +275,7 @@ class DriverLoop:
             self._journal.close()
             self._fail_all()
             self._done.set()
+            _running_loops.discard(self)
 
     async def _main(self) -> None:
         try:
@@ -274,7 +298,7 @@ class DriverLoop:
                 if self._run is not None and time.monotonic() > self._posted_at + TICK_SECONDS:
                     self._tick()  # shows in the journal that a quiet run still runs
                 if not ray.is_initialized():  # `_survey` wakes the loop when the session ends
-                    raise ConfigError("ray.shutdown() was called during the run, which ended its workers")
+                    raise ConfigError(_SHUT_DOWN)
                 await self._handle_inbox()
                 await asyncio.sleep(round(self._executor.node_count() * BATCH_SECONDS_PER_NODE, 3))
             if self._held:

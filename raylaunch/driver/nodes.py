@@ -341,5 +341,7 @@ class Nodes:
 
 def _resend(link: NodeLink) -> None:
     """Send the unacknowledged batches again. The agent ignores those that it has."""
+    if not ray.is_initialized():  # otherwise the call would start a new Ray session (2.60)
+        return
     for batch, run in link.unacknowledged.values():
         link.actor.apply.remote(batch, run)

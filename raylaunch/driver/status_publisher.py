@@ -112,7 +112,7 @@ class StatusPublisher:
             if self._last is not None:
                 await asyncio.sleep(DELAY_SECONDS)
             self._changed.clear()
-            if self._run:
+            if self._run and ray.is_initialized():  # otherwise the call would start a new Ray session (2.60)
                 await self._publish()
             nodes = 0 if self._last is None else len(self._last.nodes)
             await asyncio.sleep(max(PERIOD_SECONDS, nodes / NODES_PER_SECOND))

@@ -36,6 +36,7 @@ from ray.util.placement_group import placement_group_table
 from raylaunch import ray_private
 from raylaunch.coordinator.actor import NAMESPACE, Member, Status, actor_name
 from raylaunch.coordinator.commands import Process
+from raylaunch.driver.loop import abandon_all_runs
 from raylaunch.errors import ConfigError
 from raylaunch.protocol.env import FAKE_GPUS
 from raylaunch.protocol.exit_record import exit_record_path
@@ -58,7 +59,7 @@ FAST_HEALTH_CHECKS = {
 RAY_ADDRESS = "RAY_ADDRESS"
 #: Timeout for a call to a run's coordinator. Ray needs 1.7 s to restart it.
 STATUS_TIMEOUT = 30.0
-#: Timeout for a run to end after `ray.shutdown()`.
+#: Timeout for the runs to end when this process disconnects.
 END_TIMEOUT = 10.0
 #: Timeout for Ray to release the resources of processes that have exited.
 RELEASE_TIMEOUT = 5.0
@@ -150,9 +151,10 @@ class LocalCluster:
             return
         self._connected = False
         try:
+            abandon_all_runs(END_TIMEOUT)
             ray.shutdown()
-            # Runs end by themselves when the connection is closed. Until then any Ray call of theirs may reconnect (Ray
-            # 2.60). So RAY_ADDRESS keeps this cluster's address, and `ray.shutdown()` is called again.
+            # A run that was still starting ends by itself when the connection is closed. Until then, its Ray calls may
+            # reconnect (Ray 2.60). So RAY_ADDRESS keeps this cluster's address, and `ray.shutdown()` is called again.
             deadline = time.monotonic() + END_TIMEOUT
             runs = _run_threads()
             for thread in runs:

@@ -53,6 +53,29 @@ def test_a_killed_ray_actor_leaves_nothing(one_node, tmp_path, gate):
     nothing_is_left(tmp_path / "runs", 60)  # Ray leaves an actor's own actors five seconds
 
 
+SHUTS_RAY_DOWN = """
+import ray
+
+def train():
+    say("training")
+    wait_for("never")
+
+with raylaunch.Launcher(num_workers=1, spares=0, preload=(), backend=None, log_dir=log_dir) as launcher:
+    future = launcher.submit(train)
+    wait_for("training")
+    ray.shutdown()
+    say("error", future.exception())
+"""
+
+
+def test_a_run_ends_when_its_driver_shuts_ray_down(drive):
+    driver = drive(SHUTS_RAY_DOWN)
+    # Now and then, Ray 2.60 ends the driver itself, because the run's thread uses Ray during the shutdown.
+    ended_by_ray = driver.exit_code() == 1 and "Traceback" not in driver.said()
+    assert ended_by_ray or "ray.shutdown() was called" in driver.wait_for("error")
+    nothing_is_left(driver.log_dir)
+
+
 def is_running(cluster, run_id: str) -> bool:
     try:
         return cluster.status(run_id).phase == "running"

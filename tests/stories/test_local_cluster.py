@@ -6,7 +6,6 @@ import gc
 import os
 import signal
 import threading
-import time
 
 import pytest
 import ray
@@ -75,14 +74,13 @@ def test_a_background_runs_error_reaches_the_test(one_node):
     assert isinstance(run.error(), raylaunch.ConfigError)
 
 
-def test_a_closed_session_ends_its_run(one_node, start, gate):
+def test_disconnecting_ends_the_runs_before_the_connection(one_node, start, gate):
+    """Ray ends a process in which a run still uses Ray during `ray.shutdown()`. Here, that process would be pytest."""
     run = start(step_until, args=(gate("never"),))
     run.running()
-    quiet = 7.0  # seconds: the initial messages have been printed by then
-    run.wait_until(lambda: time.time() - run.journal.stat().st_mtime > quiet, "a steady run")
     one_node.disconnect()
     try:
-        assert "ray.shutdown() was called" in str(run.error())
+        assert isinstance(run.error(), raylaunch.LauncherClosedError)
         gc.collect()  # warns of connections that the driver has left open
     finally:
         one_node.connect()
