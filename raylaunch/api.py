@@ -68,7 +68,7 @@ def run(arguments: RunArguments) -> RunResult:
 
     When a rank fails, the whole group ends and is formed again in new processes, with as many ranks as the cluster has
     room for between the minimum and the maximum. `train_fn` then starts from its beginning and should load its last
-    checkpoint. Uses the existing Ray session, or connects with `ray.init()`.
+    checkpoint. Uses the existing Ray session or your cluster, or starts a Ray that ends with this process.
 
     Returns:
         The return values by rank, and information about the run.

@@ -115,42 +115,14 @@ def started_here() -> bool:
     return bool(ray.get_runtime_context().get_session_name().endswith(f"_{os.getpid()}"))
 
 
-# -- finding and joining a cluster -----------------------------------------------------------------------------------
+# -- joining a cluster -----------------------------------------------------------------------------------------------
 
 
-@_optional("find clusters on this machine", str)
-def default_address() -> str:
-    """Return the address that `ray.init()` connects to by default, or '' if it starts a new cluster."""
-    return ray._private.utils.read_ray_address() or ""
-
-
-@_optional("find clusters on this machine", set)
-def _local_clusters() -> set[str]:
-    with contextlib.suppress(AttributeError):  # only newer releases cache the result
-        ray._private.services.find_gcs_addresses.cache_clear()
-    return set(ray._private.services.find_gcs_addresses())
-
-
-def running_cluster() -> str:
-    """Return the address of a cluster that this machine belongs to, or ''. Prefers the last `ray start`."""
-    return default_address() or joined_cluster()
-
-
-def joined_cluster() -> str:
-    """Return the address of a cluster with a raylet on this machine, or ''."""
-    return min(_local_clusters(), default="")
-
-
-@_optional("find clusters on this machine", str)
-def other_cluster() -> str:
-    """Return the address of another Ray on this machine if this process has started its own, or ''.
-
-    `ray.init()` doesn't find clusters that were started with `--temp-dir`, and starts a new one.
-    """
+@_optional("tell whether the driver has its own Ray", bool)
+def has_private_ray() -> bool:
+    """Return whether `ray.init` has started a new Ray for this process, instead of connecting to a cluster."""
     node = ray._private.worker._global_node
-    if node is None or not node.is_head():
-        return ""
-    return min(_local_clusters() - {ray.get_runtime_context().gcs_address}, default="")
+    return node is not None and bool(node.is_head())
 
 
 @_optional("tell whether the cluster requires a token", bool)

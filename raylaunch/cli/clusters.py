@@ -6,9 +6,9 @@ import contextlib
 import glob
 import logging
 import os
+import stat
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 
 import psutil
 import ray
@@ -16,8 +16,8 @@ import ray
 from raylaunch import ray_private
 from raylaunch.coordinator.journal import sessions
 from raylaunch.coordinator.run_status import RunStatus
-from raylaunch.driver import status_files
-from raylaunch.driver.admission import admitted, raylets
+from raylaunch.driver import discovery, status_files
+from raylaunch.driver.admission import admitted
 from raylaunch.driver.connection import check_listener
 from raylaunch.driver.status_publisher import current
 from raylaunch.errors import ConfigError
@@ -25,7 +25,6 @@ from raylaunch.protocol.linux import stat_fields
 
 #: Ray hides jobs in a namespace with this prefix from its list of jobs.
 _NAMESPACE = "_ray_internal_raylaunch"
-NO_CLUSTER = "no Ray cluster runs on this machine"
 
 
 class NoAnswerError(ConfigError):
@@ -65,36 +64,35 @@ def running_clusters() -> list[FoundCluster]:
     With RAY_TMPDIR, only the clusters below it count. With RAY_ADDRESS, so do standalone runs that were started with
     the same value: they have ignored it, and the user may mean them.
     """
-    named, below = named_address(), os.environ.get("RAY_TMPDIR")
-    first = named or ray_private.default_address()
+    named = named_address()
+    below = os.environ.get("RAY_TMPDIR")
+    first = named or discovery.last_started_address()
     found: list[FoundCluster] = []
-    for address, nodes in _local_nodes().items():
-        raylet, session = nodes[0]
+    for address, nodes in discovery.own_clusters().items():
+        raylet = nodes[0]
         # Of a named cluster with several nodes, as in a test, the user expects the answers of each node.
-        standalone = (len(nodes) == 1 or address != named) and _ends_with_a_program(raylet, session)
-        standalone = standalone and not status_files.refused(session)
-        cluster = FoundCluster(address, session, raylet.pid) if standalone else FoundCluster(address)
-        if address == first or (not named and _port(address) == _port(first)):
+        standalone = (len(nodes) == 1 or address != named) and raylet.ends_with_a_program()
+        standalone = standalone and not status_files.refused(raylet.session)
+        cluster = FoundCluster(address, raylet.session, raylet.process.pid) if standalone else FoundCluster(address)
+        if address == first or (not named and raylet.has_port_of(first)):
             found.insert(0, cluster)
             first = ""
         elif named:
             with contextlib.suppress(psutil.Error):
-                if standalone and raylet.environ().get("RAY_ADDRESS") == named:
+                if standalone and raylet.process.environ().get("RAY_ADDRESS") == named:
                     found.append(cluster)
-        elif not below or Path(session).resolve().is_relative_to(Path(below).resolve()):
+        elif not below or raylet.is_below(below):
             found.append(cluster)
-    if first and (named or _listens(first)):  # Ray's address file outlives a cluster that was killed
-        found.insert(0, FoundCluster(first))
+    if named and first:
+        found.insert(0, FoundCluster(named))
     return found
 
 
 def ended_clusters() -> list[FoundCluster]:
-    """Return the clusters in Ray's folder on this machine that have ended, and in which this user had runs."""
-    running = {os.path.basename(session) for nodes in _local_nodes().values() for _, session in nodes}
-    folders = glob.glob(f"{glob.escape(sessions())}2*")
-    return [
-        FoundCluster(session=one) for one in folders if os.path.basename(one) not in running and status_files.own(one)
-    ]
+    """Return this user's clusters in Ray's folder on this machine that have ended, and that had runs."""
+    running = {os.path.basename(raylet.session) for nodes in discovery.own_clusters().values() for raylet in nodes}
+    ended = [folder for folder in glob.glob(f"{glob.escape(sessions())}2*") if os.path.basename(folder) not in running]
+    return [FoundCluster(session=folder) for folder in ended if _is_own_folder(folder) and status_files.own(folder)]
 
 
 @contextlib.contextmanager
@@ -111,7 +109,7 @@ def connected(address: str) -> Iterator[None]:
             where = f"RAY_ADDRESS={address}" if address == named_address() else address
             if isinstance(error, ConfigError):  # it has a remedy
                 raise ConfigError(f"{where}: {error}") from error
-            hint = "" if _local_nodes() else ". Only the cluster's nodes can connect, and this machine is none"
+            hint = "" if discovery.raylets() else ". Only the cluster's nodes can connect, and this machine is none"
             raise NoAnswerError(f"{where}: no Ray cluster answers there: {error}{hint}") from error
         with ray_private.no_notices():  # Ray would print them to stdout, between the command's output
             try:
@@ -123,39 +121,13 @@ def connected(address: str) -> Iterator[None]:
             ray_private.set_auth_mode(auth_mode)
 
 
-def _local_nodes() -> dict[str, list[tuple[psutil.Process, str]]]:
-    """Return the raylets on this machine and their session folders, by cluster. Other users' can't be connected to."""
-    nodes: dict[str, list[tuple[psutil.Process, str]]] = {}
-    for raylet, socket in raylets():
-        options = {word.partition("=")[0]: word.partition("=")[2] for word in raylet.info["cmdline"]}
-        if (address := options.get("--gcs-address")) and os.access(socket, os.W_OK):
-            nodes.setdefault(address, []).append((raylet, options.get("--session_dir", "")))
-    return nodes
-
-
-def _ends_with_a_program(raylet: psutil.Process, session: str) -> bool:
-    """Return whether a program has started this cluster for itself, as `ray.init` does, and not `ray start`.
-
-    A session's name ends with the pid that has started its head (Ray 2.60). In containers, other nodes have it too.
-    """
-    with contextlib.suppress(psutil.Error):
-        parent = psutil.Process(raylet.ppid())
-        if session.endswith(f"_{parent.pid}") and not {"start", "--block"} <= set(parent.cmdline()):
-            head = {"name": "gcs_server", "ppid": parent.pid}
-            return any(process.info == head for process in psutil.process_iter(list(head)))
-    return False
-
-
-def _port(address: str) -> str:
-    return address.rpartition(":")[2]
-
-
-def _listens(address: str) -> bool:
+def _is_own_folder(path: str) -> bool:
+    """Return whether a path is a folder of the current user, and not a link."""
     try:
-        check_listener(address)
+        found = os.lstat(path)
     except OSError:
         return False
-    return True
+    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid()
 
 
 def _lives(pid: int) -> bool:

@@ -20,10 +20,11 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private
 from raylaunch.api import run
-from raylaunch.cli.clusters import NO_CLUSTER, NoAnswerError, connected, named_address, running_clusters
+from raylaunch.cli.clusters import NoAnswerError, connected, named_address, running_clusters
 from raylaunch.cli.node_probe import TORCH_TIMEOUT, NodeInfo, NodeProbe
 from raylaunch.coordinator.handlers import version_mismatch
 from raylaunch.driver import status_files
+from raylaunch.driver.discovery import NO_CLUSTER, with_other_users_clusters
 from raylaunch.driver.status_publisher import forget
 from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, short_id
 from raylaunch.options import Timeouts
@@ -90,7 +91,8 @@ def run_checks() -> Iterator[Check]:
     clusters = running_clusters()
     if not clusters:
         remedy = "start one with `ray start --head`, or run this command on a node of your cluster"
-        yield Check("cluster", False, NO_CLUSTER, f"{remedy}. `raylaunch run --standalone` needs none")
+        remedy = with_other_users_clusters(f"{remedy}. `raylaunch run --standalone` needs none")
+        yield Check("cluster", False, NO_CLUSTER, remedy)
         return
     lasting = [one for one in clusters if not one.session]  # the others end with their runs
     try:

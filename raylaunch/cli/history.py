@@ -183,7 +183,9 @@ class History:
             self.generations[-1].ended = now
         self.ended = now
         if isinstance(event, e.RunRequested):
-            self.runs.append(RunRecord(event.spec, now, now))
+            began = now - event.ray_start_seconds
+            self.began = min(self.began, began)
+            self.runs.append(RunRecord(event.spec, began, now))
         elif isinstance(event, e.WorkerStarted):
             self._hosts[event.node] = event.host
         elif isinstance(event, e.StepReached):

@@ -10,9 +10,10 @@ from typing import Any
 import ray
 import ray.exceptions
 
-from raylaunch.cli.clusters import NO_CLUSTER, FoundCluster, connected, ended_clusters, named_address, running_clusters
+from raylaunch.cli.clusters import FoundCluster, connected, ended_clusters, named_address, running_clusters
 from raylaunch.coordinator.actor import NAMESPACE, actor_name
 from raylaunch.coordinator.run_status import ENDED, Activity, RunStatus
+from raylaunch.driver.discovery import NO_CLUSTER, with_other_users_clusters
 from raylaunch.driver.status_publisher import published
 from raylaunch.errors import ConfigError
 
@@ -57,11 +58,13 @@ class Runs(contextlib.ExitStack):
             for cluster in ended_clusters():
                 found += [FoundRun(one, cluster) for one in cluster.runs_on_disk() if one.journal not in seen]
         if not found and len(self.unanswered) == len(clusters):
-            raise ConfigError(
-                "; ".join(self.unanswered)
-                or f"{NO_CLUSTER}, and none has left a run here: run this command on a node of your cluster. If the"
-                " run had RAY_TMPDIR or TMPDIR, set the same"
+            if self.unanswered:
+                raise ConfigError("; ".join(self.unanswered))
+            message = (
+                f"{NO_CLUSTER}, and none has left a run here: run this command on a node of your cluster. If the run"
+                " had RAY_TMPDIR or TMPDIR, set the same"
             )
+            raise ConfigError(with_other_users_clusters(message))
         return sorted(found, key=lambda one: one.status.started)
 
     def find(self, run: str | None, *, ended: bool = False) -> FoundRun:
@@ -70,7 +73,10 @@ class Runs(contextlib.ExitStack):
         try:
             return choose(known, run, ended=ended)
         except ConfigError as error:
-            raise type(error)("; ".join([str(error), *self.unanswered])) from None
+            message = "; ".join([str(error), *self.unanswered])
+            if not named_address() and not isinstance(error, WhichRunError):
+                message = with_other_users_clusters(message)
+            raise type(error)(message) from None
 
     def refresh(self, run: FoundRun) -> RunStatus:
         """Return a run's present status. Raises `ConfigError`."""

@@ -39,7 +39,7 @@ class Costs:
     """What a run has cost so far.
 
     Attributes:
-        seconds: the time since the run was requested.
+        seconds: the time since the run was requested, including Ray's start if raylaunch has started Ray for the run.
         recoveries: the number of recoveries, including one that is going on.
         recovery_seconds: their total duration. A lower bound if `setup_seconds` is None.
         reforming_seconds: the part of it until the new ranks had started.

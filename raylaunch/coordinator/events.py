@@ -34,10 +34,12 @@ class HoldRequested(Event):
 class RunRequested(Event):
     """The user requested a run. Without a launcher this is the first event, and occurs once.
 
-    A launcher's runs have the launcher's spec, except for `run_id` and `max_restarts`.
+    A launcher's runs have the launcher's spec, except for `run_id` and `max_restarts`. If raylaunch has started Ray
+    for this run, `ray_start_seconds` is the duration of that start, which counts as part of the run's time.
     """
 
     spec: RunSpec
+    ray_start_seconds: float = 0.0
 
 
 @dataclass

@@ -34,11 +34,11 @@ def run_requested(state: State, event: e.RunRequested) -> None:
     state.output.explain(f"a run of {_size_range(event.spec)} workers was requested")
     if state.phase is Phase.NEW:
         state.reserve(event.spec, held=False)
-        state.begin_run(event.spec)
+        state.begin_run(event.spec, ray_start_seconds=event.ray_start_seconds)
         return state.enter(Phase.RENDEZVOUS)
     for incident in tuple(state.run.incidents.open):
         failures.settle(state, incident)
-    state.begin_run(event.spec)
+    state.begin_run(event.spec, ray_start_seconds=event.ray_start_seconds)
     exclusion.readmit(state, exclusion.excluded(state), "another run begins")
     if not state.cluster.groups and state.placement.retry_at is None:  # the previous run released its groups: no room
         state.placement.schedule_retry(state.now)

@@ -164,10 +164,10 @@ class State:
         """Release the placement groups when the current run ends."""
         self.held = False
 
-    def begin_run(self, spec: RunSpec) -> None:
+    def begin_run(self, spec: RunSpec, *, ray_start_seconds: float) -> None:
         """Begin a run. Of the last generation, only the number remains."""
         self.spec = spec
-        self.run = Run(self.now, first_generation=self.generation.number + 1)
+        self.run = Run(requested_at=self.now - ray_start_seconds, first_generation=self.generation.number + 1)
         self.generation = Generation(self.generation.number)
 
     def begin_rendezvous(self, *, backoff: float, expected: int) -> None:

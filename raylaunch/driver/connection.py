@@ -1,4 +1,4 @@
-"""Connects a launcher to Ray: to a given cluster, to the one on this machine, or to a new one."""
+"""Connects a launcher to Ray: to a given cluster, to the user's cluster on this machine, or to a new one."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import Any
 import ray
 
 from raylaunch import ray_private
+from raylaunch.driver import discovery, private_ray
 from raylaunch.driver.admission import admitted
 from raylaunch.errors import ConfigError
 
@@ -38,7 +39,7 @@ def connected(
     """Connect to Ray for the duration of the block. If this starts a new Ray, it ends with the block.
 
     Args:
-        address: the cluster's address; None: the one in RAY_ADDRESS, or the cluster on this machine.
+        address: the cluster's address; None: the one in RAY_ADDRESS, or the user's cluster on this machine.
         standalone: start a new Ray with one node.
         cpus: the minimum number of CPUs of a new Ray's node: as many as the workers of one node need.
         min_nodes: how many nodes the run needs.
@@ -53,43 +54,49 @@ def connected(
     if ray.is_initialized() and address is None and not standalone:
         yield
         return
-    where, name = address or os.environ.get("RAY_ADDRESS", ""), "--address" if address else "RAY_ADDRESS"
+    name = "--address"
+    where = address or "auto"
+    if where == "auto" and os.environ.get("RAY_ADDRESS"):
+        name = "RAY_ADDRESS"
+        where = os.environ["RAY_ADDRESS"]
     own = standalone or where == "local"  # for Ray, "local" means a new cluster
     job_env = {key: value for key, value in (runtime_env or {}).items() if key in _OF_THE_JOB}
     options = {**_QUIET, **({"runtime_env": job_env} if job_env else {})}
     breakpoints, auth_mode = os.environ.get("PYTHONBREAKPOINT"), os.environ.get("RAY_AUTH_MODE")
     if own:
         before_start()
-    else:
+    elif where != "auto":
         _check_address(name, where)
         try:
-            check_listener(where)
-            with admitted(where or "auto"), _shipping(job_env):
-                ray.init(address=address or "auto", **options)
+            _join(where, options)
         except OSError as error:
-            if where and where != "auto":
-                raise ConnectionError(f"{name}={where}: no Ray cluster answers there: {error}") from error
-            if here := ray_private.joined_cluster():
-                raise ConnectionError(
-                    f"this machine belongs to the Ray cluster {here}, which doesn't answer: {error}. Wait for its head"
-                    f" node{', or start another Ray with --standalone' * (min_nodes == 1)}"
-                ) from error
-            if min_nodes > 1:
-                raise ConnectionError(
-                    f"no Ray cluster runs on this machine, and the run needs {min_nodes} nodes: start one (`ray start"
-                    " --head` here, and the command that it prints on the other nodes), or give its address (--address,"
-                    " RAY_ADDRESS)"
-                ) from error
-            before_start()
-            log("no Ray cluster runs on this machine: starting one with one node, as with --standalone")
-            own = True
+            raise ConnectionError(f"{name}={where}: no Ray cluster answers there: {error}") from error
+    elif found := discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR")):
+        try:
+            _join(found, options)
+        except OSError as error:
+            raise ConnectionError(
+                f"this machine belongs to the Ray cluster {found}, which doesn't answer: {error}. Wait for its head"
+                f" node{', or start another Ray with --standalone' * (min_nodes == 1)}"
+            ) from error
+    elif min_nodes > 1:
+        message = (
+            f"{discovery.NO_CLUSTER}, and the run needs {min_nodes} nodes: start one (`ray start --head` here, and the"
+            " command that it prints on the other nodes), or give its address (--address, RAY_ADDRESS)"
+        )
+        raise ConnectionError(discovery.with_other_users_clusters(message))
+    else:
+        before_start()
+        message = f"{discovery.NO_CLUSTER}: starting one for this run, as with --standalone"
+        log(discovery.with_other_users_clusters(message))
+        own = True
     if own:
         # ray.init (2.60) starts Ray's processes in the launcher's process group. Signals to the group, from a closing
         # terminal, `timeout` or a batch system, would end Ray before the launcher could stop the run. With their own
         # sessions Ray's processes get no such signals, and the kernel still ends them when the launcher ends.
         with ray_private.started_in_own_sessions(), _shipping(job_env):
             try:
-                ray.init(address="local", num_cpus=max(os.cpu_count() or 1, cpus), include_dashboard=False, **options)
+                private_ray.start(num_cpus=max(os.cpu_count() or 1, cpus), include_dashboard=False, **options)
             except OSError as error:  # no permission, no space left, or a path that is too long for a socket
                 raise ConnectionError(
                     f"Ray can't start on this machine: {error}. RAY_TMPDIR selects another folder for its files"
@@ -103,6 +110,13 @@ def connected(
             ray.shutdown()  # inside `no_notices`, because it prints the last ones
             if own:  # ray.init (2.60) has set it; the next cluster may use no tokens
                 ray_private.set_auth_mode(auth_mode)
+
+
+def _join(address: str, options: Mapping[str, Any]) -> None:
+    """Connect to a running cluster with these options of `ray.init`. Raises OSError if the cluster doesn't answer."""
+    check_listener(address)
+    with admitted(address), _shipping(options.get("runtime_env", {})):
+        ray.init(address=address, **options)
 
 
 def shipped(runtime_env: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
@@ -134,7 +148,7 @@ def _check_address(name: str, where: str) -> None:
             f" `ray job submit --address {where} --working-dir . -- raylaunch run ...`"
         )
     host, _, port = where.rpartition(":")
-    if where not in ("", "auto") and not (host and re.fullmatch("[0-9]{1,5}", port) and 0 < int(port) < 1 << 16):
+    if not (host and re.fullmatch("[0-9]{1,5}", port) and 0 < int(port) < 1 << 16):
         raise ConfigError(f"{name}={where}: must be HOST:PORT, the address of the cluster's head, or auto")
 
 

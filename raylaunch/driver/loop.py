@@ -26,7 +26,7 @@ from raylaunch.coordinator import commands as do
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.journal import Journal, short_name
 from raylaunch.coordinator.phase import Phase
-from raylaunch.driver import placement
+from raylaunch.driver import placement, private_ray
 from raylaunch.driver.caller import Caller
 from raylaunch.driver.console import Console
 from raylaunch.driver.coordinator_link import CoordinatorLink
@@ -181,7 +181,8 @@ class DriverLoop:
                 self._executor.begin(run.config)
                 self._executor.datasets.begin_run(run.datasets)
                 self._status.begin(run.spec.run_id)
-                self.post(e.RunRequested(time.monotonic(), run.spec))
+                ray_start_seconds = private_ray.take_start_seconds()
+                self.post(e.RunRequested(at=time.monotonic(), spec=run.spec, ray_start_seconds=ray_start_seconds))
 
     def _post_stop(self, run: RunHandle, reason: str, signal: int = SIGTERM) -> None:
         if run is self._run:  # otherwise it has ended, and the next run must not be stopped

@@ -22,6 +22,7 @@ from raylaunch.coordinator.actor import actor_name, group_name
 from raylaunch.coordinator.commands import RequestBundles
 from raylaunch.coordinator.events import Growth
 from raylaunch.coordinator.reachability import connect
+from raylaunch.driver import discovery
 from raylaunch.errors import ConfigError, short_id
 from raylaunch.options import RunSpec, count_fitting, describe_resources, excluded_as
 
@@ -301,8 +302,7 @@ def shortage(spec: RunSpec, groups: list[PlacementGroup], holder: Callable[[RunS
         lines[0] += f", labels {spec.label_selector}"
     if held := holder(spec, _ask(ray.available_resources)):
         lines.append(held)
-    other = _ask(ray_private.other_cluster)
-    if other:
+    if _ask(ray_private.has_private_ray) and (other := discovery.cluster_to_join(below=None)):
         lines.append(
             "this program has started its own Ray; to use the cluster that already runs on this machine, set"
             f" RAY_ADDRESS={other}, and leave out --standalone or ray.init's address"

@@ -1,6 +1,6 @@
 """Carries out runs: connects to Ray, starts the coordinator and the driver loop, and waits for results.
 
-It uses the existing Ray session or connects with `ray.init()`, and never shuts Ray down.
+It uses the existing Ray session or opens one (see `connect`), and never shuts Ray down.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raylaunch import ray_private
 from raylaunch.coordinator.actor import start_coordinator
 from raylaunch.coordinator.journal import Journal
 from raylaunch.coordinator.reachability import raylet_addresses
-from raylaunch.driver import placement
+from raylaunch.driver import discovery, placement, private_ray
 from raylaunch.driver.admission import admitted
 from raylaunch.driver.caller import Caller
 from raylaunch.driver.console_logging import announce, flush_messages
@@ -311,16 +311,36 @@ def warn_of_misspelt_keys(runtime_env: Mapping[str, Any]) -> None:
 
 
 def connect() -> None:
-    """Connect to Ray with `ray.init()`, unless this process is connected already."""
+    """Connect to Ray, unless this process is connected already.
+
+    Like `ray.init()`, this function uses the cluster in RAY_ADDRESS or that of `ray start`, and otherwise starts a Ray
+    that ends with this process. Unlike `ray.init()`, it never chooses the cluster of another user or program.
+    """
     by_address = not ray.is_initialized() and os.environ.get("RAY_ADDRESS", "").startswith("ray://")
     if by_address or ray.util.client.ray.is_connected():
         raise ConfigError(
             "a run can't use a Ray Client address (ray://), because its driver must be in the cluster; use"
             " `ray job submit --working-dir . -- python your_script.py`, with no address in the script's ray.init"
         )
-    if not ray.is_initialized():
-        with admitted():
-            ray.init()
+    if ray.is_initialized():
+        return
+    address = os.environ.get("RAY_ADDRESS", "")
+    if address == "auto":
+        address = discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR"))
+        if not address:
+            message = (
+                f"RAY_ADDRESS=auto: {discovery.NO_CLUSTER}. Start one with `ray start --head`, or unset RAY_ADDRESS"
+            )
+            raise ConnectionError(discovery.with_other_users_clusters(message))
+    elif not address:
+        address = discovery.cluster_to_join(below=discovery.rays_folder())
+        if not address and (advice := discovery.other_users_clusters()):
+            logger.warning("%s: starting one for this program. %s", discovery.NO_CLUSTER, advice)
+    if address in ("", "local"):
+        private_ray.start()
+    else:
+        with admitted(address):
+            ray.init(address=address)
 
 
 def _cancel_abort(interrupt: BaseException | None) -> None:

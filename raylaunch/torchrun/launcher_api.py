@@ -105,7 +105,7 @@ def launch_agent(
 ) -> dict[int, Any]:
     """Run a function or a command on the Ray cluster, and wait for it.
 
-    Uses the current Ray session, or connects with a plain `ray.init()`. If the program is started on several nodes with
+    Uses the current Ray session, or connects as `raylaunch.run` does. If the program is started on several nodes with
     the same `run_id`, the first one launches the run, and the others return or raise the same result.
 
     Returns:
@@ -236,7 +236,7 @@ def _process_failure(error: RunFailedError, failure: Failure) -> ProcessFailure:
 
 @contextlib.contextmanager
 def _session() -> Iterator[None]:
-    """Use the current Ray session, or start one with a plain ray.init(). It stays open."""
+    """Use the current Ray session, or open one as `raylaunch.run` does. It stays open."""
     from raylaunch.driver.session import connect
 
     connect()

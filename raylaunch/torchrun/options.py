@@ -209,7 +209,7 @@ WITHOUT_EFFECT = (
 RAY = (
     Option(
         ("--address",),
-        "the Ray cluster, as HOST:PORT; default: RAY_ADDRESS, or the cluster that runs on this machine",
+        "the Ray cluster, as HOST:PORT; default: RAY_ADDRESS, or your own cluster on this machine",
         None,
     ),
     Option(
