@@ -6,7 +6,6 @@ import contextlib
 import glob
 import logging
 import os
-import stat
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -22,6 +21,7 @@ from raylaunch.driver.connection import check_listener
 from raylaunch.driver.status_publisher import current
 from raylaunch.errors import ConfigError
 from raylaunch.protocol.linux import stat_fields
+from raylaunch.protocol.shared_folders import is_own_folder
 
 #: Ray hides jobs in a namespace with this prefix from its list of jobs.
 _NAMESPACE = "_ray_internal_raylaunch"
@@ -92,7 +92,7 @@ def ended_clusters() -> list[FoundCluster]:
     """Return this user's clusters in Ray's folder on this machine that have ended, and that had runs."""
     running = {os.path.basename(raylet.session) for nodes in discovery.own_clusters().values() for raylet in nodes}
     ended = [folder for folder in glob.glob(f"{glob.escape(sessions())}2*") if os.path.basename(folder) not in running]
-    return [FoundCluster(session=folder) for folder in ended if _is_own_folder(folder) and status_files.own(folder)]
+    return [FoundCluster(session=folder) for folder in ended if is_own_folder(folder) and status_files.own(folder)]
 
 
 @contextlib.contextmanager
@@ -119,15 +119,6 @@ def connected(address: str) -> Iterator[None]:
     finally:
         if os.environ.get("RAY_AUTH_MODE") != auth_mode:  # the next cluster may use no tokens
             ray_private.set_auth_mode(auth_mode)
-
-
-def _is_own_folder(path: str) -> bool:
-    """Return whether a path is a folder of the current user, and not a link."""
-    try:
-        found = os.lstat(path)
-    except OSError:
-        return False
-    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid()
 
 
 def _lives(pid: int) -> bool:

@@ -18,6 +18,7 @@ from pathlib import Path
 import psutil
 
 from raylaunch.coordinator.journal import sessions
+from raylaunch.protocol import shared_folders
 
 NO_CLUSTER = "no Ray cluster of yours runs on this machine"
 #: The form of a cluster's address. Addresses from other users' command lines are printed, so nothing else may pass.
@@ -126,15 +127,13 @@ def address_file() -> Path:
 
 
 def last_started_address() -> str:
-    """Return the address in Ray's address file, or "" if the current user doesn't own such a file.
+    """Return the address in Ray's address file, or "" if the file is missing or another user may have planted it.
 
     Use the address only to choose among the user's raylets. The file outlives a cluster that was killed, and another
     user may then listen on its port.
     """
     try:
-        descriptor = os.open(address_file(), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-        with open(descriptor, errors="replace") as file:
-            return file.read().strip() if os.fstat(descriptor).st_uid == os.geteuid() else ""
+        return shared_folders.read_bytes(address_file()).decode(errors="replace").strip()
     except OSError:
         return ""
 

@@ -319,9 +319,9 @@ class FreeRestarts(Mutant):
 class SharedBudget(Mutant):
     """Charges a run for the failures of the one before."""
 
-    def begin_run(self, spec: RunSpec) -> None:
+    def begin_run(self, spec: RunSpec, *, ray_start_seconds: float) -> None:
         restarts = self.run.restarts.total
-        super().begin_run(spec)
+        super().begin_run(spec, ray_start_seconds=ray_start_seconds)
         self.run.restarts.total = restarts
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:

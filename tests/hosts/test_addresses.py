@@ -55,12 +55,12 @@ def debian(tmp_path_factory):
 
 def test_roots_driver_trains_on_another_users_ray(debian):
     """The driver is on another host than the head."""
-    assert "RESULT [4, 4]" in train(debian, 2, RAY_ADDRESS="auto", **TOKEN)
+    assert "RESULT [4, 4]" in train(debian, 2, RAY_ADDRESS=f"{debian.address(1)}:6379", **TOKEN)
 
 
 def test_a_script_on_one_host_is_named(debian):
     debian.run(1, ["sh", "-c", "mkdir /tmp/mine; echo >/tmp/mine/script.py"])
-    line = "cd /tmp/mine && raylaunch run --address=auto --nnodes=2 script.py"
+    line = f"cd /tmp/mine && raylaunch run --address={debian.address(1)}:6379 --nnodes=2 script.py"
     output, _ = debian.start(1, ["sh", "-c", line], **TOKEN).communicate(timeout=120)
     assert re.search(facts(f"on h2 ({debian.address(2)}) ... /tmp/mine/script.py"), output)
     advice = shlex.join(command_in(output, "--runtime-env"))
@@ -76,13 +76,13 @@ def test_a_refused_driver_gets_the_reason(debian):
 
 def test_another_ray_on_the_machine_is_named(debian):
     program = "import raylaunch; raylaunch.run(print, num_workers=99, timeouts=raylaunch.Timeouts(placement=0))"
-    output, _ = debian.start(1, [sys.executable, "-c", program]).communicate(timeout=120)
+    output, _ = debian.start(1, [*AS_NOBODY, sys.executable, "-c", program], HOME="/tmp").communicate(timeout=120)
     assert f"set RAY_ADDRESS={debian.address(1)}:6379" in output
 
 
 def test_a_launcher_ends_with_its_nodes_ray(debian):
     (debian.shared / "waits.py").write_text("import time; print('up', flush=True); time.sleep(1000)")
-    line = ["raylaunch", "run", "--address=auto", str(debian.shared / "waits.py")]
+    line = ["raylaunch", "run", f"--address={debian.address(1)}:6379", str(debian.shared / "waits.py")]
     launcher = debian.start(2, line, **TOKEN)
     assert "up\n" in iter(launcher.stdout.readline, "")
     debian.run(2, ["pkill", "-KILL", "raylet"])

@@ -14,6 +14,7 @@ from harness import LONGEST, eventually
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private
+from raylaunch.driver import discovery
 from raylaunch.protocol.paths import log_root
 
 pytestmark = pytest.mark.matrix
@@ -57,7 +58,7 @@ with ray_private.started_in_own_sessions():
 children = {child.name(): child for child in psutil.Process().children()}
 assert "raylet" in children
 assert all(os.getsid(child.pid) == child.pid for child in children.values()), children
-assert ray_private.other_cluster()
+assert ray_private.has_private_ray()
 
 ray_private.STORE_SECONDS = 1.0
 children["gcs_server"].kill()
@@ -80,7 +81,9 @@ def test_a_clusters_raylets_logs_and_address_are_found(one_node):
     assert list(Path(log_root()).parent.glob("raylet*.out"))
     note = Path(ray._common.utils.get_ray_address_file(None))
     assert not note.exists() or note.read_text() != one_node.address
-    assert ray_private.default_address() == (note.read_text().strip() if note.exists() else "")
+    assert discovery.address_file() == note
+    assert one_node.address in discovery.own_clusters()
+    assert not ray_private.has_private_ray()
 
 
 def test_a_run_survives_without_any_private_function(one_node, start, monkeypatch, caplog):

@@ -1,4 +1,4 @@
-"""Several `--standalone` runs on one machine, each with its own cluster, as the other commands see them."""
+"""Several runs on one machine, each with its own Ray, as they and the other commands see each other."""
 
 from __future__ import annotations
 
@@ -17,6 +17,9 @@ import pytest
 from command_lines import PRELUDE, CommandLine, said
 from harness import LONGEST, eventually, runs
 
+from raylaunch.cli.history import History
+from raylaunch.driver.discovery import cluster_to_join
+
 SCRIPT = """
 def leave(number, frame):
     say(f"cleaned-up-{sys.argv[1]}-{RANK}", number)
@@ -27,7 +30,7 @@ def wait():
 
 signal.signal(signal.SIGTERM, leave)
 print("hello from", sys.argv[1], flush=True)
-say(f"{sys.argv[1]}-{RANK}")
+say(f"{sys.argv[1]}-{RANK}", os.nice(0))
 wait()
 """
 
@@ -38,6 +41,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as folder:
         monkeypatch.setenv("RAY_TMPDIR", folder)
         monkeypatch.delenv("RAY_ADDRESS", raising=False)
+        monkeypatch.delenv("RAY_worker_niceness", raising=False)
         yield
 
 
@@ -54,12 +58,12 @@ def states(**env: str) -> dict[str, str]:
 
 @pytest.fixture
 def standalone(machine, tmp_path):
-    """Start `raylaunch run --standalone` with a run id, in a session of its own."""
+    """Start `raylaunch run` without a cluster, with a run id and in a session of its own."""
     (tmp_path / "train.py").write_text(PRELUDE + SCRIPT)
     started = []
 
     def start(run_id: str, *options: str, **env: str) -> CommandLine:
-        line = ["--standalone", "--spares=0", f"--rdzv-id={run_id}", *options, "train.py", run_id]
+        line = ["--spares=0", f"--rdzv-id={run_id}", *options, "train.py", run_id]
         started.append(CommandLine(None, tmp_path, line, start_new_session=True, **env))
         return started[-1]
 
@@ -71,10 +75,11 @@ def standalone(machine, tmp_path):
 def test_all_runs_are_found_also_after_their_end(standalone, tmp_path):
     """A signal to the launcher's process group ends one run, and `raylaunch stop` ends the other."""
     elsewhere = {"RAY_ADDRESS": "127.0.0.1:1"}  # --standalone ignores it
-    first = standalone("a", "--nproc-per-node=3", **elsewhere)  # The machine may have fewer CPUs.
+    first = standalone("a", "--standalone", "--nproc-per-node=3", **elsewhere)  # The machine may have fewer CPUs.
     first.wait_for("a-2")
-    second = standalone("b", "--log-dir=logs")
+    second = standalone("b", "--log-dir=logs")  # This run must not join the first run's Ray, which ends earlier.
     second.wait_for("b-0")
+    assert said(second, "b-0") == os.nice(0)
     eventually(lambda: states() == {"a": "training", "b": "training"}, "both runs train")
     assert states(**elsewhere) == {"a": "training"}
     assert command("stop", code=2).endswith(("a, b\n", "b, a\n"))
@@ -98,6 +103,11 @@ def test_all_runs_are_found_also_after_their_end(standalone, tmp_path):
 
     assert states() == {"a": "stopped", "b": "stopped"}
     assert command("logs", "b") == "hello from b\n"
+    (journal,) = (tmp_path / "logs" / "b").glob("*.jsonl")
+    history = History(str(journal))
+    seconds_before_journal = history.header.time - history.runs[0].began
+    assert seconds_before_journal > 0.1
+    assert history.runs[0].costs.seconds > history.runs[0].ended - history.header.time
     command("report", "b", "-o", str(tmp_path / "b.html"))
     assert "stopped" in (tmp_path / "b.html").read_text().lower()
 
@@ -119,11 +129,16 @@ def test_a_launcher_ends_though_its_cluster_is_gone(standalone):
     assert run.exit_code() == 143, run.stderr
 
 
-#: Starts a cluster without tokens, and prints its address.
+#: Starts a Ray as `raylaunch.run` does, and prints its address.
 OTHER_PROGRAM = """
-import ray
-context = ray.init(address="local", num_cpus=1, include_dashboard=False)
-print(context.address_info["gcs_address"], flush=True)
+import os, ray
+from raylaunch.driver.session import connect
+
+connect()
+connect()  # as a second run does
+assert "RAY_worker_niceness" not in os.environ
+assert ray.get(ray.remote(lambda: os.nice(0)).remote()) == os.nice(0)
+print(ray.get_runtime_context().gcs_address, flush=True)
 input()
 """
 
@@ -142,6 +157,8 @@ def test_another_programs_cluster_is_used_only_on_request(machine, python, monke
     """It may end at any moment, and Ray 2.60 would then block `raylaunch status` for a minute, and abort it."""
     program = python(OTHER_PROGRAM, RAY_AUTH_MODE="disabled")
     address = program.stdout.readline().strip()
+    assert address, program.stderr.read()
+    assert cluster_to_join(below=os.environ["RAY_TMPDIR"]) == ""
     assert states() == {}
     drivers = Path(os.environ["RAY_TMPDIR"]).glob("ray/session_latest/logs/python-core-driver-*")
     assert [log.stem.rpartition("_")[2] for log in drivers] == [str(program.pid)]
