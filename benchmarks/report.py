@@ -8,8 +8,10 @@ import time
 from collections.abc import Sequence
 from importlib import metadata
 
+from benchmarks.peers import LATER_STEPS
 from benchmarks.scenarios import (
     ALL,
+    COLD,
     COMMAND,
     LAUNCHED,
     PARALLEL,
@@ -18,6 +20,7 @@ from benchmarks.scenarios import (
     RAY_TRAIN,
     SAVING,
     SCRIPTED,
+    STANDALONE,
     TORCHRUN,
     TRAINING_SECONDS,
     UNSHARED,
@@ -38,8 +41,18 @@ PROGRAM_ROWS = tuple(
             SCRIPTED,
             {COMMAND: (Goal(share, of=UNSHARED),)},
         ),
+        Row(f"{name}-later", f"{title}: the {LATER_STEPS} steps after that", "s", SCRIPTED, {}),
         Row(f"{name}-start", f"{title}: launch -> first step", "s", SCRIPTED, {}),
     )
+)
+LAUNCH_ROWS = (
+    Row("launch", "a function, on a running cluster: launch -> first step", "s", (OURS, COLD, TORCHRUN), {}),
+    *(
+        Row(
+            f"{name}-standalone", f"{title}, with `--standalone`: launch -> first step", "s", (STANDALONE, TORCHRUN), {}
+        )
+        for name, (title, _) in PROGRAMS.items()
+    ),
 )
 LAUNCHER_ROWS = (
     Row(
@@ -160,7 +173,7 @@ STATE_ROWS = (
     Row("state-node", "FSDP2: one of two nodes killed -> the step count is back", "s", (OURS,), {}),
     Row("state-node-steps", "FSDP2: repeated after that", "steps", (OURS,), {}, digits=1),
 )
-ROWS = PROGRAM_ROWS + STATE_ROWS + LAUNCHER_ROWS
+ROWS = PROGRAM_ROWS + LAUNCH_ROWS + STATE_ROWS + LAUNCHER_ROWS
 
 
 def write_pages(root: str, samples: Sequence[Sample]) -> None:
@@ -169,6 +182,8 @@ def write_pages(root: str, samples: Sequence[Sample]) -> None:
     if programs := _samples_of(PROGRAM_ROWS, samples):
         write_between(page, "programs", report(programs))
         write_between(os.path.join(root, "README.md"), "programs", summary(programs))
+    if launches := _samples_of(LAUNCH_ROWS, samples):
+        write_between(page, "launches", report(launches))
     if state := _samples_of(STATE_ROWS, samples):
         write_between(page, "state", report(state))
     if launchers := _samples_of(LAUNCHER_ROWS, samples):

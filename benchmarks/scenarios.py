@@ -27,7 +27,7 @@ RECOVERY_SECONDS = 30.0
 NODE_RECOVERY_SECONDS = 45.0
 END_SECONDS = 30.0
 #: The limit until all spares are warm. Only raylaunch has spares.
-ARMED_SECONDS = 60.0
+ARMED_SECONDS = 120.0
 #: The run's restart limit for each kill: some peers need several restarts for one.
 RESTARTS_PER_KILL = 3
 RANKS = 4
@@ -68,6 +68,7 @@ class Peer:
 COLD = f"{OURS}/no-spares"
 PROCESS = f"{OURS}/process"
 COMMAND = f"{OURS}/command"
+STANDALONE = f"{OURS}/standalone"
 TORCHRUN, UNSHARED = "torchrun", "torchrun/own-store"
 RAY_TRAIN = "ray-train"
 ACTORS = "bare-actors"
@@ -79,6 +80,7 @@ PEERS = {
         Peer(COLD, "benchmarks.peers.with_raylaunch", {"spares": 0}, kills=3),
         Peer(PROCESS, "benchmarks.peers.with_raylaunch", {"spares": "auto", "isolation": "process"}, kills=3),
         Peer(COMMAND, "benchmarks.peers.with_raylaunch_command"),
+        Peer(STANDALONE, "benchmarks.peers.with_raylaunch_standalone"),
         Peer(TORCHRUN, "benchmarks.peers.with_torchrun"),
         Peer(UNSHARED, "benchmarks.peers.with_torchrun", environ={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}),
         Peer(
@@ -96,7 +98,7 @@ PEERS = {
 
 def train_and_kill(peer: Peer, number: int, folder: str, *, program: str) -> Iterator[Sample]:
     """Start a script of `programs/`, and kill a rank whenever it has trained for `TRAINING_SECONDS`."""
-    script = os.path.join(ROOT, "benchmarks", "programs", f"train_{program}.py")
+    script = _script(program)
     order = Order(folder, script, workers=(PROGRAM_RANKS, PROGRAM_RANKS), restarts=RESTARTS_PER_KILL * peer.kills)
     with Session(peer.module, order, peer.environ) as session:
         what = f"{program}-start"
@@ -112,6 +114,25 @@ def train_and_kill(peer: Peer, number: int, folder: str, *, program: str) -> Ite
                     yield Sample(what, peer.name, number, None, "it didn't resume from a checkpoint")
                     return
                 yield Sample(what, peer.name, number, max(note.at for note in group) - at)
+                later = session.wait_for(
+                    "the next steps", partial(session.read, f"later-{group[0].pid}"), START_SECONDS
+                )
+                yield Sample(f"{program}-later", peer.name, number, later - group[0].at)
+        except Failed as failed:
+            yield Sample(what, peer.name, number, None, str(failed))
+
+
+def _script(program: str) -> str:
+    return os.path.join(ROOT, "benchmarks", "programs", f"train_{program}.py")
+
+
+def launch(peer: Peer, number: int, folder: str, *, what: str, task: str) -> Iterator[Sample]:
+    """Start two ranks, and measure the time until their first optimizer step."""
+    order = Order(folder, task, workers=(PROGRAM_RANKS, PROGRAM_RANKS), restarts=0, options=peer.options)
+    with Session(peer.module, order, peer.environ) as session:
+        try:
+            group = session.wait_for_group("the first step", PROGRAM_RANKS, START_SECONDS)
+            yield Sample(what, peer.name, number, max(note.at for note in group) - session.read("called"))
         except Failed as failed:
             yield Sample(what, peer.name, number, None, str(failed))
 
@@ -370,13 +391,27 @@ class Scenario:
     kills: int = 0
 
 
-ALL = tuple(peer for peer in PEERS if peer != COMMAND)
+ALL = tuple(peer for peer in PEERS if peer not in (COMMAND, STANDALONE))
 LAUNCHED = (OURS, PROCESS, TORCHRUN)
 SCRIPTED = (COMMAND, UNSHARED)
 SAVING = (OURS, UNSHARED, RAY_TRAIN)
 SCENARIOS = {
     **{
-        name: Scenario(partial(train_and_kill, program=name), SCRIPTED, (f"{name}-start", f"{name}-kill"), rounds=2)
+        name: Scenario(
+            partial(train_and_kill, program=name),
+            SCRIPTED,
+            (f"{name}-start", f"{name}-kill", f"{name}-later"),
+            rounds=2,
+        )
+        for name in PROGRAMS
+    },
+    "launch": Scenario(partial(launch, what="launch", task="ddp"), (OURS, COLD, TORCHRUN), ("launch",)),
+    **{
+        f"{name}-standalone": Scenario(
+            partial(launch, what=f"{name}-standalone", task=_script(name)),
+            (STANDALONE, TORCHRUN),
+            (f"{name}-standalone",),
+        )
         for name in PROGRAMS
     },
     "import": Scenario(import_it, (OURS,), ("import",)),

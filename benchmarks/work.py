@@ -42,12 +42,14 @@ def once(folder: str) -> None:
 
 
 def ddp(folder: str) -> None:
-    """Take one step with DDP, record it, and repeat all-reduces until the file `folder`/stop exists."""
+    """Take one optimizer step with DDP, record it, and repeat all-reduces until the file `folder`/stop exists."""
     from torch.nn.parallel import DistributedDataParallel
 
     _form()
     model = DistributedDataParallel(torch.nn.Linear(8, 8))
+    optimizer = torch.optim.AdamW(model.parameters())
     model(torch.ones(4, 8)).sum().backward()
+    optimizer.step()
     note(folder)
     while not _agreed(folder, "stop"):
         time.sleep(IDLE_SECONDS)

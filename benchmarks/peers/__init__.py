@@ -20,6 +20,9 @@ import os
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+#: The number of steps that are timed after the first step of a recovery.
+LATER_STEPS = 20
+
 
 @dataclass(frozen=True)
 class Order:

@@ -176,6 +176,8 @@ class Node:
 
     id: str
     order: int  # position in the order in which the run first used its nodes
+    #: See `WorkerStarted.cpus`.
+    cpus: int | None = None
     draining: bool = False
     #: When a draining node terminates; None: unknown.
     ends_at: float | None = None

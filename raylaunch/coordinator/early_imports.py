@@ -16,23 +16,28 @@ from raylaunch.coordinator.state import State
 from raylaunch.errors import Ending, EndKind
 
 
-def begin(state: State, spares: Iterable[Worker | None]) -> None:
-    """Have those of these spares import that are ready and haven't done so, if the ranks have made a step."""
+def is_due(state: State, spare: Worker | None) -> bool:
+    """Return whether a spare could import the libraries of the rank in its slot now, and hasn't imported them yet.
+
+    The rank's import record is incomplete until the first step.
+    """
     generation = state.generation
     if generation.first_step_at is None or state.phase not in (Phase.FORMING, Phase.RUNNING) or generation.leaving:
-        return
-    for spare in spares:
-        if spare is None or spare.state is not WorkerState.READY or spare.imported_as is not None:
-            continue
-        slot = spare.slot
-        if slot.member is None or slot.import_failed_in == generation.number:
-            continue
-        assert slot.member.promotion is not None and slot.member.local_rank is not None, "it is a rank"  # noqa: PT018
-        spare.imported_as = slot.member.promotion.assignment(slot.member.local_rank)
-        state.cluster.set_state(spare, WorkerState.WARMING)
-        # If it hangs, a rendezvous has the other half of its timeout for a new worker.
-        state.cluster.set_due(slot, state.now + state.spec.timeouts.start / 2)
-        state.output.add(ImportEarly(spare.id, spare.imported_as.rank, generation.number))
+        return False
+    if spare is None or spare.state is not WorkerState.READY or spare.imported_as is not None:
+        return False
+    return spare.slot.member is not None and spare.slot.import_failed_in != generation.number
+
+
+def begin(state: State, spare: Worker) -> None:
+    """Tell a spare to import the libraries that the rank in its slot has imported. Requires `is_due`."""
+    member = spare.slot.member
+    assert member is not None and member.promotion is not None and member.local_rank is not None  # noqa: PT018
+    spare.imported_as = member.promotion.assignment(member.local_rank)
+    state.cluster.set_state(spare, WorkerState.WARMING)
+    # If the import hangs, a rendezvous has the other half of its timeout for a new worker.
+    state.cluster.set_due(spare.slot, state.now + state.spec.timeouts.start / 2)
+    state.output.add(ImportEarly(spare.id, spare.imported_as.rank, state.generation.number))
 
 
 def spare_failed(state: State, spare: Worker, ending: Ending) -> None:

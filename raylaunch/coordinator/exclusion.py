@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 
+from raylaunch.coordinator import spares
 from raylaunch.coordinator.cluster_state import Bundle, BundleState, Node
 from raylaunch.coordinator.commands import Level
 from raylaunch.coordinator.generation import Shortage
@@ -75,8 +76,8 @@ def readmit(state: State, nodes: list[Node], why: str) -> None:
     for node in nodes:
         state.cluster.set_unhealthy(node, "")
         state.log(f"node {short_id(node.id)} is no longer excluded: {why}", Level.WARNING)
-    if nodes and state.phase is Phase.RUNNING and state.spec.spares:
-        state.generation.schedule_spares(state.now)
+    if nodes and state.phase is Phase.RUNNING:
+        spares.request(state)
 
 
 def review(state: State) -> None:

@@ -157,7 +157,7 @@ class Generation:
     #: The number of ranks that have joined, and the number whose return values the driver has collected.
     joined: int = 0
     collected: int = 0
-    #: When to start the spares for the next generation, or None.
+    #: The earliest time at which `spares.py` looks for missing spares again. None: no spare is missing.
     spares_due_at: float | None = None
     plan: PlannedChange | None = None
     leaving: Leaving | None = None
@@ -224,7 +224,7 @@ class Generation:
         return first
 
     def schedule_spares(self, at: float | None) -> None:
-        """Set when to start spares. None: not again."""
+        """Set `spares_due_at`."""
         self.spares_due_at = at
 
     def plan_change(self, plan: PlannedChange | None) -> None:

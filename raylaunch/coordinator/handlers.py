@@ -8,7 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raylaunch.coordinator import early_imports, exclusion, failures, formation, leaving, recovery, scaling, starts
+from raylaunch.coordinator import (
+    early_imports,
+    exclusion,
+    failures,
+    formation,
+    leaving,
+    recovery,
+    scaling,
+    spares,
+    starts,
+)
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.cluster_state import MEMBER_STATES, Bundle, Worker, WorkerState
 from raylaunch.coordinator.commands import CollectResult, Level, Outcome, Process
@@ -93,6 +103,7 @@ def worker_started(state: State, event: e.WorkerStarted) -> None:
     bundle.devices, bundle.device_order, worker.own_devices = event.devices, event.device_order, event.own_devices
     if not bundle.placed or bundle.node != event.node:
         state.cluster.place(bundle, event.node)
+    state.cluster.node(event.node).cpus = event.cpus
     state.cluster.set_state(worker, WorkerState.WARMING)
     state.cluster.suspect(event.node, suspect=False)
     mismatch = version_mismatch(state.spec.versions, event.versions)
@@ -122,7 +133,8 @@ def worker_ready(state: State, event: e.WorkerReady) -> None:
     worker.slot.failed = None
     state.cluster.suspect(worker.node, suspect=False)
     state.cluster.set_state(worker, WorkerState.READY)
-    early_imports.begin(state, [worker])
+    if early_imports.is_due(state, worker):
+        early_imports.begin(state, worker)
 
 
 def worker_answered(state: State, event: e.WorkerAnswered) -> None:
@@ -131,8 +143,8 @@ def worker_answered(state: State, event: e.WorkerAnswered) -> None:
         return state.output.ignore("the ping is over")
     state.pings.record_answer(worker)
     node = state.cluster.node(worker.node)
-    spares = [slot.spare for bundle in node.bundles.values() for slot in bundle.slots if slot.spare is not None]
-    silent = [spare for spare in spares if spare.state is WorkerState.SILENT]
+    on_node = [slot.spare for bundle in node.bundles.values() for slot in bundle.slots if slot.spare is not None]
+    silent = [spare for spare in on_node if spare.state is WorkerState.SILENT]
     state.cluster.set_states(silent, WorkerState.READY)
     state.cluster.suspect(worker.node, suspect=False)
     return None
@@ -345,7 +357,7 @@ def first_step(state: State, event: e.FirstStep) -> None:
     if event.generation != generation.number or generation.first_step_at is not None:
         return state.output.ignore("another node has reported it, or a later generation has begun")
     generation.record_first_step(max(at, generation.promoted_at))
-    return early_imports.begin(state, [member.slot.spare for member in state.members()])
+    return spares.request(state)  # Spares that have already started can now import the libraries of the ranks.
 
 
 def step_reached(state: State, event: e.StepReached) -> None:

@@ -1,4 +1,4 @@
-"""Planned changes of a running group: requesting growth, using it, leaving draining nodes, and starting spares.
+"""Planned changes of a running group: requesting growth, using it, and leaving draining nodes.
 
 A planned change starts a spare in every slot that will stay (unless `spares=0`), and ends the generation once the
 spares are ready and the ranks have left (`leaving.py`). So it takes no longer than a recovery, and isn't charged to
@@ -7,7 +7,7 @@ spares are ready and the ranks have left (`leaving.py`). So it takes no longer t
 
 from __future__ import annotations
 
-from raylaunch.coordinator import exclusion, failures, formation, leaving
+from raylaunch.coordinator import exclusion, failures, formation, leaving, spares
 from raylaunch.coordinator.cluster_state import Bundle, BundleState, WorkerState
 from raylaunch.coordinator.commands import Level
 from raylaunch.coordinator.generation import PlannedChange
@@ -15,8 +15,6 @@ from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.state import NodeConstraints, State
 from raylaunch.errors import short_id
 
-#: Spares start this many seconds after a generation has formed, so that they don't slow down its first steps.
-SPARES_AFTER_SECONDS = 0.3
 #: The batching window: how long a ready new node waits for others that are starting, so that one restart adds all.
 BATCH_SECONDS = 2.0
 #: The maximum number of pending growth bundles: enough for a new node, without overloading Ray.
@@ -139,7 +137,7 @@ def decide(state: State) -> None:
             return _save_before_losses(state)
         state.output.explain(reason)
         if state.spec.spares:
-            _start_spares(state)
+            spares.prepare_all(state)
         left = _until_drained(state) if draining else None
         timeout = state.spec.timeouts.start if left is None else min(left / 2, state.spec.timeouts.start)
         plan = PlannedChange(
@@ -286,29 +284,3 @@ def _restart_message(state: State, before: int, after: int, reason: str) -> str:
         return f"restarting because {reason}"
     resize = f"restarting to {'grow' if after > before else 'shrink'} from {before} to {after} ranks"
     return resize if reason == GROWTH_REASON else f"{resize}: {reason}"
-
-
-# -- spares ----------------------------------------------------------------------------------------------------------
-
-
-def replenish_spares(state: State) -> None:
-    """Start spares for the next failure, once per generation."""
-    if state.generation.spares_due_at is None:
-        return
-    if state.now < state.generation.spares_due_at:
-        state.output.wake_at(state.generation.spares_due_at)
-        return
-    state.generation.schedule_spares(None)
-    _start_spares(state)
-
-
-def _start_spares(state: State) -> None:
-    """Start spares in occupied slots that have none, up to each node's limit."""
-    for node in state.cluster.nodes.values():
-        slots = [slot for bundle in node.bundles.values() for slot in bundle.slots]
-        limit = state.spec.spares if state.spec.spares >= 0 else len(slots)
-        allowed = limit - sum(slot.spare is not None for slot in slots)
-        for slot in slots:
-            if allowed > 0 and slot.spare is None and slot.member is not None and _stays(state, slot.bundle):
-                state.start_worker(slot)
-                allowed -= 1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raylaunch.coordinator import failures, formation, latest, leaving, recovery, root_cause, scaling, starts
+from raylaunch.coordinator import failures, formation, latest, leaving, recovery, root_cause, scaling, spares, starts
 from raylaunch.coordinator.cluster_state import BundleState, WorkerState
 from raylaunch.coordinator.commands import Level, Outcome
 from raylaunch.coordinator.phase import Phase
@@ -85,8 +85,7 @@ def formed(state: State) -> None:
     generation = state.generation
     generation.record_formed(state.now)
     state.pings.require(False)
-    if state.spec.spares:
-        generation.schedule_spares(state.now + scaling.SPARES_AFTER_SECONDS)
+    spares.request(state)
     nodes = f"{generation.num_nodes} node{'s'[: generation.num_nodes != 1]}"
     size = f"{generation.world_size}/{state.spec.bounds.max_workers} on {nodes}"
     if state.run.incidents.recovering:
@@ -111,7 +110,7 @@ def running(state: State) -> None:
     start_due_workers(state)
     replace_silent(state)
     scaling.request_growth(state)
-    scaling.replenish_spares(state)
+    spares.prepare_gradually(state)
     if state.generation.leaving is None:
         scaling.decide(state)
     elif leaving.have_left(state):

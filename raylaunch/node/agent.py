@@ -233,7 +233,7 @@ class NodeAgent:
                     self._emit(UserMessage(f"on {socket.gethostname()}: {forkserver.warnings.pop(0)}"))
             where = self._node, self._host, process.pid, process.started
             gpus = devices, worker.own_devices, device_order(self._initial_env) if devices else ()
-            self._emit(e.WorkerStarted(0.0, number, *where, self._versions, *gpus))
+            self._emit(e.WorkerStarted(0.0, number, *where, self._versions, *gpus, cpus=len(os.sched_getaffinity(0))))
             port, unhealthy = await asyncio.gather(worker.prepare(), self._why_unhealthy(command, process, devices))
         except Exception as error:
             return self._call_failed(number, error)

@@ -17,6 +17,7 @@ from raylaunch.coordinator import commands as c
 from raylaunch.coordinator import events as e
 from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.coordinator.phase import Phase
+from raylaunch.coordinator.spares import SECONDS_AFTER_FIRST_STEP, SECONDS_WITHOUT_STEPS
 from raylaunch.errors import Ending, EndKind
 from raylaunch.options import Timeouts
 
@@ -49,6 +50,8 @@ class Story:
         self.started: set[int] = set()
         self.ready: set[int] = set()
         self.devices: dict[tuple[int, int], tuple[str, ...]] = {}
+        #: The number of CPUs that each node reports.
+        self.cpus: int = spec.pop("cpus", 64)
         versions, latest = spec.pop("versions", {}), spec.pop("latest", ())
         self.spec = make_spec(num_workers=num_workers, timeouts=timeouts, **{"run_id": "story", **spec})
         self.spec = replace(self.spec, versions=versions, latest=latest)
@@ -114,7 +117,7 @@ class Story:
             command = self.starts[worker]
             place = (command.group, command.bundle)
             node, devices = self.where[place], self.devices.get(place, ())
-            self.send(e.WorkerStarted, worker, node, f"host-{node}", 1000 + worker, 7, {}, devices)
+            self.send(e.WorkerStarted, worker, node, f"host-{node}", 1000 + worker, 7, {}, devices, cpus=self.cpus)
             self.started.add(worker)
         if get_ready:
             self.get_ready(*workers)
@@ -153,9 +156,14 @@ class Story:
         self.mark()
         return self
 
+    def wait_for_spares(self) -> None:
+        """Let time pass until the coordinator starts the spares of the running generation."""
+        has_stepped = self.coordinator.generation.first_step_at is not None
+        self.wait((SECONDS_AFTER_FIRST_STEP if has_stepped else SECONDS_WITHOUT_STEPS) + 0.1)
+
     def warm(self) -> Story:
         """Make the spares for the next failure ready."""
-        self.wait(1.5)
+        self.wait_for_spares()
         self.start()
         self.mark()
         return self

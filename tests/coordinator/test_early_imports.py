@@ -19,15 +19,17 @@ def training(*nodes: str, **spec) -> Story:
         story.request()
     story.start()
     story.join()
-    story.wait(1)
+    story.wait_for_spares()
     story.start()
     return story
 
 
 def imported(story: Story, *pinned: str) -> list[int]:
     """Make the first step, and let the spares import."""
-    commands = story.send(e.FirstStep, story.generation).commands
-    spares = [command.worker for command in commands if isinstance(command, c.ImportEarly)]
+    story.mark()
+    story.send(e.FirstStep, story.generation)
+    story.wait_for_spares()
+    spares = [command.worker for command in story.new(c.ImportEarly)]
     for spare in spares:
         story.send(e.WorkerReady, spare, 20_000 + spare, pinned)
     return spares
@@ -49,6 +51,7 @@ def test_spares_import_once_after_the_first_step():
 def test_a_recovery_waits_for_spares_that_are_importing():
     story = training("a", "a")
     story.send(e.FirstStep, 1)
+    story.wait_for_spares()
     story.send(e.WorkerLost, story.rank(1), SIGKILL)
     assert story.coordinator.phase is Phase.RENDEZVOUS
     for command in story.all(c.ImportEarly):
@@ -63,7 +66,7 @@ def test_a_spare_whose_rank_changes_is_replaced(pinned, kept):
     story.place(2, "b")
     story.start()
     story.join()
-    story.wait(1)
+    story.wait_for_spares()
     story.start()
     _, spare = imported(story, pinned)
     story.send(e.NodeLost, "a")
@@ -89,6 +92,7 @@ def test_a_launchers_next_run_gets_no_libraries_of_the_last(pinned):
 def test_a_failed_import_is_reported_and_not_repeated():
     story = training("a")
     story.send(e.FirstStep, 1)
+    story.wait_for_spares()
     (command,) = story.all(c.ImportEarly)
     story.send(e.WorkerFailed, command.worker, 0, Ending(EndKind.CANNOT_WORK, message="importing lib raised"))
     assert "importing lib raised" in story.all(c.Log)[-1].text
@@ -102,6 +106,7 @@ def test_a_failed_import_is_reported_and_not_repeated():
 def test_an_import_that_hangs_costs_no_restart():
     story = training("a")
     story.send(e.FirstStep, 1)
+    story.wait_for_spares()
     story.send(e.WorkerLost, story.rank(0), SIGKILL)
     story.wait(story.spec.timeouts.start * 0.6)
     story.start()

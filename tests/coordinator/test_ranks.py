@@ -91,7 +91,7 @@ def test_workers_are_started_with_the_rank_that_they_will_get():
     story.start()
     assert [story.rank(rank) for rank in range(3)] == [1, 3, 2]
     story.join()
-    story.wait(1)
+    story.wait_for_spares()
     assert sorted(labels(story)) == [(True, 0, 3), (True, 1, 3), (True, 2, 3)]
     story.send(e.NodeLost, "b")
     story.wait(1)

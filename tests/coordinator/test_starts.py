@@ -108,7 +108,7 @@ def test_a_hanging_spare_is_replaced_in_time(held: bool):
     if held:
         story.place(1, "a", "b")
     else:
-        story.run("a", "b").wait(1)
+        story.run("a", "b").wait_for_spares()
     hanging, other = story.due()
     story.start(hanging, get_ready=False)
     story.start(other)

@@ -823,11 +823,11 @@ def test_growth_first_warms_every_slot():
 def test_a_hanging_spare_is_replaced_before_growth():
     story = Story((2, 3)).run("a", "b")
     grown(story)
-    story.wait(1)
+    story.wait(story.spec.timeouts.min_generation_age)
     hanging, other = story.due()
     story.start(hanging, get_ready=False)
     story.start(other)
-    story.wait(story.spec.timeouts.min_generation_age + story.spec.timeouts.start)
+    story.wait(story.spec.timeouts.start + 1)
     assert (story.phase, story.generation, story.killed()) == (Phase.RUNNING, 1, {hanging})
     story.start()
     assert (story.phase, story.coordinator.generation.world_size) == (Phase.FORMING, 3)
@@ -878,10 +878,9 @@ def test_a_slow_new_node_delays_little(last_call: float):
 
 
 def test_growth_waits_until_the_generation_is_old_enough():
-    story = Story((2, 3), timeouts={"min_generation_age": 10}).run("a", "b")
+    story = Story((2, 3), timeouts={"min_generation_age": 24}).run("a", "b")
     grown(story)
-    story.wait(1.5)
-    story.start()
+    story.warm()
     story.wait(7)
     assert story.generation == 1
     story.wait(5)

@@ -152,7 +152,9 @@ class FakeCluster:
         if self.cannot_work > 0 and self.clock.rng.random() < 0.5:
             self.cannot_work -= 1
             versions = {"torch": "2.12.1"}
-        self.say(worker, e.WorkerStarted, worker.id, worker.node, host, 100 + worker.id, 7, versions, devices)
+        cpus = 1 if sum(worker.node.encode()) % 2 else 64  # Half of the nodes prepare one spare at a time.
+        process = (100 + worker.id, 7)
+        self.say(worker, e.WorkerStarted, worker.id, worker.node, host, *process, versions, devices, (), (), cpus)
         worker.state = "warming"
         if self.start_hangs > 0:
             self.start_hangs -= 1

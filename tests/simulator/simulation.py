@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from unittest import mock
 
 from raylaunch.coordinator import events as e
-from raylaunch.coordinator import exclusion
+from raylaunch.coordinator import exclusion, spares
 from raylaunch.coordinator.cluster_state import BundleState
 from raylaunch.coordinator.commands import Command, Finish, Outcome, Promote, WakeAt
 from raylaunch.coordinator.machine import Coordinator, Decision
@@ -33,6 +33,8 @@ from simulator.witness import Witness
 
 #: A run with more events than this counts as endless.
 MAX_EVENTS = 20_000
+#: In most simulations, spares start after this many seconds.
+SPARES_DELAY_SECONDS = 0.3
 #: How many of the last events a failure report shows.
 SHOWN = 30
 #: For how long a node is excluded the first time: a simulated run lasts no half hour.
@@ -155,8 +157,13 @@ class _Run:
 
     def go(self) -> SimulationResult:
         """Run to the end, and a little further: events after the end must change nothing."""
+        # Simulated runs are short. With the real delay, few of their faults would meet spares.
+        delay = SPARES_DELAY_SECONDS if self.seed % 4 else spares.SECONDS_AFTER_FIRST_STEP
         try:
-            with mock.patch.object(exclusion, "FIRST_EXCLUSION_SECONDS", EXCLUSION_SECONDS):
+            with (
+                mock.patch.object(exclusion, "FIRST_EXCLUSION_SECONDS", EXCLUSION_SECONDS),
+                mock.patch.multiple(spares, SECONDS_AFTER_FIRST_STEP=delay, SECONDS_WITHOUT_STEPS=delay),
+            ):
                 self._run()
         except Exception as error:
             problem = f"{type(error).__name__}: {error}"
