@@ -96,7 +96,7 @@ def connected(
         # sessions Ray's processes get no such signals, and the kernel still ends them when the launcher ends.
         with ray_private.started_in_own_sessions(), _shipping(job_env):
             try:
-                private_ray.start(num_cpus=max(os.cpu_count() or 1, cpus), **options)
+                private_ray.start(num_cpus=max(os.cpu_count() or 1, cpus), include_dashboard=False, **options)
             except OSError as error:  # no permission, no space left, or a path that is too long for a socket
                 raise ConnectionError(
                     f"Ray can't start on this machine: {error}. RAY_TMPDIR selects another folder for its files"

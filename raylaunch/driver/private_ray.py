@@ -22,14 +22,13 @@ def start(**options: Any) -> None:
     """Start Ray and connect to it. The options are those of `ray.init`.
 
     The workers have the priority of this process, as those of torchrun do, unless the user has chosen another.
-    The dashboard is left out, because a run doesn't need its processes, which compete with the ranks' start.
     """
     global _uncounted_seconds  # noqa: PLW0603 - a process has only one connection to Ray
     began = time.monotonic()
     is_chosen_by_user = _NICENESS in os.environ
     os.environ.setdefault(_NICENESS, "0")
     try:
-        ray.init(address="local", include_dashboard=False, **options)
+        ray.init(address="local", **options)
     finally:
         if not is_chosen_by_user:  # Ray's processes have inherited the variable.
             del os.environ[_NICENESS]
