@@ -47,6 +47,11 @@ _SYSTEM_ERROR = re.compile("ncclSystemError|unhandled system error")
 _PEER_ENDED = re.compile("Connection (refused|reset|closed)|connection abort|Broken pipe")
 #: The line of a traceback that names the exception. It follows the last frame, which is indented.
 _RAISED = re.compile(r'^  File ".*\n(?:  (?!File ").*\n)*([\w.]+)(?::|$)', re.MULTILINE)
+#: The escape sequences for colours and fonts, which many libraries put into their exceptions.
+_COLOUR = re.compile(r"\x1b\[[0-9;:]*m")
+#: Control characters except tab and newline, and the characters that reverse the direction of text. Lone surrogates
+#: are included, because Python writes them as raw bytes in the C locale.
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 _PERMANENT_ERRORS = ("raylaunch.errors.StateError", "raylaunch.errors.StateUsageError")
 
 
@@ -275,7 +280,7 @@ class RunFailedError(RaylaunchError):
             lines += ["", f"root cause: {self.root_cause.describe()}"]
         if self.journal:
             lines += ["", f"journal: {self.journal}"]
-        return "\n".join(lines)
+        return printable("\n".join(lines))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.message!r})"
@@ -383,6 +388,15 @@ def signal_name(number: int | None) -> str:
 def short_id(node: str) -> str:
     """Return the first 8 characters of a node id, for messages."""
     return node[:8]
+
+
+def printable(text: str) -> str:
+    """Return text that can't control a terminal: colours are removed, and control characters are shown as escapes.
+
+    Messages quote exceptions, which may quote a data set, and journals, which may come from another user.
+    """
+    plain = _COLOUR.sub("", text).replace("\r\n", "\n")
+    return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], plain)
 
 
 def _encodable(text: str) -> str:

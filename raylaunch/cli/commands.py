@@ -14,6 +14,7 @@ raylaunch --version
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import sys
@@ -23,6 +24,9 @@ from typing import Any
 
 import raylaunch
 from raylaunch.coordinator import journal
+from raylaunch.errors import ConfigError, printable
+from raylaunch.options import RUN_ID
+from raylaunch.protocol import shared_folders
 
 #: The argument of commands that read a journal.
 _JOURNAL_ARGUMENT: dict[str, Any] = {
@@ -63,7 +67,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:  # ends `raylaunch logs -f`
         code = 130
     except (OSError, ValueError) as error:  # a `ConfigError` is a ValueError
-        print(f"raylaunch {args.command}: {error}", file=sys.stderr)  # noqa: T201
+        _print_stderr(f"raylaunch {args.command}: {error}")
         code = 2
     return code
 
@@ -199,13 +203,27 @@ def _report(args: argparse.Namespace) -> int:
 
     with journal_of(args.run) as path:
         history = History(path)
-    output = args.output or f"{history.header.run}.html"
-    text = page(history, ask_cluster=True)
-    with open(output, "w", encoding="utf-8") as file:
-        file.write(text)
+        output = args.output or _default_page(history.header.run)
+        text = page(history, ask_cluster=True)
+    try:
+        shared_folders.write_text(output, text, named_by_user=bool(args.output))
+    except shared_folders.UntrustedPathError as error:
+        raise ConfigError(f"{error}. Choose another file with --output") from None
     summary = {"run": history.header.run, "page": output}
     _print(json.dumps(summary) if args.json else output)
     return 0
+
+
+def _default_page(run: object) -> str:
+    """Return the page's name in the working directory. The journal names the run, and may come from anyone."""
+    if not isinstance(run, str) or not RUN_ID.fullmatch(run):
+        raise ConfigError(f"the journal has the invalid run id {run!r}. Choose the page's file with --output")
+    name = f"{run}.html"
+    with contextlib.suppress(OSError):  # writing the page reports the problem
+        existing = shared_folders.read_bytes(name)
+        if existing and b'<meta name="generator" content="raylaunch">' not in existing:
+            raise ConfigError(f"{name} exists, and is not a report. Choose the page's file with --output")
+    return name
 
 
 def _add_replay(commands: Any) -> None:
@@ -251,8 +269,8 @@ def _doctor(args: argparse.Namespace) -> int:
 
 
 def _print_stderr(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)  # noqa: T201 - a message, not the command's output
+    print(printable(text), file=sys.stderr, flush=True)  # noqa: T201 - a message, not the command's output
 
 
 def _print(text: str) -> None:
-    print(text, flush=True)  # noqa: T201 - the command's output
+    print(printable(text), flush=True)  # noqa: T201 - the command's output

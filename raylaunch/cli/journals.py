@@ -5,14 +5,16 @@ from __future__ import annotations
 import contextlib
 import glob
 import os
+import pwd
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from raylaunch.coordinator.journal import sessions
 from raylaunch.coordinator.run_status import RunStatus
 from raylaunch.errors import ConfigError
+from raylaunch.protocol import shared_folders
 
 #: Timeout for fetching a journal from the driver's node.
 NODE_TIMEOUT = 60.0
@@ -24,7 +26,7 @@ def journal_of(run: str | None) -> Iterator[str]:
 
     `run`: this path, a run's id, or its launcher's name; None: the only active run, or the one that ended last. A
     run's status names its journal. A journal on another node is copied for the duration of the context. Without a
-    status, only those among Ray's logs are found.
+    status, only this user's journals among Ray's logs are found. A journal that is given by its path may be anyone's.
     """
     if run is not None and os.path.isfile(run):
         yield run
@@ -32,11 +34,13 @@ def journal_of(run: str | None) -> Iterator[str]:
     from raylaunch.cli.runs import Runs, WhichRunError  # a journal's path needs no Ray
 
     status, data, unknown = None, None, ""
+    problem = ""
     try:
         with Runs() as runs:
             found = runs.find(run, ended=True)
             status = found.status
-            if not found.cluster.session and not os.path.exists(status.journal):
+            problem = _why_unreadable(status.journal, _driver_users(status))
+            if problem and not found.cluster.session:
                 runs.connect(found.cluster.address)
                 data = _fetch(status)
     except WhichRunError:
@@ -49,8 +53,10 @@ def journal_of(run: str | None) -> Iterator[str]:
             copy.write_bytes(data)
             yield str(copy)
     elif status is not None:
-        if not os.path.exists(status.journal):
+        if problem:
             where = f"{status.journal} on {status.driver_host}"
+            if os.path.lexists(status.journal):
+                raise ConfigError(f"run {status.run}: {problem}. If you trust the journal, give its path: {where}")
             raise ConfigError(f"run {status.run}: its journal was removed, or its node doesn't send it: {where}")
         yield status.journal
     elif journals := _journals_on_disk(run):
@@ -71,25 +77,45 @@ def _fetch(run: RunStatus) -> bytes | None:
     read: Any = ray.remote(_read)
     where = NodeAffinitySchedulingStrategy(run.driver_node, soft=False)
     try:
-        reading = read.options(num_cpus=0, max_retries=0, scheduling_strategy=where).remote(run.journal)
+        reading = read.options(num_cpus=0, max_retries=0, scheduling_strategy=where).remote(run)
         data: bytes = ray.get(reading, timeout=NODE_TIMEOUT)
     except ray.exceptions.RayError:
         return None
     return data
 
 
-def _read(path: str) -> bytes:
-    return Path(path).read_bytes()
+def _read(run: RunStatus) -> bytes:
+    return shared_folders.read_bytes(run.journal, owners=_driver_users(run))
+
+
+def _driver_users(run: RunStatus) -> list[int]:
+    """Return the id of the user who has started a run, if this machine knows that user. A cluster may have several."""
+    if run.driver_user.isdecimal():
+        return [int(run.driver_user)]
+    try:
+        return [pwd.getpwnam(run.driver_user).pw_uid]
+    except KeyError:
+        return []
+
+
+def _why_unreadable(journal: str, owners: Sequence[int] = ()) -> str:
+    """Return why a journal can't be read or may have been planted, or "". `owners`: further users who may own it."""
+    try:
+        os.close(shared_folders.opener(journal, os.O_RDONLY, owners=owners))
+    except OSError as error:
+        return str(error)
+    return ""
 
 
 def _journals_on_disk(run: str | None) -> list[str]:
-    """Return the journals of a run or launcher among Ray's logs, the newest last."""
+    """Return this user's journals of a run or launcher among Ray's logs, the newest last."""
 
     def of(name: str) -> list[str]:
-        return glob.glob(f"{glob.escape(sessions())}2*/logs/raylaunch/{name}/journal*.jsonl")
+        paths = glob.glob(f"{glob.escape(sessions())}2*/logs/raylaunch/{name}/journal*.jsonl")
+        return [path for path in paths if not _why_unreadable(path)]
 
     found = of("*") if run is None else of(glob.escape(run))
     if run is not None and not found:  # a launcher's runs are called NAME-1, NAME-2 and so on
         launcher = of(glob.escape(run.rpartition("-")[0]))
-        found = [path for path in launcher if f'"run_id":"{run}"' in Path(path).read_text(encoding="utf-8")]
+        found = [path for path in launcher if f'"run_id":"{run}"'.encode() in shared_folders.read_bytes(path)]
     return sorted(found, key=os.path.getmtime)

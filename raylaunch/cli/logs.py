@@ -27,6 +27,7 @@ from raylaunch.coordinator.root_cause import ranges
 from raylaunch.coordinator.run_status import ENDED, RunStatus
 from raylaunch.errors import ConfigError, short_id
 from raylaunch.node.rank_output import Followers, Output, Source
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.paths import rank_folder
 
 #: The default number of lines from each file: for one rank, and for several.
@@ -230,6 +231,8 @@ class LogReader:
     def follow(self, generation: int, ranks: Iterable[int], lines: int | None, *, prefixed: bool) -> None:
         """Begin to read the output of these ranks: the last matching lines, or all of it."""
         for rank in sorted(ranks):
+            with shared_folders.own_folder(rank_folder(self._root, self._run, generation, rank)):
+                pass  # a follower would show nothing, without a reason
             for stream in ("stdout", "stderr"):
                 path = os.path.join(rank_folder(self._root, self._run, generation, rank), f"{stream}.log")
                 if os.path.islink(path):  # the rank had a terminal, and stdout.log has both streams
@@ -270,7 +273,7 @@ def visible(data: bytes) -> bytes:
 def tail_offset(path: str, lines: int, pattern: re.Pattern[bytes] | None = None) -> int:
     """Return the offset of the last `lines` matching lines of a file, within its last `MAX_SEARCH_BYTES` bytes."""
     try:
-        file = open(path, "rb")  # noqa: SIM115 - closed below
+        file = open(path, "rb", opener=shared_folders.opener)  # noqa: SIM115 - closed below
     except FileNotFoundError:
         return 0
     with file:

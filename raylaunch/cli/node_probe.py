@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import glob
 import math
@@ -16,7 +17,7 @@ from pathlib import Path
 
 import ray
 
-from raylaunch.protocol import cuda_driver
+from raylaunch.protocol import cuda_driver, shared_folders
 from raylaunch.protocol.paths import log_root
 from raylaunch.protocol.versions import versions
 
@@ -54,7 +55,6 @@ class NodeProbe:
     def facts(self, ray_gpus: int) -> NodeInfo:
         """Return this node's versions, GPUs and limits."""
         root = log_root()
-        os.makedirs(root, exist_ok=True)
         shm = "/dev/shm"  # noqa: S108 - NCCL and DataLoader use it
         return NodeInfo(
             node=ray.get_runtime_context().get_node_id(),
@@ -64,7 +64,7 @@ class NodeProbe:
             torch_gpus=_torch_gpus() if ray_gpus else 0,
             cuda_error=cuda_driver.probe(_with_all_gpus()) if ray_gpus else 0,
             free_shm=shutil.disk_usage(shm).free if os.path.isdir(shm) else 0,
-            free_disk=shutil.disk_usage(root).free,
+            free_disk=shutil.disk_usage(root if os.path.isdir(root) else os.path.dirname(root)).free,
             log_root=root,
             open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[0],
             locked_memory=_lockable_memory() if glob.glob("/dev/infiniband/uverbs*") else None,
@@ -89,7 +89,8 @@ class NodeProbe:
 
     def remove_logs(self, run_id: str) -> None:
         """Remove the log folder of a test run."""
-        shutil.rmtree(os.path.join(log_root(), run_id), ignore_errors=True)
+        with contextlib.suppress(OSError), shared_folders.own_folder(log_root()) as root:
+            shutil.rmtree(root / run_id, ignore_errors=True)
 
 
 def _lockable_memory() -> float:

@@ -8,7 +8,7 @@ import time
 from raylaunch.coordinator import journal
 from raylaunch.coordinator.commands import Promote
 from raylaunch.coordinator.events import Event
-from raylaunch.errors import Ending, short_id
+from raylaunch.errors import Ending, printable, short_id
 
 #: Fields of events that are shown.
 _SHOWN = ("worker", "generation", "group", "node", "waiting", "silent", "step")
@@ -47,7 +47,7 @@ def replay(path: str) -> int:
 
 
 def _print(text: str) -> None:
-    print(text)  # noqa: T201 - the command's output
+    print(printable(text))  # noqa: T201 - the command's output
 
 
 def _time_of_day(at: float) -> str:

@@ -6,6 +6,8 @@ This module computes the contents; the markup is in `templates/`.
 
 from __future__ import annotations
 
+import functools
+import os
 import re
 import time
 from collections import defaultdict
@@ -22,6 +24,7 @@ from raylaunch.cli.timeline import Timeline
 from raylaunch.coordinator.commands import Outcome
 from raylaunch.coordinator.costs import Recovery, Saved, describe_parts, duration
 from raylaunch.errors import EndKind, short_id
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.paths import rank_folder
 
 #: Replace a value that doesn't exist, and one that isn't known.
@@ -261,7 +264,10 @@ def _log_ends(history: History, failure: FailureRecord, ask_cluster: bool) -> It
     root, cause = Path(history.path).absolute().parent.parent, failure.cause
     run = history.run_at(failure.at)
     folder = Path(rank_folder(str(root), run.spec.run_id, cause.generation, cause.rank or 0))
-    if ask_cluster and not folder.is_dir():
+    # The user has chosen this journal, which may be a colleague's. On another user's Ray, the folder is that user's.
+    owners = [os.stat(path).st_uid for path in (history.path, Path(history.path).absolute().parent)]
+    opener = functools.partial(shared_folders.opener, owners=owners)
+    if ask_cluster and not os.path.isdir(folder):
         from raylaunch.cli.logs import ends_of
 
         for name, data in ends_of(run.spec.run_id, cause.generation, cause.rank or 0, LOG_LINES).items():
@@ -270,7 +276,7 @@ def _log_ends(history: History, failure: FailureRecord, ask_cluster: bool) -> It
         try:
             if folder.stat().st_mtime < run.began - CLOCK_SECONDS:  # it is of an earlier run with the same id
                 continue
-            with (folder / name).open("rb") as file:
+            with open(folder / name, "rb", opener=opener) as file:
                 file.seek(max(0, file.seek(0, 2) - LOG_BYTES))
                 text = file.read(LOG_BYTES).decode(errors="replace").strip()
         except OSError:  # it is on another node, or was removed

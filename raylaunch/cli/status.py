@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from raylaunch.coordinator.costs import Saved, duration
 from raylaunch.coordinator.root_cause import ranges
 from raylaunch.coordinator.run_status import ENDED, Activity, NodeRanks, RunStatus
-from raylaunch.errors import short_id
+from raylaunch.errors import printable, short_id
 
 #: How many ended runs the list of runs shows.
 SHOWN_ENDED = 5
@@ -187,5 +187,5 @@ def _count(number: int, what: str) -> str:
 
 
 def _truncate(line: str) -> str:
-    line = line.rstrip()
+    line = printable(line).rstrip()
     return line if len(line) <= LINE_LENGTH else f"{line[: LINE_LENGTH - 3]}..."

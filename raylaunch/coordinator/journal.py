@@ -32,6 +32,7 @@ from typing import Any, BinaryIO
 from raylaunch.coordinator.events import EVENTS, Event
 from raylaunch.coordinator.machine import Coordinator, Decision
 from raylaunch.errors import InternalError
+from raylaunch.protocol.shared_folders import make_log_folder, opener
 
 logger = logging.getLogger("raylaunch")
 
@@ -85,7 +86,7 @@ class Journal:
         #: Items to write, with their sequence numbers. None stops the thread.
         self._queue: queue.Queue[Items | None] = queue.Queue(MAX_QUEUE_SIZE)
         try:
-            os.makedirs(folder, exist_ok=True)
+            make_log_folder(folder)
             self._open(folder)
         except OSError as error:
             self._disable(error)
@@ -98,7 +99,7 @@ class Journal:
         for number in itertools.count(1):
             self.path = os.path.join(folder, f"journal-{number}.jsonl" if number > 1 else "journal.jsonl")
             with contextlib.suppress(FileExistsError):
-                self._file = open(self.path, "xb", buffering=0)  # noqa: SIM115 - closed by close()
+                self._file = open(self.path, "xb", buffering=0, opener=opener)  # noqa: SIM115 - closed by close()
                 return
 
     def record(self, first: int, items: Sequence[Event | Decision | None]) -> None:

@@ -22,6 +22,7 @@ from raylaunch.driver.console_logging import ERASE, is_terminal
 from raylaunch.errors import Ending, EndKind
 from raylaunch.node.rank_output import Filter, Merger, Output, Source
 from raylaunch.protocol.command import Logs
+from raylaunch.protocol.shared_folders import opener
 
 logger = logging.getLogger("raylaunch")
 
@@ -135,7 +136,8 @@ class Console:
 
         def write(data: bytes) -> None:
             if stream not in self._files:
-                self._files[stream] = open(self._filter_path(stream), "ab", buffering=0)  # noqa: SIM115 - see `_finish`
+                path = self._filter_path(stream)
+                self._files[stream] = open(path, "ab", buffering=0, opener=opener)  # noqa: SIM115 - see `_finish`
             self._files[stream].write(data)
 
         return write

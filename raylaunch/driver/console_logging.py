@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import queue
@@ -9,10 +10,26 @@ import sys
 import threading
 from typing import Any
 
+from raylaunch.errors import printable
+
 #: Erases the rest of a terminal's line, where the console may show what the run is doing.
 ERASE = "\x1b[K"
 
 _ONE_AT_A_TIME = threading.Lock()
+
+
+def _make_printable(record: logging.LogRecord) -> bool:
+    """Remove a terminal's control codes from a message, which may quote a rank's exception."""
+    with contextlib.suppress(Exception):  # the handlers report a message that can't be formatted
+        message = record.getMessage()
+        if (shown := printable(message)) != message:
+            record.msg = shown
+            record.args = ()
+    return True
+
+
+# A logger's filter also applies to the handlers that the program has configured.
+logging.getLogger("raylaunch").addFilter(_make_printable)
 
 
 def is_terminal(stream: Any) -> bool:

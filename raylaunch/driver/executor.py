@@ -33,6 +33,7 @@ from raylaunch.driver.terminal import LauncherTerminal
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.node.background import Background
 from raylaunch.node.ray_errors import RefusedError, ending_from, is_loss
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.env import without_values
 from raylaunch.protocol.messages import AgentEvent, ReportBatch, UserMessage
@@ -235,8 +236,9 @@ class Executor:
 
         def write() -> None:
             with contextlib.suppress(OSError):
-                path.parent.mkdir(parents=True, exist_ok=True)
-                path.write_text(command.text, encoding="utf-8")
+                shared_folders.make_log_folder(path.parent.parent)
+                shared_folders.make_folder(path.parent, mode=0o777)
+                shared_folders.write_text(path, command.text)
                 logger.warning("the stacks of the ranks are in %s", path)
 
         thread = threading.Thread(target=write, name="raylaunch-stacks", daemon=True)

@@ -32,6 +32,7 @@ from raylaunch.driver import discovery, placement, private_ray
 from raylaunch.driver.admission import admitted
 from raylaunch.driver.caller import Caller
 from raylaunch.driver.console_logging import announce, flush_messages
+from raylaunch.driver.log_folder import prepare_log_folder
 from raylaunch.driver.loop import DriverLoop
 from raylaunch.driver.reports import ReportQueue
 from raylaunch.driver.run_handle import RunHandle
@@ -47,7 +48,7 @@ from raylaunch.protocol.command import Entry, Logs, RankCommand
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.env import without_values
 from raylaunch.protocol.latest import patterns_in
-from raylaunch.protocol.paths import log_root, make_as_rays_user, session_folder
+from raylaunch.protocol.paths import log_root, session_folder
 from raylaunch.protocol.pickled_call import PickledCall
 from raylaunch.protocol.reports import Report
 from raylaunch.protocol.terminal import TerminalStreams
@@ -135,8 +136,7 @@ class Session:
             if spec.borrowed:
                 self._cleanup.callback(caller.delete_claims, spec.run_id)
             config = _worker_config(spec, options, coordinator, command, logs or Logs())
-            folder = os.path.join(config.log_dir or log_root(), spec.run_id)
-            make_as_rays_user(session_folder(), folder)
+            folder = prepare_log_folder(session_folder(), config.log_dir or log_root(), spec.run_id)
             journal = Journal(folder, spec.run_id, config.command.target)
             kind, cluster = "launcher" if held else "run", ray.get_runtime_context().gcs_address
             where = f"uses the Ray cluster at {cluster}; journal {journal.path}"

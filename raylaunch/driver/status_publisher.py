@@ -28,7 +28,7 @@ from raylaunch.coordinator.run_status import ENDED, Activity, RunStatus, status_
 from raylaunch.driver import status_files
 from raylaunch.driver.metrics import set_gauges
 from raylaunch.options import RunSpec
-from raylaunch.protocol.paths import make_as_rays_user, session_folder
+from raylaunch.protocol.paths import session_folder
 from raylaunch.protocol.reports import Report
 
 #: The shortest time between two publications, in seconds. It is longer for runs on many nodes.
@@ -60,7 +60,7 @@ class StatusPublisher:
             "driver_user": user_name(),
         }
         self._session = session_folder()
-        make_as_rays_user(self._session, str(status_files.folder_of(self._session)))
+        status_files.prepare(self._session)
         self._run = ""  # the current run's id; "": there is none
         self._last: RunStatus | None = None
         self._report: Report | None = None  # the current run's last one

@@ -54,7 +54,7 @@ from raylaunch.node.reports import ReportRelay
 from raylaunch.node.terminals import Terminals
 from raylaunch.node.worker import NodeWorker
 from raylaunch.options import excluded_as
-from raylaunch.protocol import cuda_driver
+from raylaunch.protocol import cuda_driver, shared_folders
 from raylaunch.protocol.config import RunConfig, WorkerConfig
 from raylaunch.protocol.control_page import control_page_path, write_notice
 from raylaunch.protocol.env import FAKE_GPUS
@@ -78,6 +78,7 @@ class NodeAgent:
     """One node's agent. The driver calls its public methods remotely."""
 
     def __init__(self, config: WorkerConfig, node: str, incarnation: int) -> None:
+        shared_folders.trust(config.driver_user)
         # Each incarnation has its own folder and token, so that it can't mistake another's processes for its own.
         tokens = [f"{config.token}.{number}" for number in range(1, incarnation)]
         self._earlier_folders = [run_folder_path(config.spec.run_id, token) for token in tokens]

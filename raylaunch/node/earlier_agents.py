@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.node.processes import end_process, workers_in
+from raylaunch.protocol import shared_folders
 
 #: The file in an agent's folder that names its process.
 AGENT_FILE = "agent"
@@ -27,9 +27,11 @@ async def end_earlier_agents(folders: Sequence[str], stop_seconds: float) -> Non
     loop = asyncio.get_running_loop()
     until = loop.time() + stop_seconds + EARLIER_SECONDS
     for folder in folders:
+        if not shared_folders.is_own_folder(folder):  # it was removed, and another user may have created it again
+            continue
         await loop.run_in_executor(None, _end_agent, folder)
         # Its reaper removes the folder when nothing is left.
-        while os.path.isdir(folder) and loop.time() < until:  # noqa: ASYNC110, ASYNC240
+        while shared_folders.is_own_folder(folder) and loop.time() < until:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
         for process in workers_in(folder):
             await loop.run_in_executor(None, end_process, process, EARLIER_SECONDS)
@@ -39,7 +41,7 @@ async def end_earlier_agents(folders: Sequence[str], stop_seconds: float) -> Non
 def _end_agent(folder: str) -> None:
     """End the agent that has this folder. It may be stopped (SIGSTOP), or have lost its connection to Ray."""
     try:
-        pid, started = Path(folder, AGENT_FILE).read_text().split()
+        pid, started = shared_folders.read_bytes(Path(folder, AGENT_FILE)).split()
     except (OSError, ValueError):
         return
     end_process(Process(int(pid), int(started)), EARLIER_SECONDS)

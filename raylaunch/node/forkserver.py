@@ -34,7 +34,7 @@ from raylaunch.node.forkserver_supervisor import FOR_SCRIPTS, ExitStatus, Forkse
 from raylaunch.node.helper_process import detach, report_started
 from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, register_process
-from raylaunch.protocol import cuda_driver
+from raylaunch.protocol import cuda_driver, shared_folders
 from raylaunch.protocol.linux import is_own_user, start_time
 from raylaunch.protocol.worker_calls import frame
 from raylaunch.rank.fork import become
@@ -264,6 +264,7 @@ def main() -> None:
         del sys.path[0]  # added by -c; a command adds its own entry
     settings: ForkserverSettings = detach()
     config = settings.config
+    shared_folders.trust(config.driver_user)
     faulthandler.enable(all_threads=False)  # a preloaded module may crash
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray 2.60 blocks SIGINT in its workers
     register_process(config.directory)  # so that the reaper finds this process

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import pickle
 import socket
 import time
@@ -13,6 +12,7 @@ from typing import Any
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.node.forkserver_supervisor import MAIN, ExitStatus, ForkserverError, Imports
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.worker_calls import SIZE_BYTES, frame
 
 #: Timeout and poll interval for connecting to a forkserver that is restarting, in seconds.
@@ -127,8 +127,5 @@ class ForkserverClient:
 
 
 async def _open(directory: str, forkserver: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    folder = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        return await asyncio.open_unix_connection(f"/proc/self/fd/{folder}/{forkserver}.sock")  # the limit is 107 bytes
-    finally:
-        os.close(folder)
+    with shared_folders.own_folder(directory) as folder:  # its path is short; a socket's can have at most 107 bytes
+        return await asyncio.open_unix_connection(f"{folder}/{forkserver}.sock")

@@ -30,6 +30,7 @@ from raylaunch.coordinator.events import (
 )
 from raylaunch.node.activity import Usage, usage_of
 from raylaunch.node.processes import Watch
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.control_page import STACKS_SIGNAL, RankSteps, control_page_path, read_steps
 from raylaunch.protocol.inspection import Inspection, inspect_rank
 from raylaunch.protocol.linux import start_time
@@ -310,4 +311,4 @@ def hang_timeout(setting: float | str | None, steps: int, longest_pause: float) 
 
 def _write(path: Path, text: str) -> None:
     with contextlib.suppress(OSError):  # the disk may be full
-        path.write_text(text)
+        shared_folders.write_text(path, text)

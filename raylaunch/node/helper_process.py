@@ -17,6 +17,7 @@ from typing import IO, Any
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import TRACEBACK_LIMIT, RaylaunchError, signal_name
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.linux import set_title, start_time
 
 #: A helper's bootstrap code. The package's folder is on sys.path only for this import, so that a forkserver's
@@ -37,7 +38,7 @@ def start_helper(
 
     Raises `HelperError`, OSError.
     """
-    os.makedirs(directory, mode=0o700, exist_ok=True)
+    shared_folders.make_folder(directory)
     bootstrap = _BOOTSTRAP.format(path=str(Path(__file__).parents[2]), name=module)
     log_path(directory, name).unlink(missing_ok=True)  # an earlier helper may still write to it
     with log_path(directory, name).open("xb") as log:

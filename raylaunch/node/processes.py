@@ -18,6 +18,7 @@ import psutil
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, EndKind
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.exit_record import exit_record_path, recorded_sessions
 from raylaunch.protocol.linux import (
     EXIT_CODE,
@@ -235,7 +236,8 @@ def _in_session(pid: int, sessions: Mapping[Process, Process]) -> Process | None
 def workers_in(directory: str) -> list[Process]:
     """Return the processes that have an exit record in this folder, running or not."""
     try:
-        names = os.listdir(directory)
+        with shared_folders.own_folder(directory) as folder:  # after its removal, any user can create it again
+            names = os.listdir(folder)
     except OSError:
         return []
     return [Process(int(found[1]), int(found[2])) for name in names if (found := _EXIT_RECORD.fullmatch(name))]
@@ -244,5 +246,5 @@ def workers_in(directory: str) -> list[Process]:
 def register_process(directory: str) -> None:
     """Create an empty exit record, so that `workers_in` finds this process."""
     own = Process(os.getpid(), start_time(os.getpid()) or 0)
-    Path(directory).mkdir(mode=0o700, parents=True, exist_ok=True)
+    shared_folders.make_folder(directory)
     exit_record_path(directory, own).touch(0o600)

@@ -17,6 +17,7 @@ from typing import IO
 
 from raylaunch.node.rank_output import BATCH, CHUNK
 from raylaunch.node.transcript import Transcript
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.terminal import Resize
 
 #: How often the log file gets the state of a progress bar, or an incomplete line, in seconds.
@@ -136,13 +137,14 @@ class TerminalOutput(PseudoTerminal):
     def _open_log(self) -> None:
         first, *others = map(Path, self._logs)
         with contextlib.suppress(OSError):  # the rank can run without a log
-            notes = b"".join(path.read_bytes() for path in (first, *others))  # of raylaunch, about the rank's start
-            self._log = first.open("wb", buffering=0)
+            notes = b"".join(map(shared_folders.read_bytes, self._logs))  # of raylaunch, about the rank's start
+            self._log = open(first, "wb", buffering=0, opener=shared_folders.opener)  # noqa: SIM115 - stays open
             self._take(notes)
-            for path in others:
-                link = path.with_suffix(".link")
-                link.symlink_to(first.name)
-                link.replace(path)
+            with shared_folders.own_folder(first.parent) as folder:
+                for path in others:
+                    link = folder / f"{path.stem}.link"
+                    link.symlink_to(first.name)
+                    link.replace(folder / path.name)
 
     def _take(self, data: bytes) -> None:
         if not data:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from raylaunch.coordinator.commands import Assignment
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.command import Logs, Streams
 
 #: The largest read from one file, and the longest line that is held back until it is complete, in bytes.
@@ -82,7 +83,7 @@ class Follower:
         """Return new data, at most one chunk. An incomplete line is held back until it fills a chunk or `ended`."""
         try:
             if self._fd < 0:
-                self._fd = os.open(self._path, os.O_RDONLY)
+                self._fd = shared_folders.opener(self._path, os.O_RDONLY)
             data = os.pread(self._fd, CHUNK, self._offset)
         except OSError:  # it doesn't exist yet, or its file system has a problem that may pass
             self.close()

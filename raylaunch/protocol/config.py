@@ -58,6 +58,11 @@ class WorkerConfig:
     raylet: Process = Process(0, 0)  # noqa: RUF009 - it is frozen
 
     @property
+    def driver_user(self) -> int:
+        """The id of the driver's user, who may not be Ray's user."""
+        return self.home[1]
+
+    @property
     def calls_function(self) -> bool:
         """Whether the ranks call a function, not a command."""
         return self.command.entry is Entry.FUNCTION

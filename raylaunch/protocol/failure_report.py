@@ -13,9 +13,9 @@ import shutil
 import signal
 import time
 from dataclasses import replace
-from pathlib import Path
 
 from raylaunch.errors import TRACEBACK_LIMIT, Ending, EndKind, ending_of, signal_name
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.collateral import is_collateral, is_collateral_text
 
 #: How many lines to show of a stderr without a traceback.
@@ -52,7 +52,7 @@ def record(error: BaseException, path: str, *, skip_frames: int) -> None:
     extra = {"py_callstack": ending.traceback, "timestamp": str(int(time.time())), "collateral": is_collateral(error)}
     entry = {"message": f"{ending.error_type}: {ending.message}", "extraInfo": extra}
     try:
-        with open(path, "x", encoding="utf-8") as file:
+        with open(path, "x", encoding="utf-8", opener=shared_folders.opener) as file:
             json.dump({"message": entry}, file)
     except OSError:  # the file exists, or the disk is full: stderr has the exception too
         return
@@ -71,7 +71,7 @@ def watchdog_ending(ending: Ending, stderr: str) -> Ending | None:
     if signal_name(ending.signal) != "SIGABRT":
         return None
     try:
-        with open(stderr, "rb") as file:
+        with open(stderr, "rb", opener=shared_folders.opener) as file:
             file.seek(max(0, os.fstat(file.fileno()).st_size - _WATCHDOG_LIMIT))
             text = file.read().decode(errors="replace")
     except OSError:
@@ -87,7 +87,7 @@ def watchdog_ending(ending: Ending, stderr: str) -> Ending | None:
 def _recorded(ending: Ending, error_file: str) -> Ending | None:
     """Read the error file of torch 2.13 or `record`: {"message": {"message": "Type: text", "extraInfo": {...}}}."""
     try:
-        entry = json.loads(Path(error_file).read_bytes())["message"]
+        entry = json.loads(shared_folders.read_bytes(error_file))["message"]
     except (OSError, ValueError, KeyError, TypeError):
         return None
     if isinstance(entry, str):  # written by other code
@@ -108,7 +108,7 @@ def _recorded(ending: Ending, error_file: str) -> Ending | None:
 
 def _printed(ending: Ending, stderr: str) -> Ending:
     try:
-        with open(stderr, "rb") as file:
+        with open(stderr, "rb", opener=shared_folders.opener) as file:
             file.seek(max(0, os.fstat(file.fileno()).st_size - TRACEBACK_LIMIT))
             text = _PREFIX.sub("", file.read().decode(errors="replace"))
     except OSError:

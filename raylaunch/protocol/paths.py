@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from raylaunch.protocol import shared_folders
+
 
 def run_folder(name: str, token: str) -> str:
     """Return the run's folder on this node, and create it if needed. It holds sockets and exit records.
@@ -40,8 +42,7 @@ def run_folder_path(name: str, token: str) -> str:
 
 def make_private(path: str) -> str:
     """Create a folder that only this user can enter, if it doesn't exist. Raises OSError."""
-    with contextlib.suppress(FileExistsError):
-        os.mkdir(path, 0o700)
+    shared_folders.make_folder(path)
     found = os.lstat(path)
     if found.st_uid != os.geteuid() or stat.S_IMODE(found.st_mode) != 0o700 or not stat.S_ISDIR(found.st_mode):
         raise PermissionError(f"{path}: must be a folder that only user {os.geteuid()} can enter; remove it")
@@ -66,15 +67,17 @@ def log_root() -> str:
     return os.path.join(session_folder(), "logs", "raylaunch")
 
 
-def make_as_rays_user(session: str, *folders: str) -> None:
+def make_as_rays_user(session: str, *folders: str, private: bool = False) -> None:
     """Create folders as the user that owns this Ray session, if this driver runs as root and Ray doesn't.
 
     Agents and ranks write to them too. Does nothing if that user can't create them.
+    `private`: whether the folders, but not their parents, get mode 700.
     """
     user = os.stat(session)
     if os.geteuid() == 0 and user.st_uid != 0:
         identity: dict[str, Any] = {"user": user.st_uid, "group": user.st_gid, "extra_groups": ()}
-        subprocess.call(["mkdir", "-p", "--", *folders], stderr=subprocess.DEVNULL, **identity)
+        mode = ["-m", "700"] if private else []
+        subprocess.call(["mkdir", "-p", *mode, "--", *folders], stderr=subprocess.DEVNULL, **identity)
 
 
 def session_folder() -> str:
@@ -103,18 +106,25 @@ class RankFiles:
 def make_rank_folder(root: str, run_id: str, generation: int, rank: int) -> RankFiles:
     """Create a rank's folder. Rename the files of an earlier run with the same id. Raises OSError."""
     folder = rank_folder(root, run_id, generation, rank)
-    os.makedirs(folder, exist_ok=True)
-    files = RankFiles(*(os.path.join(folder, name) for name in ("stdout.log", "stderr.log", "error.json")))
-    for path in (files.stdout, files.stderr, files.error):
-        with contextlib.suppress(FileNotFoundError):
-            found = os.lstat(path)
-            if found.st_size and not stat.S_ISLNK(found.st_mode):
-                os.rename(path, f"{path}.{time.strftime('%Y%m%d-%H%M%S', time.localtime(found.st_mtime))}")
-            else:
-                os.unlink(path)
+    names = ("stdout.log", "stderr.log", "error.json")
+    files = RankFiles(*(os.path.join(folder, name) for name in names))
+    shared_folders.make_log_folder(os.path.join(root, run_id))
+    with shared_folders.own_folder(folder, create=0o777) as checked:
+        for name in names:
+            _set_aside(checked / name)
     for path in (files.stdout, files.stderr):  # messages name these files, even if the rank fails before it writes
-        open(path, "xb").close()
+        open(path, "xb", opener=shared_folders.opener).close()
     return files
+
+
+def _set_aside(path: Path) -> None:
+    """Add the time to the name of an earlier run's file. Remove an empty file or a link."""
+    with contextlib.suppress(FileNotFoundError):
+        found = path.lstat()
+        if found.st_size and not stat.S_ISLNK(found.st_mode):
+            path.rename(f"{path}.{time.strftime('%Y%m%d-%H%M%S', time.localtime(found.st_mtime))}")
+        else:
+            path.unlink()
 
 
 def rank_folder(root: str, run_id: str, generation: int, rank: int) -> str:
@@ -124,12 +134,16 @@ def rank_folder(root: str, run_id: str, generation: int, rank: int) -> str:
 
 def remove_old_logs(root: str, run_id: str, generation: int, kept: int) -> None:
     """Remove the logs of a run's generations on this node, except the first and the last `kept`."""
-    for folder in Path(root, run_id).glob("generation_*"):
-        number = folder.name.rpartition("_")[2]
-        if number.isdecimal() and 1 < int(number) <= generation - kept:
-            shutil.rmtree(folder, ignore_errors=True)
+    with contextlib.suppress(OSError), shared_folders.own_folder(os.path.join(root, run_id)) as run:
+        for folder in run.glob("generation_*"):
+            number = folder.name.rpartition("_")[2]
+            if number.isdecimal() and 1 < int(number) <= generation - kept:
+                shutil.rmtree(folder, ignore_errors=True)
 
 
 def no_logs(root: str, error: OSError) -> str:
     """Return why logs can't be written, as the end of a sentence."""
-    return f"the ranks' logs can't be written below {root}: {error.strerror}"
+    reason = f"the ranks' logs can't be written below {root}: {error.strerror}"
+    if isinstance(error, PermissionError):
+        return f"{reason}. Set log_dir or --log-dir to a folder of your own"
+    return reason

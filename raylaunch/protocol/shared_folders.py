@@ -16,8 +16,10 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import pwd
+import re
 import stat
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -31,6 +33,8 @@ _O_PATH = getattr(os, "O_PATH", 0o10000000)
 #: Linux follows at most this many links in a path.
 _MAX_LINKS = 40
 _WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
+#: Terminals, /dev/null, /dev/stdout and descriptors. Only root and the kernel can create these names.
+_DEVICE = re.compile(r"/dev/[\w-]+|/dev/(pts|fd)/\d+|/proc/(self|\d+)/fd/\d+")
 
 _partners: set[int] = set()
 
@@ -55,27 +59,31 @@ def is_trusted(user: int) -> bool:
     return user in (0, os.geteuid()) or user in _partners
 
 
-def opener(path: StrPath, flags: int, *, owners: Collection[int] = ()) -> int:
+def opener(path: StrPath, flags: int, *, owners: Collection[int] = (), named_by_user: bool = False) -> int:
     """Open a regular file of a trusted user, or create a file. This is an `opener` for the built-in `open`.
 
     Args:
         path: the file.
         flags: the flags of `os.open`.
         owners: further users whose files are accepted. Their links are not.
+        named_by_user: whether the user has chosen the file's name. Otherwise nothing is written through a link with
+            that name, even if the link is the user's.
 
     Raises:
         UntrustedPathError: the path violates the rule of this module.
         OSError: the file can't be opened.
     """
+    if _DEVICE.fullmatch(os.fspath(path)):
+        return os.open(path, flags, 0o666)
+    writes = flags & os.O_ACCMODE != os.O_RDONLY
     with _Walk(path) as walk:
-        name = walk.enter_folder_of_file()
+        name = walk.enter_folder_of_file(follow=named_by_user or not writes)
         if flags & os.O_CREAT:
             try:
                 return os.open(name, flags | os.O_EXCL, 0o666, dir_fd=walk.folder)
             except FileExistsError:
                 if flags & os.O_EXCL:
                     raise
-        writes = flags & os.O_ACCMODE != os.O_RDONLY
         # The first check gives a better message than a failure to open. Only the second check is free of races.
         walk.check_file(name, os.lstat(name, dir_fd=walk.folder), owners, writes=writes)
         harmless = flags & ~(os.O_CREAT | os.O_TRUNC) | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
@@ -91,15 +99,15 @@ def opener(path: StrPath, flags: int, *, owners: Collection[int] = ()) -> int:
         return descriptor
 
 
-def read_bytes(path: StrPath) -> bytes:
-    """Return the content of a trusted user's file. Raises `UntrustedPathError`, OSError."""
-    with open(path, "rb", opener=opener) as file:
+def read_bytes(path: StrPath, *, owners: Collection[int] = ()) -> bytes:
+    """Return the content of a trusted user's file. See `opener`."""
+    with open(path, "rb", opener=functools.partial(opener, owners=owners)) as file:
         return file.read()
 
 
-def write_text(path: StrPath, text: str) -> None:
-    """Create a file, or overwrite a trusted user's file. Raises `UntrustedPathError`, OSError."""
-    with open(path, "w", encoding="utf-8", opener=opener) as file:
+def write_text(path: StrPath, text: str, *, named_by_user: bool = False) -> None:
+    """Create a file, or overwrite a trusted user's file. See `opener`."""
+    with open(path, "w", encoding="utf-8", opener=functools.partial(opener, named_by_user=named_by_user)) as file:
         file.write(text)
 
 
@@ -126,6 +134,15 @@ def make_folder(path: StrPath, mode: int = PRIVATE) -> None:
     """Create a folder and its parents, or check an existing folder. Raises `UntrustedPathError`, OSError."""
     with own_folder(path, create=mode):
         pass
+
+
+def make_log_folder(path: StrPath) -> None:
+    """Create the folder with a run's journal and logs, or check the existing folder. See `make_folder`.
+
+    If this process works with another user who isn't root, both need access, so the umask decides the mode.
+    """
+    has_partner = bool(_partners - {0, os.geteuid()})
+    make_folder(path, mode=0o777 if has_partner else PRIVATE)
 
 
 def is_own_folder(path: StrPath) -> bool:
@@ -171,8 +188,11 @@ class _Walk:
                     os.mkdir(name, 0o777 if self._names else create, dir_fd=self.folder)
                 self._enter(name)
 
-    def enter_folder_of_file(self) -> str:
-        """Enter the folder of the file at the end of the path, and return the file's name."""
+    def enter_folder_of_file(self, *, follow: bool) -> str:
+        """Enter the folder of the file at the end of the path, and return the file's name.
+
+        `follow`: whether the file may be a link.
+        """
         while self._names:
             name = self._names.pop(0)
             if self._names:
@@ -182,13 +202,15 @@ class _Walk:
                 is_link = stat.S_ISLNK(os.lstat(name, dir_fd=self.folder).st_mode)
             except FileNotFoundError:
                 is_link = False
-            if not is_link:
+            if not (is_link and follow):
                 return name
             self._follow(name, is_file=True)
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), self._path)
 
     def check_file(self, name: str, found: os.stat_result, owners: Collection[int], *, writes: bool) -> None:
         """Raise `UntrustedPathError` unless an entry of the current folder is a regular file of a trusted user."""
+        if stat.S_ISLNK(found.st_mode):
+            raise self._refusal(name, f"is a link (of user {_user_name(found.st_uid)})")
         if found.st_uid not in owners:
             self.check_owner(name, found)
         if not stat.S_ISREG(found.st_mode):

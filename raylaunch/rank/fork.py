@@ -33,6 +33,7 @@ from raylaunch.protocol.command import Entry
 from raylaunch.protocol.exit_record import record_session
 from raylaunch.protocol.failure_report import record
 from raylaunch.protocol.linux import high_descriptor, open_memory_file, set_title
+from raylaunch.protocol.shared_folders import opener
 from raylaunch.protocol.worker_calls import ForkRequest, ImportRequest, own_process
 from raylaunch.rank.command_store import CommandStore
 from raylaunch.rank.function_rank import ForkedRank
@@ -184,7 +185,7 @@ def _redirect(request: ForkRequest) -> None:
         (request.stdout, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 1),
         (request.stderr, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 2),
     ):
-        opened = os.open(path, flags | os.O_NOCTTY, 0o644)  # as under torchrun, a rank has no controlling terminal
+        opened = opener(path, flags | os.O_NOCTTY)  # as under torchrun, a rank has no controlling terminal
         os.dup2(opened, number)  # the forkserver runs with -u, so sys.stdout and sys.stderr have no buffers
         os.close(opened)
 

@@ -30,6 +30,7 @@ import cloudpickle
 from raylaunch.context import context_in, enter_context
 from raylaunch.errors import Ending, EndKind, ending_of
 from raylaunch.protocol import env as worker_env
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.agent_socket import NOTICE, ask_agent
 from raylaunch.protocol.collateral import is_collateral
 from raylaunch.protocol.config import WorkerConfig
@@ -168,7 +169,7 @@ class FunctionRank(WorkerProcess):
         """Redirect stdout and stderr of this process to files, also for its C libraries."""
         for stream, path in ((sys.stdout, stdout), (sys.stderr, stderr)):
             stream.flush()
-            opened = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+            opened = shared_folders.opener(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
             os.dup2(opened, stream.fileno())
             os.close(opened)
 
@@ -204,7 +205,7 @@ class ForkedRank(FunctionRank):
 
     def join(self, rank: RankSettings, path: str) -> Ending | None:
         """Become a rank that calls the function in this file. Returns why that failed, or None."""
-        with open(path, "rb") as file:
+        with open(path, "rb", opener=shared_folders.opener) as file:
             failed = self._join(rank, file)
         if failed is None:
             set_title(worker_env.rank_title(function_name(self._call), os.environ))

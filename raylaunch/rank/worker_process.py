@@ -11,7 +11,7 @@ import pickle
 import socket
 from typing import Any
 
-from raylaunch.protocol import env
+from raylaunch.protocol import env, shared_folders
 from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.exit_record import ExitRecord, token_of
 from raylaunch.protocol.paths import RankFiles, make_rank_folder
@@ -26,6 +26,7 @@ class WorkerProcess:
 
     def __init__(self, number: int, config: WorkerConfig) -> None:
         self._config = config
+        shared_folders.trust(config.driver_user)
         os.environ["RAYLAUNCH_TOKEN"] = token_of(config.token, own_process())
         self._exit_record = ExitRecord(config.directory)
         start_heartbeat(number, config.directory, config.spec.timeouts.lease, self._exit_record)
@@ -48,8 +49,8 @@ class WorkerProcess:
         config, assignment = self._config, rank.assignment
         files = make_rank_folder(config.log_dir, rank.run_id, assignment.generation, assignment.rank)
         if rank.note:
-            with contextlib.suppress(OSError), open(files.stderr, "a", encoding="utf-8") as file:  # the disk is full
-                file.write(f"{rank.note}\n")
+            with contextlib.suppress(OSError):  # the disk is full
+                shared_folders.write_text(files.stderr, f"{rank.note}\n")
         os.environ.update(
             env.rank_env(
                 assignment,

@@ -7,11 +7,15 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 from typing import Any
 
 from raylaunch.errors import UNHEALTHY, Failure, RunFailedError
+from raylaunch.protocol import shared_folders
 from raylaunch.torchrun.failure import process_exit_code, rank_file, wall_clock
+
+logger = logging.getLogger("raylaunch")
 
 VARIABLE = "TORCHELASTIC_ERROR_FILE"
 #: The name of the error file in a rank's folder.
@@ -20,8 +24,8 @@ NAME = "error.json"
 
 def error_data(error: RunFailedError, failure: Failure) -> dict[str, Any]:
     """Return the content of a failed rank's error file; if it can't be read, the same structure made from `failure`."""
-    with contextlib.suppress(OSError, ValueError), open(rank_file(error, failure, NAME), encoding="utf-8") as file:
-        found = json.load(file)
+    with contextlib.suppress(OSError, ValueError):
+        found = json.loads(shared_folders.read_bytes(rank_file(error, failure, NAME)))
         if isinstance(found, dict) and "message" in found:
             return found
     ending = failure.ending
@@ -38,9 +42,9 @@ def write_error_file(error: RunFailedError, failure: Failure) -> str:
     path = rank_file(error, failure, NAME)
     if path and not os.path.isfile(path):
         try:
-            os.makedirs(os.path.dirname(path), exist_ok=True)
-            with open(path, "w", encoding="utf-8") as file:
-                json.dump(error_data(error, failure), file)
+            shared_folders.make_log_folder(os.path.dirname(error.journal))
+            shared_folders.make_folder(os.path.dirname(path), mode=0o777)
+            shared_folders.write_text(path, json.dumps(error_data(error, failure)))
         except OSError:
             return ""
     return path
@@ -54,5 +58,9 @@ def propagate_error_file(error: RunFailedError) -> None:
     data = error_data(error, cause)
     if isinstance(data["message"], dict):
         data["message"]["errorCode"] = process_exit_code(cause)
-    with contextlib.suppress(OSError), open(path, "w", encoding="utf-8") as file:
-        json.dump(data, file)
+    try:
+        shared_folders.write_text(path, json.dumps(data), named_by_user=True)
+    except shared_folders.UntrustedPathError as refusal:
+        logger.warning("the error file wasn't written: %s. Set %s to a file in your own folder", refusal, VARIABLE)
+    except OSError:  # the console has the error too
+        pass

@@ -15,6 +15,7 @@ from raylaunch.errors import (
     NoProgressError,
     RunFailedError,
     RunStoppedError,
+    printable,
     signal_name,
 )
 
@@ -99,7 +100,7 @@ def failure_table(program: str, error: RunFailedError) -> str:
     if error.journal:
         lines += ["-" * 60, f"journal: {error.journal}"]
     lines.append("=" * max(60, len(title)))
-    return "\n".join(lines)
+    return printable("\n".join(lines))
 
 
 def _block(error: RunFailedError, failure: Failure) -> list[str]:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from raylaunch.driver.console_logging import show_messages
-from raylaunch.errors import ConfigError, RunFailedError
+from raylaunch.errors import ConfigError, RunFailedError, printable
 from raylaunch.torchrun import event_records
 from raylaunch.torchrun.error_file import propagate_error_file
 from raylaunch.torchrun.execution import Followed, cli_connection, launch, launch_or_follow, run_command
@@ -39,7 +39,7 @@ def main(arguments: Sequence[str], *, prog: str = "raylaunch run", launch_style:
 
 def _main(arguments: Sequence[str], prog: str, launch_style: bool) -> int:
     def log(text: str) -> None:
-        print(f"{prog}: {text}", file=sys.stderr, flush=True)  # noqa: T201 - a message for the user
+        print(f"{prog}: {printable(text)}", file=sys.stderr, flush=True)  # noqa: T201 - a message for the user
 
     if sys.stderr is None:  # closed, as by `2>&-`: ray.init needs one (2.60)
         sys.stderr = open(os.devnull, "w")  # noqa: SIM115 - for the whole process

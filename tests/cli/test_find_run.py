@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import sys
 from pathlib import Path
 
@@ -18,7 +19,8 @@ from raylaunch.cli.runs import FoundRun, choose
 from raylaunch.cli.status import table
 from raylaunch.coordinator.run_status import Activity, FailedRank, StatusMessage
 from raylaunch.driver import status_files
-from raylaunch.errors import ConfigError
+from raylaunch.errors import ConfigError, Ending, EndKind, Failure, RunFailedError
+from raylaunch.torchrun.failure import failure_table
 
 
 def test_an_ended_run_is_not_called_unknown():
@@ -87,6 +89,28 @@ def test_runs_outlive_their_clusters(rays_folder, tmp_path, capsys):
         assert shown.out == output
         assert reason in shown.err
     assert cli.main(["stop"]) == 2
+
+
+def test_an_exceptions_text_cannot_control_the_terminal(rays_folder, capsys, caplog):
+    text = "\x1b[31mred\x1b[0m \x1b]0;title\x07 \x9b2J \x08 größer \rforged"
+    session = rays_folder / "session_2026-01-01_1"
+    session.mkdir()
+    status = make_status("job", Activity.FAILED, messages=(StatusMessage(0.0, text),), driver_host=text, journal=text)
+    status_files.write(str(session), status)
+    shown = []
+    for command in (["status"], ["status", "job"], ["logs", "job"], ["report", "job"]):
+        cli.main(command)
+        shown.append("".join(capsys.readouterr()))
+    failure = Failure(Ending(EndKind.RAISED, error_type="ValueError", message=text, traceback=text), rank=0)
+    error = RunFailedError(failure.describe(), root_cause=failure)
+    logging.getLogger("raylaunch").warning("%s", failure.describe())
+    shown += [str(error), failure_table("train.py", error), caplog.records[-1].getMessage()]
+    for output in shown:
+        assert output.replace("\n", "").isprintable()
+        assert "red " in output
+        assert "größer" in output
+    assert cli.main(["status", "job", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["messages"][0]["text"] == text
 
 
 def test_rays_notices_are_not_in_a_commands_output(monkeypatch, capsys):

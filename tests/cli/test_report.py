@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 from dataclasses import replace
 from html.parser import HTMLParser
@@ -151,6 +152,31 @@ def test_a_killed_drivers_journal_is_enough(
     assert capsys.readouterr().out == f"{output}\n"
     assert History(str(journal)).runs[-1].finish is None
     assert "driver was killed" in Page(output.read_text()).text
+
+
+@pytest.mark.parametrize("run", ["../thesis", "index", "link"])
+def test_a_journal_cannot_choose_a_file_to_overwrite(
+    path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], run: str
+):
+    """The journal is a colleague's. A user who names it still gets the report."""
+    monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")  # no cluster is there
+    work = tmp_path / "work"
+    work.mkdir()
+    monkeypatch.chdir(work)
+    (work / "index.html").write_text("precious")
+    (work / "link.html").symlink_to(tmp_path / "thesis.html")
+    journal = work / "journal.jsonl"
+    first, _, events = Path(path).read_text().partition("\n")
+    header = {**json.loads(first)["header"], "run": run}
+    journal.write_text(f"{json.dumps({'header': header})}\n{events}")
+    if os.geteuid() == 0:
+        os.chown(journal, 65534, 65534)
+    assert cli.main(["report", str(journal)]) == 2
+    assert "--output" in capsys.readouterr().err
+    assert (work / "index.html").read_text() == "precious"
+    assert not (tmp_path / "thesis.html").exists()
+    assert cli.main(["report", str(journal), "--output", "link.html"]) == 0
+    assert (tmp_path / "thesis.html").exists()
 
 
 def test_a_run_is_found_by_its_id(

@@ -80,6 +80,7 @@ def test_all_runs_are_found_also_after_their_end(standalone, tmp_path):
     second = standalone("b", "--log-dir=logs")  # This run must not join the first run's Ray, which ends earlier.
     second.wait_for("b-0")
     assert said(second, "b-0") == os.nice(0)
+    assert (tmp_path / "logs" / "b").stat().st_mode & 0o777 == 0o700  # as under torchrun
     eventually(lambda: states() == {"a": "training", "b": "training"}, "both runs train")
     assert states(**elsewhere) == {"a": "training"}
     assert command("stop", code=2).endswith(("a, b\n", "b, a\n"))

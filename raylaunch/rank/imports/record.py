@@ -22,6 +22,7 @@ from importlib.machinery import ExtensionFileLoader, ModuleSpec
 from pathlib import Path
 
 from raylaunch.protocol.env import GENERATION_VARIABLES, RANK_VARIABLES
+from raylaunch.protocol.shared_folders import opener
 from raylaunch.rank.imports import effects
 from raylaunch.rank.imports.assignments import assignments_in
 from raylaunch.rank.imports.effects import Changes
@@ -71,7 +72,7 @@ def record_path(directory: str, rank: int | str, generation: int | str) -> Path:
 def read_record(path: Path) -> tuple[dict[str, str], list[Import]]:
     """Return the variables of the rank that has written a record, and its imports so far."""
     entries = []
-    with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError), path.open("rb") as file:
+    with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError), open(path, "rb", opener=opener) as file:
         while True:
             entries.append(pickle.load(file))  # noqa: S301 - by a rank of this run
     return (entries[0], entries[1:]) if entries else ({}, [])

@@ -1,0 +1,47 @@
+"""Creates a run's log folder on the driver's node, where Ray may belong to another user than the driver."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+import psutil
+
+from raylaunch.errors import ConfigError
+from raylaunch.protocol import shared_folders
+from raylaunch.protocol.paths import make_as_rays_user, no_logs
+
+
+def prepare_log_folder(session: str, root: str, run_id: str) -> str:
+    """Create the run's folder below `root`, and return its path. From now on, the files of Ray's user are trusted.
+
+    Raises `ConfigError` if another user may have planted the folder, or a link on the way to it. Other errors are left
+    to the journal and the ranks, because the run may need no files on this node.
+    """
+    folder = os.path.join(root, run_id)
+    shared_folders.trust(_rays_user(session))
+    try:
+        with contextlib.suppress(FileNotFoundError), shared_folders.own_folder(folder):
+            return folder
+        make_as_rays_user(session, folder, private=True)
+        shared_folders.make_log_folder(folder)
+    except shared_folders.UntrustedPathError as error:
+        raise ConfigError(no_logs(root, error)) from None
+    except OSError:
+        pass
+    return folder
+
+
+def _rays_user(session: str) -> int:
+    """Return the user whose Ray has this session folder.
+
+    Ray lets all users rename that folder. Another owner therefore doesn't count if this user's raylet uses the folder.
+    """
+    owner = os.stat(session).st_uid
+    if shared_folders.is_trusted(owner):
+        return owner
+    for process in psutil.process_iter(["cmdline", "uids"]):
+        is_own = process.info["uids"] is not None and process.info["uids"].effective == os.geteuid()
+        if is_own and f"--session_dir={session}" in (process.info["cmdline"] or ()):
+            return os.geteuid()
+    return owner
