@@ -5,8 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 
-import psutil
-
+from raylaunch.driver.discovery import raylets
 from raylaunch.errors import ConfigError
 from raylaunch.protocol import shared_folders
 from raylaunch.protocol.paths import make_as_rays_user, no_logs
@@ -40,8 +39,5 @@ def _rays_user(session: str) -> int:
     owner = os.stat(session).st_uid
     if shared_folders.is_trusted(owner):
         return owner
-    for process in psutil.process_iter(["cmdline", "uids"]):
-        is_own = process.info["uids"] is not None and process.info["uids"].effective == os.geteuid()
-        if is_own and f"--session_dir={session}" in (process.info["cmdline"] or ()):
-            return os.geteuid()
-    return owner
+    is_own_ray = any(raylet.is_own and raylet.session == session for raylet in raylets())
+    return os.geteuid() if is_own_ray else owner
