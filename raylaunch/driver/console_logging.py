@@ -28,10 +28,6 @@ def _make_printable(record: logging.LogRecord) -> bool:
     return True
 
 
-# A logger's filter also applies to the handlers that the program has configured.
-logging.getLogger("raylaunch").addFilter(_make_printable)
-
-
 def is_terminal(stream: Any) -> bool:
     """Return whether a stream, which programs may have closed or replaced, is a terminal that can erase lines."""
     try:
@@ -87,6 +83,7 @@ def show_messages() -> None:
     """
     logger = logging.getLogger("raylaunch")
     with _ONE_AT_A_TIME:  # runs in several threads begin at once
+        logger.addFilter(_make_printable)  # also for the handlers that the program has configured
         if logger.handlers or logging.getLogger().handlers:
             return
         shown = logging.StreamHandler()

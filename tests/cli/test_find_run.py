@@ -19,6 +19,7 @@ from raylaunch.cli.runs import FoundRun, choose
 from raylaunch.cli.status import table
 from raylaunch.coordinator.run_status import Activity, FailedRank, StatusMessage
 from raylaunch.driver import status_files
+from raylaunch.driver.console_logging import show_messages
 from raylaunch.errors import ConfigError, Ending, EndKind, Failure, RunFailedError
 from raylaunch.torchrun.failure import failure_table
 
@@ -103,6 +104,7 @@ def test_an_exceptions_text_cannot_control_the_terminal(rays_folder, capsys, cap
         shown.append("".join(capsys.readouterr()))
     failure = Failure(Ending(EndKind.RAISED, error_type="ValueError", message=text, traceback=text), rank=0)
     error = RunFailedError(failure.describe(), root_cause=failure)
+    show_messages()  # as each run does
     logging.getLogger("raylaunch").warning("%s", failure.describe())
     shown += [str(error), failure_table("train.py", error), caplog.records[-1].getMessage()]
     for output in shown:
