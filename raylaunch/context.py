@@ -12,7 +12,7 @@ import functools
 import operator
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylaunch.errors import ConfigError
@@ -59,7 +59,7 @@ class Context:
     #: How many failures have been charged to `max_restarts` so far. All ranks have the same number.
     restart_count: int = 0
     max_restarts: int = 0
-    #: A device string for torch, such as "cuda:1" or "cpu".
+    #: A device string for torch, such as "cuda:1" or "cpu". Under torchrun, it is a GPU if CUDA is available.
     device: str = "cpu"
     master_addr: str = "127.0.0.1"
     master_port: int = 0
@@ -191,6 +191,27 @@ class Context:
         return None if self.rank_file is None else step_loop(self.rank_file)
 
 
+class _TorchrunContext(Context):
+    """The context of a rank that torchrun has started, without raylaunch.
+
+    The device is determined at its first use. Asking for it imports torch and starts CUDA's driver, after which a
+    program can't set CUDA_VISIBLE_DEVICES anymore. A program that only reads its rank must not have these effects.
+    """
+
+    def __init__(self, **fields: Any) -> None:
+        super().__init__(**fields)
+        if "device" not in fields:
+            del vars(self)["device"]
+
+    @functools.cached_property
+    def device(self) -> str:  # type: ignore[override]
+        """The GPU with the index LOCAL_RANK, or the CPU. Ranks share GPUs if they see fewer, or each sees its own."""
+        import torch
+
+        count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+        return f"cuda:{self.local_rank % count}" if count else "cpu"
+
+
 @functools.cache
 def step_loop(path: Path) -> StepLoop:
     """Return the `StepLoop` for a control page. It is kept outside the context, which programs may copy and pickle."""
@@ -236,27 +257,26 @@ def enter_context(context: Context) -> None:
 def context_in(environ: Mapping[str, str]) -> Context:
     """Return the context that a rank's environment variables describe. Raises KeyError, ValueError."""
     local_rank = int(environ["LOCAL_RANK"])
-    torchrun_context = Context(
+    place: dict[str, Any] = dict(  # noqa: C408 - these are keyword arguments
         rank=int(environ["RANK"]),
         local_rank=local_rank,
         world_size=int(environ["WORLD_SIZE"]),
         local_world_size=int(environ["LOCAL_WORLD_SIZE"]),
         node_rank=int(environ["GROUP_RANK"]),
-        run_id=environ["TORCHELASTIC_RUN_ID"],
         restart_count=int(environ["TORCHELASTIC_RESTART_COUNT"]),
         max_restarts=int(environ["TORCHELASTIC_MAX_RESTARTS"]),
-        device=f"cuda:{local_rank}" if environ.get("CUDA_VISIBLE_DEVICES") else "cpu",  # some scripts remove it
         master_addr=environ["MASTER_ADDR"],
         master_port=int(environ["MASTER_PORT"]),
     )
     if "RAYLAUNCH_AGENT" not in environ:
-        return torchrun_context
+        return _TorchrunContext(**place, run_id=environ["TORCHELASTIC_RUN_ID"])
     from raylaunch.protocol.control_page import control_page_path  # keeps `import raylaunch` fast
 
     generation, lease = int(environ["RAYLAUNCH_GENERATION"]), float(environ["RAYLAUNCH_LEASE"])
     directory = environ["RAYLAUNCH_AGENT"]
-    return replace(
-        torchrun_context,
+    return Context(
+        **place,
+        device=f"cuda:{local_rank}" if environ.get("CUDA_VISIBLE_DEVICES") else "cpu",  # some scripts remove it
         run_id=environ["RAYLAUNCH_RUN_ID"],
         generation=generation,
         _is_current=lambda: ask_agent(directory, f"{IS_CURRENT} {generation}", lease),

@@ -14,7 +14,7 @@
     └── InternalError        a bug in raylaunch: the coordinator got an event that is impossible in its state
 
 `Ending` and `Failure` are values, not exceptions. They are sent to the coordinator, which bases its decisions on them,
-and written to the journal. This module imports only the standard library, because the coordinator imports it.
+and written to the journal. This module needs only the standard library, because the coordinator imports it.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ import signal as _signal
 import traceback as _traceback
 from dataclasses import dataclass
 from typing import Any
+
+from raylaunch.exception_pickling import built_in_base, pickle_exception
 
 #: Signal numbers for the coordinator, which must not import `signal`.
 SIGABRT, SIGTERM = int(_signal.SIGABRT), int(_signal.SIGTERM)
@@ -176,9 +178,6 @@ class Failure:
         return f"{who}{where} {self.ending.describe()}{' while ' + self.phase if self.phase else ''}"
 
 
-_HEAP_TYPE = 1 << 9  # Py_TPFLAGS_HEAPTYPE: a class made by Python code
-
-
 class RaylaunchError(Exception):
     """Base class of all exceptions that raylaunch raises on purpose."""
 
@@ -229,8 +228,8 @@ class RunFailedError(RaylaunchError):
     """A run ended without success.
 
     When the root cause is an `Exception` that train_fn raised, the error is also an instance of that exception's type,
-    so that `except torch.OutOfMemoryError` works. The original exception is its `__cause__`. The error can always be
-    pickled.
+    so that `except torch.OutOfMemoryError` works. The error then has that exception's attributes too, except those
+    whose names are listed below. The original exception is its `__cause__`. The error can always be pickled.
 
     Attributes:
         message: what happened, where, why, and what to do.
@@ -249,9 +248,7 @@ class RunFailedError(RaylaunchError):
     # __new__, __init__, __str__ and __reduce__ don't call super(): `run_failed` makes subclasses with a second base,
     # whose constructor may have required arguments (UnicodeDecodeError, CalledProcessError).
     def __new__(cls, *_args: Any, **_kwargs: Any) -> RunFailedError:  # noqa: PYI034, D102 - shared by all subclasses
-        # The nearest base class that is written in C: OSError, for example, only accepts its own __new__.
-        built_in: Any = next(base for base in cls.__mro__ if not base.__flags__ & _HEAP_TYPE)
-        instance: RunFailedError = built_in.__new__(cls)
+        instance: RunFailedError = built_in_base(cls).__new__(cls)
         return instance
 
     def __init__(
@@ -287,7 +284,8 @@ class RunFailedError(RaylaunchError):
 
     def __reduce__(self) -> tuple[Any, ...]:
         arguments = (self.message, self.root_cause, self.failures, self.run_id, self.journal)
-        return _rebuild, (_importable_type(type(self)), arguments, _pickled(self.__cause__))
+        cause = None if self.__cause__ is None else pickle_exception(self.__cause__, pickle.dumps)
+        return _rebuild, (_importable_type(type(self)), arguments, cause)
 
 
 class PlacementTimeout(RunFailedError, TimeoutError):  # noqa: N818 - a common name for it
@@ -317,10 +315,49 @@ def run_failed(error: RunFailedError, cause: BaseException | None) -> RunFailedE
     plain = type(error)
     if plain is not PlacementTimeout and isinstance(cause, Exception) and not isinstance(cause, control_flow):
         with contextlib.suppress(Exception):  # some types can't be a base class: return the plain error
-            combined = type(type(cause).__name__, (plain, type(cause)), {"__module__": RunFailedError.__module__})
+            combined = type(type(cause).__name__, (plain, type(cause)), _namespace_for(cause))
             error = combined(error.message, error.root_cause, error.failures, error.run_id, error.journal)
+            vars(error)["args"] = cause.args
     error.__cause__ = cause
     return error
+
+
+#: The attributes that a `RunFailedError` keeps, even if its cause has attributes with the same names.
+_OWN_ATTRIBUTES = ("message", "root_cause", "failures", "run_id", "journal")
+
+
+class _CauseAttribute:
+    """A descriptor that reads an attribute of the original exception, until the attribute is assigned on the error."""
+
+    def __init__(self, cause: BaseException, name: str) -> None:
+        self._cause = cause
+        self._name = name
+
+    def __get__(self, error: object, owner: type | None = None) -> Any:
+        return getattr(self._cause, self._name)
+
+
+def _namespace_for(cause: BaseException) -> dict[str, Any]:
+    """Return the namespace of a class whose instance has the attributes of `cause`.
+
+    `__getattr__` alone isn't enough, because Python would first find what the class inherits from the cause's class: a
+    default value, or an empty field such as `OSError.errno`.
+    """
+
+    def get_dynamic_attribute(_error: RunFailedError, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(cause, name)
+
+    names = [name for name in dir(cause) if not name.startswith("__") and not hasattr(RunFailedError, name)]
+    return {
+        **{name: _CauseAttribute(cause, name) for name in names},
+        # The cause's class may be immutable, or have read-only properties with these names.
+        **dict.fromkeys((*_OWN_ATTRIBUTES, "args")),
+        "__setattr__": BaseException.__setattr__,
+        "__getattr__": get_dynamic_attribute,
+        "__module__": RunFailedError.__module__,
+    }
 
 
 def _importable_type(cls: type[RunFailedError]) -> type[RunFailedError]:
@@ -330,20 +367,9 @@ def _importable_type(cls: type[RunFailedError]) -> type[RunFailedError]:
     )
 
 
-def _pickled(cause: BaseException | None) -> bytes | None:
-    if cause is None:
-        return None
-    try:
-        data = pickle.dumps(cause)
-        pickle.loads(data)  # noqa: S301 - made above: some exceptions can be pickled but not loaded
-    except Exception:
-        return None
-    return data
-
-
 def _rebuild(cls: type[RunFailedError], arguments: tuple[Any, ...], cause: bytes | None) -> RunFailedError:
     try:
-        original = pickle.loads(cause) if cause is not None else None  # noqa: S301 - made by _pickled
+        original = pickle.loads(cause) if cause is not None else None  # noqa: S301 - made by __reduce__
     except Exception:  # the cause's class isn't importable here
         original = None
     return run_failed(cls(*arguments), original)

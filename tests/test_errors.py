@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 import enum
 import pickle
 import re
 import subprocess
+import threading
+import traceback
+import urllib.error
 
 import pytest
 from facts import facts
@@ -83,6 +87,94 @@ def test_the_error_has_the_causes_type(cause):
     assert again.failures == {2: FAILURE}
 
 
+class Coded(Exception):
+    """Its constructor accepts its own `args`, but then computes other values."""
+
+    __slots__ = ("code",)
+    retries = 0
+
+    def __init__(self, code):
+        super().__init__(f"failed with {code}")
+        self.code = code
+        self.retries = 2
+
+    @property
+    def is_server_error(self):
+        return self.code >= 500
+
+
+class MissingShard(OSError):
+    def __init__(self, *, shard):
+        super().__init__(2, "no such shard", f"shard-{shard}")
+
+
+@dataclasses.dataclass(frozen=True)
+class Frozen(Exception):
+    step: int
+
+
+class Dynamic(Exception):
+    def __getattr__(self, name):
+        if name != "status":
+            raise AttributeError(name)
+        return self.args[0]
+
+
+class Clashing(Exception):
+    def __init__(self):
+        self.run_id = "the tracker's"
+        self.failures = 3
+
+    @property
+    def message(self):
+        return f"{self.failures} failures"
+
+    def summary(self):
+        return self.message
+
+
+@pytest.mark.parametrize(
+    ("cause", "names"),
+    [
+        (subprocess.CalledProcessError(returncode=3, cmd=["x"], output=b"text"), "returncode cmd stdout stderr"),
+        (FileNotFoundError(2, "no such file", "name"), "errno strerror filename filename2"),
+        (MissingShard(shard=7), "errno filename"),
+        (UnicodeDecodeError("utf8", b"x", 0, 1, "bad"), "object start end reason"),
+        (ImportError("no", name="x"), "name msg"),
+        (AttributeError("no", name="x", obj=threading.Lock()), "name"),
+        (Needy(1, two=2), "two"),
+        (Coded(503), "code retries is_server_error"),
+        (Frozen(step=7), "step"),
+        (Dynamic(404), "status"),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_the_error_has_the_causes_attributes(cause, names):
+    for error in (failed(cause), pickle.loads(pickle.dumps(failed(cause)))):
+        assert isinstance(error, type(cause))
+        assert str(error.__cause__) == str(cause)
+        for name in ("args", *names.split()):
+            assert getattr(error, name) == getattr(cause, name), name
+        assert not hasattr(error, "no_such_name")
+        assert "it failed" in "".join(traceback.format_exception(error))
+
+
+def test_the_errors_own_attributes_take_precedence():
+    error = failed(Clashing())
+    assert isinstance(error, Clashing)
+    assert (error.message, error.run_id, error.failures) == ("it failed", "r1", {2: FAILURE})
+    assert error.summary() == error.__cause__.message == "3 failures"
+
+
+def test_an_attribute_that_cannot_be_pickled_leaves_the_others_intact():
+    with open(__file__, "rb") as response:
+        cause = urllib.error.HTTPError("http://host/data", 503, "busy", {}, response)
+        error = pickle.loads(pickle.dumps(failed(cause)))
+    assert isinstance(error, urllib.error.HTTPError)
+    assert error.code == 503
+    assert "busy" in "".join(traceback.format_exception(error))
+
+
 def test_the_last_lines_name_the_root_cause():
     trace = "".join(f"  File {line}\n" for line in range(100))
     failure = Failure(
@@ -126,8 +218,7 @@ def test_a_placement_timeout_is_a_timeout_error():
 
 
 def test_an_unpicklable_cause_is_left_out():
-    cause = ValueError("holds a lock")
-    cause.lock = __import__("threading").Lock()
+    cause = ValueError(threading.Lock())
     again = pickle.loads(pickle.dumps(failed(cause)))
     assert again.__cause__ is None
     assert "it failed" in str(again)

@@ -74,6 +74,7 @@ class Executor:
         own_env = config.ray_options.get("runtime_env", {})
         self._variables = {**job_env.get("env_vars", {}), **(own_env.get("env_vars") or {})}
         self._on_reports = on_reports
+        self._shown_topics: set[str] = set()
         self._mask_warning = MaskWarning(os.environ, config.home[0])
         self._starvation = StarvationWarning(config.spec, caller.own_cpus(), lambda: bool(self._placed))
         self._nodes = Nodes(config, self._on_event, self._agent_lost, console)
@@ -352,7 +353,7 @@ class Executor:
 
     def _on_event(self, event: AgentEvent) -> None:
         if isinstance(event, UserMessage):
-            return logger.warning("%s", event.text)
+            return self._show(event)
         if isinstance(event, ReportBatch):
             return self._on_reports(event)
         if isinstance(event, Prompt):
@@ -375,6 +376,12 @@ class Executor:
             self._record_unhealthy(self._workers[event.worker], event.ending)
         event.at = time.monotonic()
         return self._post(event)
+
+    def _show(self, message: UserMessage) -> None:
+        if message.topic not in self._shown_topics:
+            logger.warning("%s", message.text)
+        if message.topic:
+            self._shown_topics.add(message.topic)
 
     def _record_unhealthy(self, node: str, ending: Ending) -> None:
         if ending.error_type == UNHEALTHY and not ending.fatal:

@@ -46,8 +46,10 @@ from raylaunch.node.health_check import pack_check
 from raylaunch.options import Options, RunOptions, RunSpec, plain
 from raylaunch.protocol.command import Entry, Logs, RankCommand
 from raylaunch.protocol.config import RunConfig, WorkerConfig
+from raylaunch.protocol.driver_settings import DriverSettings, program_arguments, working_directory
 from raylaunch.protocol.env import without_values
 from raylaunch.protocol.latest import patterns_in
+from raylaunch.protocol.log_settings import LogSettings
 from raylaunch.protocol.paths import log_root, session_folder
 from raylaunch.protocol.pickled_call import PickledCall
 from raylaunch.protocol.reports import Report
@@ -119,6 +121,7 @@ class Session:
         check_with_ray(options)
         warn_of_misspelt_keys(options.runtime_env or {})
         connect()
+        self._has_working_dir = _has_working_dir(options)
         latest = patterns_in(command.args if command else ())
         spec = replace(options.spec(name), versions=versions(), latest=latest)
         placement.check_topology_label(spec)
@@ -163,7 +166,8 @@ class Session:
             raise ConfigError("ray.shutdown() was called while the launcher was open, which ended its workers")
         spec = replace(self._spec, run_id=plain(run_id), max_restarts=plain(max_restarts))
         function = None if packed is None else ray.put(replace(packed, definitions={}))
-        config = RunConfig(spec.run_id, function, spec.max_restarts)
+        driver = None if packed is None else self._driver_settings()
+        config = RunConfig(spec.run_id, function, spec.max_restarts, driver=driver)
         reports = ReportQueue(spec.run_id, on_report)
         run = RunHandle(spec, config, self._journal, reports, put_datasets(datasets))
         warn_if_no_cpu_remains(spec, datasets or {}, self._caller_cpus)
@@ -171,6 +175,16 @@ class Session:
         run.future.add_done_callback(lambda _: kept.clear())
         self._loop.request(run)
         return run
+
+    def _driver_settings(self) -> DriverSettings:
+        """Return the settings that the ranks of a function inherit from this process, as they are now."""
+        cwd = "" if self._has_working_dir else working_directory()
+        if not cwd and not self._has_working_dir:
+            logger.warning(
+                "the driver's working directory has been deleted, so relative paths in the ranks refer to the folder in"
+                " which Ray was started. Call os.chdir before the run, or use absolute paths"
+            )
+        return DriverSettings(argv=program_arguments(), cwd=cwd, logs=LogSettings.of_this_process())
 
     def result(self, run: RunHandle) -> RunResult:
         """Wait for a run's result. On Ctrl-C or SIGTERM (which Ray turns into SystemExit), stop the run first.
@@ -236,6 +250,8 @@ def _worker_config(
     if ray_private.in_worker():
         environ.pop("OMP_NUM_THREADS", None)  # set by Ray for this task or actor only
     command = command or RankCommand(Entry.FUNCTION, "")
+    if command.entry is Entry.FUNCTION:
+        command = replace(command, cwd="" if _has_working_dir(options) else working_directory())
     return WorkerConfig(
         spec=spec,
         token=uuid.uuid4().hex,
@@ -255,7 +271,14 @@ def _worker_config(
         actors=options.isolation == "actor" and command.entry is Entry.FUNCTION,
         health_check=pack_check(options.health_check, ray.cloudpickle.dumps),
         terminal=TerminalStreams() if command.entry is Entry.FUNCTION else terminal_streams(),
+        argv=program_arguments(),
     )
+
+
+def _has_working_dir(options: Options) -> bool:
+    """Return whether the run has a `working_dir`, or inherits one from its job or from the task that calls it."""
+    runtime_envs = (options.runtime_env or {}, ray.get_runtime_context().runtime_env)
+    return any(runtime_env.get("working_dir") for runtime_env in runtime_envs)
 
 
 def _why_fresh_interpreter(options: Options, command: RankCommand) -> str:
@@ -366,7 +389,7 @@ def _code_path() -> tuple[str, ...]:
     Workers and the forkserver append them to their sys.path.
     """
     installed = {sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")}
-    paths = (os.path.abspath(path) for path in sys.path)
+    paths = (os.path.abspath(path) for path in sys.path if os.path.isabs(path) or working_directory())
     return tuple(
         p for p in paths if os.path.isdir(p) and not any(p == i or p.startswith(f"{i}{os.sep}") for i in installed)
     )

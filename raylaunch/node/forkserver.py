@@ -94,6 +94,8 @@ class Forkserver:
         Exit if a module can't be used in forks: the next forkserver doesn't preload it.
         """
         add_code_path(self._config.code_path)
+        if self._config.calls_function:
+            sys.argv = list(self._config.argv)
         before = dict(os.environ)
         with contextlib.suppress(OSError):  # torch opens TORCH_LOGS_OUT when it is imported, which may be relative
             os.chdir(self._config.command.cwd)

@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import IO, Any
 
 from raylaunch.errors import ConfigError, signal_name
+from raylaunch.protocol.driver_settings import can_enter
 
 #: How long a health check may take, in seconds.
 CHECK_SECONDS = 60.0
@@ -68,7 +69,7 @@ def run_check(
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         env=dict(environ),
-        cwd=cwd if os.path.isdir(cwd) else None,
+        cwd=cwd if can_enter(cwd) else None,
         start_new_session=True,
     )
     # `communicate` would keep all output, and wait for processes that the check has left behind.

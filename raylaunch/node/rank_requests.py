@@ -26,6 +26,7 @@ from raylaunch.protocol.agent_socket import (
     IS_CURRENT,
     KEEP_SNAPSHOT,
     NOTICE,
+    NOTICE_ONCE,
 )
 from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.linux import is_own_user
@@ -56,6 +57,7 @@ class RankRequests:
             HAS_FIXED_SIZE: self._has_fixed_size,
             HEARTBEAT: heartbeat,
             NOTICE: lambda text: self._forward(UserMessage(text)),
+            NOTICE_ONCE: lambda message: self._forward(UserMessage(text=message["text"], topic=message["topic"])),
             KEEP_SNAPSHOT: self._keep_snapshot,
             DROP_SNAPSHOTS: self._drop_snapshots,
         }

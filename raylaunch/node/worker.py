@@ -19,6 +19,7 @@ from raylaunch.node.processes import Watch
 from raylaunch.node.terminals import RankTerminal
 from raylaunch.protocol.command import Entry
 from raylaunch.protocol.config import RunConfig, WorkerConfig
+from raylaunch.protocol.driver_settings import working_directory
 from raylaunch.protocol.worker_calls import ForkRequest, RankSettings
 
 T = TypeVar("T")
@@ -106,7 +107,15 @@ class NodeWorker(abc.ABC):
 
     def _rank(self, assignment: Assignment, run: RunConfig) -> RankSettings:
         cpus, note = binding(self._config.command, assignment, use_gpu=self._config.use_gpu)
-        return RankSettings(assignment, run.run_id, run.max_restarts, cpus, note)
+        return RankSettings(
+            assignment=assignment,
+            run_id=run.run_id,
+            max_restarts=run.max_restarts,
+            cpus=cpus,
+            note=note,
+            driver=run.driver,
+            ray_cwd=working_directory(),
+        )
 
 
 class ForkWorker(NodeWorker):

@@ -16,6 +16,8 @@ HAS_FIXED_SIZE = "has_fixed_size"
 HEARTBEAT = "heartbeat"
 #: Carries a message for the user.
 NOTICE = "notice"
+#: Carries the `text` and the `topic` of a message. The user sees only the first message on a topic.
+NOTICE_ONCE = "notice_once"
 #: Carry the name and the path of a memfd that the agent is to hold, and the names of those that it is to release.
 KEEP_SNAPSHOT, DROP_SNAPSHOTS = "keep_snapshot", "drop_snapshots"
 #: The folder with links to those memfds, next to the socket.

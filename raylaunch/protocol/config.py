@@ -9,6 +9,7 @@ from typing import Any
 from raylaunch.coordinator.commands import Process
 from raylaunch.options import RunSpec
 from raylaunch.protocol.command import Entry, Logs, RankCommand
+from raylaunch.protocol.driver_settings import DriverSettings, can_enter, working_directory
 from raylaunch.protocol.env import import_env, process_env
 from raylaunch.protocol.terminal import TerminalStreams
 
@@ -52,6 +53,8 @@ class WorkerConfig:
     health_check: tuple[str, ...] | bytes | None
     #: The launcher's terminal, which the ranks of a command get too.
     terminal: TerminalStreams = TerminalStreams()  # noqa: RUF009 - it is frozen
+    #: The driver's `sys.argv` at the start of the session, for a function's `preload`.
+    argv: tuple[str, ...] = ()
     #: In a node's copy: the agent's folder, the address that Ray uses for the node, and its raylet.
     directory: str = ""
     host: str = ""
@@ -84,8 +87,8 @@ class WorkerConfig:
 
     @property
     def cwd(self) -> str:
-        """The ranks' working directory on this node."""
-        return self.command.cwd if os.path.isdir(self.command.cwd) else os.getcwd()
+        """The workers' working directory on this node. A function's rank then enters that of its run."""
+        return next(filter(can_enter, (self.command.cwd, working_directory())), os.sep)
 
     def process_env(self) -> dict[str, str]:
         """Return the environment of the workers' processes on this node, without the variables of a rank."""
@@ -119,3 +122,5 @@ class RunConfig:
     max_restarts: int
     #: A reference to the newest generation's shards, by dataset and rank. None: the run has no `datasets`.
     shards: Any = None
+    #: What the ranks of a function inherit from the driver. None: the run is a command, or has ended.
+    driver: DriverSettings | None = None

@@ -31,6 +31,8 @@ class UserMessage:
     """A message for the user."""
 
     text: str
+    #: The driver shows only the first message on a topic, from all nodes and generations. "": it is always shown.
+    topic: str = ""
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ from typing import Any
 from raylaunch.coordinator.commands import Assignment, Process
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 from raylaunch.protocol.command import Entry
+from raylaunch.protocol.driver_settings import DriverSettings
 from raylaunch.protocol.linux import start_time
 
 #: The size of a message's length prefix, in bytes.
@@ -61,6 +62,10 @@ class RankSettings:
     cpus: tuple[int, ...]
     #: A message for the rank's stderr.
     note: str
+    #: What a function's rank inherits from the driver.
+    driver: DriverSettings | None = None
+    #: The directory of Ray's workers on this node. A function's rank runs there if it doesn't run in the driver's.
+    ray_cwd: str = ""
 
 
 def unhealthy(host: str, reason: str) -> Ending:

@@ -112,7 +112,6 @@ def _run(request: ForkRequest, early: EarlyImports, connection: socket.socket | 
     try:
         if connection is not None:
             apply(early.variables)
-            sys.argv = [sys.executable]
             serve(connection)
         _hold(request.exit_record)
         publish_progress(Path(request.exit_record))  # first: it imports modules that the user's files could shadow

@@ -31,9 +31,10 @@ from raylaunch.context import context_in, enter_context
 from raylaunch.errors import Ending, EndKind, ending_of
 from raylaunch.protocol import env as worker_env
 from raylaunch.protocol import shared_folders
-from raylaunch.protocol.agent_socket import NOTICE, ask_agent
+from raylaunch.protocol.agent_socket import NOTICE, NOTICE_ONCE, ask_agent
 from raylaunch.protocol.collateral import is_collateral
 from raylaunch.protocol.config import WorkerConfig
+from raylaunch.protocol.driver_settings import can_enter
 from raylaunch.protocol.linux import open_memory_file, set_title
 from raylaunch.protocol.paths import no_logs
 from raylaunch.protocol.pickled_call import NoRetry, function_name, load
@@ -47,6 +48,8 @@ from raylaunch.rank.worker_process import WorkerProcess
 
 #: Warn the user if train_fn's threads are still running this many seconds after it has returned.
 NOTICE_SECONDS = 10.0
+#: How long the agent may take to accept a message for the user, in seconds.
+DELIVERY_TIMEOUT = 10.0
 
 
 class FunctionRank(WorkerProcess):
@@ -72,6 +75,9 @@ class FunctionRank(WorkerProcess):
 
     def prepare(self) -> int | Ending:
         """Import `preload`, and open a store for the group. Returns its port. Does not use a GPU."""
+        sys.argv = list(self._config.argv)
+        with contextlib.suppress(OSError):  # `_enter_directory` tells the user.
+            os.chdir(self._config.cwd)
         try:
             with gc_paused():
                 spoilt = [problem for name in self._config.preload if (problem := self._preload(name))]
@@ -110,10 +116,18 @@ class FunctionRank(WorkerProcess):
         self._exit_record.record_stderr()
         if rank.cpus:
             os.sched_setaffinity(0, rank.cpus)
+        driver = rank.driver
+        assert driver is not None, "the run calls a function"
+        sys.argv = list(driver.argv)
+        self._enter_directory(driver.cwd, fallback=rank.ray_cwd)
+        driver.logs.set_levels()
+        driver.logs.install_handler()
         enter_context(replace(context_in(os.environ), _shards=self._shards))
         after_each_step(self._early.start_program(config.directory).stop)
         try:
             call, self._no_retry = load(pickled, references, buffers)
+            # Loading has imported modules that set their levels. In the driver, the script had the last word.
+            driver.logs.set_levels()
             process_group.join(
                 assignment,
                 backend=config.spec.backend,
@@ -125,6 +139,24 @@ class FunctionRank(WorkerProcess):
             return ending_before_call(error)
         self._call = call  # set last: `run` is called even if joining has failed
         return None
+
+    def _enter_directory(self, directory: str, *, fallback: str) -> None:
+        """Enter the driver's working directory. Enter `fallback` if `directory` is "", or can't be entered here."""
+        if not can_enter(fallback):  # Ray may have been started in another user's folder.
+            fallback = os.sep
+        try:
+            os.chdir(directory or fallback)
+        except OSError as error:
+            os.chdir(fallback)
+            text = (
+                f"the ranks on {socket.gethostname()} ({self._config.host}) can't enter the driver's working directory"
+                f" {directory} ({error.strerror}), so their relative paths refer to {fallback}. The same may apply to"
+                " other nodes. Use absolute paths on shared storage, or send the folder with"
+                " runtime_env={'working_dir': '.'}"
+            )
+            message = {"topic": f"working directory {directory}", "text": text}
+            ask_agent(self._config.directory, f"{NOTICE_ONCE} {json.dumps(message)}", DELIVERY_TIMEOUT)
+        os.environ["PWD"] = os.getcwd()
 
     def run(self) -> tuple[Ending, bytes | None]:
         """Run train_fn. Returns how it ended, and its pickled exception, if there is one that can be pickled."""

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import pickle
 import signal
 from collections.abc import Callable
 from types import FrameType
 from typing import Any, NoReturn
 
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
+from raylaunch.exception_pickling import pickle_exception
 from raylaunch.protocol.collateral import is_collateral
 from raylaunch.protocol.pickled_call import Dumps, NoRetry, PayloadError
 from raylaunch.rank.process_group import CannotJoinError, DeviceError
-
-#: The longest pickled exception that is sent to the driver, in bytes. An exception may refer to a whole model.
-EXCEPTION_LIMIT = 10_000_000
 
 
 class Terminated(SystemExit):
@@ -47,7 +44,7 @@ def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dump
         ending = ending_of(error, collateral=collateral, fatal=fatal, skip_frames=own_frames)
         if terminated and ending.kind is EndKind.EXITED:
             ending = Ending(EndKind.SIGNALED, signal=signal.SIGTERM)
-        return ending, None, None if ending.kind is EndKind.RETURNED else _sendable(error, dumps)
+        return ending, None, None if ending.kind is EndKind.RETURNED else pickle_exception(error, dumps)
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_DFL if before is None else before)
 
@@ -59,37 +56,3 @@ def ending_before_call(error: BaseException) -> Ending:
         return ending
     fatal = not isinstance(error, DeviceError)
     return Ending(EndKind.CANNOT_WORK, None, None, UNHEALTHY, ending.message, ending.traceback, fatal=fatal)
-
-
-def _sendable(error: BaseException, dumps: Dumps) -> bytes | None:
-    """Return the pickled exception if it survives a round trip, otherwise None.
-
-    Many exceptions can be pickled but not loaded, because their constructor needs other arguments. They are sent as
-    `_Parts`.
-    """
-    for form in (error, _Parts(error)):
-        try:
-            data = dumps(form)
-            if len(data) > EXCEPTION_LIMIT:
-                return None
-            if isinstance(pickle.loads(data), BaseException):  # noqa: S301 - created here
-                return data
-        except (Exception, SystemExit):  # noqa: S112 - picklers and constructors may raise anything
-            continue
-    return None
-
-
-class _Parts:
-    """Pickles an exception so that it is rebuilt without its constructor."""
-
-    def __init__(self, error: BaseException) -> None:
-        self._error = error
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _rebuild_exception, (type(self._error), self._error.args, vars(self._error))
-
-
-def _rebuild_exception(cls: type[BaseException], args: tuple[Any, ...], state: dict[str, Any]) -> BaseException:
-    error = cls.__new__(cls, *args)
-    vars(error).update(state)
-    return error

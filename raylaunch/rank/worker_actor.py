@@ -42,7 +42,6 @@ class WorkerActor(FunctionRank):
         for name in os.environ.keys() - environ.keys():
             del os.environ[name]
         os.environ.update(environ)
-        sys.argv = [sys.executable]  # argparse in train_fn would read the options of Ray's worker
         # Ray 2.60 blocks SIGINT, and its handler of SIGTERM aborts the process after 3 s, perhaps during a checkpoint.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
         signal.signal(signal.SIGTERM, signal.SIG_DFL)

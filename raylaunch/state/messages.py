@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 
-from raylaunch.protocol.agent_socket import NOTICE, ask_agent
+from raylaunch.protocol.agent_socket import NOTICE, NOTICE_ONCE, ask_agent
 
 #: How long the agent may take to accept a message, in seconds. Afterwards, the message is logged instead.
 DELIVERY_TIMEOUT = 10.0
@@ -26,9 +26,16 @@ class Messages:
 
     def warn(self, text: str) -> None:
         """Show a message."""
+        self._send(f"{NOTICE} {json.dumps(f'State: {text}')}", text)
+
+    def warn_once_per_run(self, text: str, *, topic: str) -> None:
+        """Show a message, unless this generation or an earlier one has shown a message on this topic."""
+        message = {"topic": topic, "text": f"State: {text}"}
+        self._send(f"{NOTICE_ONCE} {json.dumps(message)}", text)
+
+    def _send(self, request: str, text: str) -> None:
         if self._rank > 0:
             return
-        request = f"{NOTICE} {json.dumps(f'State: {text}')}"
         if not (self._agent and ask_agent(self._agent, request, DELIVERY_TIMEOUT)):
             logging.getLogger("raylaunch").warning("State: %s", text)
 

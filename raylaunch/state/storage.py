@@ -11,6 +11,7 @@ import contextlib
 import dataclasses
 import functools
 import io
+import os
 import secrets
 import warnings
 import zlib
@@ -41,6 +42,8 @@ T = TypeVar("T")
 
 #: How long a file that rank 0 has written may take to appear on other nodes, in seconds.
 VISIBLE_SECONDS = 10.0
+#: Ray 2.60 unpacks each `working_dir` below this part of its session folder.
+_WORKING_DIR_COPIES = "/runtime_resources/working_dir_files/"
 
 
 class Storage:
@@ -67,6 +70,13 @@ class Storage:
         self._is_checked = False
         self._files = _open_files(path)
         self.path = self._files.root if self._files.is_local else without_password(path).rstrip("/")
+        if self._files.is_local and _WORKING_DIR_COPIES in os.path.realpath(self.path):
+            messages.warn_once_per_run(
+                f"path={path!r} is in Ray's temporary copy of the working_dir, at {self.path}. The next job may get"
+                " another copy and start from the beginning, and Ray deletes unused copies. Use an absolute path on"
+                " shared storage, or a URL",
+                topic=f"copy of working_dir {path}",
+            )
         self._folders = Folders(
             self._files, keep=keep, run_tag=self._run_tag, messages=messages, url=self.url, describe=self._describe
         )

@@ -181,10 +181,11 @@ def plan_of(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
     mode = "" if config.numa_options is None else config.numa_options.affinity_mode.value
     if (preload := option("preload")) is None:
         preload = ("torch",) if callable(entrypoint) else ()
+    cwd = "" if callable(entrypoint) else os.getcwd()  # The session chooses the directory of a function.
     plan = Plan(
         bounds=(low, high),
         size_request=SizeRequest(per_node, use_gpu, resources, low),
-        command=replace(command_for(entrypoint, args), cwd=os.getcwd(), role=config.role, numa_binding=mode),
+        command=replace(command_for(entrypoint, args), cwd=cwd, role=config.role, numa_binding=mode),
         logs=logs_of(config.logs_specs, logs),
         run_id=run_id_for(config.run_id),
         max_restarts=config.max_restarts,

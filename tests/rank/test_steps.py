@@ -61,14 +61,33 @@ def test_a_notice_says_why_and_until_when(rank: Context):
     assert read_steps(rank.rank_file).left
 
 
-def test_torchrun_ranks_know_their_place(monkeypatch: pytest.MonkeyPatch):
-    """A script can be the same under torchrun, where there are no notices."""
-    assert get_context() == Context()
+def start_under_torchrun(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raylaunch.context._context", None)
     places = {"RANK": 5, "LOCAL_RANK": 1, "WORLD_SIZE": 8, "LOCAL_WORLD_SIZE": 2, "GROUP_RANK": 2, "MASTER_PORT": 29400}
     elastic = {"TORCHELASTIC_RUN_ID": "job", "TORCHELASTIC_RESTART_COUNT": 1, "TORCHELASTIC_MAX_RESTARTS": 3}
     for name, value in {**places, **elastic, "MASTER_ADDR": "10.0.0.7"}.items():
         monkeypatch.setenv(name, str(value))
+
+
+@pytest.mark.parametrize(
+    ("mask", "gpus", "device"), [(None, 2, "cuda:1"), ("5", 1, "cuda:0"), ("-1", 0, "cpu"), ("0,1", 0, "cpu")]
+)
+def test_a_torchrun_rank_has_a_gpu_if_cuda_is_available(monkeypatch: pytest.MonkeyPatch, mask, gpus, device):
+    """The program may select its GPUs after it has read its rank."""
+    start_under_torchrun(monkeypatch)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    context = get_context()
+    if mask is not None:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", mask)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: gpus > 0)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
+    assert copy.deepcopy(context).device == context.device == device
+
+
+def test_torchrun_ranks_know_their_place(monkeypatch: pytest.MonkeyPatch):
+    """A script can be the same under torchrun, where there are no notices."""
+    assert get_context() == Context()
+    start_under_torchrun(monkeypatch)
     context = get_context()
     assert (context.rank, context.world_size, context.node_rank, context.restart_count) == (5, 8, 2, 1)
     assert context.between_steps(3, 10)

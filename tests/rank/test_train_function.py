@@ -16,9 +16,10 @@ from facts import facts
 
 from raylaunch.driver.call import dump
 from raylaunch.errors import ConfigError, EndKind
+from raylaunch.exception_pickling import EXCEPTION_LIMIT
 from raylaunch.options import RunOptions
 from raylaunch.protocol.pickled_call import PayloadError, load
-from raylaunch.rank.train_function import EXCEPTION_LIMIT, run_function
+from raylaunch.rank.train_function import run_function
 
 dumps = ray.cloudpickle.dumps
 
@@ -245,9 +246,9 @@ def test_ctrl_c_is_a_value():
     assert (ending.kind, ending.error_type) == (EndKind.RAISED, "KeyboardInterrupt")
 
 
-def test_an_exception_that_cannot_be_sent_is_described():
+def test_an_exception_is_sent_without_an_attribute_that_cannot_be_pickled():
     ending, _, sent = run(raising(HoldsALock()))
-    assert sent is None
+    assert isinstance(pickle.loads(sent), HoldsALock)
     assert ending.message == str(HoldsALock())
     assert ending.error_type.endswith("HoldsALock")
 

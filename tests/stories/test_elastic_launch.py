@@ -41,7 +41,7 @@ def all_reduced_after_a_restart(base: int) -> dict:
     total = torch.tensor([base + dist.get_rank()])
     dist.all_reduce(total)
     dist.destroy_process_group()
-    return {"total": int(total), "env": dict(os.environ), "cpus": os.sched_getaffinity(0)}
+    return {"total": int(total), "env": dict(os.environ), "cpus": os.sched_getaffinity(0), "argv": sys.argv}
 
 
 def test_torchs_own_config_restarts_a_function_and_gives_its_values(one_node, tmp_path, monkeypatch):
@@ -66,6 +66,7 @@ def test_torchs_own_config_restarts_a_function_and_gives_its_values(one_node, tm
     assert list(values) == [0, 1]
     for rank, seen in values.items():
         assert seen["total"] == 21
+        assert (seen["argv"], seen["env"]["PWD"]) == (sys.argv, os.getcwd())
         assert (seen["env"]["MY_FLAG"], seen["env"]["ROLE_NAME"]) == ("on", "trainer")
         # With several NUMA nodes the ranks are bound. Otherwise a message gives the reason.
         stderr = tmp_path / "runs" / config.run_id / "generation_2" / str(rank) / "stderr.log"

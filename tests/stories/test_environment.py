@@ -7,6 +7,7 @@ Its Python is like conda's.
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import socket
 import subprocess
@@ -21,6 +22,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import raylaunch
 from raylaunch.protocol.command import Entry, RankCommand
+from raylaunch.protocol.driver_settings import program_arguments
 
 #: A node with 4 CPUs and 4 GPUs, and one with 2 CPUs and 2 GPUs; lives until its stdin is closed.
 CLUSTER = """
@@ -64,7 +66,8 @@ DRIVER_ENV = {
 
 #: A module that counts GPUs when it is imported, as deepspeed does, and notes the variables that decide the answer.
 ASKS_FOR_GPUS = """
-import os
+import os, sys
+started_with = sys.argv, os.getcwd()
 found = [os.environ.get(name) for name in ("CUDA_VISIBLE_DEVICES", "PYTORCH_NVML_BASED_CUDA_CHECK")]
 """
 
@@ -79,6 +82,7 @@ def run_with_driver_env(folder: Path, **options):
 
         assert not hasattr(os, "pidfd_open")  # as in conda's Python
         assert not dist.is_initialized()
+        logging.getLogger("training").info("a line of the rank")
         with socket.socket() as thief:
             try:
                 thief.bind((os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])))
@@ -96,11 +100,16 @@ def run_with_driver_env(folder: Path, **options):
             threads=torch.get_num_threads(),
             port_is_taken=port_is_taken,
             preload_found=asks_for_gpus.found,
+            started_with=(sys.argv, os.getcwd()),
+            preload_started_with=asks_for_gpus.started_with,
         )
 
     (folder / "asks_for_gpus.py").write_text(ASKS_FOR_GPUS)
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(folder)
+        patch.chdir(folder)
+        patch.setattr(sys, "argv", ["train.py", "--lr", "0.5"])
+        patch.setattr(logging.getLogger("training"), "level", logging.INFO)
         for name, value in DRIVER_ENV.items():
             patch.setenv(name, value)
         preload = ("torch", "asks_for_gpus")
@@ -185,6 +194,19 @@ def test_ranks_have_the_drivers_variables_that_libraries_read(ranks):
         assert {"NCCL_DEBUG": "INFO", "HF_HOME": "/data/hf", "OMP_NUM_THREADS": "2"}.items() <= rank.env.items()
         assert rank.threads == 2  # the variable was set before torch was imported
         assert others.isdisjoint(rank.env)
+
+
+def test_ranks_have_the_drivers_arguments_directory_and_log_levels(ranks):
+    journal = Path(ranks.journal)
+    expected = (["train.py", "--lr", "0.5"], str(journal.parents[1]))
+    for number, rank in enumerate(ranks):
+        assert rank.started_with == rank.preload_started_with == expected
+        stderr = journal.parent / "generation_1" / str(number) / "stderr.log"
+        assert stderr.read_text().count("a line of the rank") == 1
+
+
+def test_the_options_of_rays_worker_are_not_the_arguments_of_a_task(two_nodes):
+    assert ray.get(ray.remote(num_cpus=0)(program_arguments).remote())[1:] == ()
 
 
 def test_the_context_matches_the_environment(ranks):

@@ -153,7 +153,7 @@ def test_a_failed_runs_error_is_the_users_own(launcher, one_node, logs):
     error = error_of(launcher, read_prices, max_restarts=5, no_retry=(ValueError,))
     cause = error.root_cause
     assert isinstance(error.__cause__, DataError)
-    assert error.__cause__.column == "euros"
+    assert error.column == error.__cause__.column == "euros"
     assert cause.ending.message == "no euros in prices"
     assert cause.node == one_node.nodes[0].node_id
     assert "no_retry" in str(error)

@@ -33,11 +33,12 @@ def nothing_is_left(job: Job, *, port: int | None = None) -> None:
 
 #: A module that the workers can get only from the job's working directory.
 MODEL = """
-import raylaunch
+import os, raylaunch
 
 def train(say, wait_for):
     import columns
     rank = raylaunch.get_context().rank
+    assert os.path.exists("columns.py")  # although the driver has left the working_dir
     say(f"module-{rank}", columns.__file__)
     wait_for("module-0")
     if rank == 1:
@@ -54,7 +55,8 @@ def parse(depth):
 
 
 def test_a_failed_job_ends_with_its_cause(cluster, tmp_path):
-    script = "import model\nraylaunch.run(model.train, args=(say, wait_for), num_workers=2, spares=0, max_restarts=0)\n"
+    script = "import model, os\nos.chdir('/')\n"
+    script += "raylaunch.run(model.train, args=(say, wait_for), num_workers=2, spares=0, max_restarts=0)\n"
     job = Job(cluster, tmp_path, script, model=MODEL, columns="")
     submitted = job.submit_by_cli()
     assert submitted.returncode == 1, submitted

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import signal
+import sys
 from concurrent.futures import CancelledError
 from pathlib import Path
 
@@ -70,6 +72,52 @@ def test_each_run_has_its_own_budget(launcher):
     result = launcher.run(die_once, max_restarts=1)
     assert list(result) == [1, 1]
     assert (result.restarts, len(result.recoveries)) == (1, 1)
+
+
+def surroundings() -> tuple[list[str], str, int]:
+    return sys.argv, os.getcwd(), logging.getLogger("training").level
+
+
+def test_each_run_has_the_drivers_settings_at_its_submission(launcher, tmp_path, monkeypatch):
+    """The first run returns from its second generation."""
+
+    def after_a_restart():
+        die_once()
+        return surroundings()
+
+    futures = {}
+    for function, level in ((after_a_restart, logging.INFO), (surroundings, logging.ERROR)):
+        folder = tmp_path / str(level)
+        folder.mkdir()
+        monkeypatch.chdir(folder)
+        monkeypatch.setattr(sys, "argv", ["train.py", f"--level={level}"])
+        monkeypatch.setattr(logging.getLogger("training"), "level", level)
+        futures[level] = launcher.submit(function)
+    for level, future in futures.items():
+        expected = (["train.py", f"--level={level}"], str(tmp_path / str(level)), level)
+        assert list(future.result(LONGEST)) == [expected, expected]
+
+
+def test_a_missing_working_directory_is_reported_once(launcher, tmp_path, monkeypatch, caplog):
+    """The folder disappears during the first generation. The next run begins in a deleted folder."""
+    folder = tmp_path / "project"
+    folder.mkdir()
+    monkeypatch.chdir(folder)
+
+    def train():
+        context = raylaunch.get_context()
+        any_rank(False)
+        if context.rank == 0 and context.restart_count == 0:
+            folder.rmdir()
+        die_once()
+        return os.getcwd()
+
+    directories = list(launcher.run(train))
+    assert str(folder) not in directories
+    (warning,) = [message for message in caplog.messages if str(folder) in message]
+    assert directories[0] in warning
+    assert list(launcher.run(os.getcwd)) == directories
+    assert "deleted" in caplog.text
 
 
 def test_submitted_runs_follow_one_another(one_node, launcher, gate):

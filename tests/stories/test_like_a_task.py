@@ -46,7 +46,9 @@ def import_from(path: Path, name: str, monkeypatch):
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("isolation", ["actor", "process"])
-def test_local_folders_are_uploaded_and_actors_share_large_arrays(one_node, start, tmp_path, monkeypatch, isolation):
+def test_local_folders_are_uploaded_and_actors_share_large_arrays(
+    one_node, start, tmp_path, monkeypatch, caplog, isolation
+):
     """`working_dir` and `py_modules` are the advice for a module that only the driver has."""
     for folder in ("project", "package", "old"):
         (tmp_path / folder).mkdir()
@@ -63,7 +65,10 @@ def test_local_folders_are_uploaded_and_actors_share_large_arrays(one_node, star
         small += 1  # small arrays and tensors are writable
         tensor += 1
         assert nested["again"] is first
-        return look(), [describe(array) for array in (first, in_closure, nested["columns"][0])]
+        found = look()
+        if isolation == "process":
+            raylaunch.State({"best": 0}, path="checkpoints").close()
+        return found, [describe(array) for array in (first, in_closure, nested["columns"][0])]
 
     ones = np.ones(2**18)
     columns = np.asfortranarray(np.arange(2**18).reshape(-1, 2))
@@ -77,6 +82,7 @@ def test_local_folders_are_uploaded_and_actors_share_large_arrays(one_node, star
     )
     (name, files), arrays = run.result()[0]
     assert (name, set(files) - {"__pycache__"}) == (isolation, {"only_here.py"})
+    assert ("copy of the working_dir" in caplog.text) == (isolation == "process")
     shared = isolation == "actor"
     assert arrays == [(shared, not shared, total) for total in (1, 2**18 - 2, columns[-2].sum())]
 
