@@ -45,8 +45,10 @@ CASES = {
         ["info", "warning"],
     ),
     "the console is quieter than the file": (
-        "logging.basicConfig(level='DEBUG', filename='log')\n"
-        "console = logging.StreamHandler(); console.setLevel('INFO'); logging.root.addHandler(console)",
+        (
+            "logging.basicConfig(level='DEBUG', filename='log')\n"
+            "console = logging.StreamHandler(); console.setLevel('INFO'); logging.root.addHandler(console)"
+        ),
         "",
         ["info", "warning"],
     ),
@@ -65,8 +67,10 @@ CASES = {
         ["own debug", "own info", "own warning"],
     ),
     "Ray and raylaunch are verbose only in the driver": (
-        "logging.basicConfig(format='%(message)s')\n"
-        "logging.getLogger('ray').setLevel('DEBUG'); logging.getLogger('raylaunch').setLevel('DEBUG')",
+        (
+            "logging.basicConfig(format='%(message)s')\n"
+            "logging.getLogger('ray').setLevel('DEBUG'); logging.getLogger('raylaunch').setLevel('DEBUG')"
+        ),
         "logging.getLogger('ray.data').info('ray'); logging.getLogger('raylaunch').info('raylaunch')",
         ["warning"],
     ),

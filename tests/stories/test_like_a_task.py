@@ -45,10 +45,9 @@ def import_from(path: Path, name: str, monkeypatch):
 
 
 @pytest.mark.matrix
+@pytest.mark.usefixtures("one_node")
 @pytest.mark.parametrize("isolation", ["actor", "process"])
-def test_local_folders_are_uploaded_and_actors_share_large_arrays(
-    one_node, start, tmp_path, monkeypatch, caplog, isolation
-):
+def test_local_folders_are_uploaded_and_actors_share_large_arrays(start, tmp_path, monkeypatch, caplog, isolation):
     """`working_dir` and `py_modules` are the advice for a module that only the driver has."""
     for folder in ("project", "package", "old"):
         (tmp_path / folder).mkdir()
