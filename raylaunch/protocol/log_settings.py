@@ -113,20 +113,25 @@ class _DriverHandler(logging.Handler):
         self._outputs = outputs
         self._formatters: dict[bytes, logging.Formatter] = {}
 
-    def emit(self, record: logging.LogRecord) -> None:
-        name = record.name
-        while name and name not in self._outputs:
-            name = name.rpartition(".")[0]
-        output = self._outputs.get(name, LogOutput())
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Return whether the driver would show a record that none of the rank's own handlers shows."""
         is_shown_by_rank = any(map(_is_console, _handlers_of(logging.getLogger(record.name))))
-        if record.levelno < output.level or is_shown_by_rank:
-            return
+        return record.levelno >= self._output_for(record).level and not is_shown_by_rank
+
+    def emit(self, record: logging.LogRecord) -> None:
+        output = self._output_for(record)
         try:
             stream = sys.stdout if output.uses_stdout else sys.stderr
             stream.write(f"{self._format(record, output.formatter)}\n")
             stream.flush()
         except Exception:
             self.handleError(record)
+
+    def _output_for(self, record: logging.LogRecord) -> LogOutput:
+        name = record.name
+        while name and name not in self._outputs:
+            name = name.rpartition(".")[0]
+        return self._outputs.get(name, LogOutput())
 
     def _format(self, record: logging.LogRecord, pickled: bytes | None) -> str:
         if pickled is not None:
