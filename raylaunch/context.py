@@ -204,7 +204,7 @@ class _TorchrunContext(Context):
             del vars(self)["device"]
 
     @functools.cached_property
-    def device(self) -> str:  # type: ignore[override]
+    def device(self) -> str:
         """The GPU with the index LOCAL_RANK, or the CPU. Ranks share GPUs if they see fewer, or each sees its own."""
         import torch
 
