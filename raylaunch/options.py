@@ -240,7 +240,7 @@ def _check_health_check(name: str, check: Any) -> None:
     if not callable(check):
         raise ConfigError(f"{shown}: must be a function without arguments, or a command as a list of strings")
     try:
-        signature = inspect.signature(check)
+        signature = _signature(check)
     except (TypeError, ValueError):  # some builtins have no signature
         return
     try:
@@ -251,12 +251,22 @@ def _check_health_check(name: str, check: Any) -> None:
         raise ConfigError(f"{shown}: must not be a coroutine function, which would check nothing")
 
 
+def _signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return the signature of a user's function. Since Python 3.14, its annotations may use undefined names."""
+    options: dict[str, Any] = {"follow_wrapped": follow_wrapped}
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        options["annotation_format"] = annotationlib.Format.STRING
+    return inspect.signature(function, **options)
+
+
 def _check_on_report(name: str, callback: Any) -> None:
     _must("be a function that takes a Report", callable)(name, callback)
     if _is(inspect.iscoroutinefunction, callback) or _is(inspect.isgeneratorfunction, callback):
         raise ConfigError(f"{name}={callback!r}: must be an ordinary function; calling this one would run nothing")
     try:
-        inspect.signature(callback, follow_wrapped=False).bind(None)
+        _signature(callback, follow_wrapped=False).bind(None)
     except ValueError:  # some builtins have no signature
         return
     except TypeError as error:
@@ -561,7 +571,7 @@ class RunOptions:
             raise ConfigError(f"train_fn={name}: is a generator function; calling it would run nothing")
         try:
             # The wrapper's own signature, not the wrapped function's: hydra.main's wrapper takes no arguments.
-            signature = inspect.signature(fn, follow_wrapped=False)
+            signature = _signature(fn, follow_wrapped=False)
         except (TypeError, ValueError):  # some builtins have no signature
             return
         try:

@@ -1,5 +1,6 @@
 """A driver's script whose ranks are plain interpreters, without a cluster. Prints each case's error, or null."""
 
+import abc
 import dataclasses
 import enum
 import functools
@@ -326,6 +327,68 @@ BY_NAME = ByName()
 def case_an_object_that_is_pickled_by_its_name_blames_no_version():
     rank = subprocess.run([sys.executable, "-c", RANK], input=pack(print, BY_NAME).data, stderr=-1, check=False)
     assert b"into a module" in rank.stderr.splitlines()[-1]
+
+
+def case_a_traceback_names_the_script():
+    assert in_rank(lambda: [traceback.extract_stack()[-1].filename for _ in range(1)]) == [__file__]
+
+
+class Annotated:
+    rate: float
+    net: Net
+
+    @functools.cache  # noqa: B019
+    def cached(self, net: Net) -> float:
+        return 0.5
+
+
+class AbstractAnnotated(Annotated, abc.ABC):
+    @functools.cache  # noqa: B019
+    def cached(self, net: Net) -> float:
+        return 1.5
+
+
+def case_annotations_reach_the_rank():
+    def train():
+        assert typing.get_type_hints(Annotated) == {"rate": float, "net": Net}
+        assert typing.get_type_hints(Annotated.cached) == {"net": Net, "return": float}
+        return AbstractAnnotated().cached(None)
+
+    assert in_rank(train) == 1.5
+
+
+#: Python 3.14 allows annotations with names that don't exist, or don't exist yet.
+DEFERRED_ANNOTATIONS = """
+@dataclasses.dataclass
+class Node:
+    parent: Node | None = None
+    tensor: OnlyForTypeChecking = None
+
+class Pair(typing.NamedTuple):
+    left: OnlyForTypeChecking
+
+class Settings(typing.TypedDict):
+    rate: float
+
+def train_with_annotations(node: Node, pair: OnlyForTypeChecking, *, scale: float = 2) -> OnlyForTypeChecking:
+    class Local:
+        error: DivergedError
+
+    assert typing.get_type_hints(Local)["error"].__name__ == "DivergedError"
+    assert typing.get_type_hints(Settings) == {"rate": float}
+    assert list(Node.__annotations__) == [field.name for field in dataclasses.fields(node)] == ["parent", "tensor"]
+    return pickle.loads(pickle.dumps(Node(node, scale * pair.left)))
+"""
+
+
+def case_annotations_may_use_undefined_names():
+    if sys.version_info < (3, 14):
+        return
+    script = globals()
+    exec(DEFERRED_ANNOTATIONS, script)
+    node = script["Node"]
+    returned = in_rank(script["train_with_annotations"], node(), script["Pair"](3))
+    assert returned == node(node(), 6), returned
 
 
 if __name__ == "__main__":

@@ -17,6 +17,8 @@ from raylaunch.driver.serialization import pack
 from raylaunch.options import RunOptions
 from raylaunch.protocol.pickled_call import load
 
+pytestmark = pytest.mark.matrix
+
 SCRIPT = Path(__file__).with_name("one_file_cases.py")
 
 

@@ -16,7 +16,12 @@ from dataclasses import dataclass, field
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any
 
+from raylaunch.protocol import deferred_annotations
+
 _CachedFunction = type(functools.cache(len))
+#: The instruction with which an annotation in a class loads a global variable, since Python 3.14.
+_LOAD_IN_ANNOTATION = "LOAD_FROM_DICT_OR_GLOBALS"
+_LOADS = ("LOAD_GLOBAL", "LOAD_NAME", _LOAD_IN_ANNOTATION)
 
 
 def is_definition(value: Any) -> bool:
@@ -33,10 +38,10 @@ def has_its_name(definition: Any) -> bool:
     return functools.reduce(lambda outer, name: getattr(outer, name, None), others, found) is definition
 
 
-def global_names(code: CodeType) -> set[str]:
+def global_names(code: CodeType, loads: tuple[str, ...] = _LOADS) -> set[str]:
     """Return the names of the global variables that this code, or a function or class within it, loads."""
-    names = {one.argval for one in dis.get_instructions(code) if one.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
-    return names.union(*(global_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
+    names = {one.argval for one in dis.get_instructions(code) if one.opname in loads}
+    return names.union(*(global_names(inner, loads) for inner in code.co_consts if isinstance(inner, CodeType)))
 
 
 def has_state(definition: Any, seen: set[int]) -> bool:
@@ -69,6 +74,13 @@ class ByValue:
     def reducer_override(self, value: Any) -> Any:
         """See `pickle.Pickler`."""
         kind: Any = type(value)
+        if annotation_object := deferred_annotations.reduce_annotation_object(value):
+            return annotation_object
+        if kind is CodeType:
+            make, arguments = self.dispatch_table[kind](value)  # type: ignore[attr-defined]
+            return _make_code, (make, arguments, value.co_filename)
+        if kind is FunctionType:
+            return self._reduce_any_function(value)
         if kind is _CachedFunction and is_definition(value) and value.__module__ != "__main__" and has_its_name(value):
             return NotImplemented
         if kind is _CachedFunction:
@@ -81,9 +93,32 @@ class ByValue:
         if reduced is NotImplemented or not issubclass(kind, type) or len(reduced) < 6:
             return reduced
         make, arguments, state, _, _, set_state = reduced
+        deferred_annotations.add_class_annotations(value, attributes=state[0])
         new = self._new.setdefault(id(value), [])
         making = new, value.__base__, value.__qualname__, make, arguments
         return _make_class, making, (new, set_state, state), None, None, _fill_class
+
+    def _reduce_any_function(self, function: FunctionType) -> Any:
+        """Reduce a function as cloudpickle does, with what its deferred annotations need."""
+        reduce = super().reducer_override  # type: ignore[misc]
+        try:
+            reduced = reduce(function)
+        except Exception:  # cloudpickle has read the annotations, which may raise anything.
+            readable = deferred_annotations.with_readable_annotations(function)
+            if readable is function:
+                raise
+            reduced = reduce(readable)
+        if deferred_annotations.DEFERRED and reduced is not NotImplemented:
+            # cloudpickle 3.1 overlooks the variables in the annotations of classes that the function defines.
+            variables = function.__globals__
+            annotated = global_names(function.__code__, loads=(_LOAD_IN_ANNOTATION,))
+            reduced[2][1]["__globals__"].update({name: variables[name] for name in annotated if name in variables})
+        return reduced
+
+
+def _make_code(make: Callable[..., CodeType], arguments: tuple[Any, ...], filename: str) -> CodeType:
+    """Return a code object with its file name, which tracebacks need. cloudpickle 3.1.3 replaces that name."""
+    return make(*arguments).replace(co_filename=filename)
 
 
 def _cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
@@ -135,7 +170,7 @@ class Collecting(ByValue):
     def reducer_override(self, value: Any) -> Any:
         """See `pickle.Pickler`."""
         reduced = super().reducer_override(value)
-        if reduced is NotImplemented:
+        if reduced is NotImplemented or deferred_annotations.is_annotate_function(value):
             return reduced
         if is_definition(value):
             self.note(value)

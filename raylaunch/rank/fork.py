@@ -106,7 +106,9 @@ def _run(request: ForkRequest, early: EarlyImports, connection: socket.socket | 
     # The same object: `multiprocessing` has it as `__mp_main__` too, for classes that spawned children return.
     main = sys.modules["__main__"]
     vars(main).clear()
-    vars(main).update(vars(types.ModuleType("__main__")), __builtins__=sys.modules["builtins"], __annotations__={})
+    vars(main).update(vars(types.ModuleType("__main__")), __builtins__=sys.modules["builtins"])
+    if sys.version_info < (3, 14):  # In later releases, this would hide the script's deferred annotations.
+        main.__annotations__ = {}
     sys.argv = [request.target, *request.args]
     sys.orig_argv = [sys.executable, "-u", *(["-m"] if request.entry is Entry.MODULE else []), *sys.argv]
     try:

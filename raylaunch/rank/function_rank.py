@@ -14,6 +14,7 @@ import atexit
 import contextlib
 import functools
 import json
+import multiprocessing
 import os
 import socket
 import sys
@@ -62,6 +63,10 @@ class FunctionRank(WorkerProcess):
         super().__init__(number, config)
         self._pickler = pickler
         add_code_path(config.code_path)
+        if sys.version_info >= (3, 14):
+            # A DataLoader's workers come from multiprocessing's forkserver, which gets torch by importing the script.
+            # A function has no script, so each worker would import torch again, in each epoch.
+            multiprocessing.set_forkserver_preload(["__main__", "torch"])
         self._exit_record.serve_exit_requests(self._pending_error)
         self._call: Callable[[], Any] | None = None
         self._no_retry: NoRetry = ()

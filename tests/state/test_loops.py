@@ -165,17 +165,18 @@ def test_save_writes_at_the_end_of_the_step_and_after_the_loop(tmp_path):
 
 
 def test_close_ends_the_threads_and_the_workers(tmp_path):
-    import psutil
+    import multiprocessing
+
     from harness import eventually
 
     threads = set(threading.enumerate())
-    children = set(psutil.Process().children())
+    children = set(multiprocessing.active_children())
     with raylaunch.State({}, path=tmp_path) as state:
         batches = state.loader(range(9), 1, num_workers=1).endless()
         for _ in state.steps(2):
             next(batches)
     eventually(lambda: set(threading.enumerate()) <= threads, "the threads end")
-    eventually(lambda: set(psutil.Process().children()) <= children, "the worker ends")
+    eventually(lambda: set(multiprocessing.active_children()) <= children, "the worker ends")
 
 
 # -- the loader ------------------------------------------------------------------------------------------------------

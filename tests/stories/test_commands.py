@@ -88,7 +88,6 @@ def pids_in(folder: Path, pattern: str) -> list[int]:
     return [int(path.name.rpartition("-")[2]) for path in sorted(folder.glob(pattern))]
 
 
-@pytest.mark.matrix
 def test_a_command_survives_the_death_of_each_of_its_processes(one_node, start_command, script, tmp_path):
     """The rank dies while the spares are stopped, then the process with the rank's store, then the forkserver."""
     command = RankCommand(Entry.SCRIPT, script(WAITS), (str(tmp_path),))
@@ -144,7 +143,6 @@ else:
 """
 
 
-@pytest.mark.matrix
 def test_a_scripts_failures_reach_the_driver(one_node, start_command, script, caplog):
     error = start_command(RankCommand(Entry.SCRIPT, script(FAILS)), num_workers=2, max_restarts=2).error()
     assert re.search(facts("rank 1 ... code 3 ... the data is not there"), caplog.text)

@@ -12,7 +12,6 @@ import re
 import signal
 from pathlib import Path
 
-import pytest
 import ray
 from harness import eventually, runs
 from steps import step_until
@@ -41,7 +40,6 @@ def pids_of_ranks(status) -> set[int]:
     return {member.process.pid for member in status.members.values()}
 
 
-@pytest.mark.matrix
 def test_ranks_and_spares_are_killed_in_turn(one_node, start, gate, tmp_path):
     run = start(ignore_sigterm_and_step, args=(gate("enough"), tmp_path), num_workers=2, spares="auto", max_restarts=5)
     ranks = pids_of_ranks(run.running(spares=2))

@@ -120,7 +120,6 @@ def start_waiting_ranks(launcher, folder: Path):
     return run, [int(path.name.split("-")[2]) for path in sorted(folder.glob("up-*"))]
 
 
-@pytest.mark.matrix
 def test_a_killed_fork_is_replaced(launcher, tmp_path):
     run, pids = start_waiting_ranks(launcher, tmp_path)
     os.kill(pids[1], signal.SIGKILL)

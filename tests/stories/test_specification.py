@@ -77,7 +77,6 @@ def test_ranks_are_ray_actors_with_one_gpu_each_and_form_a_process_group(two_nod
     assert [rank["gpus"] for rank in ranks] == [["0"], ["1"], ["0"], ["1"]]
 
 
-@pytest.mark.matrix
 def test_after_a_rank_is_killed_the_group_forms_again_in_fresh_processes(two_nodes, start, gate):
     run = start(step_until, args=(gate("enough"),), num_workers=2, spares="auto")
     before = run.running(spares=2)
@@ -114,7 +113,6 @@ def test_an_exception_reaches_the_caller_when_no_restart_is_left(two_nodes, star
     assert "in train" in str(error), "the message has the rank's traceback"
 
 
-@pytest.mark.matrix
 def test_a_run_shrinks_when_a_node_is_lost_and_grows_when_a_node_joins(two_nodes, start, gate):
     run = start(step_until, args=(gate("enough"),), **ELASTIC)
     staying, lost = two_nodes.nodes
