@@ -1,71 +1,123 @@
 """`make matrix`: the demo, and the tests marked `matrix`, on every supported Python, with old and new torch and Ray.
 
-python3 -m tests.matrix [ROW ...]    only these rows: `oldest`, or a Python such as 3.12 with the newest torch and Ray
+    python3 -m tests.matrix [ROW ...]
 
-Prints the table of docs/releases.md row by row; the output of failures goes to stderr. An environment takes some
-gigabytes of a temporary folder (TMPDIR), and is removed before the next one is made.
+Without arguments, all rows run. A row is one of these:
+
+    oldest      the oldest Python, with the latest patches of the oldest supported torch and Ray
+    3.12        this Python, with the newest torch and Ray; `python3.12` must be on PATH
+    FOLDER      an existing virtual environment that has raylaunch with the extras `test` and `examples`
+
+The program prints the table of docs/releases.md row by row, and the output of failures to stderr. A new environment
+takes some gigabytes of a temporary folder (TMPDIR), and is removed before the next one is made. If `uv` is on PATH, it
+installs the packages, which is several times faster than pip.
 """
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
 import time
+from dataclasses import dataclass
 from pathlib import Path
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).absolute().parent.parent
 PROJECT = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
 PYTHONS = re.findall(r'"Programming Language :: Python :: (3\.\d+)"', PROJECT)
-#: The first cells of a row.
+#: A program that prints the first cells of a row.
 VERSIONS = (
     "import platform; from importlib.metadata import version;"
     " print(platform.python_version(), version('torch'), version('ray'), sep=' | ')"
 )
+#: Two test files run at a time, as in the Makefile.
+PYTEST = ("pytest", "-m", "matrix", "-n", "2", "--dist", "loadfile", "--no-loadscope-reorder", "--max-worker-restart=0")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Row:
+    """A release of Python, and the requirements for torch and Ray."""
+
+    python: str
+    torch: str = "torch"
+    ray: str = "ray"
 
 
 def main() -> int:
     """Test the requested rows. Return 1 if anything has failed, else 0."""
-    # The newest patches of the oldest minor releases on the oldest Python; then the newest releases on each Python.
     oldest = {name: f"{name}=={version}.*" for name, version in re.findall(r'"(torch|ray)>=([\d.]+)"', PROJECT)}
-    rows = {"oldest": (PYTHONS[0], oldest["torch"], oldest["ray"])}
-    rows |= {python: (python, "torch", "ray") for python in PYTHONS}
-    if unknown := [name for name in sys.argv[1:] if name not in rows]:
-        sys.exit(f"no row {', '.join(unknown)}; the rows are {', '.join(rows)}")
+    rows = {"oldest": Row(python=PYTHONS[0], **oldest)}
+    rows |= {python: Row(python=python) for python in PYTHONS}
+    names = sys.argv[1:] or list(rows)
+    check_arguments(names, rows)
+
     print("| Python | torch | Ray | demo | tests | date |\n|---|---|---|---|---|---|", flush=True)
-    results = []
-    for name in sys.argv[1:] or rows:
-        python, torch, ray = rows[name]
-        with tempfile.TemporaryDirectory(prefix="raylaunch-matrix-") as folder:
-            run(f"python{python}", "-m", "venv", "--upgrade-deps", folder)
-            results.append(passes(folder, python, torch, ray))
+    results = [install_and_test(rows[name]) if name in rows else passes(Path(name).absolute()) for name in names]
     return int(not all(results))
 
 
-def passes(folder: str, python: str, torch: str, ray: str) -> bool:
-    """Install these releases into the environment in `folder`, and print a row. Return whether everything passes."""
-    own = f"{folder}/bin/python"
-    passed, _ = run(own, "-m", "pip", "install", "-q", torch, ray, "-e", ".[test,examples]")
-    cells = [python, torch, ray, "can't be installed", ""]
-    if passed:
-        _, versions = run(own, "-c", VERSIONS)
-        demo, _ = run(own, "examples/demo.py")
-        tests, output = run(own, "-m", "pytest", "-m", "matrix")
-        counts = re.findall(r"\d+ (?:passed|failed|errors?)", output.splitlines()[-1])
-        cells = [versions.strip(), "passed" if demo else "failed", ", ".join(counts)]
-        passed = demo and tests
+def check_arguments(names: list[str], rows: dict[str, Row]) -> None:
+    """Exit with a message if a row is unknown or its interpreter is missing, before anything is installed."""
+    for name in names:
+        if name not in rows:
+            if not Path(name, "bin", "python").exists():
+                sys.exit(f"{name} is neither a virtual environment nor one of the rows {', '.join(rows)}.")
+            continue
+        interpreter = f"python{rows[name].python}"
+        # Looking for the file isn't enough: pyenv has a shim also for a release that isn't activated.
+        if subprocess.run(["env", interpreter, "-c", ""], capture_output=True, check=False).returncode:
+            sys.exit(
+                f"The row {name} needs {interpreter}, which isn't on PATH or doesn't start. Install it, for example"
+                " with pyenv, conda or uv, and add its folder to PATH. Or name only the other rows:"
+                " python3 -m tests.matrix ROW ..."
+            )
+
+
+def install_and_test(row: Row) -> bool:
+    """Test a row in a new environment, and print the result. Return whether everything has passed."""
+    with tempfile.TemporaryDirectory(prefix="raylaunch-matrix-") as folder:
+        python = f"{folder}/bin/python"
+        installer = ["uv", "pip", "install", "-p", python] if shutil.which("uv") else [python, "-m", "pip", "install"]
+        installed, _ = run(f"python{row.python}", "-m", "venv", "--upgrade-deps", folder)
+        if installed:
+            installed, _ = run(*installer, "-q", row.torch, row.ray, "-e", ".[test,examples]")
+        if not installed:
+            print_row(row.python, row.torch, row.ray, "can't be installed", "")
+            return False
+        return passes(Path(folder))
+
+
+def passes(environment: Path) -> bool:
+    """Run the demo and the tests in an environment, and print the result. Return whether everything has passed."""
+    python = str(environment / "bin" / "python")
+    _, versions = run(python, "-c", VERSIONS)
+    # The first import compiles the libraries, which would otherwise count towards the timeouts of the first run.
+    run(python, "-c", "import ray, torch, torch._dynamo, torch.distributed.checkpoint")
+    demo_passed, _ = run(python, "examples/demo.py")
+    tests_passed, output = run(python, "-m", *PYTEST)
+    summary = output.strip().rpartition("\n")[2]
+    counts = re.findall(r"\d+ (?:passed|failed|errors?)", summary)
+    print_row(versions.strip(), "passed" if demo_passed else "failed", ", ".join(counts) or "failed")
+    return demo_passed and tests_passed
+
+
+def print_row(*cells: str) -> None:
+    """Print a row of the table, with today's date as its last cell."""
     print(f"| {' | '.join(cells)} | {time.strftime('%Y-%m-%d')} |", flush=True)
-    return passed
 
 
 def run(*command: str) -> tuple[bool, str]:
-    """Run a command. Return whether it exited with 0, and its output."""
+    """Run a command with this checkout of raylaunch. Return whether it exited with 0, and its output."""
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # Each process would compile torch anew.
     done = subprocess.run(
-        ["env", *command], cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
+        command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
     )
     if done.returncode:
-        print(f"{' '.join(command)} left with {done.returncode}:\n{done.stdout}", file=sys.stderr, flush=True)
+        print(f"{' '.join(command)} exited with {done.returncode}:\n{done.stdout}", file=sys.stderr, flush=True)
     return done.returncode == 0, done.stdout
 
 

@@ -108,7 +108,6 @@ def test_references_live_as_long_as_the_run(one_node, tmp_path):
         eventually(lambda: not any(map(runs, pids)), "the actors have ended")
 
 
-@pytest.mark.matrix
 def test_an_upload_is_kept_for_late_nodes_and_then_deleted(one_node, tmp_path, monkeypatch):
     monkeypatch.setenv("RAY_RUNTIME_ENV_TEMPORARY_REFERENCE_EXPIRATION_S", "5")
     monkeypatch.setattr(uploads, "PIN_INTERVAL", 0.1)

@@ -83,7 +83,6 @@ def test_ranks_and_spares_are_actors(gpu_node, start, gate, capfd):
     assert "stdout.log" not in shown, "the actors' logs stay off the console"
 
 
-@pytest.mark.matrix
 def test_variables_take_effect_and_secrets_stay_hidden(gpu_node, start):
     """Python and numpy read these variables before any code of an actor runs."""
 
