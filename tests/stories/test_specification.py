@@ -95,7 +95,6 @@ def test_after_a_rank_is_killed_the_group_forms_again_in_fresh_processes(two_nod
     assert "SIGKILL" in recovery.cause
 
 
-@pytest.mark.matrix
 def test_an_exception_reaches_the_caller_when_no_restart_is_left(two_nodes, start):
     def train():
         import torch.distributed as dist
@@ -166,7 +165,6 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.matrix
 def test_a_torchrun_script_survives_a_killed_rank(two_nodes, command):
     run = command("LOGS --nnodes=2 --nproc-per-node=1 --max-restarts=1 train.py", TORCHRUN_SCRIPT)
     run.wait_for("pid-0")
