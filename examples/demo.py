@@ -1,14 +1,12 @@
-"""Demonstrate fault-tolerant training in three acts, on a Ray cluster of two nodes on this machine: `make demo`.
+"""`make demo`: a training loses a rank, loses a node and gains a node, on a Ray cluster on this machine.
 
-Act 1 kills a worker, act 2 kills a node, and act 3 adds a node. No checkpoint is written: `raylaunch.State` restores
-the training from memory. raylaunch's log messages are shown as they appear. At the end, the demo checks its claims. If
-one doesn't hold, it prints the claim and exits with 1.
+The training function is in digits.py, and that is the file to copy. This file is only the harness: it starts the
+cluster, causes the failures, shows the progress and checks the result. It exits with 1 if a check fails.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import logging
 import os
@@ -17,307 +15,303 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 import digits
 import torch
 import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils.data import TensorDataset
 
 import raylaunch
+import raylaunch.cli
 
 if TYPE_CHECKING:
-    from raylaunch.coordinator.actor import Status
     from raylaunch.testing import LocalCluster
 
-#: Each run makes at least this many steps.
-STEPS = 120
-#: Each step sleeps for this many seconds, to simulate a larger network.
+STEPS = 600
+#: The steps at which the events of the story are due. On a busy machine, they happen later.
+KILL_RANK_AT = 150
+KILL_NODE_AT = 300
+ADD_NODE_AT = 340
+GROWN_AT = 480
+
+#: The network is so small that it would be trained before anything could fail, so each step pauses for some seconds.
+#: The long pause applies while an event is overdue, so that a busy machine doesn't run out of steps.
 PAUSE = 0.05
-#: Warm processes in reserve on each node, one for each of its workers.
-SPARES = 2
-#: The limit for each wait in this demo, in seconds.
-PATIENCE = 180.0
+LONG_PAUSE = 1.0
+#: The timeout of each wait, in seconds. It only ends a demo that is stuck.
+TIMEOUT = 300.0
+#: The largest difference from the weights of an undisturbed training. Another world size changes the rounding, by about
+#: 1e-6. A single wrong batch changes the weights by more than 1e-3.
+TOLERANCE = 1e-4
+
+RAY_SETTINGS = {
+    # If the demo fails, the cluster ends before the run. The run must not connect to another cluster then.
+    "RAY_ENABLE_AUTO_CONNECT": "0",
+    # Ray 2.60 gives its workers a low priority, so other programs on this machine would starve them.
+    "RAY_worker_niceness": "0",
+    # A killed node refuses Ray's health checks, so frequent checks find it soon. Their timeout keeps its default, so a
+    # node that is merely busy isn't declared dead.
+    "RAY_health_check_period_ms": "300",
+}
 
 
-def main() -> None:
-    folder = tempfile.mkdtemp(prefix="raylaunch-demo-")
-    # Read when ray is imported. If the demo fails during a run, the cluster ends before the run does. The run must not
-    # make Ray connect to another cluster then.
-    os.environ["RAY_ENABLE_AUTO_CONNECT"] = "0"
-    # Ray 2.60 gives its workers a low priority, so other programs on this machine would delay the recoveries.
-    os.environ.setdefault("RAY_worker_niceness", "0")
-    with quiet(os.path.join(folder, "ray-notices.txt")) as terminal:
-        from raylaunch.testing import LocalCluster
+def main() -> int:
+    """Run the demo, and return its exit code."""
+    folder = Path(tempfile.mkdtemp(prefix="raylaunch-demo-"))
+    log = folder / "demo.log"
+    os.environ.update(RAY_SETTINGS)
+    with output_redirected_to(log) as terminal:
+        from raylaunch.testing import LocalCluster  # Ray reads its settings and sys.stderr when it is imported.
 
-        show = Show(terminal)
-        show.title("A Ray cluster of 2 nodes with 2 CPUs each, on this machine", f"(all files are in {folder})")
-        with LocalCluster(nodes=2, cpus=2) as cluster:
-            stage = Stage(cluster, show, folder)
-            show.line(f"up: nodes {' and '.join(node.node_id[:8] for node in cluster.nodes)}")
-            act_1(stage)
-            acts_2_and_3(stage)
-        show.title("Checked:", *stage.held)
-        show.title(
-            "Files:",
-            f"journals           {folder}/*/journal.jsonl, for `raylaunch replay JOURNAL`",
-            f"the ranks' output  {folder}/*/*/generation_*/*/std*.log",
-            f"step logs          {folder}/*/steps.txt",
-            f"what Ray printed   {folder}/ray-notices.txt",
-        )
+        screen = Screen(terminal)
+        screen.print("A training loses a rank, loses a node and gains a node. It never writes a checkpoint.")
+        screen.print(f"The training function is in {os.path.relpath(digits.__file__)}. The log is {log}.\n")
+        data = digits.load()
 
+        screen.narrate("Starting a Ray cluster of two nodes on this machine.")
+        with LocalCluster(nodes=2, cpus=1, fast_health_checks=False) as cluster:
+            training = Training(cluster, data, folder, screen)
+            result = tell_story(cluster, training, screen)
 
-def act_1(stage: Stage) -> None:
-    """Kill a worker. The run continues from memory, and ends with exactly the same weights."""
-    show = stage.show
-    show.title("Act 1: 4 workers train with DDP; one is killed")
-    run = Run(stage, "killed", num_workers=4, sharded=False)
-    run.wait_for(  # on a slow machine, some spares may not be ready in time
-        "trained steps, and spares",
-        lambda now: run.step >= (STEPS // 2 if now.ready_spares >= 2 * SPARES else STEPS),
-    )
-    show.line(f"step {run.step}: SIGKILL to rank 2, pid {stage.cluster.member(run.id, 2).process.pid}")
-    stage.cluster.kill_worker(run.id, 2)
-    run.wait_for("steps after the kill", lambda now: now.generation > 1 and run.has_trained(now))
-    killed = run.finish()
+        screen.narrate("Training again in one process and without failures, for comparison.")
+        checks = check_claims(result, training.reports, train_undisturbed(data))
+        screen.print("")
+        for holds, claim in checks:
+            screen.print(f"  {'ok' if holds else 'FAILED':6}  {claim}")
 
-    steps = killed[0]["steps"]
-    show.line(f"the same {steps} steps without a failure, for comparison")
-    undisturbed = stage.cluster.start_run(
-        digits.train,
-        args=stage.data,
-        kwargs={"steps": steps},
-        num_workers=4,
-        spares=0,
-        run_id="undisturbed",
-        log_dir=stage.folder,
-    ).result(PATIENCE)
-
-    history = run.history()
-    stage.check(len(killed.recoveries) == 1 and len(history) == 2, "act 1: one failure, one recovery")
-    recovery, (before, after) = killed.recoveries[0], history
-    stage.check("rank 2" in recovery.cause and "killed" in recovery.cause, f"act 1: cause found: {recovery.cause}")
-    stage.check(
-        recovery.world_size == killed.world_size == 4,
-        f"act 1: re-formed 4/4 in {recovery.reforming_seconds:.2f} s; {after[0].at - before[-1].at:.2f} s between the"
-        " last step before and the first step after",
-    )
-    stage.check_resumed("act 1", before, after)
-    stage.check_accuracy("act 1", killed)
-    stage.check(
-        undisturbed.generation == 1 and not undisturbed.recoveries, "act 1: the run for comparison had no failure"
-    )
-    weights, others = killed[0]["weights"], undisturbed[0]["weights"]
-    stage.check(
-        weights.keys() == others.keys() and all(torch.equal(weights[name], others[name]) for name in weights),
-        f"act 1: all {len(weights)} weight tensors are equal to those of the run without a failure, to the last bit",
-    )
+        page = folder / "report.html"
+        if raylaunch.cli.main(["report", result.journal, "--output", str(page)]) != 0:
+            raise RuntimeError(f"the report could not be written; see {log}")
+        screen.print(f"\nThe report shows the loss, with the failures marked on its curve:\n{page}")
+    return 0 if all(holds for holds, _ in checks) else 1
 
 
-def acts_2_and_3(stage: Stage) -> None:
-    """Kill a node of a run of 2 to 4 workers, which continues with 2. Add a node, and the run grows back to 4."""
-    show, cluster = stage.show, stage.cluster
-    show.title("Act 2: 2 to 4 workers train with FSDP2; a node is killed, with half of the shards")
-    run = Run(stage, "elastic", num_workers=(2, 4), sharded=True)
-    run.wait_for(
-        "steps of 4 workers, and spares",
-        lambda now: len(now.members) == 4 and run.has_trained(now) and now.ready_spares >= 2 * SPARES,
-    )
-    victim = cluster.nodes[1]
-    show.line(f"step {run.step}: SIGKILL to node {victim.node_id[:8]}, its raylet and every worker on it")
-    cluster.kill_node(victim)
-    run.wait_for(
-        "steps of 2 workers, and a message about the node",
-        lambda now: (
-            len(now.members) == 2
-            and run.has_trained(now)
-            and any(victim.node_id[:8] in sentence for sentence in show.heard)
+def tell_story(cluster: LocalCluster, training: Training, screen: Screen) -> raylaunch.RunResult:
+    """Kill a rank, kill a node and add a node. Return the result of the run."""
+    screen.narrate("Starting two ranks, one on each node.")
+    training.wait_for("two ranks and their spares", training.has_two_spares, due_at=KILL_RANK_AT)
+
+    generation = training.generation
+    screen.narrate("Killing rank 1 with SIGKILL.", highlight=True)
+    cluster.kill_worker(training.run, rank=1)
+    step = training.wait_for_restart(after=generation, world_size=2)
+    screen.narrate(f"Two spare processes took over, and continued from memory at step {step}.")
+    training.wait_for("new spares", training.has_two_spares, due_at=KILL_NODE_AT)
+
+    generation = training.generation
+    screen.narrate("Killing the second node, with all of its processes.", highlight=True)
+    cluster.kill_node(cluster.nodes[1])
+    step = training.wait_for_restart(after=generation, world_size=1)
+    screen.narrate(f"The first node continued alone at step {step}, with the same global batch.")
+    training.wait_for("steps of one rank", lambda: training.step >= step + 10, due_at=ADD_NODE_AT)
+
+    generation = training.generation
+    screen.narrate("Adding a new node. The training goes on while its worker starts.", highlight=True)
+    cluster.add_node()
+    step = training.wait_for_restart(after=generation, world_size=2, due_at=GROWN_AT)
+    screen.narrate(f"The run grew back to two ranks at step {step}.")
+    return training.finish()
+
+
+# -- the checks ------------------------------------------------------------------------------------------------------
+
+
+def check_claims(
+    result: raylaunch.RunResult, reports: list[raylaunch.Report], undisturbed: dict[str, Any]
+) -> list[tuple[bool, str]]:
+    """Return each claim of the demo, and whether it holds."""
+    steps_by_generation: dict[int, set[int]] = {}
+    for report in reports:
+        steps_by_generation.setdefault(report.generation, set()).add(report.step)
+    generations = [steps for _, steps in sorted(steps_by_generation.items())]
+    trained_steps = set().union(*generations)
+    # On a busy machine, the run may start with one rank and grow, so the story's three restarts are the last ones.
+    repeated = [len(before & after) for before, after in itertools.pairwise(generations)]
+    after_rank, after_node, after_growth = repeated[-3:]
+
+    differences = [
+        (value["weights"][name] - expected).abs().max()
+        for value in result
+        for name, expected in undisturbed["weights"].items()
+    ]
+    difference = torch.stack(differences).max().item()
+    accuracy = result[0]["accuracy"]
+    recovery_times = " and ".join(f"{recovery.seconds:.1f} s" for recovery in result.recoveries)
+    return [
+        (
+            len(result.recoveries) == 2 and result.world_size == 2,
+            f"The run recovered from 2 failures, in {recovery_times}, and ended with 2 ranks.",
         ),
-    )
-
-    show.title("Act 3: a node is added")
-    show.line(f"step {run.step}: adding a node")
-    added = cluster.add_node()
-    run.wait_for("steps of 4 workers", lambda now: len(now.members) == 4 and run.has_trained(now))
-    result = run.finish()
-
-    history = run.history()
-    sizes = [steps[0].world_size for steps in history]
-    changes = list(itertools.pairwise(history))
-    shrunk = [(before, after) for before, after in changes if after[0].world_size < before[0].world_size]
-    # On a slow machine, the run may start with 2 workers, and grow before the node is killed.
-    stage.check(len(shrunk) == 1 and sizes[-1] == 4, f"acts 2, 3: the world sizes were {', '.join(map(str, sizes))}")
-    stage.check(len(result.recoveries) == 1, "acts 2, 3: one failure, one recovery")
-    recovery = result.recoveries[0]
-    stage.check(victim.node_id[:8] in recovery.cause, f"act 2: cause found: {recovery.cause}")
-    stage.check(recovery.world_size == 2, f"act 2: re-formed 2/4 in {recovery.reforming_seconds:.2f} s")
-    stage.check_resumed("act 2", *shrunk[0])
-    nodes = {worker.node for worker in run.last_members.values()}
-    stage.check(added.node_id in nodes, f"act 3: grew back to 4/4 with node {added.node_id[:8]}")
-    before, after = changes[changes.index(shrunk[0]) + 1]
-    stage.check(
-        after[0].number == before[-1].number + 1,
-        f"act 3: left after step {before[-1].number}, continued from memory with step {after[0].number}",
-    )
-    stage.check(result.restarts == 1, "acts 2, 3: the lost node counted as 1 restart; growth counted as none")
-    stage.check_accuracy("acts 2, 3", result)
+        (trained_steps == set(range(STEPS)), f"All {STEPS} steps were trained."),
+        (
+            after_rank <= 1 and after_node <= 1,
+            f"Each failure repeated at most one step: {after_rank} for the rank, {after_node} for the node.",
+        ),
+        (after_growth == 0 and result.restarts == 2, "Growing repeated no step, and didn't count as a restart."),
+        (
+            difference < TOLERANCE,
+            f"The weights equal those of the undisturbed training, up to rounding ({difference:.0e}).",
+        ),
+        (accuracy >= 0.9, f"The model has learned: it recognizes {accuracy:.1%} of the test images."),
+    ]
 
 
-class Step(NamedTuple):
-    """A step that rank 0 has begun. `at` is in seconds since the epoch."""
-
-    generation: int
-    world_size: int
-    number: int
-    at: float
-
-
-def begin_step(folder: Path, step: int) -> bool:
-    """Log a step, and return whether the demo wants the training to stop. Runs in each rank."""
-    context = raylaunch.get_context()
-    if context.rank == 0:
-        with (folder / "steps.txt").open("a") as log:
-            log.write(f"{context.generation} {context.world_size} {step} {time.time()}\n")
-    time.sleep(PAUSE)
-    stop = torch.tensor(step >= STEPS and (folder / "stop").exists())
-    dist.broadcast(stop, src=0)  # all ranks stop at the same step
-    return bool(stop)
+def train_undisturbed(data: tuple[TensorDataset, TensorDataset]) -> dict[str, Any]:
+    """Run the training function in this process, as the only rank."""
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        return digits.train(*data, steps=STEPS)
+    finally:
+        dist.destroy_process_group()
 
 
-class Stage:
-    """What the acts share: the cluster, the data, the terminal, and the checked claims."""
-
-    def __init__(self, cluster: LocalCluster, show: Show, folder: str) -> None:
-        self.cluster = cluster
-        self.show = show
-        self.folder = folder
-        self.data = digits.load()
-        self.held: list[str] = []
-
-    def check(self, holds: bool, claim: str) -> None:
-        """Record a claim that holds. End the demo if it doesn't."""
-        if not holds:
-            fail(f"this claim does not hold: {claim}")
-        self.held.append(claim)
-
-    def check_resumed(self, act: str, before: list[Step], after: list[Step]) -> None:
-        """Check that a failure has cost at most one step, besides the one that it has interrupted.
-
-        That holds at any speed: with `overhead=1`, no rank begins step n before the snapshot of step n - 1 is complete.
-        """
-        interrupted, resumed = before[-1].number, after[0].number
-        self.check(
-            resumed >= interrupted - 1,
-            f"{act}: interrupted in step {interrupted}, continued from memory with step {resumed}: at most one finished"
-            " step was repeated",
-        )
-
-    def check_accuracy(self, act: str, result: raylaunch.RunResult) -> None:
-        """Check that all ranks have the same accuracy, and that it is high. It varies from 94 to 98 % with the step."""
-        accuracies = {value["accuracy"] for value in result}
-        text = f"{act}: test accuracy {min(accuracies):.1%}"
-        self.check(len(accuracies) == 1 and min(accuracies) >= 0.9, f"{text} (required: at least 90 %)")
+# -- the run ---------------------------------------------------------------------------------------------------------
 
 
-class Run:
-    """One run of `digits.train`, in the background. Its State has no path, so it can only be restored from memory."""
+def train_slowly(data: tuple[TensorDataset, TensorDataset], pause_file: Path) -> dict[str, Any]:
+    """Run the training function in a rank, and pause after each step for the seconds that `pause_file` contains."""
+    register_optimizer_step_post_hook(lambda *_: time.sleep(float(pause_file.read_text())))
+    return digits.train(*data, steps=STEPS, overhead=1)
 
-    def __init__(self, stage: Stage, name: str, *, num_workers: int | tuple[int, int], sharded: bool) -> None:
-        self.id = name
-        self.folder = Path(stage.folder, name)
-        self.last_members: dict[int, Any] = {}
-        self.folder.mkdir()
-        (self.folder / "steps.txt").touch()
-        should_stop = functools.partial(begin_step, self.folder)
-        self._run = stage.cluster.start_run(
-            digits.train,
-            args=stage.data,
-            kwargs={"steps": 10**9, "sharded": sharded, "should_stop": should_stop, "overhead": 1},
-            num_workers=num_workers,
-            spares=SPARES,
+
+class Training:
+    """The run in the background. The methods that wait for it also set its pace and show its progress."""
+
+    def __init__(
+        self, cluster: LocalCluster, data: tuple[TensorDataset, TensorDataset], folder: Path, screen: Screen
+    ) -> None:
+        self.reports: list[raylaunch.Report] = []
+        #: The newest generation that has finished a step, and its last step.
+        self.generation = 0
+        self.step = -1
+        self._cluster = cluster
+        self._screen = screen
+        self._pause_file = folder / "pause"
+        self._reports_shown = 0
+        self._first_steps: dict[int, int] = {}
+        self._set_pause(PAUSE)
+        self.run = cluster.start_run(
+            train_slowly,
+            args=(data, self._pause_file),
+            num_workers=(1, 2),
+            on_report=self.reports.append,
             preload=("torch", "digits"),
-            timeouts=raylaunch.Timeouts(min_generation_age=3.0),  # 10 by default, to re-form less often
-            run_id=self.id,
-            log_dir=stage.folder,
+            timeouts=raylaunch.Timeouts(last_call=30, min_generation_age=1),
+            run_id="demo",
+            log_dir=folder,
         )
 
-    def wait_for(self, what: str, condition: Callable[[Status], bool]) -> None:
-        """Wait until the run's status meets the condition."""
+    def has_two_spares(self) -> bool:
+        """Return whether two ranks train, and each has a spare. Without spares, a recovery has to import torch."""
+        status = self._cluster.status(self.run)
+        return status.generation == self.generation and len(status.members) == 2 and status.ready_spares == 2
 
-        def there() -> bool:
-            self.last_members = (now := self._run.running(seconds=PATIENCE)).members
-            return condition(now)
+    def wait_for(self, what: str, condition: Callable[[], bool], *, due_at: int) -> None:
+        """Wait until the training has reached the step `due_at` and the condition holds."""
+        self._wait(what, lambda: self.step >= due_at and condition(), slow_from=due_at)
 
-        try:
-            self._run.wait_until(there, what, seconds=PATIENCE)
-        except (AssertionError, TimeoutError) as error:
-            fail(str(error))
+    def wait_for_restart(self, *, after: int, world_size: int, due_at: int = GROWN_AT) -> int:
+        """Wait until a generation later than `after` trains with this world size, and return its first step."""
+
+        def has_restarted() -> bool:
+            return self.generation > after and len(self._cluster.status(self.run).members) == world_size
+
+        self._wait(f"a restart with a world size of {world_size}", has_restarted, slow_from=due_at)
+        return self._first_steps[self.generation]
 
     def finish(self) -> raylaunch.RunResult:
-        """Stop the training once it has made `STEPS` steps, and return the run's result."""
-        (self.folder / "stop").touch()
-        try:
-            return self._run.result(PATIENCE)
-        except Exception as error:
-            fail(f"run {self.id}: {error}")
+        """Let the remaining steps run at full speed, and return the result."""
+        self._wait("the end of the training", self.run.done, slow_from=STEPS, pause=0.0)
+        self._show_progress()
+        return self.run.result()
 
-    def history(self) -> list[list[Step]]:
-        """Return the logged steps, by generation."""
-        *lines, _unfinished = (self.folder / "steps.txt").read_text().split("\n")
-        steps = [Step(int(a), int(b), int(c), float(at)) for a, b, c, at in map(str.split, lines)]
-        return [list(some) for _, some in itertools.groupby(sorted(steps), lambda step: step.generation)]
+    def _wait(self, what: str, condition: Callable[[], bool], *, slow_from: int, pause: float = PAUSE) -> None:
+        def poll() -> bool:
+            self._show_progress()
+            if condition():
+                return True
+            self._set_pause(LONG_PAUSE if self.step >= slow_from else pause)
+            return False
 
-    @property
-    def step(self) -> int:
-        """The latest step."""
-        history = self.history()
-        return history[-1][-1].number if history else 0
+        self.run.wait_until(poll, what, seconds=TIMEOUT)
+        self._set_pause(pause)
 
-    def has_trained(self, now: Status) -> bool:
-        """Return whether the current generation has begun ten steps."""
-        return any(steps[0].generation == now.generation and len(steps) >= 10 for steps in self.history())
+    def _set_pause(self, seconds: float) -> None:
+        draft = self._pause_file.with_suffix(".new")
+        draft.write_text(str(seconds))
+        draft.replace(self._pause_file)  # The ranks never read a half-written file.
+
+    def _show_progress(self) -> None:
+        for report in self.reports[self._reports_shown :]:
+            self._reports_shown += 1
+            is_newest = (report.generation, report.step) > (self.generation, self.step)
+            if is_newest and "loss" in report.metrics:
+                self.generation = report.generation
+                self.step = report.step
+                self._first_steps.setdefault(report.generation, report.step)
+                self._screen.show_progress(report.step + 1, report.metrics["loss"])
 
 
-class Show(logging.Handler):
-    """Prints the demo's own lines and raylaunch's log messages, with the seconds since the start."""
+# -- the output ------------------------------------------------------------------------------------------------------
 
-    def __init__(self, terminal: TextIO) -> None:
-        super().__init__()
-        self._terminal = terminal
-        self._start = time.monotonic()
-        self.heard: list[str] = []
-        logger = logging.getLogger("raylaunch")
-        logger.setLevel(logging.INFO)
-        logger.addHandler(self)
 
-    def title(self, text: str, *lines: str) -> None:
-        print(f"\n{text}", *lines, sep="\n  ", file=self._terminal, flush=True)
+class Screen:
+    """Prints the story. The progress is one line that is redrawn in a terminal, and a line every 100 steps in a log."""
 
-    def line(self, text: str) -> None:
-        print(f"{time.monotonic() - self._start:6.1f} s  {text}", file=self._terminal, flush=True)
+    BAR_WIDTH = 30
 
-    def emit(self, record: logging.LogRecord) -> None:
-        self.heard.append(record.getMessage())
-        self.line(f"raylaunch: {record.getMessage()}")
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+        self._is_terminal = stream.isatty() and os.environ.get("TERM") != "dumb"
+        self._started_at = time.monotonic()
+        self._logged_steps = 0
+
+    def print(self, text: str) -> None:
+        """Print a line. In a terminal, it replaces the progress, which the next step draws again."""
+        erase_line = "\r\x1b[K" if self._is_terminal else ""
+        print(erase_line + text, file=self._stream, flush=True)
+
+    def narrate(self, sentence: str, *, highlight: bool = False) -> None:
+        """Print a sentence of the story, with the time since the start."""
+        if highlight and self._is_terminal:
+            sentence = f"\x1b[1m{sentence}\x1b[0m"
+        self.print(f"{self._clock()}  {sentence}")
+
+    def show_progress(self, finished_steps: int, loss: float) -> None:
+        """Show how many steps are finished."""
+        bar = "#" * (self.BAR_WIDTH * finished_steps // STEPS)
+        line = f"{self._clock()}    [{bar:.<{self.BAR_WIDTH}}] step {finished_steps}/{STEPS}, loss {loss:.3f}"
+        if self._is_terminal and finished_steps < STEPS:
+            print(f"\r{line}\x1b[K", end="", file=self._stream, flush=True)
+        elif finished_steps % 100 == 0 and finished_steps > self._logged_steps:
+            self._logged_steps = finished_steps
+            self.print(line)
+
+    def _clock(self) -> str:
+        return f"{time.monotonic() - self._started_at:4.0f} s"
 
 
 @contextlib.contextmanager
-def quiet(path: str) -> Iterator[TextIO]:
-    """Redirect Ray's own messages to a file. Yields the terminal.
+def output_redirected_to(path: Path) -> Iterator[TextIO]:
+    """Send the messages of Ray and raylaunch to a file, and yield the original stdout.
 
-    Ray 2.60 prints messages about killed workers and dying nodes from threads in the driver, even with
-    log_to_driver=False. It also has a log handler for the sys.stderr that exists when ray is imported. Within the
-    block, sys.stdout and sys.stderr are the file.
+    Ray 2.60 prints messages about killed workers and nodes from threads in the driver, even with `log_to_driver=False`.
     """
     terminal = sys.stdout
-    file = open(path, "w", encoding="utf-8")  # noqa: SIM115 - never closed: Ray's log handler uses it until the end
-    with contextlib.redirect_stdout(file), contextlib.redirect_stderr(file):
-        yield terminal
-
-
-def fail(sentence: str) -> NoReturn:
-    """End the demo. Python prints the sentence to stderr and exits with 1."""
-    raise SystemExit(f"the demo failed: {sentence}")
+    file = path.open("w", encoding="utf-8", buffering=1)  # It stays open, because Ray's log handler keeps it.
+    logging.basicConfig(stream=file, format="%(asctime)s %(message)s")
+    logging.getLogger("raylaunch").setLevel(logging.INFO)
+    try:
+        with contextlib.redirect_stdout(file), contextlib.redirect_stderr(file):
+            yield terminal
+    except Exception:
+        # In CI, the file is gone when somebody looks at the failure.
+        print(f"\nThe demo failed. The end of {path}:\n{path.read_text(encoding='utf-8')[-4000:]}", file=sys.stderr)
+        raise
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -1,31 +1,19 @@
-"""A training function that survives failures: a small network on the handwritten digits, with DDP or FSDP2.
+"""A training function that survives failures, written as a template: copy it, and replace the model and the data.
 
-The demo and on_a_cluster.py run it. `raylaunch.State` restores the model, the optimizer and the position in the data.
+    result = raylaunch.run(digits.train, args=digits.load(), kwargs={"steps": 600}, num_workers=(1, 4))
+
+It trains a small network on handwritten digits with DDP. `make demo` and on_a_cluster.py run it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.utils.data import TensorDataset
 
 import raylaunch
-
-
-def load() -> tuple[TensorDataset, TensorDataset]:
-    """Return the training data and the test data: 1,437 and 360 of scikit-learn's images, 8 by 8 pixels each."""
-    from sklearn.datasets import load_digits  # imported here, because workers get the tensors and need no scikit-learn
-
-    digits = load_digits()
-    images = torch.tensor(digits.data, dtype=torch.float32) / 16
-    labels = torch.tensor(digits.target)
-    order = torch.randperm(len(images), generator=torch.Generator().manual_seed(0))
-    train, test = order[:1437], order[1437:]
-    return TensorDataset(images[train], labels[train]), TensorDataset(images[test], labels[test])
 
 
 def train(
@@ -33,41 +21,71 @@ def train(
     test_data: TensorDataset,
     *,
     steps: int,
-    sharded: bool = False,
-    should_stop: Callable[[int], bool] = lambda _step: False,
-    **state_options: Any,
+    path: str | None = None,
+    overhead: float = 0.03,
 ) -> dict[str, Any]:
-    """Train with DDP, or with FSDP2 if `sharded`. Returns the number of steps, the accuracy, and DDP's weights.
+    """Train the model, and return its accuracy and its weights.
 
-    All ranks call `should_stop` at the beginning of each step, and must get the same answer. `state_options` are
-    arguments of State, such as `path`.
+    raylaunch calls this function on every rank, with the process group already initialized. After a failure or a change
+    of the world size, it calls the function again in new processes.
+
+    Args:
+        data: The training data.
+        test_data: The data on which the accuracy is measured.
+        steps: The number of steps of the whole training.
+        path: A shared folder or a URL for checkpoints. With None, the state is kept only in the nodes' memory.
+        overhead: The share of the time that snapshots may take. With 1, there is a snapshot after every step.
     """
-    torch.manual_seed(0)  # the same initial weights in every run
-    model: nn.Module = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
-    if sharded:
-        from torch.distributed.fsdp import fully_shard  # slow to import
+    context = raylaunch.get_context()
 
-        fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (dist.get_world_size(),)))
-    else:
-        model = nn.parallel.DistributedDataParallel(model)
-        # After the first backward pass, DDP rearranges its gradient buckets (torch 2.13), which changes the order in
-        # which the ranks' gradients are added. This extra pass is only needed for results that are equal to the bit.
-        model(data.tensors[0][:1]).sum().backward()
-    optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)
+    # Build everything as if the training began now.
+    torch.manual_seed(0)
+    network = nn.Sequential(nn.Linear(64, 128), nn.GELU(), nn.Linear(128, 10)).to(context.device)
+    model = nn.parallel.DistributedDataParallel(network)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.03, momentum=0.9)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=steps)
 
-    with raylaunch.State({"model": model, "optimizer": optimizer}, **state_options) as state:
+    # List everything that changes during training. If the training has begun before, State restores these objects.
+    entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
+    with raylaunch.State(entries, path=path, overhead=overhead) as state:
+        # The ranks share each global batch, so the training sees the same samples at every world size.
         batches = state.loader(data, global_batch_size=96).endless()
+
+        # The loop continues with the first step that wasn't saved.
         for step in state.steps(steps):
-            if should_stop(step):
-                break
             images, labels = next(batches)
-            loss = nn.functional.cross_entropy(model(images), labels)
+            scores = model(images.to(context.device))
+            loss = nn.functional.cross_entropy(scores, labels.to(context.device))
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
+            scheduler.step()
 
-    # A planned change ends the function inside of the loop, so this code runs only when training is complete.
-    with torch.no_grad():
-        images, labels = test_data.tensors
-        accuracy = (model(images).argmax(1) == labels).float().mean().item()
-    return {"steps": state.step, "accuracy": accuracy, "weights": None if sharded else model.state_dict()}
+            # `raylaunch report` draws these metrics. On a GPU, report less often, because reading the loss waits for it.
+            context.report({"loss": loss, "learning rate": scheduler.get_last_lr()[0]})
+            if (step + 1) % 20 == 0:
+                context.report({"test accuracy": accuracy(network, test_data, context.device)})
+
+    # A planned change leaves the function from inside the loop, so this code runs only when the training is complete.
+    return {"accuracy": accuracy(network, test_data, context.device), "weights": network.cpu().state_dict()}
+
+
+@torch.no_grad()
+def accuracy(network: nn.Module, data: TensorDataset, device: torch.device) -> float:
+    """Return the share of the images that the network classifies correctly."""
+    images, labels = data.tensors
+    predictions = network(images.to(device)).argmax(dim=1).cpu()
+    return (predictions == labels).float().mean().item()
+
+
+def load() -> tuple[TensorDataset, TensorDataset]:
+    """Return the training data and the test data: 1,437 and 360 of scikit-learn's images, 8 by 8 pixels each."""
+    from sklearn.datasets import load_digits  # The workers get the tensors, so they don't need scikit-learn.
+
+    digits = load_digits()
+    images = torch.tensor(digits.data, dtype=torch.float32) / 16
+    labels = torch.tensor(digits.target)
+    order = torch.randperm(len(images), generator=torch.Generator().manual_seed(0))
+    training = order[:1437]
+    test = order[1437:]
+    return TensorDataset(images[training], labels[training]), TensorDataset(images[test], labels[test])

@@ -20,6 +20,7 @@ from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.root_cause import Incident
 from raylaunch.errors import Failure, InternalError
 from raylaunch.options import RunSpec
+from raylaunch.protocol.curves import Summary, decode_summary, summary_path
 
 #: The largest number of points in the curve of steps.
 CURVE_POINTS = 2000
@@ -132,6 +133,10 @@ class History:
         self.exclusions: list[Exclusion] = []
         #: The steps that were reported, with their times. Not all of them.
         self.curve: list[tuple[float, int]] = []
+        #: The metrics from `Context.report`, and why they are missing if their file can't be read.
+        self.metrics = Summary()
+        self.metrics_error = ""
+        self._read_metrics()
         self.began = self.ended = 0.0
         self._epoch = header.time - header.clock
         self._coordinator = Coordinator()
@@ -168,6 +173,15 @@ class History:
     def run_at(self, at: float) -> RunRecord:
         """Return the run that was active at this time."""
         return next((run for run in reversed(self.runs) if run.began <= at), self.runs[0])
+
+    def _read_metrics(self) -> None:
+        try:
+            with open(summary_path(self.path), "rb") as file:
+                self.metrics = decode_summary(file.read(), self.header.time)
+        except FileNotFoundError:  # The program has reported no metrics.
+            return
+        except (OSError, ValueError) as error:
+            self.metrics_error = f"{summary_path(self.path)} can't be read: {error}"
 
     def _replay(self, event: e.Event) -> None:
         state = self._coordinator

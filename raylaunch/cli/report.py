@@ -1,6 +1,7 @@
 """`raylaunch report`: one HTML page about a run, without scripts and external files.
 
-The page stays below about 100 KB, even after a month with hundreds of generations: similar entries are merged.
+The page stays below about 100 KB, even after a month with hundreds of generations: similar entries are merged. The
+curve of each metric adds at most 35 KB.
 This module computes the contents; the markup is in `templates/`.
 """
 
@@ -19,12 +20,14 @@ from typing import Any
 
 import jinja2
 
+from raylaunch.cli import charts
 from raylaunch.cli.history import FailureRecord, GenerationRecord, History, NodeRecord, RunRecord, Stage
 from raylaunch.cli.timeline import Timeline
 from raylaunch.coordinator.commands import Outcome
 from raylaunch.coordinator.costs import Recovery, Saved, describe_parts, duration
 from raylaunch.errors import EndKind, short_id
 from raylaunch.protocol import shared_folders
+from raylaunch.protocol.curves import MAX_CURVES, MAX_NAME_LENGTH
 from raylaunch.protocol.paths import rank_folder
 
 #: Replace a value that doesn't exist, and one that isn't known.
@@ -75,6 +78,9 @@ def page(history: History, *, ask_cluster: bool = False) -> str:
         failed=_failed(run),
         figures=_figures(history, world_sizes),
         world_sizes=world_sizes,
+        metrics=charts.sections(history),
+        max_curves=MAX_CURVES,
+        max_name_length=MAX_NAME_LENGTH,
         timeline=Timeline(history),
         legend=_legend(history),
         runs=[_run_row(one) for one in history.runs],

@@ -90,7 +90,8 @@ class Journal:
             self._open(folder)
         except OSError as error:
             self._disable(error)
-        self._put([(0, Header.here(run_id, program))])
+        self.header = Header.here(run_id, program)
+        self._put([(0, self.header)])
         self._thread = threading.Thread(target=self._write_all, name="raylaunch-journal", daemon=True)
         self._thread.start()
 

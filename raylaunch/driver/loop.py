@@ -30,6 +30,7 @@ from raylaunch.driver import placement, private_ray
 from raylaunch.driver.caller import Caller
 from raylaunch.driver.console import Console
 from raylaunch.driver.coordinator_link import CoordinatorLink
+from raylaunch.driver.curve_recorder import CurveRecorder
 from raylaunch.driver.executor import Executor
 from raylaunch.driver.nodes import EXCEPTION_SECONDS
 from raylaunch.driver.run_handle import RunHandle
@@ -88,6 +89,7 @@ class DriverLoop:
         self._held = held
         self._caller = caller
         self._journal = journal
+        self._curves = CurveRecorder(journal)
         self._coordinator = coordinator = config.coordinator
         self._console = Console(config.logs, os.path.dirname(journal.path))
         self._executor = Executor(config, caller, self.post, self._console, self._on_reports)
@@ -190,6 +192,7 @@ class DriverLoop:
             self.post(e.StopRequested(time.monotonic(), reason, signal))
 
     def _on_reports(self, batch: ReportBatch) -> None:
+        self._curves.put(batch)
         if self._run is not None and (last := self._run.reports.put(batch)) is not None:
             self._status.reported(last)
 
@@ -227,6 +230,7 @@ class DriverLoop:
         exception = None
         if finish.root_cause is not None and finish.root_cause.ending.kind is not EndKind.NODE_LOST:
             exception = await self._executor.exception(finish.root_cause.node, finish.culprit)
+        await self._loop.run_in_executor(None, self._curves.flush)  # A notebook shows the report with the result.
         # In a separate thread: it unpickles the user's exception, and runs the future's callbacks.
         await self._loop.run_in_executor(None, run.finish, finish, values, exception, shortage)
         self._delivering.discard(run)
@@ -274,6 +278,7 @@ class DriverLoop:
             self._console.close()
             self._loop.close()
             self._journal.close()
+            self._curves.close()
             self._fail_all()
             self._done.set()
             _running_loops.discard(self)

@@ -1,0 +1,357 @@
+"""The charts of a report: the curve of each metric, with the failures and the planned changes marked on it.
+
+This module computes the layout, and `templates/chart.html.jinja` draws it. Coordinates are percentages of the plot, from
+its top left corner. So a chart fits every width, and its text keeps its size.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import statistics
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from raylaunch.cli.history import FailureRecord, GenerationRecord, History, RunRecord
+from raylaunch.errors import EndKind
+from raylaunch.protocol.curves import Curve, Point, RunMetrics
+
+#: Marks of the same kind that are nearer to each other than this percentage of the width are merged.
+NEAR = 2.5
+#: The percentage of a wide chart's width that one character of a mark's label needs.
+CHARACTER_WIDTH = 0.8
+#: A curve with at most this many points has a dot at each point.
+FEW_POINTS = 40
+#: The maximum length of the tooltip of a mark.
+TOOLTIP_LENGTH = 160
+#: The maximum number of intervals between the ticks of each axis.
+X_INTERVALS = 6
+Y_INTERVALS = 5
+#: Values are clipped to this magnitude, so that the computations with them can't overflow.
+LARGEST_VALUE = 1e300
+
+
+@dataclass(frozen=True)
+class Interruption:
+    """A failure or a planned change, which has ended a generation."""
+
+    generation: int
+    #: "failure" or "planned", which are CSS classes.
+    kind: str
+    label: str
+    tooltip: str
+    #: The last step that the generation is known to have reached, or None.
+    step: int | None
+
+
+@dataclass(frozen=True)
+class Mark:
+    """One interruption on a curve, or several that are close to each other."""
+
+    x: float
+    #: The height of the curve at the mark, or None if the curve has no finite value there.
+    y: float | None
+    kind: str
+    label: str
+    tooltip: str
+    count: int = 1
+
+
+@dataclass(frozen=True)
+class Section:
+    """The metrics of one run."""
+
+    run_id: str
+    charts: list[Chart]
+    #: The names and last values of the metrics that have no curve: those with one position, and those that aren't numbers.
+    values: list[tuple[str, str]]
+    metrics: RunMetrics
+
+
+def sections(history: History) -> list[Section]:
+    """Return a section for each run that has reported metrics, the newest run first."""
+    result = []
+    for run in reversed(history.runs):
+        metrics = history.metrics.runs.get(run.spec.run_id)
+        if metrics is None or not (metrics.curves or metrics.texts):
+            continue
+        interruptions = _interruptions(history, run, metrics)
+        charts = []
+        values = []
+        # The first chart is the largest.
+        for curve in sorted(metrics.curves.values(), key=lambda curve: "loss" not in curve.name.lower()):
+            points = _all_points(curve)
+            has_one_position = min(point.first for point in points) == max(point.last for point in points)
+            if has_one_position:
+                values.append((curve.name, _describe_value(curve.latest)))
+            else:
+                charts.append(Chart(curve, interruptions))
+        values.extend(metrics.texts.items())
+        result.append(Section(run_id=run.spec.run_id, charts=charts, values=values, metrics=metrics))
+    return result
+
+
+class Chart:
+    """The layout of one curve. Paths are in the syntax of SVG, in a box of 1000 by 1000."""
+
+    def __init__(self, curve: Curve, interruptions: Sequence[Interruption]) -> None:
+        points = _all_points(curve)
+        kept, discarded = _split_at_rollbacks(curve)
+        placed = _place(interruptions, curve)
+
+        positions = [position for _, position in placed]
+        self._first = min([point.first for point in points] + positions)
+        self._last = max([point.last for point in points] + positions)
+        self._scale = _Scale([point for point in points if point.finite])
+
+        self.name = curve.name
+        self.unit = "step" if curve.has_steps else "report"
+        self.width = curve.width
+        self.latest = _describe_value(curve.latest)
+        self.latest_position = curve.latest.last
+        self.is_logarithmic = self._scale.is_logarithmic
+        self.y_ticks = self._scale.ticks
+        self.x_ticks = self._x_ticks()
+
+        stretches = _finite_stretches(kept)
+        self.line = "".join(self._line(stretch) for stretch in stretches)
+        has_spread = any(point.low < point.high for point in kept)
+        self.band = "".join(self._band(stretch) for stretch in stretches) if has_spread else ""
+        dotted = stretches if len(kept) <= FEW_POINTS else [stretch for stretch in stretches if len(stretch) == 1]
+        self.dots = "".join(self._line([point]) for stretch in dotted for point in stretch)
+        self.discarded = "".join(self._line(stretch) for branch in discarded for stretch in _finite_stretches(branch))
+
+        self.non_finite_count = sum(point.non_finite for point in points)
+        self.non_finite = "".join(
+            f"M{10 * self._x(_center(point)):.0f} 1000v-40" for point in points if point.non_finite
+        )
+        self.marks = _without_overlaps(self._mark(curve, interruption, position) for interruption, position in placed)
+
+    def _x(self, position: float) -> float:
+        return 100 * (position - self._first) / (self._last - self._first)
+
+    def _x_ticks(self) -> list[tuple[float, str]]:
+        spacing = max(1, round(_round_spacing((self._last - self._first) / X_INTERVALS)))
+        first_tick = -(-self._first // spacing) * spacing
+        return [(self._x(position), f"{position:,}") for position in range(first_tick, self._last + 1, spacing)]
+
+    def _vertex(self, point: Point, value: float) -> str:
+        return f"{10 * self._x(_center(point)):.0f} {10 * self._scale.y(value):.0f}"
+
+    def _line(self, points: Sequence[Point]) -> str:
+        # "h0" makes the line of a single point visible, as a dot.
+        return "M" + " ".join(self._vertex(point, point.mean) for point in points) + "h0"
+
+    def _band(self, points: Sequence[Point]) -> str:
+        upper_edge = [self._vertex(point, point.high) for point in points]
+        lower_edge = [self._vertex(point, point.low) for point in reversed(points)]
+        return "M" + " ".join(upper_edge + lower_edge) + "z"
+
+    def _mark(self, curve: Curve, interruption: Interruption, position: int) -> Mark:
+        end = _last_point(curve, interruption.generation)
+        touches_curve = end is not None and end.finite and abs(self._x(position) - self._x(_center(end))) < 0.5
+        return Mark(
+            x=self._x(position),
+            y=self._scale.y(end.mean) if end is not None and touches_curve else None,
+            kind=interruption.kind,
+            label=interruption.label,
+            tooltip=f"{self.unit} {position:,}: {interruption.tooltip[:TOOLTIP_LENGTH]}",
+        )
+
+
+class _Scale:
+    """The vertical axis. It is logarithmic if a linear axis would press most of the curve against its lower edge."""
+
+    def __init__(self, points: Sequence[Point]) -> None:
+        low = _clipped(min((point.low for point in points), default=0.0))
+        high = _clipped(max((point.high for point in points), default=0.0))
+        median = statistics.median_low([point.mean for point in points] or [0.0])
+        self.is_logarithmic = low > 1 / LARGEST_VALUE and high > 20 * low and high > 10 * median
+
+        if self.is_logarithmic:
+            self._low = math.log10(low)
+            self._high = math.log10(high)
+            values = _logarithmic_ticks(low, high)
+            labels = [f"{value:g}" for value in values]
+        else:
+            values = _linear_ticks(low, high)
+            self._low = values[0]
+            self._high = values[-1]
+            labels = _distinct_labels(values)
+        #: The heights and the labels of the grid's lines.
+        self.ticks = [(self.y(value), label) for value, label in zip(values, labels, strict=True)] if points else []
+
+    def y(self, value: float) -> float:
+        """Return the distance of a value from the top of the plot, in percent."""
+        value = _clipped(value)
+        scaled = math.log10(value) if self.is_logarithmic else value
+        return 100 * ((self._high - scaled) / (self._high - self._low))
+
+
+def _clipped(value: float) -> float:
+    return min(max(value, -LARGEST_VALUE), LARGEST_VALUE)
+
+
+def _round_spacing(least: float) -> float:
+    """Return the smallest number of the form 1, 2 or 5 times a power of ten that is at least `least`."""
+    power = 10.0 ** math.floor(math.log10(least))
+    return next(factor * power for factor in (1, 2, 5, 10, 20) if factor * power >= least)
+
+
+def _linear_ticks(low: float, high: float) -> list[float]:
+    """Return round values at equal distances, which enclose `low` and `high`."""
+    magnitude = max(abs(low), abs(high))
+    is_constant = high - low <= max(magnitude * 1e-9, 1 / LARGEST_VALUE)
+    if is_constant:
+        margin = magnitude / 10 if magnitude > 1 / LARGEST_VALUE else 1.0
+        low -= margin
+        high += margin
+    spacing = _round_spacing((high - low) / Y_INTERVALS)
+    return [index * spacing for index in range(math.floor(low / spacing), math.ceil(high / spacing) + 1)]
+
+
+def _logarithmic_ticks(low: float, high: float) -> list[float]:
+    """Return round values between `low` and `high`."""
+    exponents = range(math.floor(math.log10(low)), math.floor(math.log10(high)) + 1)
+    factors = (1, 3) if len(exponents) <= 4 else (1,)
+    stride = math.ceil(len(exponents) / (Y_INTERVALS + 1))
+    values = [factor * 10.0**exponent for exponent in exponents[::stride] for factor in factors]
+    return [value for value in values if low <= value <= high]
+
+
+def _distinct_labels(values: Sequence[float]) -> list[str]:
+    """Return labels with as many digits as are needed to show the round values exactly."""
+    exact = [float(f"{value:.12g}") for value in values]
+    digits = next(digits for digits in range(4, 13) if [float(f"{value:.{digits}g}") for value in values] == exact)
+    return [f"{value:,.{digits}g}" for value in values]
+
+
+def _describe_value(point: Point) -> str:
+    if point.non_finite:
+        return "not finite"
+    is_count = point.mean.is_integer() and abs(point.mean) < 1e15
+    return f"{point.mean:,.0f}" if is_count or 1e4 <= abs(point.mean) < 1e15 else f"{point.mean:.4g}"
+
+
+# -- the points ------------------------------------------------------------------------------------------------------
+
+
+def _all_points(curve: Curve) -> list[Point]:
+    return [point for segment in curve.segments.values() for point in segment.values()]
+
+
+def _center(point: Point) -> float:
+    return (point.first + point.last) / 2
+
+
+def _last_point(curve: Curve, generation: int) -> Point | None:
+    segment = curve.segments.get(generation)
+    return segment[max(segment)] if segment else None
+
+
+def _split_at_rollbacks(curve: Curve) -> tuple[list[Point], list[list[Point]]]:
+    """Return the points that have led to the end of the curve, and the branches that rollbacks have discarded."""
+    kept: list[Point] = []
+    discarded = []
+    for _, segment in sorted(curve.segments.items()):
+        points = [point for _, point in sorted(segment.items())]
+        repeated = [point for point in kept if point.first >= points[0].first]
+        if repeated:
+            del kept[-len(repeated) :]
+            discarded.append(kept[-1:] + repeated)
+        kept.extend(points)
+    return kept, discarded
+
+
+def _finite_stretches(points: Iterable[Point]) -> list[list[Point]]:
+    """Split a line where it has no finite value."""
+    groups = itertools.groupby(points, key=lambda point: point.finite > 0)
+    return [list(group) for is_finite, group in groups if is_finite]
+
+
+# -- the marks -------------------------------------------------------------------------------------------------------
+
+
+def _interruptions(history: History, run: RunRecord, metrics: RunMetrics) -> list[Interruption]:
+    """Return the failures and the planned changes of a run, in their order."""
+    failures: dict[int, list[FailureRecord]] = {}
+    for failure in history.failures:
+        failures.setdefault(failure.generation, []).append(failure)
+
+    interruptions = []
+    step = None
+    for generation, successor in itertools.zip_longest(history.generations, history.generations[1:]):
+        if not generation.formed or history.run_at(generation.formed) is not run:
+            continue
+        # A generation that has failed before its first step is marked where its predecessor has ended.
+        step = _last_step(generation, metrics, default=step)
+        for failure in failures.get(generation.number, []):
+            label = _describe_failure(failure)
+            interruptions.append(
+                Interruption(generation.number, kind="failure", label=label, tooltip=failure.text, step=step)
+            )
+        if generation.planned:
+            label = _describe_change(generation, successor)
+            interruptions.append(
+                Interruption(generation.number, kind="planned", label=label, tooltip=generation.planned, step=step)
+            )
+    return interruptions
+
+
+def _last_step(generation: GenerationRecord, metrics: RunMetrics, *, default: int | None) -> int | None:
+    """Return a generation's last step. The journal may know a later step than the metrics, if those are rare."""
+    ends = [_last_point(curve, generation.number) for curve in metrics.curves.values() if curve.has_steps]
+    step = max([generation.step, *(point.last for point in ends if point is not None)])
+    return step if step >= 0 else default
+
+
+def _describe_failure(failure: FailureRecord) -> str:
+    if failure.cause.ending.kind is EndKind.NODE_LOST:
+        return "node lost"
+    return "failure" if failure.cause.rank is None else f"rank {failure.cause.rank} failed"
+
+
+def _describe_change(before: GenerationRecord, after: GenerationRecord | None) -> str:
+    if after is None or not after.formed or after.world_size == before.world_size:
+        return "planned restart"
+    verb = "grew" if after.world_size > before.world_size else "shrank"
+    noun = "rank" if after.world_size == 1 else "ranks"
+    return f"{verb} to {after.world_size} {noun}"
+
+
+def _place(interruptions: Sequence[Interruption], curve: Curve) -> list[tuple[Interruption, int]]:
+    """Return the interruptions with their positions on a curve. Those without a known position are left out."""
+    placed = []
+    position = None
+    for interruption in interruptions:
+        if curve.has_steps:
+            position = interruption.step
+        elif (end := _last_point(curve, interruption.generation)) is not None:
+            position = end.last
+        if position is not None:
+            placed.append((interruption, position))
+    return placed
+
+
+def _without_overlaps(marks: Iterable[Mark]) -> list[Mark]:
+    """Merge marks that are close to each other, and remove the labels for which there is no room."""
+    merged: list[Mark] = []
+    for mark in sorted(marks, key=lambda mark: (mark.kind, mark.x)):
+        if merged and merged[-1].kind == mark.kind and mark.x - merged[-1].x < NEAR:
+            count = merged[-1].count + 1
+            label = f"{count} failures" if mark.kind == "failure" else f"{count} planned changes"
+            merged[-1] = replace(merged[-1], count=count, label=label)
+        else:
+            merged.append(mark)
+
+    # Labels are centered above their marks.
+    labelled = []
+    free_from = -math.inf
+    for mark in sorted(merged, key=lambda mark: mark.x):
+        half_width = CHARACTER_WIDTH * len(mark.label) / 2
+        if mark.x - half_width >= free_from:
+            free_from = mark.x + half_width
+            labelled.append(mark)
+        else:
+            labelled.append(replace(mark, label=""))
+    return labelled
