@@ -53,7 +53,7 @@ $(CUDA_READY): pyproject.toml constraints.txt
 	$(CUDA_VENV)/bin/pip install -q --disable-pip-version-check -c $(CUDA_VENV)/constraints.txt -e ".[test,test-cuda]"
 	@touch $@
 
-demo: $(READY)  ## training on two local nodes; a worker and a node are killed, and a node is added
+demo: $(READY)  ## a training on a local cluster loses a rank, loses a node and gains a node
 	$(BIN)/python examples/demo.py
 
 examples: $(READY)  ## the small examples

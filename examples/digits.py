@@ -61,7 +61,7 @@ def train(
             optimizer.step()
             scheduler.step()
 
-            # `raylaunch report` draws these metrics. On a GPU, report less often, because reading the loss waits for it.
+            # `raylaunch report` draws these metrics. Reading a loss waits for its GPU, so report less often there.
             context.report({"loss": loss, "learning rate": scheduler.get_last_lr()[0]})
             if (step + 1) % 20 == 0:
                 context.report({"test accuracy": accuracy(network, test_data, context.device)})

@@ -145,7 +145,7 @@ class Context:
             loop.moved()
 
     def report(self, metrics: Mapping[str, Any]) -> None:
-        """Send metrics to the run's `on_report` and to `raylaunch status`, such as `{"loss": 0.3}`.
+        """Send metrics to the run's `on_report`, `raylaunch status` and `raylaunch report`, such as `{"loss": 0.3}`.
 
         Any rank may call it, also from its threads and child processes. It isn't a barrier, and waits neither for the
         driver nor for the callback. Outside of a run it only checks its argument.

@@ -1,7 +1,7 @@
 """The charts of a report: the curve of each metric, with the failures and the planned changes marked on it.
 
-This module computes the layout, and `templates/chart.html.jinja` draws it. Coordinates are percentages of the plot, from
-its top left corner. So a chart fits every width, and its text keeps its size.
+This module computes the layout, and `templates/chart.html.jinja` draws it. Coordinates are percentages of the plot,
+from its top left corner. So a chart fits every width, and its text keeps its size.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Section:
 
     run_id: str
     charts: list[Chart]
-    #: The names and last values of the metrics that have no curve: those with one position, and those that aren't numbers.
+    #: The names and last values of the metrics that aren't numbers, or were reported at only one position.
     values: list[tuple[str, str]]
     metrics: RunMetrics
 

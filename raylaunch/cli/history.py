@@ -7,6 +7,7 @@ seconds since the epoch.
 from __future__ import annotations
 
 import enum
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -20,6 +21,7 @@ from raylaunch.coordinator.phase import Phase
 from raylaunch.coordinator.root_cause import Incident
 from raylaunch.errors import Failure, InternalError
 from raylaunch.options import RunSpec
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.curves import Summary, decode_summary, summary_path
 
 #: The largest number of points in the curve of steps.
@@ -176,8 +178,9 @@ class History:
 
     def _read_metrics(self) -> None:
         try:
-            with open(summary_path(self.path), "rb") as file:
-                self.metrics = decode_summary(file.read(), self.header.time)
+            journal_owner = os.stat(self.path).st_uid
+            data = shared_folders.read_bytes(summary_path(self.path), owners=[journal_owner])
+            self.metrics = decode_summary(data, self.header.time)
         except FileNotFoundError:  # The program has reported no metrics.
             return
         except (OSError, ValueError) as error:

@@ -15,6 +15,7 @@ from raylaunch.coordinator.journal import sessions
 from raylaunch.coordinator.run_status import RunStatus
 from raylaunch.errors import ConfigError
 from raylaunch.protocol import shared_folders
+from raylaunch.protocol.curves import summary_path
 
 #: Timeout for fetching a journal from the driver's node.
 NODE_TIMEOUT = 60.0
@@ -25,8 +26,9 @@ def journal_of(run: str | None) -> Iterator[str]:
     """Provide the path of a run's journal on this machine. Raises `ConfigError`.
 
     `run`: this path, a run's id, or its launcher's name; None: the only active run, or the one that ended last. A
-    run's status names its journal. A journal on another node is copied for the duration of the context. Without a
-    status, only this user's journals among Ray's logs are found. A journal that is given by its path may be anyone's.
+    run's status names its journal. A journal on another node is copied, with its metrics, for the duration of the
+    context. Without a status, only this user's journals among Ray's logs are found. A journal that is given by its path
+    may be anyone's.
     """
     if run is not None and os.path.isfile(run):
         yield run
@@ -35,6 +37,7 @@ def journal_of(run: str | None) -> Iterator[str]:
 
     status, data, unknown = None, None, ""
     problem = ""
+    metrics = None
     try:
         with Runs() as runs:
             found = runs.find(run, ended=True)
@@ -42,7 +45,8 @@ def journal_of(run: str | None) -> Iterator[str]:
             problem = _why_unreadable(status.journal, _driver_users(status))
             if problem and not found.cluster.session:
                 runs.connect(found.cluster.address)
-                data = _fetch(status)
+                data = _fetch(status, status.journal)
+                metrics = None if data is None else _fetch(status, summary_path(status.journal))
     except WhichRunError:
         raise
     except ConfigError as error:
@@ -51,6 +55,8 @@ def journal_of(run: str | None) -> Iterator[str]:
         with tempfile.TemporaryDirectory() as folder:
             copy = Path(folder, "journal.jsonl")
             copy.write_bytes(data)
+            if metrics is not None:
+                Path(summary_path(str(copy))).write_bytes(metrics)
             yield str(copy)
     elif status is not None:
         if problem:
@@ -68,8 +74,8 @@ def journal_of(run: str | None) -> Iterator[str]:
         )
 
 
-def _fetch(run: RunStatus) -> bytes | None:
-    """Return a run's journal from its driver's node, or None if the node or the file is gone."""
+def _fetch(run: RunStatus, path: str) -> bytes | None:
+    """Return a file from a run's driver's node, or None if the node or the file is gone."""
     import ray
     import ray.exceptions
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -77,15 +83,15 @@ def _fetch(run: RunStatus) -> bytes | None:
     read: Any = ray.remote(_read)
     where = NodeAffinitySchedulingStrategy(run.driver_node, soft=False)
     try:
-        reading = read.options(num_cpus=0, max_retries=0, scheduling_strategy=where).remote(run)
+        reading = read.options(num_cpus=0, max_retries=0, scheduling_strategy=where).remote(run, path)
         data: bytes = ray.get(reading, timeout=NODE_TIMEOUT)
     except ray.exceptions.RayError:
         return None
     return data
 
 
-def _read(run: RunStatus) -> bytes:
-    return shared_folders.read_bytes(run.journal, owners=_driver_users(run))
+def _read(run: RunStatus, path: str) -> bytes:
+    return shared_folders.read_bytes(path, owners=_driver_users(run))
 
 
 def _driver_users(run: RunStatus) -> list[int]:

@@ -8,7 +8,8 @@ import os
 import threading
 import time
 
-from raylaunch.coordinator.journal import CLOSE_TIMEOUT, Journal
+from raylaunch.coordinator.journal import CLOSE_TIMEOUT, Header
+from raylaunch.protocol import shared_folders
 from raylaunch.protocol.curves import Summary, encode_summary, summary_path
 from raylaunch.protocol.messages import ReportBatch
 from raylaunch.protocol.reports import Backlog, Report
@@ -30,9 +31,9 @@ class CurveRecorder:
     A run without reports has neither the thread nor the file. If the file can't be written, one warning is logged.
     """
 
-    def __init__(self, journal: Journal) -> None:
-        self._path = summary_path(journal.path)
-        self._journal_time = journal.header.time
+    def __init__(self, journal: str, header: Header) -> None:
+        self._path = summary_path(journal)
+        self._journal_time = header.time
         self._summary = Summary()
         self._has_warned = False
         self._thread = threading.Thread(target=self._work, name="raylaunch-curves", daemon=True)
@@ -117,10 +118,12 @@ class CurveRecorder:
     def _save(self) -> None:
         """Replace the file atomically, because `raylaunch report` may read it at any time."""
         data = encode_summary(self._summary, self._journal_time)
+        folder_path, name = os.path.split(self._path)
         try:
-            with open(f"{self._path}.new", "wb") as file:
+            with open(f"{self._path}.new", "wb", opener=shared_folders.opener) as file:
                 file.write(data)
-            os.replace(f"{self._path}.new", self._path)
+            with shared_folders.own_folder(folder_path) as folder:
+                os.replace(folder / f"{name}.new", folder / name)
         except OSError as error:
             if not self._has_warned:
                 self._has_warned = True

@@ -89,7 +89,7 @@ class DriverLoop:
         self._held = held
         self._caller = caller
         self._journal = journal
-        self._curves = CurveRecorder(journal)
+        self._curves = CurveRecorder(journal.path, journal.header)
         self._coordinator = coordinator = config.coordinator
         self._console = Console(config.logs, os.path.dirname(journal.path))
         self._executor = Executor(config, caller, self.post, self._console, self._on_reports)

@@ -15,6 +15,7 @@ import pytest
 from harness import cli, eventually, nothing_is_left
 
 import raylaunch
+from raylaunch.cli.history import History
 from raylaunch.cli.status import details
 from raylaunch.driver.status_publisher import published
 
@@ -57,6 +58,8 @@ def test_all_reports_arrive_in_the_callers_thread_although_it_is_slow(one_node, 
         assert [one for one in reports if one.rank == rank] == expected
     assert "secret_loss=249.5" in details(status_of("counts"), time.time())
     assert "secret_loss" not in Path(result.journal).read_text()
+    latest = History(result.journal).metrics.runs["counts"].curves["secret_loss", True].latest
+    assert (latest.last, latest.mean, latest.finite) == (499, 249.5, 2)
 
 
 def test_the_last_reports_arrive_and_a_callback_can_stop_the_run(one_node, tmp_path):
