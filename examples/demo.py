@@ -14,6 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -29,17 +30,18 @@ import raylaunch.cli
 if TYPE_CHECKING:
     from raylaunch.testing import LocalCluster
 
-STEPS = 600
+STEPS = 400
 #: The steps at which the events of the story are due. On a busy machine, they happen later.
-KILL_RANK_AT = 150
-KILL_NODE_AT = 300
-ADD_NODE_AT = 340
-GROWN_AT = 480
+KILL_RANK_AT = 120
+KILL_NODE_AT = 230
+ADD_NODE_AT = 250
+GROWN_AT = 340
 
 #: The network is so small that it would be trained before anything could fail, so each step pauses for some seconds.
-#: The long pause applies while an event is overdue, so that a busy machine doesn't run out of steps.
-PAUSE = 0.05
-LONG_PAUSE = 1.0
+PAUSE = 0.07
+#: While an event is overdue, the pauses stretch the remaining steps over this many seconds. So the training doesn't end
+#: before the story does, even on a very busy machine.
+RESERVE_SECONDS = 100.0
 #: The timeout of each wait, in seconds. It only ends a demo that is stuck.
 TIMEOUT = 300.0
 #: The largest difference from the weights of an undisturbed training. Another world size changes the rounding, by about
@@ -73,10 +75,16 @@ def main() -> int:
         screen.narrate("Starting a Ray cluster of two nodes on this machine.")
         with LocalCluster(nodes=2, cpus=1, fast_health_checks=False) as cluster:
             training = Training(cluster, data, folder, screen)
+            screen.narrate("Starting two ranks, one on each node.")
+            training.wait_for("the first step", lambda: True, due_at=0)
+
+            screen.narrate("They train. For comparison, this process trains the same model alone.")
+            with ThreadPoolExecutor() as background:
+                undisturbed = background.submit(train_undisturbed, data)
+                training.wait_for("the training for comparison", undisturbed.done, due_at=KILL_RANK_AT)
             result = tell_story(cluster, training, screen)
 
-        screen.narrate("Training again in one process and without failures, for comparison.")
-        checks = check_claims(result, training.reports, train_undisturbed(data))
+        checks = check_claims(result, training.reports, undisturbed.result())
         screen.print("")
         for holds, claim in checks:
             screen.print(f"  {'ok' if holds else 'FAILED':6}  {claim}")
@@ -90,7 +98,6 @@ def main() -> int:
 
 def tell_story(cluster: LocalCluster, training: Training, screen: Screen) -> raylaunch.RunResult:
     """Kill a rank, kill a node and add a node. Return the result of the run."""
-    screen.narrate("Starting two ranks, one on each node.")
     training.wait_for("two ranks and their spares", training.has_two_spares, due_at=KILL_RANK_AT)
 
     generation = training.generation
@@ -198,7 +205,7 @@ class Training:
             args=(data, self._pause_file),
             num_workers=(1, 2),
             on_report=self.reports.append,
-            preload=("torch", "digits"),
+            preload=("digits", "torch._dynamo"),  # DDP imports the latter, which would interrupt the growing run.
             timeouts=raylaunch.Timeouts(last_call=30, min_generation_age=1),
             run_id="demo",
             log_dir=folder,
@@ -233,7 +240,8 @@ class Training:
             self._show_progress()
             if condition():
                 return True
-            self._set_pause(LONG_PAUSE if self.step >= slow_from else pause)
+            is_overdue = self.step >= slow_from
+            self._set_pause(RESERVE_SECONDS / (STEPS - self.step) if is_overdue else pause)
             return False
 
         self.run.wait_until(poll, what, seconds=TIMEOUT)

@@ -1,6 +1,6 @@
 """A training function that survives failures, written as a template: copy it, and replace the model and the data.
 
-    result = raylaunch.run(digits.train, args=digits.load(), kwargs={"steps": 600}, num_workers=(1, 4))
+    result = raylaunch.run(digits.train, args=digits.load(), kwargs={"steps": 400}, num_workers=(1, 4))
 
 It trains a small network on handwritten digits with DDP. `make demo` and on_a_cluster.py run it.
 """

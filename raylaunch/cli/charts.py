@@ -76,6 +76,7 @@ def sections(history: History) -> list[Section]:
         if metrics is None or not (metrics.curves or metrics.texts):
             continue
         interruptions = _interruptions(history, run, metrics)
+        step_points = [point for curve in metrics.curves.values() if curve.has_steps for point in _all_points(curve)]
         charts = []
         values = []
         # The first chart is the largest.
@@ -85,23 +86,28 @@ def sections(history: History) -> list[Section]:
             if has_one_position:
                 values.append((curve.name, _describe_value(curve.latest)))
             else:
-                charts.append(Chart(curve, interruptions))
+                charts.append(Chart(curve, interruptions, covered=step_points if curve.has_steps else points))
         values.extend(metrics.texts.items())
         result.append(Section(run_id=run.spec.run_id, charts=charts, values=values, metrics=metrics))
     return result
 
 
 class Chart:
-    """The layout of one curve. Paths are in the syntax of SVG, in a box of 1000 by 1000."""
+    """The layout of one curve. Paths are in the syntax of SVG, in a box of 1000 by 1000.
 
-    def __init__(self, curve: Curve, interruptions: Sequence[Interruption]) -> None:
+    The horizontal axis spans the points in `covered`, so that the charts of a run can share their axis of steps.
+    """
+
+    def __init__(self, curve: Curve, interruptions: Sequence[Interruption], *, covered: Sequence[Point]) -> None:
         points = _all_points(curve)
         kept, discarded = _split_at_rollbacks(curve)
         placed = _place(interruptions, curve)
 
         positions = [position for _, position in placed]
-        self._first = min([point.first for point in points] + positions)
-        self._last = max([point.last for point in points] + positions)
+        self._first = min([point.first for point in covered] + positions)
+        self._last = max([point.last for point in covered] + positions)
+        if self._last % 100 == 99:  # Steps are counted from 0, and a round number at the end of the axis gets a label.
+            self._last += 1
         self._scale = _Scale([point for point in points if point.finite])
 
         self.name = curve.name
@@ -120,6 +126,7 @@ class Chart:
         dotted = stretches if len(kept) <= FEW_POINTS else [stretch for stretch in stretches if len(stretch) == 1]
         self.dots = "".join(self._line([point]) for stretch in dotted for point in stretch)
         self.discarded = "".join(self._line(stretch) for branch in discarded for stretch in _finite_stretches(branch))
+        self.repeated = "".join(self._column(branch[0].first, branch[-1].last) for branch in discarded)
 
         self.non_finite_count = sum(point.non_finite for point in points)
         self.non_finite = "".join(
@@ -146,6 +153,9 @@ class Chart:
         upper_edge = [self._vertex(point, point.high) for point in points]
         lower_edge = [self._vertex(point, point.low) for point in reversed(points)]
         return "M" + " ".join(upper_edge + lower_edge) + "z"
+
+    def _column(self, first: int, last: int) -> str:
+        return f"M{10 * self._x(first):.0f} 0V1000H{10 * self._x(last):.0f}V0z"
 
     def _mark(self, curve: Curve, interruption: Interruption, position: int) -> Mark:
         end = _last_point(curve, interruption.generation)
@@ -258,7 +268,7 @@ def _split_at_rollbacks(curve: Curve) -> tuple[list[Point], list[list[Point]]]:
         repeated = [point for point in kept if point.first >= points[0].first]
         if repeated:
             del kept[-len(repeated) :]
-            discarded.append(kept[-1:] + repeated)
+            discarded.append(repeated)
         kept.extend(points)
     return kept, discarded
 
