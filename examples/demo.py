@@ -45,8 +45,8 @@ RESERVE_SECONDS = 100.0
 #: The timeout of each wait, in seconds. It only ends a demo that is stuck.
 TIMEOUT = 300.0
 #: The largest difference from the weights of an undisturbed training. Another world size changes the rounding, by about
-#: 1e-6. A single wrong batch changes the weights by more than 1e-3.
-TOLERANCE = 1e-4
+#: 1e-7. A single wrong batch changes the weights by about 1e-3.
+TOLERANCE = 2e-5
 
 RAY_SETTINGS = {
     # If the demo fails, the cluster ends before the run. The run must not connect to another cluster then.

@@ -43,7 +43,7 @@ def train(
     network = nn.Sequential(nn.Linear(64, 128), nn.GELU(), nn.Linear(128, 10)).to(context.device)
     model = nn.parallel.DistributedDataParallel(network)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.03, momentum=0.9)
-    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=steps)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=steps, eta_min=0.003)
 
     # List everything that changes during training. If the training has begun before, State restores these objects.
     entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler}

@@ -155,7 +155,9 @@ class Chart:
         return "M" + " ".join(upper_edge + lower_edge) + "z"
 
     def _column(self, first: int, last: int) -> str:
-        return f"M{10 * self._x(first):.0f} 0V1000H{10 * self._x(last):.0f}V0z"
+        left = self._x(first)
+        right = self._x(min(last + 1, self._last))
+        return f"M{10 * left:.0f} 0V1000H{10 * right:.0f}V0z"
 
     def _mark(self, curve: Curve, interruption: Interruption, position: int) -> Mark:
         end = _last_point(curve, interruption.generation)
@@ -223,7 +225,11 @@ def _linear_ticks(low: float, high: float) -> list[float]:
 def _logarithmic_ticks(low: float, high: float) -> list[float]:
     """Return round values between `low` and `high`."""
     exponents = range(math.floor(math.log10(low)), math.floor(math.log10(high)) + 1)
-    factors = (1, 3) if len(exponents) <= 4 else (1,)
+    factors = [1]
+    if high < 100 * low:
+        factors = [1, 2, 5]
+    elif high < 1000 * low:
+        factors = [1, 3]
     stride = math.ceil(len(exponents) / (Y_INTERVALS + 1))
     values = [factor * 10.0**exponent for exponent in exponents[::stride] for factor in factors]
     return [value for value in values if low <= value <= high]
