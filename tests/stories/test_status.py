@@ -250,6 +250,7 @@ def test_a_dead_driver_is_seen(two_nodes, tmp_path, monkeypatch):
 def train():
     if raylaunch.get_context().generation == 1:
         print("the exit record", flush=True)
+        raylaunch.get_context().report({"the perplexity": 7})
         os._exit(3)
     say("training")
     time.sleep(1000)
@@ -259,6 +260,7 @@ raylaunch.run(train, isolation="process", spares=0, log_dir=os.path.relpath(log_
     try:
         driver.wait_for("training")
         assert f"raylaunch status {driver.run_id}" in driver.said()
+        eventually(lambda: list(driver.log_dir.glob("*/journal.metrics.json")), "the file of the metrics")
     finally:
         driver.end()
     eventually(lambda: states().get(driver.run_id) is Activity.DIED, "the driver's death is seen")
@@ -268,6 +270,7 @@ raylaunch.run(train, isolation="process", spares=0, log_dir=os.path.relpath(log_
     page = tmp_path / "page.html"
     subprocess.run([*elsewhere, "report", driver.run_id, "-o", str(page)], check=True)
     assert "the exit record" in page.read_text()
+    assert "the perplexity" in page.read_text()
     replayed = subprocess.run([*elsewhere, "replay", driver.run_id], check=True, stdout=subprocess.PIPE, text=True)
     assert "reproduced" in replayed.stdout
 
