@@ -129,7 +129,7 @@ def check_claims(
     result: raylaunch.RunResult, reports: list[raylaunch.Report], undisturbed: dict[str, Any]
 ) -> list[tuple[bool, str]]:
     """Return each claim of the demo, and whether it holds."""
-    steps_by_generation: dict[int, set[int]] = {}
+    steps_by_generation: dict[int, set[int | None]] = {}
     for report in reports:
         steps_by_generation.setdefault(report.generation, set()).add(report.step)
     generations = [steps for _, steps in sorted(steps_by_generation.items())]
@@ -148,7 +148,7 @@ def check_claims(
     recovery_times = " and ".join(f"{recovery.seconds:.1f} s" for recovery in result.recoveries)
     return [
         (
-            len(result.recoveries) == 2 and result.world_size == 2,
+            [recovery.world_size for recovery in result.recoveries] == [2, 1] and result.world_size == 2,
             f"The run recovered from 2 failures, in {recovery_times}, and ended with 2 ranks.",
         ),
         (trained_steps == set(range(STEPS)), f"All {STEPS} steps were trained."),
@@ -255,6 +255,7 @@ class Training:
     def _show_progress(self) -> None:
         for report in self.reports[self._reports_shown :]:
             self._reports_shown += 1
+            assert report.step is not None, "State's loop gives each report a step"
             is_newest = (report.generation, report.step) > (self.generation, self.step)
             if is_newest and "loss" in report.metrics:
                 self.generation = report.generation

@@ -70,12 +70,12 @@ def train(
     return {"accuracy": accuracy(network, test_data, context.device), "weights": network.cpu().state_dict()}
 
 
-@torch.no_grad()
 def accuracy(network: nn.Module, data: TensorDataset, device: torch.device) -> float:
     """Return the share of the images that the network classifies correctly."""
     images, labels = data.tensors
-    predictions = network(images.to(device)).argmax(dim=1).cpu()
-    return (predictions == labels).float().mean().item()
+    with torch.no_grad():
+        predictions = network(images.to(device)).argmax(dim=1).cpu()
+    return float((predictions == labels).float().mean())
 
 
 def load() -> tuple[TensorDataset, TensorDataset]:
