@@ -12,6 +12,7 @@ import logging
 import os
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -117,7 +118,7 @@ def tell_story(cluster: LocalCluster, training: Training, screen: Screen) -> ray
     generation = training.generation
     screen.narrate("Adding a new node. The training goes on while its worker starts.", highlight=True)
     cluster.add_node()
-    step = training.wait_for_restart(after=generation, world_size=2, due_at=GROWN_AT)
+    step = training.wait_for_restart(after=generation, world_size=2)
     screen.narrate(f"The run grew back to two ranks at step {step}.")
     return training.finish()
 
@@ -184,8 +185,38 @@ def train_slowly(data: tuple[TensorDataset, TensorDataset], pause_file: Path) ->
     return digits.train(*data, steps=STEPS, overhead=1)
 
 
+class Pace:
+    """Tells the ranks through a file how long to pause after each step."""
+
+    def __init__(self, file: Path) -> None:
+        self.file = file
+        self._lock = threading.Lock()
+        self._step = 0
+        self.plan(slow_from=KILL_RANK_AT)
+
+    def plan(self, *, slow_from: int, pause: float = PAUSE) -> None:
+        """Pause for `pause` seconds until the step `slow_from`, and for longer from then on."""
+        with self._lock:
+            self._slow_from = slow_from
+            self._pause = pause
+            self._write()
+
+    def follow(self, step: int) -> None:
+        """Adjust the pause to the step that the training has reached."""
+        with self._lock:
+            self._step = step
+            self._write()
+
+    def _write(self) -> None:
+        is_overdue = self._step >= self._slow_from
+        seconds = RESERVE_SECONDS / (STEPS - self._step) if is_overdue else self._pause
+        draft = self.file.with_suffix(".new")
+        draft.write_text(str(seconds))
+        draft.replace(self.file)  # The ranks never read a half-written file.
+
+
 class Training:
-    """The run in the background. The methods that wait for it also set its pace and show its progress."""
+    """The run in the background. The methods that wait for it also show its progress."""
 
     def __init__(
         self, cluster: LocalCluster, data: tuple[TensorDataset, TensorDataset], folder: Path, screen: Screen
@@ -196,15 +227,14 @@ class Training:
         self.step = -1
         self._cluster = cluster
         self._screen = screen
-        self._pause_file = folder / "pause"
+        self._pace = Pace(folder / "pause")
         self._reports_shown = 0
         self._first_steps: dict[int, int] = {}
-        self._set_pause(PAUSE)
         self.run = cluster.start_run(
             train_slowly,
-            args=(data, self._pause_file),
+            args=(data, self._pace.file),
             num_workers=(1, 2),
-            on_report=self.reports.append,
+            on_report=self._on_report,
             preload=("digits", "torch._dynamo"),  # DDP imports the latter, which would interrupt the growing run.
             timeouts=raylaunch.Timeouts(last_call=30, min_generation_age=1),
             run_id="demo",
@@ -218,39 +248,37 @@ class Training:
 
     def wait_for(self, what: str, condition: Callable[[], bool], *, due_at: int) -> None:
         """Wait until the training has reached the step `due_at` and the condition holds."""
-        self._wait(what, lambda: self.step >= due_at and condition(), slow_from=due_at)
+        self._pace.plan(slow_from=due_at)
+        self._wait(what, lambda: self.step >= due_at and condition())
+        self._pace.plan(slow_from=GROWN_AT)
 
-    def wait_for_restart(self, *, after: int, world_size: int, due_at: int = GROWN_AT) -> int:
+    def wait_for_restart(self, *, after: int, world_size: int) -> int:
         """Wait until a generation later than `after` trains with this world size, and return its first step."""
 
         def has_restarted() -> bool:
             return self.generation > after and len(self._cluster.status(self.run).members) == world_size
 
-        self._wait(f"a restart with a world size of {world_size}", has_restarted, slow_from=due_at)
+        self._wait(f"a restart with a world size of {world_size}", has_restarted)
         return self._first_steps[self.generation]
 
     def finish(self) -> raylaunch.RunResult:
         """Let the remaining steps run at full speed, and return the result."""
-        self._wait("the end of the training", self.run.done, slow_from=STEPS, pause=0.0)
+        self._pace.plan(slow_from=STEPS, pause=0.0)
+        self._wait("the end of the training", self.run.done)
         self._show_progress()
         return self.run.result()
 
-    def _wait(self, what: str, condition: Callable[[], bool], *, slow_from: int, pause: float = PAUSE) -> None:
+    def _on_report(self, report: raylaunch.Report) -> None:
+        # This method runs in the run's thread, so the pace is kept while the main thread starts or kills a node.
+        self.reports.append(report)
+        self._pace.follow(report.step or 0)
+
+    def _wait(self, what: str, condition: Callable[[], bool]) -> None:
         def poll() -> bool:
             self._show_progress()
-            if condition():
-                return True
-            is_overdue = self.step >= slow_from
-            self._set_pause(RESERVE_SECONDS / (STEPS - self.step) if is_overdue else pause)
-            return False
+            return condition()
 
         self.run.wait_until(poll, what, seconds=TIMEOUT)
-        self._set_pause(pause)
-
-    def _set_pause(self, seconds: float) -> None:
-        draft = self._pause_file.with_suffix(".new")
-        draft.write_text(str(seconds))
-        draft.replace(self._pause_file)  # The ranks never read a half-written file.
 
     def _show_progress(self) -> None:
         for report in self.reports[self._reports_shown :]:
