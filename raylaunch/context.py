@@ -56,7 +56,8 @@ class Context:
     run_id: str = ""
     #: The number of the current process group. It increases whenever the group is re-formed.
     generation: int = 0
-    #: How many failures have been charged to `max_restarts` so far. All ranks have the same number.
+    #: The number of restarts after failures so far, the same on all ranks. It can exceed `max_restarts`, because
+    #: progress renews that budget.
     restart_count: int = 0
     max_restarts: int = 0
     #: A device string for torch, such as "cuda:1" or "cpu". Under torchrun, it is a GPU if CUDA is available.

@@ -537,8 +537,9 @@ class RunOptions:
     max_restarts: int = option(
         3,
         check_max_restarts,
-        "how many failures the run survives; -1 for any number. A lost node is one failure. Growth and drained nodes"
-        " don't count.",
+        "how many restarts are allowed without progress; -1 for any number. A new highest step, reported by `State` or"
+        " `Context.progress`, renews this budget. If no steps are reported, it is the limit for the whole run. A lost"
+        " node is one failure. Growth and drained nodes don't count.",
     )
     no_retry: Sequence[type[BaseException]] = option(
         (),

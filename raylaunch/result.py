@@ -19,7 +19,7 @@ class RunResult(Sequence[Any]):
         world_size: the number of workers in the last generation.
         generation: the number of the last generation; 1 if the group was never re-formed. In a launcher the numbers
             continue from run to run.
-        restarts: how many failures were charged to `max_restarts`.
+        restarts: the number of restarts after failures. It can exceed `max_restarts`, which progress renews.
         journal: path of the journal, which the runs of a launcher share.
         recoveries: the cause and the costs of each recovery from a failure.
         costs: the run's time, the totals of its recoveries, and its goodput.

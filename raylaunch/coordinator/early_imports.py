@@ -45,10 +45,11 @@ def spare_failed(state: State, spare: Worker, ending: Ending) -> None:
     if spare.imported_as is None or spare.state is not WorkerState.WARMING or ending.kind is EndKind.NODE_LOST:
         return
     spare.slot.import_failed_in = spare.imported_as.generation
-    if state.generation.first_warning("early imports"):
+    if state.run.first_warning("failed early import"):
         state.log(
             f"the spare for rank {spare.imported_as.rank} could not import the program's libraries in advance:"
-            f" {ending.describe()}. Training continues, but the next recovery will take longer",
+            f" {ending.describe()}. Training continues, but the next recovery will take longer. If the library"
+            " needs something that the program prepares, import it after the first step",
             Level.WARNING,
         )
 
@@ -64,14 +65,25 @@ def replace_mismatched(state: State, promotions: Iterable[Promote]) -> bool:
     state.kill(mismatched)
     for spare in mismatched:
         state.start_worker(spare.slot)
+    has_new_rank = any(not _is_of_earlier_run(state, spare) for spare in mismatched)
+    if has_new_rank and state.run.first_warning("pinned spares"):
+        state.log(
+            "this restart waits for new workers: a library reads the rank or the world size when it is imported, and"
+            " these have changed since the spares imported it. To avoid the wait, use a fixed number of nodes",
+            Level.WARNING,
+        )
     if mismatched:
         state.output.explain(f"replacing {len(mismatched)} spares that have imported for another rank or run")
     return bool(mismatched)
 
 
+def _is_of_earlier_run(state: State, spare: Worker) -> bool:
+    return spare.imported_as is not None and spare.imported_as.generation < state.run.first_generation
+
+
 def _matches(state: State, spare: Worker, assignment: Assignment) -> bool:
     before = spare.imported_as
     assert before is not None, "only its imports pin a spare"
-    if "run" in spare.pinned and before.generation < state.run.first_generation:
+    if "run" in spare.pinned and _is_of_earlier_run(state, spare):
         return False
     return all(getattr(before, name) == getattr(assignment, name) for name in spare.pinned if name != "run")

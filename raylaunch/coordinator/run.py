@@ -186,6 +186,14 @@ class Run:
     stop_deadline: float = 0.0
     #: The signal for ranks that have to leave and ignore notices.
     stop_signal: int = SIGTERM
+    #: The topics of the warnings that appear only once in a run, and have appeared.
+    _warned: set[str] = field(default_factory=set)
+
+    def first_warning(self, topic: str) -> bool:
+        """Record a warning on this topic, and return whether it is the run's first."""
+        is_first = topic not in self._warned
+        self._warned.add(topic)
+        return is_first
 
     def record_step(self, report: StepReached, *, current: bool) -> None:
         """Record a reported step. `current`: the newest generation reported it."""

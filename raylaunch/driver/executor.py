@@ -74,7 +74,6 @@ class Executor:
         own_env = config.ray_options.get("runtime_env", {})
         self._variables = {**job_env.get("env_vars", {}), **(own_env.get("env_vars") or {})}
         self._on_reports = on_reports
-        self._shown_topics: set[str] = set()
         self._mask_warning = MaskWarning(os.environ, config.home[0])
         self._starvation = StarvationWarning(config.spec, caller.own_cpus(), lambda: bool(self._placed))
         self._nodes = Nodes(config, self._on_event, self._agent_lost, console)
@@ -112,6 +111,8 @@ class Executor:
         self.run: RunConfig | None = None
         #: Whether commands get SIGKILL at the end without time to handle SIGTERM.
         self.at_once = False
+        #: The topics of the `UserMessage`s that the current run has shown.
+        self._shown_topics: set[str] = set()
 
     def start(self) -> None:
         """Start the first agents while the coordinator starts."""
@@ -149,6 +150,7 @@ class Executor:
     def release_call(self, run: RunConfig) -> None:
         """Make the agents free the function, the arguments and the snapshots of a run that has ended."""
         self._nodes.send_run(RunConfig(run.run_id, None, run.max_restarts))
+        self._shown_topics.clear()
 
     def carry_out(self, commands: Sequence[do.Command]) -> None:
         """Carry out commands, with one message to each node."""
@@ -351,6 +353,14 @@ class Executor:
 
     # -- events of the agents ----------------------------------------------------------------------------------------
 
+    def _show(self, message: UserMessage) -> None:
+        """Log an agent's message, unless this run has already shown a message on the same topic."""
+        if message.topic in self._shown_topics:
+            return
+        if message.topic:
+            self._shown_topics.add(message.topic)
+        logger.log(message.level, "%s", message.text)
+
     def _on_event(self, event: AgentEvent) -> None:
         if isinstance(event, UserMessage):
             return self._show(event)
@@ -376,12 +386,6 @@ class Executor:
             self._record_unhealthy(self._workers[event.worker], event.ending)
         event.at = time.monotonic()
         return self._post(event)
-
-    def _show(self, message: UserMessage) -> None:
-        if message.topic not in self._shown_topics:
-            logger.warning("%s", message.text)
-        if message.topic:
-            self._shown_topics.add(message.topic)
 
     def _record_unhealthy(self, node: str, ending: Ending) -> None:
         if ending.error_type == UNHEALTHY and not ending.fatal:

@@ -49,7 +49,8 @@ class ElasticLauncher(RankInfo):
         node_rank: without effect: the coordinator assigns the ranks.
         master_addr: without effect: it is the address of rank 0's node.
         master_port: without effect: it is a port that rank 0 has bound.
-        max_restarts: how many failures a launch survives; -1 for any number.
+        max_restarts: how many restarts are allowed without progress; -1 for any number. A new highest step, reported
+            by `State` or `Context.progress`, renews this budget.
         monitor_interval: without effect: failures are reported at once.
         start_method: without effect: each rank is a Ray actor.
         redirects: the streams of local ranks that are written only to files: '3', or '0:1,1:2'.

@@ -95,12 +95,12 @@ class RankInfo:
 
     @property
     def restart_count(self) -> int:
-        """How many failures have counted against `max_restarts`."""
+        """The number of restarts after failures. Progress doesn't reset it, so it can exceed `max_restarts`."""
         return get_context().restart_count
 
     @property
     def max_restarts(self) -> int:
-        """How many failures the launch survives."""
+        """How many restarts are allowed without reported progress."""
         return self.config.max_restarts
 
     @property

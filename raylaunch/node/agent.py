@@ -231,7 +231,8 @@ class NodeAgent:
             self._deaths.watch(number, process)
             for forkserver in self._forkservers:
                 while forkserver.warnings:
-                    self._emit(UserMessage(f"on {socket.gethostname()}: {forkserver.warnings.pop(0)}"))
+                    warning = forkserver.warnings.pop(0)
+                    self._emit(UserMessage(f"on {socket.gethostname()}: {warning}", topic=warning))
             where = self._node, self._host, process.pid, process.started
             gpus = devices, worker.own_devices, device_order(self._initial_env) if devices else ()
             self._emit(e.WorkerStarted(0.0, number, *where, self._versions, *gpus, cpus=len(os.sched_getaffinity(0))))

@@ -40,7 +40,7 @@ from raylaunch.protocol.worker_calls import frame
 from raylaunch.rank.fork import become
 from raylaunch.rank.imports.early import EarlyImports
 from raylaunch.rank.imports.effects import difference
-from raylaunch.rank.imports.head import Head
+from raylaunch.rank.imports.head import Head, UnshareableError
 from raylaunch.rank.preload import add_code_path, cannot_import, gc_paused, import_ddp_module, import_without_rank
 
 _PR_SET_PDEATHSIG = 1
@@ -76,16 +76,24 @@ class Forkserver:
     @gc_paused()
     def run_head(self) -> None:
         """Run the script's head. Exit if forks can't share an import: the next forkserver stops before it."""
-        for position, statement in zip(range(self._settings.head), self.head.statements(), strict=False):
-            self._settings.unforkable_file.write_text(json.dumps([position, ""]))  # in case it crashes or hangs
+        if self._settings.name != FOR_SCRIPTS:
+            return
+        unforkable = self._settings.unforkable_file
+        for position, statement in enumerate(self.head.statements(self._settings.head, self._settings.head_problem)):
+            unforkable.write_text(json.dumps([position, "crashes or hangs before the ranks start"]))
             try:
                 with self._time_limit():
                     self.head.run(statement)
-            except BaseException:  # the ranks will import it themselves, and show any error
+            except UnshareableError as error:
+                problem = str(error)
+            except BaseException as error:  # the ranks will import it themselves, and show any error
+                problem = f"raises {type(error).__name__} before the ranks start"
+            else:
+                problem = _problem_in_forks()
+            if problem:
+                unforkable.write_text(json.dumps([position, problem]))
                 self._give_way()
-            if _problem_in_forks():
-                self._give_way()
-            self._settings.unforkable_file.unlink()
+            unforkable.unlink()
 
     @gc_paused()
     def preload(self) -> None:

@@ -19,7 +19,6 @@ from raylaunch.coordinator.commands import Process
 from raylaunch.errors import RaylaunchError
 from raylaunch.node.helper_process import HelperError, printed, start_helper
 from raylaunch.node.processes import Watch, end_process, wait_for_end
-from raylaunch.protocol.command import Entry
 from raylaunch.protocol.config import WorkerConfig
 from raylaunch.protocol.env import import_env
 
@@ -56,6 +55,8 @@ class ForkserverSettings:
     config: WorkerConfig
     name: str = MAIN
     head: int = 0
+    #: Why forks can't share the import after those, if an earlier forkserver has tried it.
+    head_problem: str = ""
 
     @property
     def unforkable_file(self) -> Path:
@@ -84,8 +85,7 @@ def start_forkservers(config: WorkerConfig, give_up: Callable[[], None]) -> list
     else:
         wanted = [ForkserverSettings(replace(config, preload=for_stores, code_path=()))]
     if config.forks_scripts:
-        head = 0 if config.command.entry is Entry.MODULE else sys.maxsize
-        wanted.append(ForkserverSettings(replace(config, code_path=()), FOR_SCRIPTS, head))
+        wanted.append(ForkserverSettings(replace(config, code_path=()), FOR_SCRIPTS, head=sys.maxsize))
     with ThreadPoolExecutor() as executor:
         return list(executor.map(lambda settings: ForkserverSupervisor(settings, environ, give_up), wanted))
 
@@ -126,7 +126,10 @@ class ForkserverSupervisor:
         """Restart the forkserver without `preload`, unless it has died or a fork has already succeeded."""
         with self._lock:
             if self._settings.config.preload and not self.has_forked and self.lives():
-                self.warnings.append("preload: forks with these modules die, so each rank imports them itself")
+                self.warnings.append(
+                    "preload: forks with these modules die, so each rank imports them itself."
+                    " Remove the module that doesn't support forks from preload"
+                )
                 self._preload_only(())
                 end_process(self._forkserver, END_SECONDS)
 
@@ -170,10 +173,10 @@ class ForkserverSupervisor:
         except (OSError, ValueError):
             return False
         if isinstance(which, int):
-            self._settings = replace(self._settings, head=which)
+            self._settings = replace(self._settings, head=which, head_problem=problem)
         else:
             self._preload_only(tuple(module for module in self._settings.config.preload if module != which))
-            self.warnings.append(f"preload: {which} {problem}, so each rank imports it itself")
+            self.warnings.append(f"preload: {which} {problem}, so each rank imports it itself. Remove it from preload")
         return True
 
     def _preload_only(self, modules: tuple[str, ...]) -> None:

@@ -1,7 +1,8 @@
 """The process sessions of ranks that run commands: finds their processes, and ends whole sessions.
 
 The rank gets SIGTERM first, because it may need the other processes in order to save. They get SIGTERM when it has
-ended. At the deadline all get SIGKILL.
+ended. At the deadline all get SIGKILL. A resource tracker gets neither signal, because it frees the shared memory of
+the other processes after their end.
 
 Another signal, which the launcher forwards, goes to the rank's whole process group, as under torchrun: a shell that
 wraps a script doesn't pass Ctrl-C on. That group gets no SIGTERM afterwards, since it may be saving.
@@ -23,11 +24,13 @@ import psutil
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.coordinator.events import EarlierRanksRemain
-from raylaunch.node.processes import END_POLL_INTERVAL, Watch
+from raylaunch.node.processes import END_POLL_INTERVAL, Watch, is_cleaner
 from raylaunch.protocol.linux import SESSION, STARTED, STATE, stat_fields
 
 #: The user is told when ranks have outlived SIGTERM by this many seconds.
 NOTICE_SECONDS = 3.0
+#: How long the end of a session waits for its resource tracker, in seconds. A tracker usually takes milliseconds.
+CLEANER_SECONDS = 1.0
 
 
 @dataclass(eq=False)
@@ -96,11 +99,14 @@ class RankSessions:
     async def _end(self, session: RankSession) -> int:
         try:
             await self._end_process(session.leader, session, kill_timeout=0.0)
-            while others := await self._members(session):
-                if not all(
-                    await asyncio.gather(*(self._end_process(one, session, self._kill_timeout) for one in others))
-                ):
+            while True:
+                processes = await self._members(session)
+                cleaners = [process for process in processes if is_cleaner(process.pid)]
+                others = [process for process in processes if process not in cleaners]
+                endings = [self._end_process(process, session, self._kill_timeout) for process in others]
+                if not others or not all(await asyncio.gather(*endings)):
                     break
+            await _wait_for_cleaners(cleaners)
             # The leader looks like a zombie before its last thread has ended.
             return 0 if await self._end_process(session.leader, session, self._kill_timeout) else session.leader.pid
         finally:
@@ -147,6 +153,17 @@ def members(sessions: Collection[int]) -> dict[int, list[Process]]:
         if running and (pid in found or _may_signal(pid)):
             found[int(fields[SESSION])].append(Process(pid, int(fields[STARTED])))
     return found
+
+
+async def _wait_for_cleaners(cleaners: list[Process]) -> None:
+    """Wait briefly until the cleaners have exited, because the next rank may create shared memory of the same name."""
+    deadline = time.monotonic() + CLEANER_SECONDS
+    for cleaner in cleaners:
+        with Watch(cleaner) as watch:
+            while watch.alive():
+                if time.monotonic() >= deadline:
+                    return
+                await asyncio.sleep(END_POLL_INTERVAL)
 
 
 def _group_of(process: Process) -> int:

@@ -38,9 +38,10 @@ from raylaunch.protocol.linux import (
 _PF_EXITING = 0x4  # linux/sched.h
 #: The name of an exit record: pid and start time.
 _EXIT_RECORD = re.compile(r"(\d+)-(\d+)\.txt")
-#: The command lines of torch's shm manager and Python's resource tracker. They free shared memory after its users
-#: exit; torch 2.13 does so 2 s later.
-_MEMORY_HELPERS = re.compile(r"^torch_shm_manager |from multiprocessing\.resource_tracker import main")
+#: The name of the process that frees the tensors of torch's `file_system` sharing strategy.
+_SHM_MANAGER = "torch_shm_manager"
+#: The code with which multiprocessing starts its resource tracker. joblib has a copy of the tracker in another package.
+_RESOURCE_TRACKER = re.compile(r"from [\w.]+\.resource_tracker import main")
 #: A process that outlives SIGKILL by this many seconds gets another one at each poll.
 KILL_AGAIN_SECONDS = 0.3
 #: Poll interval while waiting for a process to exit, in seconds.
@@ -180,26 +181,38 @@ def strays(token: str, directory: str) -> list[tuple[Process, Process]]:
     - It has the worker's exit record open, as forks have.
     - It is in the session of the worker's rank or, if that is an actor, in its process group.
 
-    torch's shm manager and Python's resource tracker are excluded. They exit by themselves after freeing shared memory,
-    and killing them would leak it in /dev/shm.
+    Cleaners of shared memory are excluded: see `is_cleaner`.
     """
     found = []
     sessions = {session: worker for worker in workers_in(directory) for session in recorded_sessions(directory, worker)}
     for pid in psutil.pids():
         started = start_time(pid)
         worker = _started_by(pid, token) or _forked_from(pid, directory) or _in_session(pid, sessions)
-        if worker is None or pid in (worker.pid, os.getpid()) or _frees_memory(pid):
+        if worker is None or pid in (worker.pid, os.getpid()) or is_cleaner(pid):
             continue
         if started is not None and started == start_time(pid):
             found.append((Process(pid, started), worker))
     return found
 
 
-def _frees_memory(pid: int) -> bool:
+def is_cleaner(pid: int) -> bool:
+    """Return whether a process is torch's shm manager or a resource tracker of multiprocessing.
+
+    A cleaner waits until the processes that use it have ended, removes their files from /dev/shm, and exits. The shm
+    manager of torch 2.13 waits for another 2 s. Killing a cleaner would leak those files. A stopped cleaner doesn't
+    count, because it would never exit.
+    """
     try:
-        return _MEMORY_HELPERS.search(" ".join(psutil.Process(pid).cmdline())) is not None
-    except (psutil.Error, OSError):  # it has ended
+        process = psutil.Process(pid)
+        arguments = process.cmdline()
+        is_stopped = process.status() == psutil.STATUS_STOPPED
+    except (psutil.Error, OSError):  # the process has ended
         return False
+    if is_stopped or not arguments:
+        return False
+    is_shm_manager = os.path.basename(arguments[0]) == _SHM_MANAGER
+    is_resource_tracker = any(_RESOURCE_TRACKER.match(argument) for argument in arguments)
+    return is_shm_manager or is_resource_tracker
 
 
 def _started_by(pid: int, token: str) -> Process | None:

@@ -23,6 +23,7 @@ from raylaunch.protocol.agent_socket import (
     DROP_SNAPSHOTS,
     HAS_FIXED_SIZE,
     HEARTBEAT,
+    IMPORT_ADVICE,
     IS_CURRENT,
     KEEP_SNAPSHOT,
     NOTICE,
@@ -50,6 +51,7 @@ class RankRequests:
         self._coordinator = coordinator
         self._lease = config.spec.timeouts.lease
         self._size_range = config.spec.num_workers
+        self._config = config
         self._emit = emit
         self.snapshots = Snapshots(config.directory)
         self._handlers: dict[str, Callable[[Any], Awaitable[bool]]] = {
@@ -58,6 +60,7 @@ class RankRequests:
             HEARTBEAT: heartbeat,
             NOTICE: lambda text: self._forward(UserMessage(text)),
             NOTICE_ONCE: lambda message: self._forward(UserMessage(text=message["text"], topic=message["topic"])),
+            IMPORT_ADVICE: self._forward_import_advice,
             KEEP_SNAPSHOT: self._keep_snapshot,
             DROP_SNAPSHOTS: self._drop_snapshots,
         }
@@ -86,6 +89,14 @@ class RankRequests:
 
     async def _forward(self, event: AgentEvent) -> bool:
         self._emit(event)
+        return True
+
+    async def _forward_import_advice(self, fields: dict[str, Any]) -> bool:
+        """Pass on a message about early imports, unless the user has turned them off."""
+        has_spares = self._config.spec.spares != 0
+        spares_import = self._config.calls_function or self._config.forks_scripts
+        if has_spares and spares_import:
+            self._emit(UserMessage(**fields))
         return True
 
     async def _has_fixed_size(self, _: None) -> bool:

@@ -7,6 +7,7 @@ call may fail although it was executed. Either side repeats what is unacknowledg
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -31,8 +32,9 @@ class UserMessage:
     """A message for the user."""
 
     text: str
-    #: The driver shows only the first message on a topic, from all nodes and generations. "": it is always shown.
+    #: Of the messages with the same topic, a run shows only the first. Messages without a topic are all shown.
     topic: str = ""
+    level: int = logging.WARNING
 
 
 @dataclass(frozen=True)

@@ -37,6 +37,7 @@ from raylaunch.protocol.shared_folders import opener
 from raylaunch.protocol.worker_calls import ForkRequest, ImportRequest, own_process
 from raylaunch.rank.command_store import CommandStore
 from raylaunch.rank.function_rank import ForkedRank
+from raylaunch.rank.imports.advice import send_advice
 from raylaunch.rank.imports.early import EarlyImports
 from raylaunch.rank.imports.effects import apply
 from raylaunch.rank.imports.head import Head, script_folder, shadowed_modules
@@ -47,6 +48,10 @@ from raylaunch.rank.worker_process import receive, send
 
 #: A shell's exit codes for a program that doesn't exist, and for one that can't be executed.
 _NOT_FOUND, _NOT_EXECUTABLE = 127, 126
+_EDITED = (
+    "the script or one of its modules has been edited, so the ranks start in new interpreters and import their"
+    " libraries again. To keep restarts fast, edit a copy while the run lasts"
+)
 
 
 def become(connection: socket.socket, early: EarlyImports, head: Head) -> None:
@@ -72,7 +77,10 @@ def become(connection: socket.socket, early: EarlyImports, head: Head) -> None:
     os.chdir(request.cwd)
     if request.entry is Entry.PROGRAM:
         _execute([request.target, *request.args])
-    if request.fresh_interpreter or head.is_outdated() or early.is_outdated():
+    is_edited = not request.fresh_interpreter and (head.is_outdated() or early.is_outdated())
+    if is_edited:
+        send_advice(os.path.dirname(request.exit_record), "edited", _EDITED)
+    if request.fresh_interpreter or is_edited:
         _start_interpreter(request, connection if serves else None)
     _set_multiprocessing_dir(request.cwd)
     importlib.invalidate_caches()

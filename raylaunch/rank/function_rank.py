@@ -90,7 +90,8 @@ class FunctionRank(WorkerProcess):
             text, trace = cannot_import(self._config.preload, error), traceback.format_exc()
             return Ending(EndKind.CANNOT_WORK, message=text, traceback=trace, fatal=True)
         if spoilt:
-            return Ending(EndKind.CANNOT_WORK, message=f"preload: {', '.join(spoilt)}, so each rank imports it itself")
+            message = f"preload: {', '.join(spoilt)}, so each rank imports it itself. Remove it from preload"
+            return Ending(EndKind.CANNOT_WORK, message=message)
         port = self._open_store()  # imports torch, if `preload` doesn't
         publish_progress(self._exit_record.path)
         after_each_step(self._keep_group)

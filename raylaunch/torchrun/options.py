@@ -82,7 +82,14 @@ WORKERS = (
         "1",
         metavar="N|auto|gpu|cpu",
     ),
-    Option(("--max-restarts",), "number of failures that the run survives; -1: any number", 0, int, metavar="N"),
+    Option(
+        ("--max-restarts",),
+        "number of restarts allowed; a new highest step that the program reports to raylaunch renews this budget;"
+        " -1: any number",
+        0,
+        int,
+        metavar="N",
+    ),
     _flag("--standalone", "start a Ray cluster of one node on this machine, and stop it after the run"),
     Option(
         ("--rdzv-id",),

@@ -76,6 +76,7 @@ def test_a_spare_whose_rank_changes_is_replaced(pinned, kept):
     story.start()
     assert story.generation == 2
     assert (promoted(story) == [spare]) == kept
+    assert any("a library reads the rank" in log.text for log in story.all(c.Log)) != kept
 
 
 @pytest.mark.parametrize("pinned", [(), ("run",)])
@@ -101,6 +102,14 @@ def test_a_failed_import_is_reported_and_not_repeated():
     assert story.all(c.ImportEarly) == [command]
     story.send(e.WorkerLost, story.rank(0), SIGKILL)
     assert (story.generation, story.coordinator.run.restarts.total) == (2, 1)
+    story.join()
+    story.wait(1)
+    story.start()
+    story.send(e.FirstStep, 2)
+    again = story.all(c.ImportEarly)[-1]
+    assert again != command
+    story.send(e.WorkerFailed, again.worker, 0, Ending(EndKind.CANNOT_WORK, message="importing lib raised"))
+    assert sum("importing lib raised" in log.text for log in story.all(c.Log)) == 1
 
 
 def test_an_import_that_hangs_costs_no_restart():

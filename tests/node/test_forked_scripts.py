@@ -6,7 +6,10 @@ Each case runs in two generations. Its output must be that of `python -u train.p
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import json
 import os
+import socket
 import subprocess
 import sys
 import textwrap
@@ -20,9 +23,11 @@ from raylaunch.coordinator.commands import Assignment
 from raylaunch.errors import Ending
 from raylaunch.node.forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.node.forkserver_supervisor import FOR_SCRIPTS, ForkserverSettings, ForkserverSupervisor, Imports
+from raylaunch.protocol.agent_socket import AGENT_SOCKET
 from raylaunch.protocol.command import Entry, RankCommand
 from raylaunch.protocol.env import GENERATION_VARIABLES, RANK_VARIABLES, rank_env
 from raylaunch.protocol.worker_calls import ForkRequest, ImportRequest
+from raylaunch.rank.imports.advice import NOTABLE_SECONDS
 from raylaunch.rank.imports.record import record_path
 
 #: The end of each library. It notes whether the script had started.
@@ -54,6 +59,22 @@ class Project:
         self.config = replace(config_for(folder / "agent", os.getpid(), preload), command=command)
         settings = ForkserverSettings(self.config, FOR_SCRIPTS, sys.maxsize)
         self.forkserver = ForkserverSupervisor(settings, self.env, pytest.fail)
+        self.agent = socket.socket(socket.AF_UNIX)
+        agent_folder = os.open(self.config.directory, os.O_RDONLY)
+        self.agent.bind(f"/proc/self/fd/{agent_folder}/{AGENT_SOCKET}")  # a socket's path can have at most 107 bytes
+        os.close(agent_folder)
+        self.agent.listen()
+        self.agent.setblocking(False)
+
+    def advice(self) -> list[str]:
+        """Return the messages that ranks have sent for the console since the last call."""
+        texts = []
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                connection, _ = self.agent.accept()
+                with connection, connection.makefile() as requests:
+                    texts.append(json.loads(requests.readline().partition(" ")[2])["text"])
+        return texts
 
     def early(self) -> list[str]:
         """Return the modules that were imported before a script had started, since the last call."""
@@ -108,6 +129,7 @@ def project(tmp_path):
     yield make
     for one in made:
         one.forkserver.end(at_once=True)
+        one.agent.close()
 
 
 @dataclass
@@ -236,6 +258,68 @@ def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
     assert tuple(name for name in pinned if name != "run") == case.pinned
 
 
+#: Makes the import of a library slow enough for a message, but only in a rank.
+SLOW = f"\nimport sys, time\nhasattr(sys.modules['__main__'], '__file__') and time.sleep({NOTABLE_SECONDS + 0.01})"
+#: The cases in which a rank imports `lib` itself, each with the cause that the message must name.
+CAUSES = {
+    "a variable that only a restart sets": "SETTING",
+    "putenv": "putenv",
+    "a library reads the port": "MASTER_PORT",
+    "a library overwrites a variable": "SETTING",
+    "a library imports the user's module": "own",
+    "a library draws random numbers": "random",
+    "a library handles a signal": "signal",
+    "a patched library": "lib_b.VALUE",
+    "a variable in the user's module": "line 1 of train.py",
+    "a file with the name of one of raylaunch's imports": "selectors",
+}
+
+
+@pytest.mark.parametrize("name", CAUSES)
+def test_a_restart_with_slow_imports_names_the_cause(project, name):
+    case = CASES[name]
+    made = project({"train": case.train, "lib": case.lib + SLOW, **case.more})
+    made.fork(1, 2)
+    (message,) = made.advice()
+    assert CAUSES[name] in message
+
+
+@pytest.mark.parametrize(("first", "is_reported"), [("lib", True), ("lib_b", False)])
+def test_an_import_that_forks_cannot_share_is_reported_if_others_follow(project, first, is_reported):
+    second = "lib_b" if first == "lib" else "lib"
+    reads_rank = "import os\nos.getenv('RANK')"
+    made = project({"train": f"import {first}\nimport {second}", "lib": reads_rank + SLOW, "lib_b": SLOW})
+    made.fork(1, 2)
+    assert ["RANK" in message for message in made.advice()] == ([True] if is_reported else [])
+
+
+def test_variables_from_a_file_stop_early_imports_until_the_launcher_has_them(project):
+    files = {
+        "train": "import lib_dotenv\nlib_dotenv.load()" + SHOW,
+        "lib_dotenv": "import os\ndef load(): os.environ.setdefault('SETTING', 'secret')",
+        "lib": SETTING + SLOW,
+    }
+    made = project(files)
+    made.fork(1, 2)
+    (message,) = made.advice()
+    assert "SETTING" in message
+    assert "secret" not in message
+    made.env["SETTING"] = "secret"
+    made.fork(0, 1)
+    assert made.fork(0, 2)[0] == "secret\n"
+    assert "lib" in made.early()
+    assert made.advice() == []
+
+
+def test_a_restart_without_a_step_before_it_is_explained(project):
+    made = project({"train": "print()" + SHOW, "lib": SETTING + SLOW})
+    made.fork(0, 1)
+    record_path(made.config.directory, 0, 1).write_bytes(b"")  # without a step, no spare is told to replay the record
+    made.fork(0, 2)
+    (message,) = made.advice()
+    assert "progress(" in message
+
+
 def test_forks_draw_other_numbers_from_a_librarys_generator_unless_it_has_a_seed(project):
     lib = "from random import Random\nfree, seeded = Random(), Random(1)"
     made = project({"train": "import lib\nprint(lib.free.random(), lib.seeded.random())", "lib": lib})
@@ -277,6 +361,7 @@ def test_an_edit_takes_effect_in_the_next_generation(project, edited):
     path = made.folder / f"{edited}.py"
     output, _ = made.fork(0, 2, lambda: path.write_text(f"import os\nos.environ['SETTING'] = '1'\n{path.read_text()}"))
     assert output == made.python(0, 2) != "None None\n"
+    assert "edited" in made.advice()[0]
 
 
 def test_all_variables_of_a_rank_are_known():

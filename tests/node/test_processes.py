@@ -15,10 +15,11 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
-from harness import eventually
+from harness import eventually, runs
 
 from raylaunch.coordinator.commands import Process
 from raylaunch.errors import Ending, EndKind
+from raylaunch.node.process_sessions import RankSessions
 from raylaunch.node.processes import Watch, end_process, ended_within, ending_from_status, strays, workers_in
 from raylaunch.node.reaper import start_reaper
 from raylaunch.protocol.exit_record import REPLACED, read_exit_record, remove_exit_record, request_exit
@@ -214,13 +215,38 @@ def test_programs_and_forks_of_a_worker_are_found(worker, sleeper, tmp_path):
     assert strays("run-2", str(tmp_path)) == []
 
 
-def test_torchs_memory_manager_is_left_alone(tmp_path):
-    """It frees the shared memory of a killed worker."""
-    of_worker = {"RAYLAUNCH_TOKEN": "r-1-1"}
-    with subprocess.Popen(["torch_shm_manager", "60"], executable="/bin/sleep", env=of_worker) as manager:
-        found = strays("r", str(tmp_path))
-        manager.kill()
-    assert found == []
+#: Creates shared memory with torch and with multiprocessing, and prints the paths of both files.
+SHARES_MEMORY = """
+import glob, os, signal, sys, torch
+from multiprocessing.shared_memory import SharedMemory
+os.setsid()
+torch.multiprocessing.set_sharing_strategy("file_system")
+tensor = torch.zeros(1).share_memory_()
+os.environ["PYTHONPATH"] = sys.argv[1]
+segment = SharedMemory(create=True, size=4096)
+print(*glob.glob(f"/dev/shm/torch_{os.getpid()}_*"), f"/dev/shm/{segment.name}", flush=True)
+signal.pause()
+"""
+
+
+@pytest.mark.matrix
+def test_the_shared_memory_of_a_killed_rank_is_freed(python, tmp_path):
+    """The cleaners outlive the rank's session and the search for strays, even if the resource tracker is slow."""
+    (tmp_path / "sitecustomize.py").write_text("import time; time.sleep(2)")
+    rank = python(SHARES_MEMORY, str(tmp_path), RAYLAUNCH_TOKEN="shared-1-1")
+    files = [Path(name) for name in rank.stdout.readline().split()]
+    cleaners = psutil.Process(rank.pid).children()
+    assert len(files) == len(cleaners) == 2
+    sessions = RankSessions(stop_seconds=0.0, kill_timeout=60.0)
+    sessions.add(identity(rank), generation=1)
+    try:
+        assert asyncio.run(sessions.end_older()) == 0
+        assert strays("shared", str(tmp_path)) == []
+        eventually(lambda: not any(file.exists() for file in files), "the shared memory is freed")
+    finally:
+        for file in files:
+            file.unlink(missing_ok=True)
+    eventually(lambda: not any(runs(cleaner.pid) for cleaner in cleaners), "the cleaners have exited")
 
 
 def reap(words, raylet, agent, lease=60.0):

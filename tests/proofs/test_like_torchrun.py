@@ -94,7 +94,7 @@ def printed(cluster, folder, script, *options, ours):
     finally:
         (run.out / "fail").touch()
         run.end()
-    assert "in advance" not in run.stderr
+    assert "could not import" not in run.stderr
     return [re.findall(rf"^\[default{rank}\]:(.*)", run.stdout, re.MULTILINE) for rank in range(2)]
 
 

@@ -214,3 +214,19 @@ wait_for("never")
     assert run.exit_code() == 130, run.stderr
     eventually(lambda: not any(map(runs, pids)), "the ranks and their children are gone")
     assert "once more" in run.stderr
+
+
+def test_the_console_says_once_why_spares_cannot_import_a_library(one_node, command, tmp_path):
+    libraries = tmp_path / "site-packages"
+    libraries.mkdir()
+    (libraries / "slow_library.py").write_text("import os, time; os.getenv('COMPUTED'); time.sleep(1)")
+    (tmp_path / "computes.py").write_text("""
+import os, sys, torch, torch._dynamo
+os.environ["COMPUTED"] = str(os.getpid())
+sys.path.append("site-packages")
+import slow_library
+torch.optim.SGD([torch.ones(1)]).step()
+""")
+    run = command("--nproc-per-node=2 --log-dir HERE/runs computes.py")
+    assert run.exit_code() == 0, run.stderr
+    assert run.stderr.count("COMPUTED") == 1

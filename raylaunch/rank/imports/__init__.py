@@ -5,6 +5,7 @@
     early.py     later generations: a spare replays that record
     effects.py   what an import depends on and changes, by which all three decide where to stop
     assignments.py   which variables the user's code may change
+    advice.py    tells the user why imports were left to the ranks, and what to change
     hooks.py     import hooks
 
 The user's own code never runs early. Only the standard library is imported here.

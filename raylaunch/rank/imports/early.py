@@ -15,6 +15,7 @@ from raylaunch.protocol import cuda_driver
 from raylaunch.protocol.env import RANK_VARIABLES
 from raylaunch.protocol.linux import open_memory_file
 from raylaunch.rank.imports import effects
+from raylaunch.rank.imports.advice import Cutoff
 from raylaunch.rank.imports.effects import Changes
 from raylaunch.rank.imports.record import Import, Recorder, modified_at, read_record
 from raylaunch.rank.preload import gc_paused
@@ -26,6 +27,8 @@ class EarlyImports:
     def __init__(self) -> None:
         #: The variables that libraries have changed.
         self.variables: Changes = {}
+        #: Why the script's head has ended, or None if this process has run no head.
+        self.head_cutoff: Cutoff | None = None
         self._replayed: list[Import] = []
         #: What libraries have written to stdout and stderr.
         self._output = {1: b"", 2: b""}
@@ -80,7 +83,7 @@ class EarlyImports:
         for number, output in self._output.items():
             with contextlib.suppress(OSError), open(number, "wb", closefd=False) as file:  # the disk may be full
                 file.write(output)
-        return Recorder(directory, self._replayed, script)
+        return Recorder(directory, self._replayed, script, self.head_cutoff)
 
     def _import(self, one: Import, rank_variables: Mapping[str, str]) -> Ending | None:
         handler = logging.NullHandler()

@@ -123,6 +123,11 @@ def bindings() -> dict[tuple[str, str], int]:
     return found
 
 
-def is_rebound(before: Mapping[tuple[str, str], int], after: Mapping[tuple[str, str], int]) -> bool:
-    """Return whether something was replaced between two results of `bindings`. New attributes don't count."""
-    return any(before.get(key, value if key[1] else None) != value for key, value in after.items())
+def rebound(before: Mapping[tuple[str, str], int], after: Mapping[tuple[str, str], int]) -> str:
+    """Return a name that was replaced between two results of `bindings`, or "". New attributes don't count."""
+    for (module, name), identity in after.items():
+        if name and before.get((module, name), identity) != identity:
+            return f"{module}.{name}"
+        if not name and before.get((module, name)) != identity:
+            return f"sys.modules[{module!r}]"
+    return ""

@@ -12,18 +12,23 @@ import importlib.util
 import os
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
 from raylaunch.protocol.command import Entry, RankCommand
 from raylaunch.protocol.env import GENERATION_VARIABLES, RANK_VARIABLES
+from raylaunch.rank.imports.advice import Cutoff
 from raylaunch.rank.imports.assignments import constants_of, parse
 from raylaunch.rank.imports.early import EarlyImports
 from raylaunch.rank.imports.effects import Changes, changed_parts, process_state, watch_environ
 from raylaunch.rank.imports.hooks import Observer, Owner, load_within, owner_of
 
 _IMPORTS = (ast.Import, ast.ImportFrom)
+_NO_SCRIPT = Cutoff(
+    reason="only the leading imports of a script file are shared, not those of a module or an archive",
+    remedy="Name the libraries in --preload, unless the program sets variables for them",
+)
 
 
 class UnshareableError(BaseException):
@@ -36,6 +41,7 @@ class Head:
     def __init__(self, command: RankCommand, cwd: str, early: EarlyImports, *, use_gpu: bool) -> None:
         self._path = os.path.join(cwd, command.target)
         self._folder = script_folder(self._path) if command.entry is Entry.SCRIPT else ""
+        self._is_module = command.entry is Entry.MODULE
         self._cwd, self._argv = cwd, [command.target, *command.args]
         self._early, self._use_gpu = early, use_gpu
         self._done: list[str] = []
@@ -44,20 +50,45 @@ class Head:
         #: The libraries' own generators that have a random seed. Each fork needs another one.
         self.generators: set[random.Random] = set()
 
-    def statements(self) -> Iterator[ast.stmt]:
-        """Yield the statements that `run` is to import with. Each must have been run before the next is requested."""
-        if shadowed_modules(self._folder):
+    def statements(self, limit: int, problem: str) -> Iterator[ast.stmt]:
+        """Yield the statements that `run` is to import with. Each must have been run before the next is requested.
+
+        The head ends after `limit` imports, because an earlier forkserver has met `problem` in the next import. The
+        reason for the end is left in `EarlyImports.head_cutoff`.
+        """
+        statements = [] if self._is_module else parse(self._path)
+        if not statements:
+            self._early.head_cutoff = _NO_SCRIPT
             return
-        for statement in parse(self._path):
+        if shadowed := shadowed_modules(self._folder):
+            reason = f"{min(shadowed)} in {self._folder} hides a module of the same name that raylaunch uses"
+            self._early.head_cutoff = Cutoff(reason, "Rename that file or folder")
+            return
+        imports = 0
+        for statement in statements:
             if isinstance(statement, _IMPORTS):
                 if not self._imports_only_libraries(statement):
+                    self._end_before(statement, "imports a module that is not in site-packages")
                     return
+                if imports == limit:
+                    self._end_before(statement, f"has an import that {problem}", unshareable=_packages_in(statement))
+                    return
+                imports += 1
                 yield statement
             elif (assigned := self._assignments(statement)) is not None:
                 self._constants.update(assigned)
             else:
+                self._end_before(statement, "is not an import")
                 return
             self._done.append(ast.dump(statement))
+
+    def _end_before(self, statement: ast.stmt, why: str, unshareable: Iterable[str] = ()) -> None:
+        line = f"line {statement.lineno} of {os.path.basename(self._path)}"
+        self._early.head_cutoff = Cutoff(
+            reason=f"only a script's leading imports are shared, and {line} {why}",
+            remedy="Import the libraries above that line, unless they depend on it",
+            unshareable=frozenset(unshareable),
+        )
 
     def run(self, statement: ast.stmt) -> None:
         """Run an import statement. Raises `UnshareableError`, or whatever the import raises."""
@@ -115,12 +146,8 @@ class Head:
         return self._early.importing(self._cwd, path, self._argv, self._constants)
 
     def _imports_only_libraries(self, statement: ast.Import | ast.ImportFrom) -> bool:
-        if isinstance(statement, ast.ImportFrom):
-            names = [] if statement.level else [statement.module or ""]
-        else:
-            names = [alias.name for alias in statement.names]
         with self.importing(), contextlib.suppress(ImportError, ValueError):
-            specs = [importlib.util.find_spec(name.partition(".")[0]) for name in names]
+            specs = [importlib.util.find_spec(package) for package in _packages_in(statement)]
             return bool(specs) and all(spec is not None and not _is_users(spec) for spec in specs)
         return False
 
@@ -156,6 +183,15 @@ def shadowed_modules(folder: str) -> list[str]:
     return shadowed
 
 
+def _packages_in(statement: ast.Import | ast.ImportFrom) -> list[str]:
+    """Return the top-level packages that an import statement names. A relative import names none."""
+    if isinstance(statement, ast.ImportFrom):
+        names = [] if statement.level else [statement.module or ""]
+    else:
+        names = [alias.name for alias in statement.names]
+    return [name.partition(".")[0] for name in names]
+
+
 def _is_users(spec: ModuleSpec) -> bool:
     """Return whether a top-level module is the user's. That includes folders without `__init__.py`."""
     if spec.has_location or spec.submodule_search_locations is None:
@@ -164,4 +200,4 @@ def _is_users(spec: ModuleSpec) -> bool:
 
 
 def _refuse() -> contextlib.AbstractContextManager[None]:
-    raise UnshareableError("imports the user's code")
+    raise UnshareableError("runs code from outside of site-packages")

@@ -1,7 +1,8 @@
 """Records which libraries a rank's program imports until its first step, for the spare in its slot (`early.py`).
 
 The record is a file in the agent's folder, with one pickled `Import` after the other. It ends before the first import
-that a spare could not repeat with the same result. Whatever goes wrong here only ends the record.
+that a spare could not repeat with the same result. Whatever goes wrong here only ends the record. The imports after
+the end are still timed, so that the user can be told what the end costs (`advice.py`).
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ import os
 import pickle
 import sys
 import threading
+import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from importlib.machinery import ExtensionFileLoader, ModuleSpec
 from pathlib import Path
@@ -24,6 +26,7 @@ from pathlib import Path
 from raylaunch.protocol.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch.protocol.shared_folders import opener
 from raylaunch.rank.imports import effects
+from raylaunch.rank.imports.advice import Cutoff, ImportAdvisor
 from raylaunch.rank.imports.assignments import assignments_in
 from raylaunch.rank.imports.effects import Changes
 from raylaunch.rank.imports.hooks import Observer, Owner, load_within, owner_of, owner_of_file
@@ -43,6 +46,9 @@ _READ_BY_C = (
     "TF_",
     "GLOG_",
 )
+#: The frames in these files belong to raylaunch, not to the program.
+_OWN_FOLDER = f"{Path(__file__).parents[2]}{os.sep}"
+_IMPORT_OTHERS_FIRST = "Import the other libraries before it"
 
 
 @dataclass(frozen=True)
@@ -86,25 +92,41 @@ def modified_at(path: str) -> int:
         return 0
 
 
+def _step_marker(directory: str, rank: str) -> Path:
+    """Return the file that exists from the start of a rank until its first step."""
+    return Path(directory, f"imports-{rank}.no-step")
+
+
 class Recorder:
     """Records the imports of this process's main thread, from its creation until `stop`.
 
-    `replayed`: what was imported early, with which the record begins. `script`: the program's file, if it has one.
+    Args:
+        directory: the folder of the node's agent.
+        replayed: the imports that happened early. The record begins with them.
+        script: the program's file, if it has one.
+        head_cutoff: why the script's head has ended, if this process is a fork of the head.
     """
 
-    def __init__(self, directory: str, replayed: Sequence[Import], script: str = "") -> None:
+    def __init__(
+        self, directory: str, replayed: Sequence[Import], script: str = "", head_cutoff: Cutoff | None = None
+    ) -> None:
         self._pid = os.getpid()
         rank = os.environ.get("RANK", "")
         self._path = record_path(directory, rank, os.environ.get("RAYLAUNCH_GENERATION", ""))
+        self._step_marker = _step_marker(directory, rank)
+        no_step_before = False
         with contextlib.suppress(OSError):
             for earlier in Path(directory).glob(record_path("", rank, "*").name):
                 earlier.unlink()
+            no_step_before = self._step_marker.exists() and not replayed
+            self._step_marker.touch()
+        self._advisor = ImportAdvisor(directory, head_cutoff=head_cutoff, no_step_before=no_step_before)
         #: The environment as it would be without the program's own changes.
         self._environ = effects.environ()
         self._native = effects.native_variables()
         self._bindings = effects.bindings()
-        #: Whether the program has patched or configured a library. Another library could see that at its import.
-        self._patched = False
+        #: A name that the program has replaced in a library, or "". Another library could see that at its import.
+        self._patched = ""
         self._state = effects.process_state()
         #: The random generators that the program hasn't used. Libraries may use those, as Lightning 2.6 does.
         self._unused = effects.GENERATORS
@@ -118,10 +140,15 @@ class Recorder:
         self._write("wb", own, *replayed)
 
     def stop(self) -> None:
-        """End the record, and remove the hooks."""
-        if self._observer is not None:
-            self._observer.close()
-            self._observer = None
+        """End the record at the first step, remove the hooks, and report imports that should have been early."""
+        if self._observer is None:
+            return
+        self._observer.close()
+        self._observer = None
+        if os.getpid() == self._pid:
+            with contextlib.suppress(OSError):
+                self._step_marker.unlink()
+            self._advisor.report()
 
     def _found(self, spec: ModuleSpec) -> None:
         if threading.current_thread() is not threading.main_thread():
@@ -136,32 +163,50 @@ class Recorder:
 
     @contextlib.contextmanager
     def _importing(self, spec: ModuleSpec) -> Iterator[None]:
-        if self._observer is None or self._nested is not None:  # a lazy loader runs its module at any time
+        is_forked_child = os.getpid() != self._pid
+        if self._observer is None or self._nested is not None or is_forked_child:  # a lazy loader may run at any time
             yield
             return
-        recording, self._nested = self._record(spec), [spec]
-        self._advance(recording)
+        had_torch = "torch" in sys.modules and spec.name != "torch"
+        started = time.monotonic()
+        recording = self._record(spec)
+        self._nested = [spec]
+        self._advance(recording, spec)
         try:
             yield
-            self._advance(recording)
+            self._advance(recording, spec)
         finally:
             self._nested = None
             effects.watch_environ(False)
+        self._advisor.add(
+            spec.name,
+            time.monotonic() - started,
+            by_user=not _is_called_by_library(),
+            imported_torch=not had_torch and "torch" in sys.modules,
+        )
 
-    def _advance(self, recording: Iterator[None]) -> None:
+    def _advance(self, recording: Generator[None, None, Cutoff | None], spec: ModuleSpec) -> None:
+        if self._advisor.record_cutoff is not None:
+            return
         try:
             next(recording)
-        except Exception:  # StopIteration: this import can't be repeated
-            self.stop()
+        except StopIteration as end:
+            self._advisor.record_cutoff = self._advisor.record_cutoff or end.value
+        except Exception as error:
+            reason = f"raylaunch could not observe the import of {spec.name} ({type(error).__name__}: {error})"
+            self._advisor.record_cutoff = Cutoff(reason, _IMPORT_OTHERS_FIRST)
 
-    def _record(self, spec: ModuleSpec) -> Iterator[None]:
-        """Yield before and after an import. Return instead if it can't be repeated."""
-        if os.getpid() != self._pid or self._native != effects.native_variables():
-            return
+    def _record(self, spec: ModuleSpec) -> Generator[None, None, Cutoff | None]:
+        """Record an import, which takes place at the `yield`. Returns why a spare can't repeat the import, or None."""
+        if hidden := effects.difference(self._native, effects.native_variables()):
+            return Cutoff(
+                reason=f"the program sets {_listed(hidden)} with os.putenv or in C code before it imports {spec.name}",
+                remedy="Assign to os.environ instead, or import the libraries first",
+            )
         state, before, configured = effects.process_state(), effects.environ(), logging.root.hasHandlers()
         changed, place = effects.difference(self._environ, before), (os.getcwd(), tuple(sys.path), tuple(sys.argv))
         self._unused -= effects.changed_parts(self._state, state)
-        self._patched |= effects.is_rebound(self._bindings, effects.bindings())
+        self._patched = self._patched or effects.rebound(self._bindings, effects.bindings())
         effects.watch_environ(True)
         yield
         read, nested = effects.watch_environ(False), self._nested or []
@@ -169,12 +214,15 @@ class Recorder:
         # An extension module may read any variable with getenv, which is not counted.
         native = any(isinstance(one.loader, ExtensionFileLoader) and owner_of(one) is Owner.LIBRARY for one in nested)
         used = {name: value for name, value in changed.items() if native or name in read}
-        runs_users_code = any(owner_of(one) is Owner.USER and one.name in sys.modules for one in nested)
         self._state = effects.process_state()
-        interferes = by_library.keys() & changed.keys() or effects.changed_parts(state, self._state) - self._unused
-        may_see_patch = self._patched and any("." not in one.name and owner_of(one) is Owner.LIBRARY for one in nested)
-        if runs_users_code or interferes or may_see_patch or self._may_differ(used, read, native=native):
-            return
+        cutoff = (
+            self._check_modules(spec.name, nested)
+            or _check_overwritten(spec.name, by_library.keys() & changed.keys())
+            or _check_state(spec.name, effects.changed_parts(state, self._state) - self._unused)
+            or self._check_variables(spec.name, used, read, native=native)
+        )
+        if cutoff is not None:
+            return cutoff
         effects.apply(by_library, self._environ)
         self._native, self._bindings = effects.native_variables(), effects.bindings()
         ranked, sources = (
@@ -183,10 +231,25 @@ class Recorder:
         )
         self._recorded_sources = len(self._sources)
         self._write("ab", Import(spec.name, *place, changed, bool(used), ranked, configured, sources))
-        yield
+        return None
 
-    def _may_differ(self, used: Changes, read: set[str], *, native: bool) -> bool:
-        """Return whether the next generation may give this import other variables."""
+    def _check_modules(self, library: str, nested: list[ModuleSpec]) -> Cutoff | None:
+        """Return a cutoff if the import has run the user's code, or if a new package may have seen a patch."""
+        for spec in nested:
+            if owner_of(spec) is Owner.USER and spec.name in sys.modules:
+                reason = f"{library} imports {spec.name}, which is not in site-packages and so never runs early"
+                return Cutoff(reason, f"Install {spec.name} as a regular package, or import the other libraries first")
+        has_new_package = any("." not in spec.name and owner_of(spec) is Owner.LIBRARY for spec in nested)
+        if self._patched and has_new_package:
+            reason = f"the program replaces {self._patched} before it imports {library}"
+            return Cutoff(reason, f"Import {library} and the other libraries before that")
+        return None
+
+    def _check_variables(self, library: str, used: Changes, read: set[str], *, native: bool) -> Cutoff | None:
+        """Return a cutoff if the next generation may give this import other variables."""
+        if per_generation := read & GENERATION_VARIABLES:
+            reason = f"{library} reads {_listed(per_generation)}, which changes with each generation"
+            return Cutoff(reason, _IMPORT_OTHERS_FIRST)
         lines: dict[str, float] = dict.fromkeys(self._sources, math.inf)
         for frame, line in traceback.walk_stack(inspect.currentframe()):
             if owner_of_file(path := frame.f_code.co_filename) is Owner.USER:
@@ -195,12 +258,52 @@ class Recorder:
         earlier = [one for path, line in lines.items() for one in self._assignments_in(path) if one.line <= line]
         constants = {(one.name, one.constant) for one in earlier if one.constant is not None}
         uncertain = {one.name for one in earlier if one.constant is None}
-        matters = uncertain & read or (native and any(name.startswith(_READ_BY_C) for name in uncertain))
-        return bool(matters or uncertain & used.keys() or used.items() - constants or read & GENERATION_VARIABLES)
+        may_differ = uncertain & (read | used.keys())
+        may_differ |= {name for name in uncertain if native and name.startswith(_READ_BY_C)}
+        may_differ |= {name for name, _ in used.items() - constants}
+        if not may_differ:
+            return None
+        return Cutoff(
+            reason=f"the program sets {_listed(may_differ)} at run time before it imports {library}, for example in"
+            " a function such as load_dotenv(), so the value may differ after a restart",
+            remedy="Set such variables in the launcher's environment instead, or assign literals to os.environ at"
+            f" the top of the file. If {library} doesn't need them, import it before they are set",
+        )
 
     def _write(self, mode: str, *entries: object) -> None:
         try:
             with self._path.open(mode) as file:
                 file.write(b"".join(map(pickle.dumps, entries)))
-        except OSError:  # the disk is full
-            self.stop()
+        except OSError as error:
+            reason = f"the list of imports can't be written to {self._path.parent} ({error.strerror})"
+            self._advisor.record_cutoff = Cutoff(reason, "Free some space on that disk")
+
+
+def _check_overwritten(library: str, variables: set[str]) -> Cutoff | None:
+    """Return a cutoff if a library has changed variables that the program had set."""
+    if not variables:
+        return None
+    reason = f"{library} changes {_listed(variables)}, which the program has set"
+    return Cutoff(reason, f"Import {library} before the program sets such variables")
+
+
+def _check_state(library: str, parts: set[str]) -> Cutoff | None:
+    """Return a cutoff if a library has changed these parts of `effects.process_state`."""
+    if others := parts - effects.GENERATORS:
+        return Cutoff(f"importing {library} changes {min(others)}", _IMPORT_OTHERS_FIRST)
+    if parts:
+        reason = f"{library} uses the generator of {min(parts)} after the program has seeded or used it"
+        return Cutoff(reason, f"Import {library} before that")
+    return None
+
+
+def _is_called_by_library() -> bool:
+    """Return whether the current call comes from a library, as when an optimizer imports `torch._dynamo`."""
+    files = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return any(owner_of_file(path) is Owner.LIBRARY and not path.startswith(_OWN_FOLDER) for path in files)
+
+
+def _listed(variables: Iterable[str]) -> str:
+    """Return the names of the first variables. Messages never show values, which may be secrets."""
+    names = sorted(variables)
+    return ", ".join(names[:3]) + (" and more" if names[3:] else "")
