@@ -26,7 +26,7 @@ def test_systemd_does_not_delete_the_folder(tmp_path: Path):
     requests._listener.close()
 
 
-@pytest.mark.parametrize(("spares", "preloads", "is_shown"), [(-1, True, True), (0, True, False), (-1, False, False)])
+@pytest.mark.parametrize(("spares", "preloads", "is_shown"), [(1, True, True), (0, True, False), (1, False, False)])
 def test_advice_on_imports_is_dropped_if_the_user_has_turned_them_off(tmp_path: Path, spares, preloads, is_shown):
     config = SimpleNamespace(
         spec=make_spec(spares=spares), directory=str(tmp_path), calls_function=False, forks_scripts=preloads

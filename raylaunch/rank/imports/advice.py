@@ -95,8 +95,11 @@ class ImportAdvisor:
 
     def _send(self, topic: str, template: str, milliseconds: Counter[str], cutoff: Cutoff) -> None:
         self._has_reported = True
-        names = ", ".join(name for name, _ in milliseconds.most_common(_NAMED_LIBRARIES))
-        if len(milliseconds) > _NAMED_LIBRARIES:
+        # A package stands for its modules, unless it was imported early.
+        slowest = [name for name, _ in milliseconds.most_common()]
+        slowest = [name for name in slowest if "." not in name or name.partition(".")[0] not in milliseconds]
+        names = ", ".join(slowest[:_NAMED_LIBRARIES])
+        if len(slowest) > _NAMED_LIBRARIES:
             names += " and more"
         libraries = f"{names} ({milliseconds.total() / 1000:.1f} s)"
         send_advice(self._directory, topic, f"{template.format(libraries)}: {cutoff.reason}. {cutoff.remedy}")
