@@ -103,9 +103,8 @@ def test_a_failed_import_is_reported_and_not_repeated():
     story.send(e.WorkerLost, story.rank(0), SIGKILL)
     assert (story.generation, story.coordinator.run.restarts.total) == (2, 1)
     story.join()
-    story.wait(1)
-    story.start()
     story.send(e.FirstStep, 2)
+    story.warm()
     again = story.all(c.ImportEarly)[-1]
     assert again != command
     story.send(e.WorkerFailed, again.worker, 0, Ending(EndKind.CANNOT_WORK, message="importing lib raised"))
