@@ -1,7 +1,7 @@
 """`raylaunch report`: one HTML page about a run, without scripts and external files.
 
 The page stays below about 100 KB, even after a month with hundreds of generations: similar entries are merged. The
-curve of each metric adds at most 35 KB.
+curve of each metric adds about 10 KB, or a few times that with many failures.
 This module computes the contents; the markup is in `templates/`.
 """
 
