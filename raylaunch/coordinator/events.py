@@ -76,7 +76,7 @@ class WorkerStarted(Event):
     own_devices: tuple[str, ...] = ()
     #: The node's GPUs in the order of the mask with which its Ray was started, or () if there was none.
     device_order: tuple[str, ...] = ()
-    #: The number of CPUs on which the node's processes may run, whatever Ray was told. None: unknown.
+    #: The number of CPUs that the node's processes may use, whatever Ray was told. None: unknown.
     cpus: int | None = None
 
 

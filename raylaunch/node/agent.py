@@ -60,7 +60,7 @@ from raylaunch.protocol.control_page import control_page_path, write_notice
 from raylaunch.protocol.env import FAKE_GPUS
 from raylaunch.protocol.exit_record import REPLACED, token_of
 from raylaunch.protocol.gpu_masks import device_order, rocm_conflict
-from raylaunch.protocol.linux import start_time
+from raylaunch.protocol.linux import start_time, usable_cpus
 from raylaunch.protocol.messages import AgentReport, CommandBatch, UserMessage
 from raylaunch.protocol.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
 from raylaunch.protocol.terminal import Keys, Resize
@@ -235,7 +235,7 @@ class NodeAgent:
                     self._emit(UserMessage(f"on {socket.gethostname()}: {warning}", topic=warning))
             where = self._node, self._host, process.pid, process.started
             gpus = devices, worker.own_devices, device_order(self._initial_env) if devices else ()
-            self._emit(e.WorkerStarted(0.0, number, *where, self._versions, *gpus, cpus=len(os.sched_getaffinity(0))))
+            self._emit(e.WorkerStarted(0.0, number, *where, self._versions, *gpus, cpus=usable_cpus()))
             port, unhealthy = await asyncio.gather(worker.prepare(), self._why_unhealthy(command, process, devices))
         except Exception as error:
             return self._call_failed(number, error)

@@ -163,3 +163,15 @@ def free_memory() -> tuple[int, int]:
             reclaimable = dict(map(str.split, stat.splitlines()))[cache]
             found.append((int(total) - int(used) + int(reclaimable), int(total)))
     return min(found)
+
+
+def usable_cpus(cgroups: str = "/sys/fs/cgroup") -> int:
+    """Return the number of CPUs that this process may run on, or the container's CPU limit if that is lower."""
+    cpus = len(os.sched_getaffinity(0))
+    for names in (["cpu.max"], ["cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"]):  # cgroups v2 and v1
+        with contextlib.suppress(OSError, ValueError):  # Without a limit, the quota is "max" in v2, and -1 in v1.
+            words = " ".join(Path(cgroups, name).read_text() for name in names).split()
+            quota, period = map(int, words)
+            if quota > 0:
+                cpus = min(cpus, max(1, quota // period))
+    return cpus

@@ -46,6 +46,8 @@ class LogSettings:
 
     #: The levels that have been set, by the name of the logger.
     levels: dict[str, int]
+    #: The loggers whose class isn't `logging.Logger`. Libraries such as astropy fail if their logger exists already.
+    custom_loggers: frozenset[str]
     #: The argument of `logging.disable`.
     disabled_level: int
     #: The outputs of the loggers that have handlers or don't propagate. Other loggers use their nearest ancestor's.
@@ -57,6 +59,7 @@ class LogSettings:
     def of_this_process(cls) -> LogSettings:
         """Return the current configuration."""
         levels = {}
+        custom_loggers = set()
         outputs = {}
         for name, logger in {**logging.root.manager.loggerDict, "": logging.root}.items():
             if not isinstance(logger, logging.Logger):  # This is a placeholder for a parent that doesn't exist yet.
@@ -69,10 +72,13 @@ class LogSettings:
                 has_level = logger.level != logging.WARNING or bool(logger.handlers)
             if has_level:
                 levels[str(name)] = int(logger.level)
+            if name and type(logger) is not logging.Logger:
+                custom_loggers.add(str(name))
             if logger.handlers or not logger.propagate:
                 outputs[str(name)] = _output_of(logger)
         return cls(
             levels=levels,
+            custom_loggers=frozenset(custom_loggers),
             disabled_level=int(logging.root.manager.disable),
             outputs=outputs,
             variables={package: os.environ.get(variable) for package, variable in _LEVEL_VARIABLES.items()},
@@ -86,6 +92,9 @@ class LogSettings:
             if os.environ.get(variable) != self.variables[package]
         }
         for name, level in self.levels.items():
+            exists = isinstance(logging.root.manager.loggerDict.get(name), logging.Logger)
+            if name in self.custom_loggers and not exists:
+                continue
             logger = logging.getLogger(name)
             # Each call of `setLevel` visits all loggers, and torch has hundreds.
             if logger.level != level and name.partition(".")[0] not in overridden:

@@ -44,7 +44,8 @@ def make_private(path: str) -> str:
     """Create a folder that only this user can enter, if it doesn't exist. Raises OSError."""
     shared_folders.make_folder(path)
     found = os.lstat(path)
-    if found.st_uid != os.geteuid() or stat.S_IMODE(found.st_mode) != 0o700 or not stat.S_ISDIR(found.st_mode):
+    permissions = found.st_mode & 0o777  # A folder inherits the set-group-ID bit, as on a volume with an fsGroup.
+    if found.st_uid != os.geteuid() or permissions != 0o700 or not stat.S_ISDIR(found.st_mode):
         raise PermissionError(f"{path}: must be a folder that only user {os.geteuid()} can enter; remove it")
     return path
 

@@ -98,3 +98,18 @@ def test_a_variable_for_the_ranks_overrides_the_drivers_level(tmp_path):
     before = "os.environ['TORCH_LOGS'] = '+dynamo'; logging.getLogger('torch._dynamo').setLevel('DEBUG')"
     rank = run_both(tmp_path, driver, "logging.getLogger('torch._dynamo').debug('traced')", before)
     assert "traced" in rank.stderr
+
+
+def test_a_library_can_still_create_its_logger_with_its_own_class(tmp_path):
+    (tmp_path / "library.py").write_text(
+        "import logging\n"
+        "class OwnLogger(logging.Logger):\n"
+        "    def set_defaults(self): self.setLevel('INFO')\n"
+        "logging.setLoggerClass(OwnLogger)\n"
+        "log = logging.getLogger('library')\n"
+        "logging.setLoggerClass(logging.Logger)\n"
+        "log.set_defaults()\n"
+    )
+    driver = INFO + "import library; library.log.setLevel('DEBUG')"
+    rank = run_both(tmp_path, driver, "import library; settings.set_levels(); library.log.debug('of the library')")
+    assert rank.stderr.splitlines() == ["driver of the library", *SHOWN]

@@ -19,6 +19,11 @@ def test_a_private_folder_is_this_users_alone(tmp_path):
         make_private(path)
 
 
+def test_a_private_folder_may_inherit_the_group_of_its_parent(tmp_path):
+    tmp_path.chmod(0o2775)
+    assert os.stat(make_private(str(tmp_path / "run"))).st_mode & 0o777 == 0o700
+
+
 def test_a_folder_where_others_can_rename_isnt_safe(tmp_path):
     assert is_safe(str(tmp_path))
     tmp_path.chmod(0o777)
