@@ -99,7 +99,19 @@ def launch_command(options: Options, run_id: str, max_restarts: int, command: Ra
         command = replace(command, cwd="")
     options = replace(options, backend=None, env=env, copy_env=("*", *options.copy_env))
     with Session(options, run_id, held=False, command=command, logs=logs) as session:
+        _explain_slow_restarts(options, max_restarts, command)
         return session.result(session.request(None, run_id, max_restarts))
+
+
+def _explain_slow_restarts(options: Options, max_restarts: int, command: RankCommand) -> None:
+    """Tell the user that a program gets no early imports, if the run may restart and expects them."""
+    expects_early_imports = options.spares != 0 and not command.fresh_interpreter
+    if command.entry is Entry.PROGRAM and max_restarts != 0 and expects_early_imports:
+        logger.info(
+            "spares can't import libraries in advance, because %s is executed as a program. If it runs a Python script,"
+            " restarts are faster if you launch that script directly, without a wrapper, --no-python or PYTHON_EXEC",
+            command.target,
+        )
 
 
 class Session:
