@@ -175,6 +175,7 @@ def test_other_values_are_listed_and_all_texts_are_escaped(journal: str):
     assert markup in html.unescape(text)
 
 
+@pytest.mark.heavy
 def test_a_million_reports_stay_small_and_keep_their_spike(journal: str):
     summary = Summary()
     noise = random.Random(0)
