@@ -62,9 +62,10 @@ def train(
             scheduler.step()
 
             # `raylaunch report` draws these metrics. Reading a loss waits for its GPU, so report less often there.
-            context.report({"loss": loss, "learning rate": scheduler.get_last_lr()[0]})
+            metrics = {"loss": loss, "learning rate": scheduler.get_last_lr()[0]}
             if (step + 1) % 20 == 0:
-                context.report({"test accuracy": accuracy(network, test_data, context.device)})
+                metrics["test accuracy"] = accuracy(network, test_data, context.device)
+            context.report(metrics)
 
     # A planned change leaves the function from inside the loop, so this code runs only when the training is complete.
     return {"accuracy": accuracy(network, test_data, context.device), "weights": network.cpu().state_dict()}

@@ -208,6 +208,9 @@ class History:
         elif isinstance(event, e.StepReached):
             self._add_steps(event)
         self._update_generation(decision, "" if leaving is None else leaving.reason)
+        if isinstance(event, e.RunRequested) and self._stage is not None:  # Ray's start is part of the workers' start.
+            self.generations[-1].began -= event.ray_start_seconds
+            self.generations[-1].spent[Stage.STARTING] += event.ray_start_seconds
         if isinstance(event, e.FirstStep):
             self._add_first_step(event)
         if self.runs and self.runs[-1].finish is None:
@@ -244,6 +247,9 @@ class History:
         generation = next((one for one in reversed(self.generations) if one.number == event.generation), None)
         if generation is not None and not generation.trains:
             generation.trains = self.ended - event.ago
+            if self.curve and self.curve[-1][0] < generation.trains:  # The curve stays flat during the restart.
+                _, last_step = self.curve[-1]
+                self.curve.append((generation.trains, last_step))
 
     def _add_steps(self, event: e.StepReached) -> None:
         progress, generation = self._coordinator.run.progress, self.generations[-1]

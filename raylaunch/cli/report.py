@@ -325,7 +325,8 @@ def _settings(run: RunRecord) -> dict[str, str]:
     """Return the settings, with the names of the arguments of `raylaunch.run`."""
     settings: dict[str, Any] = asdict(run.spec)
     bounds, timeouts, versions = run.spec.bounds, settings.pop("timeouts"), settings.pop("versions")
-    del settings["run_id"]
+    for internal in ("run_id", "borrowed", "latest"):
+        del settings[internal]
     settings = {
         **settings,
         "num_workers": _span([bounds.min_workers, bounds.max_workers]),

@@ -20,6 +20,7 @@ from raylaunch.cli.history import History, Stage
 from raylaunch.cli.report import page
 from raylaunch.coordinator.commands import Outcome
 from raylaunch.coordinator.costs import duration
+from raylaunch.coordinator.events import RunRequested
 from raylaunch.coordinator.journal import Journal
 from raylaunch.options import Timeouts
 from raylaunch.result import RunResult
@@ -73,6 +74,22 @@ def test_a_journal_tells_the_whole_run(path: str):
     seen = Page(page(history)).text
     for fact in ("story", "ValueError: no such column", lost.cause.node, "10,000", duration(run.costs.seconds)):
         assert fact in seen
+
+
+def test_the_curve_of_steps_is_flat_during_a_restart(path: str):
+    history = History(path)
+    restarted = history.generations[1]
+    before = [step for at, step in history.curve if at < restarted.formed]
+    assert (restarted.trains, before[-1]) in history.curve
+
+
+def test_the_start_of_ray_is_part_of_the_timeline(tmp_path: Path):
+    journal = Journal(str(tmp_path), "story")
+    journal.record(1, [RunRequested(100.0, SPEC, ray_start_seconds=7.0)])
+    journal.close()
+    history = History(journal.path)
+    assert history.generations[0].began == history.began
+    assert history.spent[Stage.STARTING] == 7.0
 
 
 def test_the_page_of_a_month_is_small(tmp_path: Path):
