@@ -231,16 +231,18 @@ def test_every_panel_of_the_dashboard_has_data(two_nodes, start, tmp_path):
 
 #: Runs a command as on a machine without the files of this folder.
 ELSEWHERE = """
-import os, sys
+import sys
 from raylaunch import cli
-folder, stat = sys.argv[1], os.stat
+from raylaunch.protocol import shared_folders
+folder = sys.argv[1]
+opener = shared_folders.opener
 
-def elsewhere(path, **options):
+def elsewhere(path, flags, **options):
     if str(path).startswith(folder):
         raise FileNotFoundError(path)
-    return stat(path, **options)
+    return opener(path, flags, **options)
 
-os.stat = elsewhere
+shared_folders.opener = elsewhere
 sys.exit(cli.main(sys.argv[2:]))
 """
 
