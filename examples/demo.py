@@ -345,7 +345,7 @@ def output_redirected_to(path: Path) -> Iterator[TextIO]:
         with contextlib.redirect_stdout(file), contextlib.redirect_stderr(file):
             yield terminal
     except Exception:
-        # In CI, the file is gone when somebody looks at the failure.
+        # CI doesn't keep the log file, so print its end.
         print(f"\nThe demo failed. The end of {path}:\n{path.read_text(encoding='utf-8')[-4000:]}", file=sys.stderr)
         raise
 

@@ -1,4 +1,4 @@
-"""Which clusters raylaunch uses when it is given no address. Plain processes and sockets stand in for the clusters."""
+"""Tests of the search for a cluster when no address is given. Plain processes and sockets imitate the clusters."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from raylaunch.cli.clusters import ended_clusters, running_clusters
 from raylaunch.driver import admission, discovery, status_files
 from raylaunch.driver.connection import connected
 
-NOBODY = 65534
+#: The id of the user `nobody`.
+OTHER_USER = 65534
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as a second user")
 
 #: Takes the real, effective and saved user ids from its first three arguments, and waits until its input is closed.
@@ -82,9 +83,9 @@ def fake_cluster(rays_folder: Path) -> Iterator[Callable[..., FakeCluster]]:
 @pytest.fixture
 def foreign(fake_cluster) -> FakeCluster:
     """A cluster of another user, who has also written Ray's address file."""
-    cluster = fake_cluster(as_user(real=NOBODY, effective=NOBODY))
+    cluster = fake_cluster(as_user(real=OTHER_USER, effective=OTHER_USER))
     discovery.address_file().write_text(cluster.address)
-    os.chown(discovery.address_file(), NOBODY, NOBODY)
+    os.chown(discovery.address_file(), OTHER_USER, OTHER_USER)
     return cluster
 
 
@@ -127,7 +128,7 @@ def test_root_does_not_trust_a_set_user_id_program(fake_cluster, tmp_path):
     like_sudo = Path(shutil.copy("/bin/sh", tmp_path))
     like_sudo.chmod(0o4700)
     fake_cluster([str(like_sudo), "-c", "echo; read line"])
-    fake_cluster(as_user(real=NOBODY, effective=0))
+    fake_cluster(as_user(real=OTHER_USER, effective=0))
     assert running_clusters() == []
 
 
@@ -137,7 +138,7 @@ def test_another_users_session_is_not_read(rays_folder):
     session.mkdir()
     status_files.write(str(session), make_status("run"))
     assert len(ended_clusters()) == 1
-    os.chown(session, NOBODY, NOBODY)
+    os.chown(session, OTHER_USER, OTHER_USER)
     assert ended_clusters() == []
 
 
@@ -160,5 +161,5 @@ def test_the_address_file_chooses_among_the_users_clusters(fake_cluster, rays_fo
 
 @needs_root
 def test_another_user_cannot_switch_on_tokens(fake_cluster):
-    cluster = fake_cluster(as_user(real=NOBODY, effective=NOBODY), RAY_AUTH_MODE="token")
+    cluster = fake_cluster(as_user(real=OTHER_USER, effective=OTHER_USER), RAY_AUTH_MODE="token")
     assert not admission._wants_token(cluster.address)

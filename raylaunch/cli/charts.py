@@ -45,7 +45,7 @@ class Interruption:
 
 
 @dataclass(frozen=True)
-class Mark:
+class CurveMark:
     """One interruption on a curve, or several that are close to each other."""
 
     x: float
@@ -159,10 +159,10 @@ class Chart:
         right = self._x(min(last + 1, self._last))
         return f"M{10 * left:.0f} 0V1000H{10 * right:.0f}V0z"
 
-    def _mark(self, curve: Curve, interruption: Interruption, position: int) -> Mark:
+    def _mark(self, curve: Curve, interruption: Interruption, position: int) -> CurveMark:
         end = _last_point(curve, interruption.generation)
         touches_curve = end is not None and end.finite and abs(self._x(position) - self._x(_center(end))) < 0.5
-        return Mark(
+        return CurveMark(
             x=self._x(position),
             y=self._scale.y(end.mean) if end is not None and touches_curve else None,
             kind=interruption.kind,
@@ -349,9 +349,9 @@ def _place(interruptions: Sequence[Interruption], curve: Curve) -> list[tuple[In
     return placed
 
 
-def _without_overlaps(marks: Iterable[Mark]) -> list[Mark]:
+def _without_overlaps(marks: Iterable[CurveMark]) -> list[CurveMark]:
     """Merge marks that are close to each other, and remove the labels for which there is no room."""
-    merged: list[Mark] = []
+    merged: list[CurveMark] = []
     for mark in sorted(marks, key=lambda mark: (mark.kind, mark.x)):
         if merged and merged[-1].kind == mark.kind and mark.x - merged[-1].x < NEAR:
             count = merged[-1].count + 1

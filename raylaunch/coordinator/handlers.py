@@ -351,13 +351,15 @@ def heartbeat_missed(state: State, event: e.HeartbeatMissed) -> None:
 
 
 def first_step(state: State, event: e.FirstStep) -> None:
-    generation, at = state.generation, state.now - event.ago
+    generation = state.generation
+    at = state.now - event.ago
     if event.generation >= state.run.first_generation:  # also a late report ends a recovery
         recovery.end_at_step(state, event.generation, at)
     if event.generation != generation.number or generation.first_step_at is not None:
-        return state.output.ignore("another node has reported it, or a later generation has begun")
+        state.output.ignore("another node has reported it, or a later generation has begun")
+        return
     generation.record_first_step(max(at, generation.promoted_at))
-    return spares.request(state)  # Spares that have already started can now import the libraries of the ranks.
+    spares.request(state)  # Spares that have already started can now import the libraries of the ranks.
 
 
 def step_reached(state: State, event: e.StepReached) -> None:

@@ -75,9 +75,11 @@ def connected(
         try:
             _join(found, options)
         except OSError as error:
+            remedy = "Wait for its head node"
+            if min_nodes == 1:
+                remedy += ", or start another Ray with --standalone"
             raise ConnectionError(
-                f"this machine belongs to the Ray cluster {found}, which doesn't answer: {error}. Wait for its head"
-                f" node{', or start another Ray with --standalone' * (min_nodes == 1)}"
+                f"this machine belongs to the Ray cluster {found}, which doesn't answer: {error}. {remedy}"
             ) from error
     elif min_nodes > 1:
         message = (

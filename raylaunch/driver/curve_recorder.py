@@ -107,10 +107,8 @@ class CurveRecorder:
     def _add(self, line: bytes, *, has_dropped: bool) -> None:
         try:
             run_id, rank, generation, step, metrics = json.loads(line)
-        except (
-            ValueError,
-            RecursionError,
-        ):  # A full disk has cut the line short, or the metrics are nested too deeply.
+        except (ValueError, RecursionError):
+            # A full disk has cut the line short, or the metrics are nested too deeply.
             return
         self._summary.add(run_id, Report(metrics=metrics, rank=rank, generation=generation, step=step))
         self._summary.runs[run_id].lacks_reports |= has_dropped

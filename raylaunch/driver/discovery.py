@@ -27,7 +27,7 @@ _ADDRESS = re.compile(r"[\w.:%\[\]-]+:[0-9]{1,5}", re.ASCII)
 
 @dataclass(frozen=True)
 class Raylet:
-    """A process whose command line is that of a raylet. Any user can start such a process.
+    """A process with a raylet's command line. Any user can start such a process.
 
     Attributes:
         process: the process.
@@ -156,7 +156,7 @@ def other_users_clusters() -> str:
 
 
 def _is_own(process: psutil.Process) -> bool:
-    """Return whether the current user has started a process, and so has chosen its command line.
+    """Return whether the current user has started a process. Only then can its command line be trusted.
 
     The owner of /proc/PID and the effective user id don't show that: both are root for a set-user-ID program that any
     user has started. Programs such as sudo change their real user id to root's too, so root also checks the program.

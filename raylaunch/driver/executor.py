@@ -363,11 +363,14 @@ class Executor:
 
     def _on_event(self, event: AgentEvent) -> None:
         if isinstance(event, UserMessage):
-            return self._show(event)
+            self._show(event)
+            return
         if isinstance(event, ReportBatch):
-            return self._on_reports(event)
+            self._on_reports(event)
+            return
         if isinstance(event, Prompt):
-            return self.terminal.record(event)
+            self.terminal.record(event)
+            return
         if isinstance(event, (e.FirstStep, e.StepReached)):
             self._starvation.record_step()
         if isinstance(event, e.WorkerStarted):
@@ -385,7 +388,7 @@ class Executor:
         if isinstance(event, e.WorkerFailed) and not event.generation and event.worker in self._workers:
             self._record_unhealthy(self._workers[event.worker], event.ending)
         event.at = time.monotonic()
-        return self._post(event)
+        self._post(event)
 
     def _record_unhealthy(self, node: str, ending: Ending) -> None:
         if ending.error_type == UNHEALTHY and not ending.fatal:

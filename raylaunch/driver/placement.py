@@ -302,10 +302,10 @@ def shortage(spec: RunSpec, groups: list[PlacementGroup], holder: Callable[[RunS
         lines[0] += f", labels {spec.label_selector}"
     if held := holder(spec, _ask(ray.available_resources)):
         lines.append(held)
-    if _ask(ray_private.has_private_ray) and (other := discovery.cluster_to_join(below=None)):
+    if _ask(ray_private.has_private_ray) and (address := discovery.cluster_to_join(below=None)):
         lines.append(
             "this program has started its own Ray; to use the cluster that already runs on this machine, set"
-            f" RAY_ADDRESS={other}, and leave out --standalone or ray.init's address"
+            f" RAY_ADDRESS={address}, and leave out --standalone or ray.init's address"
         )
     for group in groups:
         info = _ask(placement_group_table, group)

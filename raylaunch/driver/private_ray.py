@@ -19,9 +19,9 @@ _uncounted_seconds = 0.0
 
 
 def start(**options: Any) -> None:
-    """Start Ray and connect to it. The options are those of `ray.init`.
+    """Start Ray and connect to it. `options` are passed to `ray.init`.
 
-    The workers have the priority of this process, as those of torchrun do, unless the user has chosen another.
+    As under torchrun, the workers have the priority of this process, unless the user has set another priority.
     """
     global _uncounted_seconds  # noqa: PLW0603 - a process has only one connection to Ray
     began = time.monotonic()

@@ -348,8 +348,8 @@ def warn_of_misspelt_keys(runtime_env: Mapping[str, Any]) -> None:
 def connect() -> None:
     """Connect to Ray, unless this process is connected already.
 
-    Like `ray.init()`, this function uses the cluster in RAY_ADDRESS or that of `ray start`, and otherwise starts a Ray
-    that ends with this process. Unlike `ray.init()`, it never chooses the cluster of another user or program.
+    Like `ray.init()`, this function uses the cluster in RAY_ADDRESS, or a cluster from `ray start`. Otherwise it starts
+    a Ray that ends with this process. Unlike `ray.init()`, it never chooses another user's or program's cluster.
     """
     by_address = not ray.is_initialized() and os.environ.get("RAY_ADDRESS", "").startswith("ray://")
     if by_address or ray.util.client.ray.is_connected():

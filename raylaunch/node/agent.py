@@ -233,9 +233,20 @@ class NodeAgent:
                 while forkserver.warnings:
                     warning = forkserver.warnings.pop(0)
                     self._emit(UserMessage(f"on {socket.gethostname()}: {warning}", topic=warning))
-            where = self._node, self._host, process.pid, process.started
-            gpus = devices, worker.own_devices, device_order(self._initial_env) if devices else ()
-            self._emit(e.WorkerStarted(0.0, number, *where, self._versions, *gpus, cpus=usable_cpus()))
+            started = e.WorkerStarted(
+                at=0.0,
+                worker=number,
+                node=self._node,
+                host=self._host,
+                pid=process.pid,
+                pid_started=process.started,
+                versions=self._versions,
+                devices=devices,
+                own_devices=worker.own_devices,
+                device_order=device_order(self._initial_env) if devices else (),
+                cpus=usable_cpus(),
+            )
+            self._emit(started)
             port, unhealthy = await asyncio.gather(worker.prepare(), self._why_unhealthy(command, process, devices))
         except Exception as error:
             return self._call_failed(number, error)

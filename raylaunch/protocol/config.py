@@ -87,7 +87,7 @@ class WorkerConfig:
 
     @property
     def cwd(self) -> str:
-        """The workers' working directory on this node. A function's rank then enters that of its run."""
+        """The workers' working directory on this node. A function's rank later changes to the run's directory."""
         return next(filter(can_enter, (self.command.cwd, working_directory())), os.sep)
 
     def process_env(self) -> dict[str, str]:

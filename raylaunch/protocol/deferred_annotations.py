@@ -1,4 +1,4 @@
-"""Handles the deferred annotations of Python 3.14 in what is pickled by value. See `definitions.py`.
+"""Pickles the deferred annotations of functions and classes under Python 3.14. See `definitions.py`.
 
 Python 3.14 evaluates annotations only when they are read, by calling an *annotate function*. They may therefore use
 names that don't exist, such as imports under `TYPE_CHECKING`. cloudpickle 3.1 fails on a function with such an

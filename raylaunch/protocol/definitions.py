@@ -40,7 +40,7 @@ def has_its_name(definition: Any) -> bool:
 
 def global_names(code: CodeType, loads: tuple[str, ...] = _LOADS) -> set[str]:
     """Return the names of the global variables that this code, or a function or class within it, loads."""
-    names = {one.argval for one in dis.get_instructions(code) if one.opname in loads}
+    names = {instruction.argval for instruction in dis.get_instructions(code) if instruction.opname in loads}
     return names.union(*(global_names(inner, loads) for inner in code.co_consts if isinstance(inner, CodeType)))
 
 

@@ -40,7 +40,7 @@ _partners: set[int] = set()
 
 
 class UntrustedPathError(PermissionError):
-    """Another user may have planted a part of a path. `strerror` names the part, and says what is wrong with it."""
+    """Another user may have planted a part of a path. `strerror` names the part and the problem."""
 
     def __str__(self) -> str:
         return str(self.strerror)
@@ -255,15 +255,16 @@ class _Walk:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), name)
 
     def _may_be_planted(self, found: os.stat_result) -> bool:
-        """Return whether an entry of the current folder may be neither from a trusted user nor from its keeper.
+        """Return whether an attacker may have created an entry of the current folder.
 
-        The keeper is the owner of a folder that nobody can have planted, such as the administrator of /data.
+        Entries of trusted users are safe. Entries of the folder's owner, such as the administrator of /data, are safe
+        too, unless the folder itself may have been planted.
         """
         if is_trusted(found.st_uid):
             return False
         folder = os.fstat(self.folder)
-        is_from_keeper = found.st_uid == folder.st_uid or not folder.st_mode & _WRITABLE_BY_OTHERS
-        return self._planted or not is_from_keeper
+        is_from_folders_owner = found.st_uid == folder.st_uid or not folder.st_mode & _WRITABLE_BY_OTHERS
+        return self._planted or not is_from_folders_owner
 
     def _is_own(self, found: os.stat_result) -> bool:
         """Return whether the current folder or one of its entries belongs to a trusted user.

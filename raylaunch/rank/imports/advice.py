@@ -95,7 +95,7 @@ class ImportAdvisor:
 
     def _send(self, topic: str, template: str, milliseconds: Counter[str], cutoff: Cutoff) -> None:
         self._has_reported = True
-        # A package stands for its modules, unless it was imported early.
+        # The message omits a submodule if the list also contains its top-level package.
         slowest = [name for name, _ in milliseconds.most_common()]
         slowest = [name for name in slowest if "." not in name or name.partition(".")[0] not in milliseconds]
         names = ", ".join(slowest[:_NAMED_LIBRARIES])
