@@ -52,6 +52,7 @@ class Story:
         self.devices: dict[tuple[int, int], tuple[str, ...]] = {}
         #: The number of CPUs that each node reports.
         self.cpus: int = spec.pop("cpus", 64)
+        ray_start_seconds = spec.pop("ray_start_seconds", 0.0)
         versions, latest = spec.pop("versions", {}), spec.pop("latest", ())
         self.spec = make_spec(num_workers=num_workers, timeouts=timeouts, **{"run_id": "story", **spec})
         self.spec = replace(self.spec, versions=versions, latest=latest)
@@ -61,7 +62,7 @@ class Story:
         if held:
             self.send(e.HoldRequested, self.spec)
         else:
-            self.send(e.RunRequested, self.spec)
+            self.send(e.RunRequested, self.spec, ray_start_seconds=ray_start_seconds)
 
     # -- events ------------------------------------------------------------------------------------------------------
 

@@ -26,6 +26,14 @@ def train(story: Story, loaded: int, last: int, source: e.StepSource = e.StepSou
     story.send(e.StepReached, last, story.generation, 0, loaded + 1, last - loaded - 1.0, loaded, source)
 
 
+def test_the_start_of_ray_counts_in_the_time_and_the_goodput():
+    story = Story(1, spares=0, ray_start_seconds=30.0).run("a")
+    train(story, 0, 100)
+    costs = story.succeed().costs
+    assert costs.seconds == pytest.approx(30 + story.now)
+    assert costs.goodput == pytest.approx(100 / (30 + story.now), rel=0.02)
+
+
 def test_a_recovery_lasts_until_the_first_step():
     story = Story(1, spares=0).run("a")
     train(story, 0, 100)

@@ -13,9 +13,8 @@ from harness import LONGEST, nothing_is_left
 PROGRAM = Path(__file__).with_name("loader_program.py")
 
 
-# CI leaves out the forks: they get the script's classes as actors do, and their children end as those of a script do.
 @pytest.mark.matrix
-@pytest.mark.parametrize("mode", ["actor", pytest.param("process", marks=pytest.mark.slow), "script"])
+@pytest.mark.parametrize("mode", ["actor", "process", "script"])
 def test_a_loader_with_workers_survives_a_restart_and_leaves_no_process(one_node, tmp_path, mode):
     launcher = []
     if mode == "script":
