@@ -204,6 +204,8 @@ def _report(args: argparse.Namespace) -> int:
     with journal_of(args.run) as path:
         history = History(path)
         output = args.output or _default_page(history.header.run)
+        if os.path.exists(output) and os.path.samefile(output, path):
+            raise ConfigError(f"{output} is the run's journal. Choose another file with --output")
         text = page(history, ask_cluster=True)
     try:
         shared_folders.write_text(output, text, named_by_user=bool(args.output))

@@ -92,6 +92,12 @@ def test_the_start_of_ray_is_part_of_the_timeline(tmp_path: Path):
     assert history.spent[Stage.STARTING] == 7.0
 
 
+def test_a_report_does_not_overwrite_its_journal(path: str):
+    journal = Path(path).read_bytes()
+    assert cli.main(["report", path, "--output", path]) == 2
+    assert Path(path).read_bytes() == journal
+
+
 def test_the_page_of_a_month_is_small(tmp_path: Path):
     rng = random.Random(1)
     kinds = ["kill", "kill", "raise_error", "exit", "lose_node", "drain", *["add_node"] * 4]
