@@ -11,12 +11,13 @@ import contextlib
 import functools
 import operator
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylaunch.errors import ConfigError
 from raylaunch.protocol.agent_socket import IS_CURRENT, ask_agent
+from raylaunch.protocol.world_sizes import decode_world_sizes
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -64,10 +65,17 @@ class Context:
     device: str = "cpu"
     master_addr: str = "127.0.0.1"
     master_port: int = 0
+    #: The world sizes that this run can have, in ascending order. It is a tuple, or a `range` if the bounds of an
+    #: elastic run allow more than 1024 sizes. Outside of raylaunch, it has only the current world size.
+    world_sizes: Sequence[int] = field(default=(), repr=False)
     _is_current: Callable[[], bool] = field(default=_always, repr=False, compare=False)
     #: The control page that this rank shares with its node's agent. Internal.
     rank_file: Path | None = field(default=None, repr=False, compare=False)
     _shards: Callable[[str, int], Any] | None = field(default=None, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        if not self.world_sizes:
+            object.__setattr__(self, "world_sizes", (self.world_size,))
 
     def is_current(self) -> bool:
         """Return whether this process's generation is the live one. Call it before committing a checkpoint.
@@ -280,6 +288,7 @@ def context_in(environ: Mapping[str, str]) -> Context:
         device=f"cuda:{local_rank}" if environ.get("CUDA_VISIBLE_DEVICES") else "cpu",  # some scripts remove it
         run_id=environ["RAYLAUNCH_RUN_ID"],
         generation=generation,
+        world_sizes=decode_world_sizes(environ.get("RAYLAUNCH_WORLD_SIZES", "")),
         _is_current=lambda: ask_agent(directory, f"{IS_CURRENT} {generation}", lease),
         rank_file=control_page_path(_own_exit_record(environ)),
     )

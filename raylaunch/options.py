@@ -135,6 +135,12 @@ class Bounds:
         """The maximum, in bundles."""
         return self.max_workers // self.unit
 
+    @property
+    def sizes(self) -> Sequence[int]:
+        """The allowed world sizes, in ascending order."""
+        largest = min(self.max_workers, sys.maxsize)  # `len` fails for a longer range
+        return range(self.min_workers, largest + 1, self.unit)
+
 
 def option(default: Any, check: Check, description: str) -> Any:
     """Declare an option, as a dataclass field."""

@@ -21,7 +21,6 @@ from raylaunch.node.snapshots import Snapshots
 from raylaunch.protocol.agent_socket import (
     AGENT_SOCKET,
     DROP_SNAPSHOTS,
-    HAS_FIXED_SIZE,
     HEARTBEAT,
     IMPORT_ADVICE,
     IS_CURRENT,
@@ -50,13 +49,11 @@ class RankRequests:
     ) -> None:
         self._coordinator = coordinator
         self._lease = config.spec.timeouts.lease
-        self._size_range = config.spec.num_workers
         self._config = config
         self._emit = emit
         self.snapshots = Snapshots(config.directory)
         self._handlers: dict[str, Callable[[Any], Awaitable[bool]]] = {
             IS_CURRENT: self._is_current,
-            HAS_FIXED_SIZE: self._has_fixed_size,
             HEARTBEAT: heartbeat,
             NOTICE: lambda text: self._forward(UserMessage(text)),
             NOTICE_ONCE: lambda message: self._forward(UserMessage(text=message["text"], topic=message["topic"])),
@@ -98,10 +95,6 @@ class RankRequests:
         if has_spares and spares_import:
             self._emit(UserMessage(**fields))
         return True
-
-    async def _has_fixed_size(self, _: None) -> bool:
-        minimum, maximum = self._size_range
-        return minimum == maximum
 
     async def _keep_snapshot(self, name_and_path: list[str]) -> bool:
         return self.snapshots.keep(*name_and_path)

@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterator
 AGENT_SOCKET = "agent.sock"
 #: Asks whether the generation with this number is the live one.
 IS_CURRENT = "is_current"
-#: Asks whether the minimum and the maximum of the world size are equal.
-HAS_FIXED_SIZE = "has_fixed_size"
 #: Carries a worker's number. The agent replies when the coordinator has confirmed it.
 HEARTBEAT = "heartbeat"
 #: Carries a message for the user.

@@ -12,6 +12,7 @@ from raylaunch.protocol.command import Entry, Logs, RankCommand
 from raylaunch.protocol.driver_settings import DriverSettings, can_enter, working_directory
 from raylaunch.protocol.env import import_env, process_env
 from raylaunch.protocol.terminal import TerminalStreams
+from raylaunch.protocol.world_sizes import encode_world_sizes
 
 
 @dataclass(frozen=True)
@@ -106,6 +107,7 @@ class WorkerConfig:
         """Return `process_env` with what a worker needs in addition: its agent, and no GPU before it has a rank."""
         environ = self.process_env()
         environ.update(RAYLAUNCH_AGENT=self.directory, RAYLAUNCH_LEASE=str(self.spec.timeouts.lease))
+        environ["RAYLAUNCH_WORLD_SIZES"] = encode_world_sizes(self.spec.bounds.sizes)
         if self.calls_function:
             environ.update(import_env(use_gpu=self.use_gpu))
         return environ

@@ -14,13 +14,12 @@ import torch.distributed as dist
 
 from raylaunch.context import Context, get_context
 from raylaunch.errors import StateUsageError
-from raylaunch.protocol.agent_socket import HAS_FIXED_SIZE, ask_agent
 from raylaunch.state.arguments import check_arguments, check_loader_arguments, check_name, integer
 from raylaunch.state.contents import Contents
 from raylaunch.state.data import BatchSource, DataOrder
 from raylaunch.state.loader import Loader
 from raylaunch.state.loop import MEETING_SECONDS, Loop, Position
-from raylaunch.state.memory import AGENT_TIMEOUT, Memory
+from raylaunch.state.memory import Memory
 from raylaunch.state.messages import Messages
 from raylaunch.state.pace import Meter
 from raylaunch.state.peers import Peers
@@ -126,8 +125,7 @@ class State:
             save_every=save_every,
             overhead=overhead,
         )
-        # A dead agent counts as "no", which must not lead to an error that ends the run.
-        is_elastic = bool(agent and per_rank) and not ask_agent(agent, f"{HAS_FIXED_SIZE} null", AGENT_TIMEOUT)
+        is_elastic = bool(per_rank) and len(context.world_sizes) > 1
         saved = saver.restore(may_reset_per_rank=is_elastic)
 
         self._loop = Loop(

@@ -25,7 +25,6 @@ from raylaunch.node.snapshots import Snapshots
 from raylaunch.protocol.agent_socket import (
     AGENT_SOCKET,
     DROP_SNAPSHOTS,
-    HAS_FIXED_SIZE,
     IS_CURRENT,
     KEEP_SNAPSHOT,
     NOTICE,
@@ -74,7 +73,7 @@ class Requests(socketserver.StreamRequestHandler):
                 node.snapshots.drop(value)
             elif kind == NOTICE:
                 node.cluster.messages.append(value)
-            answers = {IS_CURRENT: not node.cluster.fenced, HAS_FIXED_SIZE: not node.cluster.elastic}
+            answers = {IS_CURRENT: not node.cluster.fenced}
             answer = node.snapshots.keep(*value) if kind == KEEP_SNAPSHOT else answers.get(kind, True)
         self.wfile.write(b"yes\n" if answer else b"no\n")
 
@@ -115,6 +114,7 @@ class Cluster:
                 node = self.nodes[name] = self.nodes.get(name) or Node(self)
                 env |= {"RAYLAUNCH_AGENT": node.folder.name, "RAYLAUNCH_LEASE": "60"}
                 env["RAYLAUNCH_TOKEN"] = f"t-{self.generation}-{rank}"
+                env["RAYLAUNCH_WORLD_SIZES"] = "1:9:1" if self.elastic else str(len(ranks))
             call = cloudpickle.dumps((function, args, kwargs))
             processes.append(forks.Process(target=_rank, args=(env, store, call)))
             processes[-1].start()
