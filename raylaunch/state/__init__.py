@@ -4,7 +4,8 @@
     loop.py         counts steps, epochs and samples, and finds the points at which the state can be saved
     loader.py       the public loader
     data.py         chooses and loads the batches
-    saver.py        chooses what to load, and decides when to take a snapshot or write a checkpoint
+    saver.py        loads the state, and decides when to take a snapshot or write a checkpoint
+    sources.py      finds the snapshots and checkpoints, and looks into them without loading tensors
     pace.py         the number of steps between two snapshots
 
     contents.py     the user's entries, and the checks that they are restored exactly
@@ -26,6 +27,7 @@ The node's agent holds the memfds (`node/snapshots.py`). `coordinator/snapshots.
 """
 
 from raylaunch.state.loader import Loader
+from raylaunch.state.sources import SavedState
 from raylaunch.state.state import State
 
-__all__ = ["Loader", "State"]
+__all__ = ["Loader", "SavedState", "State"]

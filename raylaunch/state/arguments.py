@@ -32,12 +32,17 @@ def check_arguments(
         raise StateUsageError(f"{min(both)!r} is in both entries and per_rank")
     if not isinstance(skip_frozen, list | tuple | set | frozenset) or not all(name in entries for name in skip_frozen):
         raise StateUsageError(f"skip_frozen={skip_frozen!r}: must be a list of names of entries, such as ['model']")
-    if path is not None and not (isinstance(path, str | os.PathLike) and os.fspath(path)):
-        raise StateUsageError(f"path={path!r}: must be a folder, a URL or None")
+    check_path(path)
     if not (isinstance(save_every, int | float) and save_every >= 0):
         raise StateUsageError(f"save_every={save_every!r}: must be a number of seconds")
     if not (isinstance(overhead, int | float) and 0 <= overhead <= 1):
         raise StateUsageError(f"overhead={overhead!r}: must be a share of the training time, from 0 to 1")
+
+
+def check_path(path: Any) -> None:
+    """Raise `StateUsageError` if this isn't a valid path of a State."""
+    if path is not None and not (isinstance(path, str | os.PathLike) and os.fspath(path)):
+        raise StateUsageError(f"path={path!r}: must be a folder, a URL or None")
 
 
 def check_name(name: Any) -> None:

@@ -99,6 +99,7 @@ class Loop:
         self,
         saved: Structure | None,
         *,
+        first_step: int,
         contents: Contents,
         saver: Saver,
         peers: Peers,
@@ -107,7 +108,7 @@ class Loop:
         messages: Messages,
         at_boundary: Callable[[Position], None] | None,
     ) -> None:
-        self.position: Position = Position() if saved is None else saved.position
+        self.position: Position = Position(step=first_step) if saved is None else saved.position
         #: Whether a `with` block will call `close`.
         self.is_in_with_block = False
         self._contents = contents
@@ -242,6 +243,8 @@ class Loop:
             )
         if self.position.loop not in ("", kind):
             raise StateError(f"the saved training used state.{self.position.loop}, and not state.{kind}. {START_ANEW}")
+        if kind == "epochs" and self.position.step and not self.position.loop:
+            raise StateUsageError("first_step doesn't determine an epoch. Use it with state.steps")
         self._kind = kind
         self._total = total
         return self._run()

@@ -212,6 +212,16 @@ class Memory:
         structure = next(some[wanted][1] for some in tables if wanted in some)
         return structure, functools.partial(self._fill, sources, describer)
 
+    def structure(self, snapshot: Snapshot) -> bytes:
+        """Return rank 0's pickled structure of a complete snapshot, without reading tensors. All ranks call this."""
+        wanted = Label(snapshot, -1, 0, snapshot.world_size)
+        structure = b""
+        for label, part in self._own_share():
+            if label == wanted:
+                with contextlib.suppress(Exception):  # A damaged table may cause any error. The caller can't unpickle.
+                    _, structure = part.read_unchecked()
+        return max(self._peers.gather(structure))
+
     def keep_only(self, snapshot: Snapshot | None) -> None:
         """Free the parts of earlier generations, except those that a restart would need. Call `labels` first.
 

@@ -17,10 +17,11 @@ class Messages:
     Args:
         rank: The rank of this process. The messages of the other ranks are dropped.
         agent: The folder of the node's agent, or "" outside of a run.
+        is_muted: Whether all messages are dropped.
     """
 
-    def __init__(self, *, rank: int, agent: str) -> None:
-        self._rank = rank
+    def __init__(self, *, rank: int, agent: str, is_muted: bool = False) -> None:
+        self._is_muted = is_muted or rank > 0
         self._agent = agent
         self._topics: set[str] = set()
 
@@ -34,7 +35,7 @@ class Messages:
         self._send(f"{NOTICE_ONCE} {json.dumps(message)}", text)
 
     def _send(self, request: str, text: str) -> None:
-        if self._rank > 0:
+        if self._is_muted:
             return
         if not (self._agent and ask_agent(self._agent, request, DELIVERY_TIMEOUT)):
             logging.getLogger("raylaunch").warning("State: %s", text)

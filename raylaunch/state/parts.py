@@ -111,9 +111,14 @@ class Part:
     def read(self) -> tuple[list[StoredChunk], bytes] | None:
         """Return the table and the structure, or None if the part is damaged."""
         fields = self._map[: _FIELDS.size]
-        table_at, size = _FIELDS.unpack(fields)[-2:]
+        size = _FIELDS.unpack(fields)[-1]
         if _CHECKSUM.unpack_from(self._map, _FIELDS.size) != (self._checksum(fields, size),):
             return None
+        return self.read_unchecked()
+
+    def read_unchecked(self) -> tuple[list[StoredChunk], bytes]:
+        """Return the table and the structure of a sealed part, without the checksum, which reads all tensors."""
+        table_at, size = _FIELDS.unpack_from(self._map)[-2:]
         rest = io.BytesIO(self._map[table_at:size])
         return pickle.load(rest), rest.read()  # noqa: S301 - by a rank of this run
 

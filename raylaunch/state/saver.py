@@ -11,11 +11,11 @@ import functools
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from raylaunch.coordinator.snapshots import Checkpoint, Snapshot, candidates
+from raylaunch.coordinator.snapshots import Checkpoint, Snapshot
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.rank.waiting import wait_until
 from raylaunch.state.checksums import UnreadableError
@@ -25,13 +25,12 @@ from raylaunch.state.memory import Memory, NoMemoryError, require_memory
 from raylaunch.state.messages import Messages
 from raylaunch.state.pace import Meter, Pace, Times, interval
 from raylaunch.state.peers import Peers
+from raylaunch.state.sources import find_sources, read_on_all_ranks
 from raylaunch.state.tensors import Chunk, digest
 from raylaunch.state.tree import Structure
 
 if TYPE_CHECKING:
     from raylaunch.state.storage import Storage
-
-T = TypeVar("T")
 
 #: How long a loop that is left early waits for the threads, in seconds. A peer may be hanging.
 LEAVING_SECONDS = 10.0
@@ -111,33 +110,20 @@ class Saver:
 
     # -- restoring ---------------------------------------------------------------------------------------------------
 
-    def restore(self, *, may_reset_per_rank: bool) -> Structure | None:
+    def restore(self, *, first_step: int, may_reset_per_rank: bool) -> Structure | None:
         """Load the newest snapshot or checkpoint that is intact, and return its structure. None: nothing is saved.
+
+        Snapshots and checkpoints of steps before `first_step` are ignored.
 
         Raises:
             CheckpointError: The storage can't be used.
             StateError: No checkpoint can be loaded, or the saved state doesn't fit the program.
         """
-        labels = self._memory.labels() if self._memory else []
-        newest_snapshot_step = max((label.snapshot.step for label in labels), default=0)
-        checkpoints: list[Checkpoint] = []
-        outage = None
-        if storage := self._storage:
-            try:
-                checkpoints = storage.checkpoints()
-            except CheckpointError as error:
-                outage = error
-            if labels:  # The newer checkpoints of a concurrent run belong to another training.
-                checkpoints = [
-                    checkpoint
-                    for checkpoint in checkpoints
-                    if checkpoint.step <= newest_snapshot_step or storage.is_own(checkpoint)
-                ]
-
+        sources = find_sources(self._memory, self._storage, first_step=first_step)
         source = None
         structure = None
         problem = ""
-        for candidate in candidates(labels, checkpoints):
+        for candidate in sources.candidates:
             try:
                 structure = self._load(candidate, may_reset_per_rank=may_reset_per_rank)
             except UnreadableError as error:
@@ -147,14 +133,15 @@ class Saver:
                 source = candidate
                 break
 
-        if outage is not None:
+        if sources.outage is not None:
             # A run that has a snapshot outlives an outage. Without regular snapshots, a checkpoint may be much newer.
             if source is None or not self._overhead:
-                raise outage
-            self._messages.warn(f"{outage}. The next checkpoint tries again")
-        if source is None and checkpoints:
+                raise sources.outage
+            self._messages.warn(f"{sources.outage}. The next checkpoint tries again")
+        if source is None and sources.checkpoints:
             raise StateError(f"{problem}, nor can any newer one. {START_ANEW}")
-        step = 0 if structure is None else structure.step
+        step = first_step if structure is None else structure.step
+        newest_snapshot_step = sources.newest_snapshot_step
         if newest_snapshot_step > step and not (isinstance(source, Snapshot) or problem):
             self._messages.warn(
                 f"parts of the snapshot of step {newest_snapshot_step} are missing; training continues at step {step}"
@@ -170,7 +157,8 @@ class Saver:
         elif structure is not None:
             self._checkpoint_position = structure.position
             self._contents.saved_at = time.time()
-        self._meter.record_checkpoint(max((saved.step for saved in checkpoints if saved.step <= step), default=-1))
+        checkpoint_steps = [checkpoint.step for checkpoint in sources.checkpoints if checkpoint.step <= step]
+        self._meter.record_checkpoint(max(checkpoint_steps, default=-1))
         self._checkpoint_at = self._contents.saved_at
         self._contents.finish_restoring()
         return structure
@@ -178,14 +166,14 @@ class Saver:
     def _load(self, candidate: Snapshot | Checkpoint, *, may_reset_per_rank: bool) -> Structure:
         """Load a snapshot or a checkpoint. Raises `UnreadableError` before any object has got its state dict."""
         try:
-            pickled, fill = self._on_all_ranks(lambda: self._open(candidate))
-            structure = self._on_all_ranks(lambda: self._contents.unpickle(pickled))
+            pickled, fill = read_on_all_ranks(lambda: self._open(candidate), self._peers)
+            structure = read_on_all_ranks(lambda: self._contents.unpickle(pickled), self._peers)
             restoration = self._contents.prepare(structure, may_reset_per_rank=may_reset_per_rank)
             with torch.no_grad():
                 if isinstance(candidate, Snapshot):  # This uses collectives, whose errors don't mean damage.
                     fill(restoration.targets)
                 else:
-                    self._on_all_ranks(lambda: fill(restoration.targets))
+                    read_on_all_ranks(lambda: fill(restoration.targets), self._peers)
             self._contents.apply(restoration, is_same_run=isinstance(candidate, Snapshot))
         except CheckpointError:
             raise
@@ -203,21 +191,6 @@ class Saver:
         if loader is None:
             raise UnreadableError("its checksum is wrong")
         return loader
-
-    def _on_all_ranks(self, read: Callable[[], T]) -> T:
-        """Return the result of a function that reads saved data. If it fails on any rank, raise `UnreadableError`."""
-        problem = ""
-        try:
-            result = read()
-        except StateError:
-            raise
-        except UnreadableError as error:
-            problem = str(error)
-        except Exception as error:  # A damaged file may cause any error.
-            problem = f"{error!r} on rank {self._peers.rank}"
-        if first_problem := next(filter(None, self._peers.gather(problem)), ""):
-            raise UnreadableError(first_problem)
-        return result
 
     def _describe(self, candidate: Snapshot | Checkpoint) -> str:
         if isinstance(candidate, Checkpoint) and self._storage is not None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import importlib.util
-import itertools
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping
 from types import TracebackType
@@ -14,7 +13,7 @@ import torch.distributed as dist
 
 from raylaunch.context import Context, get_context
 from raylaunch.errors import StateUsageError
-from raylaunch.state.arguments import check_arguments, check_loader_arguments, check_name, integer
+from raylaunch.state.arguments import check_arguments, check_loader_arguments, check_name, check_path, integer
 from raylaunch.state.contents import Contents
 from raylaunch.state.data import BatchSource, DataOrder
 from raylaunch.state.loader import Loader
@@ -24,6 +23,7 @@ from raylaunch.state.messages import Messages
 from raylaunch.state.pace import Meter
 from raylaunch.state.peers import Peers
 from raylaunch.state.saver import Saver
+from raylaunch.state.sources import SavedState, peek
 
 if TYPE_CHECKING:
     from raylaunch.state.storage import Storage
@@ -32,8 +32,6 @@ ONLY_IN_MEMORY = (
     "it is kept only in memory. It is lost when the run ends, or when a drain or a failure takes the only nodes that"
     " hold a part of it"
 )
-#: Numbers the States of a process. Those without a path find their snapshots by this number.
-_ORDINALS = itertools.count()
 #: `raylaunch.testing.check_resume` sets this variable in its ranks. Each State then ignores its path, takes a snapshot
 #: at every step, and gets a function from the observer, which it calls at each boundary of its loop.
 observer: Callable[[Contents, Saver], Callable[[Position], None]] | None = None
@@ -74,6 +72,8 @@ class State:
         keep: The number of checkpoints to keep.
         overhead: The share of the training time for which snapshots may block training, from 0 to 1. With 1, a
             snapshot is taken after every step, whatever it costs.
+        first_step: The step at which `steps` begins, for a program that has loaded a checkpoint of its own. Snapshots
+            and checkpoints of earlier steps are ignored. The position of a `loader` still begins at the first sample.
 
     Raises:
         StateUsageError: An argument is invalid.
@@ -81,6 +81,9 @@ class State:
         StateError: An entry can't be restored in place, no checkpoint can be loaded, or the saved state doesn't fit the
             program.
     """
+
+    #: The number of States that this process has created. A State without a path finds its snapshots by its number.
+    _count = 0
 
     def __init__(
         self,
@@ -92,22 +95,22 @@ class State:
         save_every: float = 600,
         keep: int = 3,
         overhead: float = 0.03,
+        first_step: int = 0,
     ) -> None:
         per_rank = {} if per_rank is None else per_rank
         check_arguments(
             entries, path=path, per_rank=per_rank, skip_frozen=skip_frozen, save_every=save_every, overhead=overhead
         )
         keep = integer("keep", keep, 1)
+        first_step = integer("first_step", first_step, 0)
         if observer is not None:
             path = None
             overhead = 1.0
         context = get_context()
-        peers = Peers()
-        if peers.size == 1 < context.world_size:
-            raise StateUsageError("State needs the process group: call init_process_group before you create it")
-        if peers.size > 1 and importlib.util.find_spec("numpy") is None:
-            raise StateUsageError("State needs numpy, as torch's checkpoints and object collectives do: install it")
-        agent = "" if context.rank_file is None else str(context.rank_file.parent)
+        peers = _join_peers(context)
+        agent = _agent_folder(context)
+        ordinal = State._count
+        State._count += 1
 
         self._peers = peers
         messages = Messages(rank=peers.rank, agent=agent)
@@ -116,7 +119,7 @@ class State:
         self._contents.capture(0, None)  # This refuses a state dict that can't be pickled.
         saver = Saver(
             self._contents,
-            memory=_open_memory(agent, path, context, peers) if agent else None,
+            memory=_open_memory(agent, path, ordinal, context, peers) if agent else None,
             storage=None if path is None else _open_storage(os.fspath(path), keep, context, messages),
             peers=peers,
             meter=meter,
@@ -126,10 +129,11 @@ class State:
             overhead=overhead,
         )
         is_elastic = bool(per_rank) and len(context.world_sizes) > 1
-        saved = saver.restore(may_reset_per_rank=is_elastic)
+        saved = saver.restore(first_step=first_step, may_reset_per_rank=is_elastic)
 
         self._loop = Loop(
             saved,
+            first_step=first_step,
             contents=self._contents,
             saver=saver,
             peers=peers,
@@ -149,6 +153,42 @@ class State:
                 f"the size of this run can change, and the entries {sorted(per_rank)} of per_rank then return to their"
                 " initial values. To avoid that, give the run a fixed size, or use state.loader for the data"
             )
+
+    @staticmethod
+    def peek(path: str | os.PathLike[str] | None = None) -> SavedState | None:
+        """Return the step and the plain values of the newest snapshot or checkpoint, without loading any tensor.
+
+            saved = raylaunch.State.peek("s3://bucket/run-7")
+            width = 256 if saved is None else saved.values["config.width"]
+
+        This is for a program that needs saved values in order to build its objects. All ranks call this method
+        together, after they have joined the process group. Tensors aren't verified here. If the State finds them
+        damaged, it loads an older step, so compare `state.step` with `saved.step` if that matters.
+
+        Args:
+            path: The path of the State. With None, the result belongs to the next State that this process creates.
+
+        Returns:
+            The saved state, or None if nothing has been saved.
+
+        Raises:
+            StateUsageError: `path` is invalid.
+            CheckpointError: `path` can't be used, and there is no snapshot.
+        """
+        check_path(path)
+        if observer is not None:
+            path = None
+        context = get_context()
+        peers = _join_peers(context)
+        agent = _agent_folder(context)
+        messages = Messages(rank=peers.rank, agent=agent, is_muted=True)  # The State gives the same messages.
+        memory = _open_memory(agent, path, State._count, context, peers) if agent else None
+        storage = None if path is None else _open_storage(os.fspath(path), 1, context, messages)
+        saved = peek(memory, storage, peers)
+        peers.close()
+        if storage is not None:
+            storage.peers.close()
+        return saved
 
     @property
     def step(self) -> int:
@@ -320,8 +360,22 @@ class State:
         return self._contents.per_rank if name in self._contents.per_rank else self._contents.entries
 
 
-def _open_memory(agent: str, path: str | os.PathLike[str] | None, context: Context, peers: Peers) -> Memory:
-    ordinal = next(_ORDINALS)
+def _join_peers(context: Context) -> Peers:
+    peers = Peers()
+    if peers.size == 1 < context.world_size:
+        raise StateUsageError("State needs the process group: call init_process_group before you create it")
+    if peers.size > 1 and importlib.util.find_spec("numpy") is None:
+        raise StateUsageError("State needs numpy, as torch's checkpoints and object collectives do: install it")
+    return peers
+
+
+def _agent_folder(context: Context) -> str:
+    return "" if context.rank_file is None else str(context.rank_file.parent)
+
+
+def _open_memory(
+    agent: str, path: str | os.PathLike[str] | None, ordinal: int, context: Context, peers: Peers
+) -> Memory:
     name = str(ordinal) if path is None else hashlib.sha256(os.fsencode(path)).hexdigest()[:16]
     return Memory(agent, name, ordinal, context, peers)
 

@@ -25,7 +25,7 @@ import pickle
 import sys
 import types
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -260,11 +260,36 @@ def dumps(structure: Structure, known: Definitions) -> bytes:
 
 def loads(data: bytes, known: Definitions) -> Structure:
     """Unpickle the result of `dumps`. Raises `StateError` if it refers to a class that the program lacks."""
+    return _unpickle(data, find=functools.partial(find_definition, known=known))
 
+
+class Placeholder:
+    """Stands for a class or a function that can't be found by its name, and for each instance of such a class."""
+
+    def __init__(self, *_: Any) -> None:
+        pass
+
+    def __setstate__(self, _: Any) -> None:
+        pass
+
+
+def loads_without_definitions(data: bytes) -> Structure:
+    """Unpickle the result of `dumps` before the program has created its entries, which bring their own classes."""
+
+    def find(module: str, qualname: str) -> Any:
+        try:
+            return find_definition(module, qualname)
+        except StateError:
+            return Placeholder
+
+    return _unpickle(data, find=find)
+
+
+def _unpickle(data: bytes, *, find: Callable[[str, str], Any]) -> Structure:
     class StructureUnpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
             found = super().find_class(module, name)
-            return functools.partial(find_definition, known=known) if found is find_definition else found
+            return find if found is find_definition else found
 
     structure: Structure = StructureUnpickler(io.BytesIO(data)).load()
     return structure
