@@ -67,8 +67,9 @@ def run(arguments: RunArguments) -> RunResult:
     """Run `train_fn` on the ranks of one torch process group in a Ray cluster, and recover from failures.
 
     When a rank fails, the whole group ends and is formed again in new processes, with as many ranks as the cluster has
-    room for between the minimum and the maximum. `train_fn` then starts from its beginning and should load its last
-    checkpoint. Uses the existing Ray session or your cluster, or starts a Ray that ends with this process.
+    room for between the minimum and the maximum, or with the largest of `world_sizes` that fits. `train_fn` then starts
+    from its beginning and should load its last checkpoint. Uses the existing Ray session or your cluster, or starts a
+    Ray that ends with this process.
 
     Returns:
         The return values by rank, and information about the run.

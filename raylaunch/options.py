@@ -13,15 +13,17 @@ is allowed. This module imports neither Ray nor torch.
 
 from __future__ import annotations
 
+import bisect
 import functools
 import inspect
+import itertools
 import math
 import numbers
 import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, ParamSpec, TypeVar
 
 from raylaunch.errors import ConfigError
@@ -31,6 +33,8 @@ from raylaunch.protocol.user_env import DEFAULT_COPY_ENV, check_env
 LONGEST_TIMEOUT = 1e8
 #: Upper limit of the minimum of `num_workers`; catches typos.
 LARGEST_MINIMUM = 100_000
+#: Upper limit of the length of `world_sizes`, which must fit into an environment variable.
+MAX_LISTED_SIZES = 4096
 PLACEMENT_STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 BACKENDS = ("gloo", "nccl", "mpi", "ucc", "xccl")
 #: The syntax of a run id.
@@ -124,6 +128,8 @@ class Bounds:
     min_workers: int
     max_workers: int
     unit: int = 1
+    #: The only sizes that are allowed, ascending from the minimum to the maximum. Empty: all sizes are allowed.
+    listed: tuple[int, ...] = ()
 
     @property
     def min_units(self) -> int:
@@ -139,7 +145,13 @@ class Bounds:
     def sizes(self) -> Sequence[int]:
         """The allowed world sizes, in ascending order."""
         largest = min(self.max_workers, sys.maxsize)  # `len` fails for a longer range
-        return range(self.min_workers, largest + 1, self.unit)
+        return self.listed or range(self.min_workers, largest + 1, self.unit)
+
+    def fitting_units(self, available: int) -> int:
+        """Return how many of the available bundles the largest allowed size uses. Below the minimum, that is all."""
+        if not self.listed or available < self.min_units:
+            return min(available, self.max_units)
+        return self.listed[bisect.bisect_right(self.listed, available * self.unit) - 1] // self.unit
 
 
 def option(default: Any, check: Check, description: str) -> Any:
@@ -212,6 +224,20 @@ def _check_num_workers(name: str, value: Any) -> None:
         raise ConfigError(f"{shown}: the minimum must be at most {LARGEST_MINIMUM}")
     if low > high:
         raise ConfigError(f"{shown}: the minimum is above the maximum; did you mean ({high}, {low})?")
+
+
+def _check_world_sizes(name: str, value: Any) -> None:
+    shown = f"{name}={value!r}"
+    is_collection = isinstance(value, (tuple, list, range, set, frozenset))
+    sizes = list(itertools.islice(value, MAX_LISTED_SIZES + 1)) if is_collection else []
+    if not sizes or not all(_is_int(size) for size in sizes):
+        raise ConfigError(f"{shown}: must be a tuple, list or range of one or more whole numbers, as (8, 16, 32)")
+    if len(sizes) > MAX_LISTED_SIZES:
+        raise ConfigError(f"{name}: must have at most {MAX_LISTED_SIZES} sizes; for any size, use num_workers instead")
+    if min(sizes) < 1:
+        raise ConfigError(f"{shown}: each size must be at least 1")
+    if min(sizes) > LARGEST_MINIMUM:
+        raise ConfigError(f"{shown}: the smallest size must be at most {LARGEST_MINIMUM}")
 
 
 def _pair(num_workers: Any) -> tuple[int, ...]:
@@ -310,12 +336,27 @@ def _check_folder(name: str, path: Any) -> None:
         raise ConfigError(f"{name}={path!r}: must be a folder, not a URL; mount the storage on all nodes")
 
 
+class _DefaultNumber(int):
+    """A default that can be told from the same number given by the user."""
+
+
+#: `world_sizes` replaces this default, but may contradict an explicit `num_workers=1`.
+_DEFAULT_NUM_WORKERS = _DefaultNumber(1)
+
+
 @dataclass(frozen=True, kw_only=True)
 class SharedOptions:
     """The options that every process may see. Their values must be plain data without secrets."""
 
     num_workers: int | tuple[int, int] = option(
-        1, _check_num_workers, "the number of ranks; (minimum, maximum) for an elastic run."
+        _DEFAULT_NUM_WORKERS, _check_num_workers, "the number of ranks; (minimum, maximum) for an elastic run."
+    )
+    world_sizes: Sequence[int] | None = option(
+        None,
+        _optional(_check_world_sizes),
+        "the only numbers of ranks that an elastic run may have, such as (8, 16, 32). The group forms with the largest"
+        " size that fits, and grows only when a larger size fits. `num_workers` can then be left out; if it is given,"
+        " all sizes must be within it.",
     )
     use_gpu: bool = option(False, _boolean, "whether each worker gets a GPU.")
     workers_per_node: int | None = option(
@@ -402,6 +443,8 @@ class RunSpec(SharedOptions):
 
     # Shared options whose type is narrower once they are resolved.
     num_workers: tuple[int, int] = field()
+    #: In ascending order. The first and the last size are `num_workers`.
+    world_sizes: tuple[int, ...] | None = None
     resources_per_worker: dict[str, float] = field()
     #: -1: "auto".
     spares: int = field()
@@ -410,7 +453,13 @@ class RunSpec(SharedOptions):
     @property
     def bounds(self) -> Bounds:
         """The world sizes that are allowed."""
-        return Bounds(*self.num_workers, self.workers_per_node or 1)
+        return Bounds(*self.num_workers, self.workers_per_node or 1, self.world_sizes or ())
+
+    def limited_to(self, units: int) -> RunSpec:
+        """Return the spec without the world sizes that need more than this many bundles, which hold the minimum."""
+        maximum = self.bounds.fitting_units(units) * self.bounds.unit
+        sizes = self.world_sizes and tuple(size for size in self.world_sizes if size <= maximum)
+        return replace(self, num_workers=(self.bounds.min_workers, maximum), world_sizes=sizes)
 
     @property
     def gpus_per_worker(self) -> float:
@@ -449,17 +498,20 @@ class Options(SharedOptions):
 
     def __post_init__(self) -> None:
         _check_fields(self)
+        self._check_sizes()
         self._check_placement()
         self._check_gpus()
 
     def spec(self, run_id: str, max_restarts: int = 0) -> RunSpec:
         """Return the shared options as plain data, with "auto" and the defaults that depend on others resolved."""
         values = {item.name: getattr(self, item.name) for item in fields(SharedOptions)}
+        sizes = sorted(set(self.world_sizes or ()))
         values.update(
             run_id=run_id,
             max_restarts=max_restarts,
             health_check=self.health_check is not None,
-            num_workers=_pair(self.num_workers),
+            num_workers=(sizes[0], sizes[-1]) if sizes else _pair(self.num_workers),
+            world_sizes=sizes or None,
             resources_per_worker=self._resources(),
             placement_strategy=self.placement_strategy if self.workers_per_node is None else "STRICT_SPREAD",
             label_selector=self.label_selector or None,
@@ -479,6 +531,24 @@ class Options(SharedOptions):
             return "nccl" if self.use_gpu else "gloo"
         return self.backend
 
+    def _check_sizes(self) -> None:
+        """Refuse a listed world size that the run could never have."""
+        shown = f"world_sizes={self.world_sizes!r}"
+        minimum, maximum = _pair(self.num_workers)
+        has_bounds = not isinstance(self.num_workers, _DefaultNumber)
+        for size in self.world_sizes or ():
+            if size % (self.workers_per_node or 1):
+                raise ConfigError(
+                    f"{shown}: {size} workers don't fill whole nodes; each size must be a multiple of"
+                    f" workers_per_node={self.workers_per_node} (--nproc-per-node)"
+                )
+            if has_bounds and not minimum <= size <= maximum:
+                allowed = f"only {minimum}" if minimum == maximum else f"{minimum} to {maximum}"
+                raise ConfigError(
+                    f"{shown}: has the size {size}, but num_workers (--num-workers, or --nnodes times --nproc-per-node)"
+                    f" allows {allowed}; remove that size, or leave out the bounds, which the listed sizes imply"
+                )
+
     def _check_placement(self) -> None:
         per_node = f"workers_per_node={self.workers_per_node}"
         if not self._resources():
@@ -487,7 +557,7 @@ class Options(SharedOptions):
             return
         if self.placement_strategy == "STRICT_PACK":
             raise ConfigError(f"placement_strategy='STRICT_PACK': {per_node} spreads the workers over different nodes")
-        if any(number % self.workers_per_node for number in _pair(self.num_workers)):
+        if not self.world_sizes and any(number % self.workers_per_node for number in _pair(self.num_workers)):
             raise ConfigError(f"num_workers={self.num_workers!r}: must be in multiples of {per_node}")
 
     def _check_gpus(self) -> None:

@@ -30,6 +30,7 @@ def refusal(call, *args, **kwargs) -> str:
     ("name", "wrong"),
     [
         ("num_workers", (4, 2)),
+        ("world_sizes", 8),
         ("args", 0.1),
         ("exclude_nodes", "gpu-12"),
         ("preload", "torch"),

@@ -6,6 +6,8 @@
   pending bundles; later ones add them by growth.
 - Less than the minimum is ready: log the reason, and wait for at most `timeouts.placement` (too few bundles) or
   `timeouts.start` (enough bundles, but their workers aren't ready).
+
+With `world_sizes`, the generation has the largest listed size that is ready, and `selection.py` selects its bundles.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import math
 import zlib
 from dataclasses import dataclass
 
-from raylaunch.coordinator import early_imports, exclusion, latest
+from raylaunch.coordinator import early_imports, exclusion, latest, selection
 from raylaunch.coordinator.cluster_state import Bundle, BundleState, Node, WorkerState
 from raylaunch.coordinator.commands import Level, Outcome
 from raylaunch.coordinator.events import Growth
@@ -58,6 +60,19 @@ def begin(state: State, *, expected: int = 0) -> None:
     """Start a rendezvous, and a spare in every slot that has none. See `Rendezvous.expected`."""
     state.begin_rendezvous(backoff=_backoff(state), expected=expected)
     fill_slots(state, reset_failures=True)
+    if state.spec.world_sizes:
+        _expect_survivors(state)
+
+
+def _expect_survivors(state: State) -> None:
+    """Make the rendezvous wait for the starting workers in the bundles of the last generation.
+
+    Unused bundles have warm spares. They would otherwise replace the nodes that hold the snapshot of `State`.
+    """
+    last_keys = {key for keys in state.rank_order.last.values() for key in keys}
+    starting = [bundle for bundle in state.cluster.bundles() if bundle.state is BundleState.STARTING]
+    survivors = sum(bundle.key in last_keys for bundle in starting)
+    state.rendezvous.expect(len(state.cluster.usable) + survivors)
 
 
 def _backoff(state: State) -> float:
@@ -94,7 +109,14 @@ def predict_ranks(state: State) -> None:
         bundle for bundle in state.cluster.bundles() if bundle.state in (BundleState.USABLE, BundleState.STARTING)
     ]
     if (bounds.min_units if state.generation.number else bounds.max_units) <= len(bundles) <= bounds.max_units:
-        state.rank_order.order(bundles, state.cluster.nodes)
+        _order_ranks(state, bundles)
+
+
+def _order_ranks(state: State, bundles: list[Bundle]) -> list[list[Bundle]]:
+    """Return the bundles of the largest generation that these bundles allow, grouped by node and in rank order."""
+    count = state.spec.bounds.fitting_units(len(bundles))
+    selected = selection.select(bundles, count, last=state.rank_order.last, domains=state.rank_order.domains)
+    return state.rank_order.order(selected, state.cluster.nodes)
 
 
 def fill_slots(state: State, *, reset_failures: bool) -> None:
@@ -263,7 +285,7 @@ def form(state: State) -> None:
     """Form a generation: assign ranks to the ready spares and promote them."""
     usable = list(state.cluster.usable.values())
     commands = promotions(
-        state.rank_order.order(usable, state.cluster.nodes),
+        _order_ranks(state, usable),
         generation=state.generation.number + 1,
         restart_count=state.run.restarts.total,
         gpus_per_worker=state.spec.gpus_per_worker,

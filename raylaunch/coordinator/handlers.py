@@ -420,6 +420,8 @@ def _member(state: State, worker: int, generation: int, expected: WorkerState) -
 
 
 def _size_range(spec: RunSpec) -> str:
+    if spec.world_sizes:
+        return " or ".join(map(str, spec.world_sizes))
     low, high = spec.bounds.min_workers, spec.bounds.max_workers
     return str(low) if low == high else f"{low} to {high}"
 

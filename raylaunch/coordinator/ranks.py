@@ -38,6 +38,16 @@ class RankOrder:
         #: Each node's value of `topology_label`. Empty without that option.
         self._domains: dict[str, str] = {}
 
+    @property
+    def last(self) -> Layout:
+        """The layout of the newest generation that has formed."""
+        return self._last
+
+    @property
+    def domains(self) -> Mapping[str, str]:
+        """Each node's value of `topology_label`."""
+        return self._domains
+
     def record_domains(self, domains: Mapping[str, str]) -> None:
         """Record the domains of these nodes."""
         self._domains.update(domains)

@@ -3,6 +3,9 @@
 A planned change starts a spare in every slot that will stay (unless `spares=0`), and ends the generation once the
 spares are ready and the ranks have left (`leaving.py`). So it takes no longer than a recovery, and isn't charged to
 `max_restarts`. `grow=False` and `timeouts.min_generation_age` limit how often that happens.
+
+With `world_sizes`, bundles that don't yet add up to the next size stay reserved and unused. Growth is requested a few
+bundles at a time, so the run could otherwise never collect enough of them, and an autoscaler would remove their nodes.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ def request_growth(state: State) -> None:
         return
     exclusion.review(state)
     _release_unused(state)
+    _release_surplus(state)
     cluster, bounds, placement = state.cluster, state.spec.bounds, state.placement
     if placement.retry_at is not None and state.now >= placement.retry_at:
         placement.schedule_retry(None)
@@ -99,6 +103,21 @@ def _release_unused(state: State) -> None:
     state.release_groups([bundle.group for bundle in bundles if not bundle.group.minimum and not bundle.occupied])
 
 
+def _release_surplus(state: State) -> None:
+    """Release the growth bundles that no listed world size can use, while the run doesn't request further bundles."""
+    is_collecting = state.spec.grow and not state.placement.others_waiting
+    if not state.spec.world_sizes or is_collecting or state.phase is not Phase.RUNNING:
+        return
+    available = _available_bundles(state)
+    will_grow = state.spec.grow and _allows_larger_size(state, available)
+    # Unused bundles may be about to replace those of a draining node.
+    is_changing = state.cluster.draining or state.generation.leaving is not None
+    if not available or will_grow or is_changing:
+        return
+    growth = [group for group in state.cluster.groups.values() if not group.minimum]
+    state.release_groups([group for group in growth if group.bundles[0].placed and not group.bundles[0].occupied])
+
+
 def _release_colocated(state: State) -> None:
     """With STRICT_SPREAD, release unused growth bundles on nodes that have another bundle.
 
@@ -134,6 +153,7 @@ def decide(state: State) -> None:
         draining = _reason_to_leave(state)
         reason = draining or _reason_to_grow(state)
         if not reason:
+            _log_unused(state)
             return _save_before_losses(state)
         state.output.explain(reason)
         if state.spec.spares:
@@ -145,7 +165,7 @@ def decide(state: State) -> None:
         )
         generation.plan_change(plan)
     draining = _reason_to_leave(state)
-    if not draining and not _available_bundles(state):
+    if not draining and not _allows_larger_size(state, _available_bundles(state)):
         generation.plan_change(None)  # its reason no longer applies
         return _save_before_losses(state)
     late = state.now >= plan.deadline
@@ -173,8 +193,33 @@ def _available_bundles(state: State) -> int:
     return state.cluster.unoccupied[BundleState.USABLE] + state.cluster.unoccupied[BundleState.STARTING]
 
 
+def _allows_larger_size(state: State, added: int) -> bool:
+    """Return whether the running generation and this many further bundles would reach a larger allowed size."""
+    if not added:  # the usual case, after most events
+        return False
+    bounds = state.spec.bounds
+    current = state.generation.world_size // bounds.unit
+    return bounds.fitting_units(current + added) > current
+
+
+def _log_unused(state: State) -> None:
+    """Explain, once for each world size, why the run doesn't use workers that are ready."""
+    ready = state.cluster.unoccupied[BundleState.USABLE]
+    if not ready or not state.spec.world_sizes or _allows_larger_size(state, _available_bundles(state)):
+        return
+    size = state.generation.world_size
+    next_size = next((listed for listed in state.spec.world_sizes if listed > size), None)
+    is_settled = not state.cluster.unoccupied[BundleState.STARTING]
+    if next_size and is_settled and state.run.first_warning(f"unused workers at size {size}"):
+        reserved = size + ready * state.spec.bounds.unit
+        state.log(
+            f"the run uses {size} of its {reserved} reserved workers: the next of its world_sizes is {next_size}",
+            Level.WARNING,
+        )
+
+
 def _reason_to_grow(state: State) -> str:
-    if not state.spec.grow or not state.cluster.unoccupied[BundleState.USABLE]:
+    if not state.spec.grow or not _allows_larger_size(state, state.cluster.unoccupied[BundleState.USABLE]):
         return ""
     if _next_size(state) <= state.generation.world_size // state.spec.bounds.unit:
         return ""
@@ -218,7 +263,7 @@ def _next_size(state: State) -> int:
         for bundle in state.cluster.bundles()
     )
     available = staying + state.cluster.unoccupied[BundleState.USABLE]
-    return min(available, state.spec.bounds.max_units)
+    return state.spec.bounds.fitting_units(available)
 
 
 def _batch_is_complete(state: State, plan: PlannedChange) -> bool:

@@ -83,12 +83,13 @@ class Caller:
         if len(places) < bounds.min_units:
             self.delete_claims(spec.run_id)
             return spec
-        most = len(places) * bounds.unit
+        limited = spec.limited_to(len(places))
+        most = limited.bounds.max_workers
         level = logging.WARNING if most < bounds.max_workers else logging.INFO
         logger.log(
             level, "%s uses its caller's placement group, which has room for %d of its workers", spec.run_id, most
         )
-        return replace(spec, borrowed=tuple(places), num_workers=(bounds.min_workers, most))
+        return replace(limited, borrowed=tuple(places[: limited.bounds.max_units]))
 
     def delete_claims(self, run_id: str) -> None:
         """Delete a run's claims. Those of a run whose caller was killed are deleted by the group's next run."""

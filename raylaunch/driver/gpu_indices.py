@@ -76,8 +76,8 @@ def chosen_gpus(options: Options, run_id: str, indices: tuple[int, ...]) -> Iter
                 claim.release()
         labels = {**(spec.label_selector or {}), placement.NODE_LABEL: f"in({','.join(one.node for one in chosen)})"}
         releaser.start()
-        num_workers = (spec.bounds.min_workers, len(chosen) * spec.bounds.unit)
-        yield replace(options, label_selector=labels, num_workers=num_workers)
+        limited = spec.limited_to(len(chosen))
+        yield replace(options, label_selector=labels, num_workers=limited.num_workers, world_sizes=limited.world_sizes)
     finally:
         over.set()
         if releaser.ident is not None:

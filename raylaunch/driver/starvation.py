@@ -47,9 +47,11 @@ def no_cpu_warning(spec: RunSpec, *, cpus: float, capacity: int) -> str:
     if min(capacity, bounds.max_units) <= safe_bundles:
         return ""
     maximum = safe_bundles * bounds.unit
-    if maximum > bounds.min_workers:
+    if safe_sizes := tuple(size for size in bounds.listed if size <= maximum):
+        remedy = f"pass world_sizes={safe_sizes}"
+    elif maximum > bounds.min_workers:
         remedy = f"pass num_workers=({bounds.min_workers}, {maximum})"
-    elif maximum > 0:
+    elif maximum > 0 and not bounds.listed:
         remedy = f"pass num_workers={maximum}"
     else:
         remedy = "add nodes"

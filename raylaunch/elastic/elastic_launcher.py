@@ -62,8 +62,8 @@ class ElasticLauncher(RankInfo):
         save_timeout: with 'save_then_stop', `timeouts.stop` is raised to this number of seconds.
         eager_mode: call the function in this process, as rank 0 of 1, without Ray. For debugging.
         run_options: further arguments of `raylaunch.run`, by name: resources_per_worker, label_selector,
-            topology_label, exclude_nodes, no_progress, health_check, grow, spares, timeouts, preload, env, copy_env,
-            runtime_env, no_retry.
+            world_sizes, topology_label, exclude_nodes, no_progress, health_check, grow, spares, timeouts, preload, env,
+            copy_env, runtime_env, no_retry.
     """
 
     _params: Params

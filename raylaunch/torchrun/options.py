@@ -23,6 +23,12 @@ def comma_separated(text: str) -> list[str]:
     return [item.replace("\0", ",") for item in text.replace(",,", "\0").split(",")]
 
 
+class DefaultText(str):
+    """A default that can be told from the same text given by the user."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True)
 class Option:
     """One option. Long names with hyphens also work with underscores."""
@@ -73,13 +79,13 @@ WORKERS = (
     Option(
         ("--nnodes",),
         "number of Ray nodes, or MIN:MAX for an elastic run",
-        "1:1",
+        DefaultText("1:1"),
         metavar="N|MIN:MAX",
     ),
     Option(
         ("--nproc-per-node",),
         "workers on each node: a number, gpu, cpu, or auto (GPUs if the cluster has any, else CPUs)",
-        "1",
+        DefaultText("1"),
         metavar="N|auto|gpu|cpu",
     ),
     Option(
@@ -224,6 +230,13 @@ RAY = (
         "number of workers, on any nodes; replaces --nnodes and --nproc-per-node",
         None,
         metavar="N|MIN:MAX",
+    ),
+    Option(
+        ("--world-sizes",),
+        "the only numbers of workers that an elastic run may have: it uses the largest that fits, and grows when a"
+        " larger one fits; implies --nnodes or --num-workers",
+        None,
+        metavar="N,N,...",
     ),
     Option(("--use-gpu",), "reserve one GPU for each worker; default: if a node has enough GPUs", None, None),
     Option(

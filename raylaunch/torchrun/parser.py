@@ -99,7 +99,7 @@ class _Parser(argparse.ArgumentParser):
         valued: argparse.Action = group.add_argument(
             *option.all_names,
             action="extend" if option.repeatable else "store",
-            type=option.parse,
+            type=(lambda text: text) if option.parse is str else option.parse,  # `str` would convert a DefaultText
             default=default,
             choices=option.choices,
             metavar=option.metavar,

@@ -7,11 +7,12 @@ number of GPUs per node.
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import re
 import signal
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raylaunch.errors import ConfigError
@@ -19,8 +20,8 @@ from raylaunch.options import Options, Timeouts, check_max_restarts
 from raylaunch.protocol.command import Logs, RankCommand
 from raylaunch.torchrun import rendezvous_options, values
 from raylaunch.torchrun.entry import command_of
-from raylaunch.torchrun.options import OPTIONS, WITHOUT_EFFECT, comma_separated
-from raylaunch.torchrun.sizing import COUNTED, Size, SizeRequest, settled
+from raylaunch.torchrun.options import OPTIONS, WITHOUT_EFFECT, DefaultText, comma_separated
+from raylaunch.torchrun.sizing import COUNTED, Size, SizeRequest
 
 #: The default time from SIGTERM to SIGKILL, in seconds (torch 2.13).
 SHUTDOWN_SECONDS = 30
@@ -35,6 +36,7 @@ class Plan:
     size_request: SizeRequest
     command: RankCommand
     logs: Logs = field(default_factory=Logs)
+    world_sizes: tuple[int, ...] | None = None
     run_id: str | None = None
     max_restarts: int = 0
     timeouts: Timeouts = field(default_factory=Timeouts)
@@ -68,6 +70,7 @@ class Plan:
         }
         return Options(
             num_workers=(self.bounds[0] * unit, self.bounds[1] * unit),
+            world_sizes=self.world_sizes,
             workers_per_node=size.per_node,
             use_gpu=size.use_gpu,
             resources_per_worker=resources,
@@ -92,8 +95,9 @@ class Plan:
     def provisional_options(self) -> Options:
         """Return the options with placeholders for what depends on the cluster. Raises `ConfigError`."""
         request = self.size_request
-        per_node = 1 if isinstance(request.per_node, str) else request.per_node
-        return self.options(settled(request) or Size(per_node, bool(request.use_gpu)))
+        if isinstance(request.per_node, str):  # The world sizes can be checked only against the real number.
+            return replace(self, world_sizes=None).options(Size(1, bool(request.use_gpu)))
+        return self.options(Size(request.per_node, bool(request.use_gpu)))
 
 
 def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan:
@@ -136,9 +140,11 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan
             f"--standalone starts a new Ray cluster, and --address={args.address} uses an existing"
             " one: give only one of them"
         )
-    bounds, per_node = _bounds(args, notes)
+    world_sizes = values.world_sizes("--world-sizes", args.world_sizes)
+    bounds, per_node = _bounds(args, world_sizes, notes)
     result = Plan(
         bounds=bounds,
+        world_sizes=world_sizes,
         size_request=SizeRequest(per_node, _gpu_of(per_node, use_gpu), resources, bounds[0]),
         command=command,
         logs=_logs(args, environ),
@@ -185,7 +191,9 @@ def min_max(option: str, text: str) -> tuple[int, int]:
     return low, high
 
 
-def _bounds(args: argparse.Namespace, notes: list[str]) -> tuple[tuple[int, int], int | str | None]:
+def _bounds(
+    args: argparse.Namespace, world_sizes: tuple[int, ...] | None, notes: list[str]
+) -> tuple[tuple[int, int], int | str | None]:
     """Return the bounds, and the workers per node."""
     if args.num_workers is not None:
         both = [name for name in ("nnodes", "nproc_per_node") if _given(args, name)]
@@ -193,17 +201,35 @@ def _bounds(args: argparse.Namespace, notes: list[str]) -> tuple[tuple[int, int]
             name = "--" + both[0].replace("_", "-")
             raise ConfigError(f"--num-workers={args.num_workers}: can't be used together with {name}")
         return min_max("--num-workers", args.num_workers), None
+    implies_nodes = isinstance(args.nnodes, DefaultText)
+    if world_sizes and implies_nodes and isinstance(args.nproc_per_node, DefaultText):
+        return (world_sizes[0], world_sizes[-1]), None
     if args.placement_strategy is not None:
         raise ConfigError(
             f"--placement-strategy={args.placement_strategy}: needs --num-workers; --nnodes always uses different nodes"
         )
+    per_node = _per_node(args.nproc_per_node)
+    if world_sizes and args.standalone and len(world_sizes) > 1:
+        raise ConfigError(
+            f"--world-sizes={args.world_sizes}: --standalone starts one node, on which --nproc-per-node allows only one"
+            " size; leave out --nnodes and --nproc-per-node"
+        )
+    if world_sizes and implies_nodes and not args.standalone:
+        return _nodes_for(world_sizes, per_node), per_node
     low, high = min_max("--nnodes", args.nnodes)
     if args.standalone and low > 1:
         raise ConfigError(f"--standalone starts one node, but --nnodes={args.nnodes} needs at least {low}")
     if args.standalone and high > 1:
         notes.append(f"--standalone starts one node, so the run has one node instead of --nnodes={args.nnodes}")
         high = 1
-    return (low, high), _per_node(args.nproc_per_node)
+    return (low, high), per_node
+
+
+def _nodes_for(world_sizes: tuple[int, ...], per_node: int | str) -> tuple[int, int]:
+    """Return bounds for the number of nodes that include all of these world sizes."""
+    if isinstance(per_node, str):  # The workers of a node are counted later.
+        return 1, world_sizes[-1]
+    return math.ceil(world_sizes[0] / per_node), math.ceil(world_sizes[-1] / per_node)
 
 
 def _per_node(text: str) -> int | str:

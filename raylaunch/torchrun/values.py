@@ -32,6 +32,16 @@ def seconds(option: str, text: str) -> float:
     return value
 
 
+def world_sizes(option: str, text: str | None) -> tuple[int, ...] | None:
+    """Parse `8,16,32`, and return the sizes in ascending order."""
+    if text is None:
+        return None
+    parts = [part.strip() for part in text.split(",")]
+    if not all(re.fullmatch(r"0*[1-9][0-9]{0,17}", part) for part in parts):
+        raise ConfigError(f"{option}={text}: must be whole numbers, each at least 1, as in {option}=8,16,32")
+    return tuple(sorted({int(part) for part in parts}))
+
+
 def words(option: str, text: str | None) -> tuple[str, ...] | None:
     """Parse a command, as a shell does."""
     try:

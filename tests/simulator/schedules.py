@@ -127,11 +127,22 @@ def draw(seed: int) -> Schedule:
     agents = random.Random(f"kill_agent {seed}")
     added += [_fault(agents, "kill_agent")] if agents.random() < 0.15 else []
     spec = replace(spec, topology_label="rack" if later.random() < 0.4 else None)
+    sizes = random.Random(f"world_sizes 166 {seed}")  # with this prefix, no recorded schedule gets a list
+    spec = replace(spec, world_sizes=_world_sizes(sizes, spec))
     if rng.randrange(10) >= LAUNCHERS:
         return Schedule(spec, nodes, (*faults, *added), asks=asks)
     faults = [replace(fault, phase="HELD") if rng.randrange(10) < BETWEEN_RUNS else fault for fault in faults]
     runs = tuple(_held_run(rng) for _ in range(rng.randint(1, 4)))
     return Schedule(spec, nodes, (*faults, *added), runs, asks)
+
+
+def _world_sizes(rng: random.Random, spec: RunSpec) -> tuple[int, ...] | None:
+    """Draw a list of sizes with gaps, for half of the runs whose bounds leave room for a gap."""
+    sizes = spec.bounds.sizes
+    if len(sizes) < 3 or rng.random() < 0.5:
+        return None
+    between = [size for size in sizes[1:-1] if rng.random() < 0.25]
+    return (sizes[0], *between, sizes[-1])
 
 
 def _nodes(rng: random.Random, spec: RunSpec) -> tuple[int, ...]:

@@ -307,7 +307,7 @@ class _Run:
         if (
             not wanting
             or placement.others_told
-            or placement.units() <= machine.generation.world_size // spec.bounds.unit
+            or spec.bounds.fitting_units(placement.units()) <= machine.generation.world_size // spec.bounds.unit
         ):
             self.could_grow_since = None
         elif self.could_grow_since is None or self.could_grow_since[1] != machine.generation.number:

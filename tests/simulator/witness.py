@@ -375,6 +375,7 @@ class Witness:
         unkilled = [w for w in self.members.values() if not (self.workers[w].killed or self.workers[w].gone)]
         assert not unkilled, f"generation {self.generation} is not fenced: workers {unkilled} were not killed"
         assert bounds.min_workers <= world <= bounds.max_workers, f"{world} workers, outside of {bounds}"
+        assert world in (self.spec.world_sizes or [world]), f"{world} workers, not one of {self.spec.world_sizes}"
         assert world % bounds.unit == 0, f"{world} workers, not in units of {bounds.unit}"
         promoted = sorted(promoted, key=lambda pair: pair[1].rank)
         assert [a.rank for _, a in promoted] == list(range(world)), "ranks are not 0 to the world's size"

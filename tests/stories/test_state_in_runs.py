@@ -240,3 +240,24 @@ def test_with_a_path_the_state_follows_a_run_that_leaves_all_of_its_nodes(changi
     assert made == list(range(len(made)))
     assert checkpoint_steps(tmp_path / "checkpoints")[-1] == len(made), "the loop is saved after its break"
     assert "steps were lost" not in caplog.text
+
+
+def count_at_listed_sizes(enough: Path) -> None:
+    assert raylaunch.get_context().world_sizes == (2, 4)
+    count_until(enough, overhead=1.0)
+
+
+def test_the_snapshot_survives_when_four_nodes_shrink_to_the_listed_two(changing_nodes, start, tmp_path):
+    """Of the three remaining nodes, only the two neighbours of the lost node have all parts of the snapshot."""
+    enough = tmp_path / "enough"
+    added = [changing_nodes.add_node(), changing_nodes.add_node()]
+    run = start(count_at_listed_sizes, args=(enough,), world_sizes=(2, 4), **ELASTIC)
+    wait_for_steps(run, tmp_path, ranks=4, steps=5)
+
+    changing_nodes.kill_node(added[0])
+    recovered = wait_for_steps(run, tmp_path, ranks=2).generation
+    enough.touch()
+
+    result = run.result()
+    assert (len(result), result.restarts) == (2, 1)
+    assert steps_made(tmp_path, since_generation=recovered)[0] > 0

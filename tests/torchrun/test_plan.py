@@ -66,6 +66,30 @@ def test_a_health_check_is_a_command():
     assert asked.provisional_options().health_check
 
 
+@pytest.mark.parametrize(
+    ("line", "per_node"),
+    [
+        ("--world-sizes 32,8,16", None),
+        ("--world_sizes=8,16,32 --standalone", None),
+        ("--world-sizes 8,16,32 --num-workers 1:64", None),
+        ("--world-sizes 8,16,32 --nproc-per-node 1", 1),
+        ("--world-sizes 8,16,32 --nproc-per-node 8", 8),
+        ("--world-sizes 8,16,32 --nproc-per-node 8 --nnodes 1:5", 8),
+    ],
+)
+def test_world_sizes_imply_the_bounds(line, per_node):
+    made = spec(f"{line} --no-use-gpu train.py")
+    assert (made.world_sizes, made.num_workers, made.workers_per_node) == ((8, 16, 32), (8, 32), per_node)
+
+
+@pytest.mark.parametrize("nodes", ["", "--nnodes 1:4"])
+def test_world_sizes_are_checked_when_the_gpus_are_counted(nodes):
+    asked = planned(f"--world-sizes 8,32 --nproc-per-node gpu {nodes} train.py")
+    assert asked.options(Size(8, use_gpu=True)).spec("run").num_workers == (8, 32)
+    with pytest.raises(ConfigError, match="--nproc-per-node"):
+        asked.options(Size(6, use_gpu=True))
+
+
 def test_nnodes_means_different_ray_nodes():
     made = spec("--nnodes=2:4 --nproc-per-node=8 --no-use-gpu train.py")
     assert (made.bounds.min_workers, made.bounds.max_workers, made.bounds.unit) == (16, 32, 8)
@@ -292,6 +316,11 @@ def test_torchrun_ignores_the_masters_port_then_too(line):
         ("--no-python --module t.py", "Don't use both the '--no-python' flag and the '--module' flag"),
         ("--standalone --nnodes=2 t.py", "--nnodes=2 needs at least 2"),
         ("--standalone --address=h:1 t.py", "--address=h:1"),
+        ("--world-sizes=0,2 t.py", "--world-sizes=0,2: ... at least 1"),
+        ("--world-sizes= t.py", "--world-sizes=: ... 8,16,32"),
+        ("--world-sizes=2,4 --nnodes=1:1 t.py", "world_sizes=(2, 4): ... --nnodes ... only 1"),
+        ("--world-sizes=2,4 --nproc-per-node=4 t.py", "world_sizes=(2, 4): ... multiple ... --nproc-per-node"),
+        ("--world-sizes=2,4 --nproc-per-node=2 --standalone t.py", "--world-sizes=2,4: --standalone ... leave out"),
         ("--nproc-per-node=99999999999 t.py", "num_workers=(99999999999, 99999999999): ... minimum ... at most"),
         ("--num-workers=2 --nproc-per-node=2 t.py", "--num-workers=2: ... --nproc-per-node"),
         ("--num-workers=2 --nnodes=2 t.py", "--num-workers=2: ... --nnodes"),
