@@ -54,7 +54,7 @@ def lose_node(story: Story, node: str) -> None:
     story.send(e.NodeLost, node)
     for ping in story.new(c.PingWorkers):
         story.answer(*ping.workers)
-    story.where = {place: other for place, other in story.where.items() if other != node}
+    story.where = {place: host for place, host in story.where.items() if host != node}
     settle(story)
 
 
