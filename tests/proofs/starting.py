@@ -25,8 +25,9 @@ CHANGED = -2
 
 
 def train(program: str, folder: str) -> dict[str, Any]:
-    """Call a program's own `train`. The worker imports it: the test's process needs no framework."""
-    return importlib.import_module(program).train(folder)
+    """Call a program's `main` or `train`. The worker imports it: the test's process needs no framework."""
+    module = importlib.import_module(program)
+    return module.main(folder) if hasattr(module, "main") else module.train(folder)
 
 
 def moves_while_evaluating(program: str, folder: str) -> int:

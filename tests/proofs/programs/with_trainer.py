@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import torch
 from training import BATCH, SAVE_EVERY, Samples, as_script, in_step, summary
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from raylaunch.integrations.transformers import TrainerSteps
+from raylaunch.integrations.transformers import train
 
 
 class Model(torch.nn.Module):
@@ -39,7 +38,7 @@ def collate(samples: list[tuple[torch.Tensor, torch.Tensor]]) -> dict[str, torch
     return {"inputs": torch.stack(inputs), "labels": torch.stack(labels)}
 
 
-def train(folder: str) -> dict[str, Any]:
+def main(folder: str) -> dict[str, Any]:
     arguments = TrainingArguments(
         output_dir=folder,
         num_train_epochs=1,
@@ -51,24 +50,9 @@ def train(folder: str) -> dict[str, Any]:
     data = Samples(ranks=arguments.world_size)
     watch = Watch(folder)
     trainer = Trainer(Model(), arguments, data_collator=collate, train_dataset=data, callbacks=[watch])
-    steps = TrainerSteps()
-    trainer.add_callback(steps)
-    trainer.train(resume_from_checkpoint=newest(folder))
-    if steps.left:  # for a planned change: the run continues in new processes
-        return {}
+    train(trainer)
     return summary(arguments.world_size, watch.resumed_from, trainer.state.global_step, trainer.model, data)
 
 
-def evaluate(folder: str) -> None:
-    arguments = TrainingArguments(folder, per_device_eval_batch_size=BATCH, report_to="none", disable_tqdm=True)
-    Trainer(Model(), arguments, data_collator=collate, callbacks=[TrainerSteps()]).evaluate(Samples(ranks=1))
-
-
-def newest(folder: str) -> str | None:
-    # trainer_state.json is written last: a checkpoint without it is incomplete
-    whole = [path.parent for path in Path(folder).glob("checkpoint-*/trainer_state.json")]
-    return str(max(whole, key=lambda path: int(path.name.split("-")[1]))) if whole else None
-
-
 if __name__ == "__main__":
-    as_script(train)
+    as_script(main)

@@ -1,0 +1,212 @@
+"""Small trainings with Transformers' Trainer, which fail at chosen events. test_trainer.py runs them."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import (
+    EarlyStoppingCallback,
+    GPT2Config,
+    GPT2LMHeadModel,
+    PrinterCallback,
+    Trainer,
+    TrainerCallback,
+    TrainingArguments,
+)
+from transformers.trainer_callback import ExportableState
+
+from raylaunch.integrations.transformers import train
+
+#: The logged values that depend on the clock.
+TIMES = ("runtime", "per_second")
+
+
+class Failure(Exception):
+    pass
+
+
+class Failures(TrainerCallback):
+    """Raises `Failure` once at each of the given pairs of an event and a step, and notes the steps that it sees."""
+
+    def __init__(self, folder: Path, failures: list[tuple[str, int]]) -> None:
+        self.folder = folder
+        self.failures = failures
+        self.steps: list[int] = []
+        for event in ("on_epoch_begin", "on_optimizer_step", "on_prediction_step", "on_epoch_end", "on_train_end"):
+            setattr(self, event, lambda _args, state, *_, event=event, **__: self.fail(event, state.global_step))
+
+    def fail(self, event: str, step: int) -> None:
+        marker = self.folder / f"failed-{event}-{step}-{os.environ['RANK']}"
+        if (event, step) in self.failures and not marker.exists():
+            marker.touch()
+            raise Failure
+
+    def on_step_begin(self, _args: Any, state: Any, *_: Any, **__: Any) -> None:
+        self.steps.append(state.global_step)
+
+    def on_save(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
+        try:
+            self.fail("on_save", state.global_step)
+        except Failure:  # Leave the checkpoint as a killed process would.
+            if args.process_index == 0:
+                Path(args.output_dir, f"checkpoint-{state.global_step}", "trainer_state.json").write_text("{")
+            raise
+
+
+class Counter(TrainerCallback, ExportableState):
+    """A user's callback, which counts the events that a resume might repeat."""
+
+    def __init__(self) -> None:
+        self.events = 0
+
+    def on_step_begin(self, *_: Any, **__: Any) -> None:
+        self.events += 1
+
+    on_train_begin = on_epoch_begin = on_epoch_end = on_evaluate = on_step_begin
+
+    def state(self) -> dict[str, Any]:
+        return {"args": {}, "attributes": {"events": self.events}}
+
+
+class Leave(TrainerCallback):
+    """Saves and stops at a step, as a callback with a limit on time does."""
+
+    def __init__(self, step: int | None) -> None:
+        self.step = step
+
+    def on_step_end(self, _args: Any, state: Any, control: Any, **_: Any) -> None:
+        if state.global_step == self.step:
+            control.should_save = True
+            control.should_training_stop = True
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, samples: list[Any]) -> None:
+        self.samples = samples
+
+    def __iter__(self) -> Any:
+        return iter(self.samples)
+
+
+class OwnLoading(Trainer):
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        super()._load_optimizer_and_scheduler(checkpoint)
+
+
+def samples(count: int) -> list[dict[str, list[int]]]:
+    """Return sequences whose first token is their number."""
+    tokens = torch.randint(64, (count, 5), generator=torch.Generator().manual_seed(count)).tolist()
+    return [{"input_ids": [number, *row], "labels": [number, *row]} for number, row in enumerate(tokens)]
+
+
+def language_model(dropout: float = 0.1) -> GPT2LMHeadModel:
+    """Return a tiny model with tied weights."""
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 64, "n_positions": 8, "n_embd": 8, "n_layer": 1, "n_head": 1}
+    dropouts = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), dropout)
+    return GPT2LMHeadModel(GPT2Config(**sizes, **dropouts, bos_token_id=0, eos_token_id=0))
+
+
+def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, arguments: dict[str, Any]) -> Trainer:
+    arguments = {
+        "output_dir": str(folder / "out"),
+        "per_device_train_batch_size": 2,
+        "num_train_epochs": 2,
+        "learning_rate": 0.05,
+        "logging_steps": 3,
+        "save_strategy": "no",
+        "use_cpu": True,
+        "report_to": "none",
+        "disable_tqdm": True,
+        **arguments,
+    }
+    model = language_model(dropout)
+    if kind == "sft":
+        return sft_trainer(model, samples(length), arguments)
+    data = Stream(samples(length)) if kind == "stream" else samples(length)
+    options: dict[str, Any] = {"args": TrainingArguments(**arguments), "train_dataset": data}
+    options["eval_dataset"] = samples(4)
+    if kind == "model_init":
+        return Trainer(model_init=lambda: language_model(dropout), **options)
+    trainer = (OwnLoading if kind == "own_loading" else Trainer)(model, **options)
+    if kind == "scaler":  # Accelerate creates a scaler only for GPUs.
+        trainer.accelerator.scaler = torch.amp.GradScaler("cpu", growth_interval=2)
+        trainer.accelerator.native_amp = True
+        trainer.accelerator.unscale_gradients = lambda: trainer.accelerator.scaler.unscale_(trainer.optimizer.optimizer)
+    if kind == "missing_name":
+        del trainer.accelerator.scaler
+        type(trainer.accelerator).scaler = None
+        del type(trainer.accelerator).even_batches
+    return trainer
+
+
+def sft_trainer(model: Any, data: list[Any], arguments: dict[str, Any]) -> Trainer:
+    """Return TRL's trainer with LoRA, and with a module that is trained in full."""
+    from datasets import Dataset
+    from peft import LoraConfig
+    from tokenizers import Tokenizer, models
+    from transformers import PreTrainedTokenizerFast
+    from trl import SFTConfig, SFTTrainer
+
+    words = Tokenizer(models.WordLevel({str(number): number for number in range(64)}, unk_token="0"))
+    return SFTTrainer(
+        model,
+        args=SFTConfig(**arguments),
+        train_dataset=Dataset.from_list(data),
+        processing_class=PreTrainedTokenizerFast(tokenizer_object=words, eos_token="0", pad_token="0"),
+        peft_config=LoraConfig(r=2, fan_in_fan_out=True, lora_dropout=0.1, modules_to_save=["ln_f"]),
+    )
+
+
+def run(
+    folder: Path,
+    *,
+    plain: bool = False,
+    kind: str = "",
+    length: int = 18,
+    dropout: float = 0.1,
+    failures: list[tuple[str, int]] | None = None,
+    patience: int = 0,
+    leave_at: int | None = None,
+    calls: int = 1,
+    resume: Any = None,
+    options: dict[str, Any] | None = None,
+    **arguments: Any,
+) -> dict[str, Any] | None:
+    """Train with `train`, or with `trainer.train` if `plain`. Return what a user would compare, or None."""
+    folder.mkdir(exist_ok=True)
+    trainer = make_trainer(folder, kind=kind, length=length, dropout=dropout, arguments=arguments)
+    trainer.remove_callback(PrinterCallback)
+    watcher = Failures(folder, failures or [])
+    counter = Counter()
+    stopping = EarlyStoppingCallback(patience, early_stopping_threshold=10.0)
+    for callback in [counter, Leave(leave_at), watcher] + [stopping] * bool(patience):
+        trainer.add_callback(callback)
+
+    def note_samples(module: Any, _args: Any, inputs: dict[str, Any]) -> None:
+        if module.training:
+            with (folder / "samples").open("a") as file:
+                file.writelines(f"{trainer.state.global_step} {row[0]}\n" for row in inputs["input_ids"].tolist())
+
+    trainer.model.register_forward_pre_hook(note_samples, with_kwargs=True)
+    try:
+        for _ in range(calls):
+            output = trainer.train(resume) if plain else train(trainer, resume, **{"overhead": 1, **(options or {})})
+    except Failure:
+        return None
+    state = trainer.state
+    scaler = trainer.accelerator.scaler
+    return {
+        "steps": watcher.steps,
+        "weights": torch.cat([parameter.flatten() for parameter in trainer.model.parameters()]).tolist(),
+        "log": [{key: value for key, value in entry.items() if not key.endswith(TIMES)} for entry in state.log_history],
+        "train_loss": output.training_loss,
+        "counts": (output.global_step, state.max_steps, state.num_input_tokens_seen, state.epoch),
+        "best": (state.best_metric, Path(state.best_model_checkpoint or "").name),
+        "patience": stopping.early_stopping_patience_counter,
+        "events": counter.events,
+        "scale": scaler and scaler.get_scale(),
+    }

@@ -1,0 +1,309 @@
+"""`train` of the integration for Transformers, against plain `trainer.train()`.
+
+The ranks are real processes with real snapshots, but there is no Ray. They are forks of one process that has imported
+Transformers, so a generation costs a fraction of a second.
+"""
+
+from __future__ import annotations
+
+import collections
+import importlib
+import multiprocessing.forkserver
+import multiprocessing.resource_tracker
+import shutil
+import struct
+from pathlib import Path
+
+import nodes
+import pytest
+
+from raylaunch.errors import CheckpointError, StateUsageError
+
+pytestmark = [pytest.mark.proof, pytest.mark.heavy]
+quick = pytest.mark.quick
+
+BY_STEPS = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
+BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}
+BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "save_total_limit": 1}
+#: The event at which a step fails in its middle. Its number is that of the finished steps.
+IN_STEP = "on_optimizer_step"
+
+
+@pytest.fixture(scope="module")
+def forks_with_transformers():
+    multiprocessing.forkserver._forkserver._stop()
+    with pytest.MonkeyPatch.context() as patch:
+        modules = ["transformers.models.gpt2.modeling_gpt2", "raylaunch.integrations.transformers"]
+        patch.setattr(nodes, "PRELOAD", [*nodes.PRELOAD, *modules])
+        patch.setenv("OMP_NUM_THREADS", "1")
+        yield
+    multiprocessing.forkserver._forkserver._stop()
+    multiprocessing.resource_tracker._resource_tracker._stop()
+
+
+@pytest.fixture
+def cluster(forks_with_transformers, tmp_path):
+    made = nodes.Cluster(tmp_path)
+    yield made
+    made.lose("".join(made.nodes))
+
+
+def scenario(*args, **kwargs):
+    """Run a training in a rank. The test's own process doesn't import Transformers."""
+    return importlib.import_module("trainer_scenarios").run(*args, **kwargs)
+
+
+def run(cluster, ranks: str, name: str, **arguments):
+    """Run one generation in the folder `name`, and return rank 0's result."""
+    results = cluster.run(ranks, scenario, cluster.folder / name, **arguments)
+    for result in results:
+        if isinstance(result, Exception):
+            raise result
+    return results[0]
+
+
+def run_through(cluster, ranks: str, failures: list, **arguments):
+    """Run one generation for each failure, and return the result of the next generation."""
+    for _ in failures:
+        assert run(cluster, ranks, "line", failures=failures, **arguments) is None
+    return run(cluster, ranks, "line", failures=failures, **arguments)
+
+
+def assert_same(result: dict, expected: dict, *, except_for: tuple[str, ...] = ()) -> None:
+    assert result["train_loss"] == pytest.approx(expected["train_loss"])
+    assert len(result["log"]) == len(expected["log"])
+    for entry, expected_entry in zip(result["log"], expected["log"], strict=True):
+        assert entry == pytest.approx(expected_entry)
+    for key in expected.keys() - {"steps", "train_loss", "log", *except_for}:
+        assert result[key] == expected[key], key
+
+
+def samples_by_step(folder: Path) -> dict[int, set[int]]:
+    steps = collections.defaultdict(set)
+    for line in (folder / "samples").read_text().splitlines():
+        step, sample = map(int, line.split())
+        steps[step].add(sample)
+    return steps
+
+
+@quick
+def test_failures_everywhere_change_nothing(cluster):
+    """An epoch has three steps, of which the last is short."""
+    arguments = {"gradient_accumulation_steps": 2, "num_train_epochs": 3, "eval_on_start": True, **BY_STEPS, **BEST}
+    arguments |= {"patience": 9, "include_num_input_tokens_seen": "all", "logging_steps": 4}
+    failures = [(IN_STEP, 0), (IN_STEP, 2), (IN_STEP, 3), ("on_prediction_step", 6), ("on_save", 8), (IN_STEP, 8)]
+    expected = run(cluster, "ab", "plain", plain=True, **arguments)
+    result = run_through(cluster, "ab", failures, **arguments)
+
+    assert result["steps"] == [8]
+    assert_same(result, expected)
+    assert [message for message in cluster.messages if "continuing from" not in message] == []
+    rerun = run(cluster, "ab", "line", agents=False, **arguments)
+    assert rerun["steps"] == []
+    assert_same(rerun, expected)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        pytest.param(
+            {"train_sampling_strategy": "group_by_length", "ignore_data_skip": True}, id="by-length", marks=quick
+        ),
+        pytest.param({"kind": "scaler", "max_steps": 8}, id="scaler", marks=quick),
+        pytest.param({"kind": "model_init", "bf16": True, "neftune_noise_alpha": 1.0}, id="model_init-bf16"),
+        pytest.param(
+            {
+                "lr_scheduler_type": "reduce_lr_on_plateau",
+                "lr_scheduler_kwargs": {"patience": 0, "threshold": 0.5},
+                **BY_EPOCH,
+                **BEST,
+            },
+            id="plateau",
+        ),
+        pytest.param({"dataloader_num_workers": 1}, id="workers"),
+        pytest.param(
+            {
+                "dataloader_num_workers": 1,
+                "dataloader_persistent_workers": True,
+                "train_sampling_strategy": "group_by_length",
+                **BY_STEPS,
+            },
+            id="persistent-workers",
+        ),
+        pytest.param({"torch_compile": True, "torch_compile_backend": "eager"}, id="compile"),
+        pytest.param({"restore_callback_states_from_checkpoint": True, "resume": True, **BY_STEPS}, id="own-resume"),
+        pytest.param({"kind": "sft"}, id="sft-lora"),
+    ],
+)
+def test_options_resume_exactly(cluster, arguments):
+    arguments = {"gradient_accumulation_steps": 2, **arguments}
+    expected = run(cluster, "a", "plain", plain=True, **{**arguments, "resume": None})
+    result = run_through(cluster, "a", [(IN_STEP, 2), ("on_epoch_end", 5), (IN_STEP, 7)], **arguments)
+    assert result["steps"][0] == 7
+    assert_same(result, expected)
+    assert [message for message in cluster.messages if "continuing from" not in message] == []
+
+
+@quick
+def test_early_stopping_holds_in_later_runs(cluster):
+    arguments = {"patience": 2, **BY_STEPS, **BEST}
+    expected = run(cluster, "a", "plain", plain=True, **arguments)
+    assert expected["counts"][0] == 6
+    assert_same(run_through(cluster, "a", [(IN_STEP, 5), ("on_train_end", 6)], **arguments), expected)
+    cluster.generation = 0
+    (cluster.folder / "store-1").unlink(missing_ok=True)
+    assert_same(run(cluster, "a", "line", agents=False, **arguments), expected)
+
+
+@pytest.mark.parametrize("first_steps", [5, 7])
+def test_a_later_run_trains_longer_from_the_last_weights(cluster, first_steps):
+    arguments = {"gradient_accumulation_steps": 2, "lr_scheduler_type": "constant"}
+    expected = run(cluster, "a", "plain", plain=True, max_steps=12, **arguments)
+    run(cluster, "a", "line", max_steps=first_steps, **arguments, **BY_STEPS, **BEST)
+    result = run(cluster, "a", "line", max_steps=12, agents=False, **arguments)
+    assert result["steps"] == list(range(first_steps, 12))
+    assert samples_by_step(cluster.folder / "line") == samples_by_step(cluster.folder / "plain")
+    assert result["counts"] == expected["counts"]
+
+
+@quick
+def test_a_second_call_is_a_training_of_its_own(cluster):
+    expected = run(cluster, "a", "plain", plain=True, calls=2, num_train_epochs=1)
+    assert_same(run(cluster, "a", "line", calls=2, num_train_epochs=1), expected)
+    shutil.rmtree(cluster.folder / "line" / "out" / "_raylaunch-2")
+    result = run(cluster, "a", "line", calls=2, num_train_epochs=1, agents=False)
+    assert len(result["steps"]) == 9
+    assert_same(result, expected)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "arguments"),
+    [
+        pytest.param("ab", "a", {"length": 21}, id="padded", marks=quick),
+        pytest.param("ab", "a", {"length": 19, "dataloader_drop_last": True}, id="drop_last", marks=quick),
+        pytest.param(
+            "a",
+            "ab",
+            {"length": 24, "train_sampling_strategy": "group_by_length", "num_train_epochs": 1},
+            id="by-length",
+        ),
+        pytest.param("ab", "a", {"length": 9, "accelerator_config": {"split_batches": True}}, id="split_batches"),
+    ],
+)
+def test_another_world_size_has_the_same_steps(cluster, first, second, arguments):
+    arguments = {"gradient_accumulation_steps": 2, "dropout": 0.0, "optim": "sgd", **arguments}
+    expected = run(cluster, first, "plain", plain=True, **arguments)
+    assert run(cluster, first, "line", failures=[(IN_STEP, 1)], **arguments) is None
+    result = run(cluster, second, "line", **arguments)
+
+    assert result["steps"][0] == 1
+    assert result["counts"] == expected["counts"]
+    assert samples_by_step(cluster.folder / "line") == samples_by_step(cluster.folder / "plain")
+    assert result["weights"] == pytest.approx(expected["weights"], abs=1e-5)
+
+
+@quick
+def test_growth_keeps_the_steps_of_an_epoch_that_drops_its_last_batch(cluster):
+    arguments = {"gradient_accumulation_steps": 2, "length": 19, "dataloader_drop_last": True}
+    assert run(cluster, "a", "line", failures=[(IN_STEP, 1)], **arguments) is None
+    assert run(cluster, "ab", "line", **arguments)["counts"][:2] == (10, 10)
+    assert any("last step" in message for message in cluster.messages)
+
+
+@quick
+@pytest.mark.parametrize("plain", [False, True])
+def test_half_an_epoch_on_two_ranks_and_half_on_one(cluster, plain):
+    """Plain Trainer takes 50 samples for this epoch of 40, and a schedule of 20 steps."""
+    arguments = {"length": 40, "num_train_epochs": 1, "agents": False}
+    run(cluster, "ab", "line", leave_at=5, plain=plain, **arguments)
+    cluster.generation = 0  # another run
+    (cluster.folder / "store-1").unlink(missing_ok=True)
+    result = run(cluster, "a", "line", resume=True, **arguments)
+
+    assert result["counts"][:2] == (10, 10)
+    lines = (cluster.folder / "line" / "samples").read_text().splitlines()
+    assert sorted(int(line.split()[1]) for line in lines) == list(range(40))
+
+
+@quick
+def test_other_sizes_and_batches_are_refused_or_reported(cluster):
+    cluster.elastic = True
+    assert run(cluster, "a", "line", failures=[(IN_STEP, 2)], gradient_accumulation_steps=3) is None
+    assert any("world_sizes=(1, 3)" in message for message in cluster.messages)
+    with pytest.raises(StateUsageError, match="2 ranks"):
+        run(cluster, "ab", "line", gradient_accumulation_steps=3)
+    with pytest.raises(StateUsageError, match="per_device_train_batch_size=2"):
+        run(cluster, "a", "line", per_device_train_batch_size=4)
+    assert run(cluster, "a", "line", per_device_train_batch_size=3)["counts"][:2] == (6, 6)
+    assert any("keeps its 6 samples" in message for message in cluster.messages)
+
+
+@quick
+@pytest.mark.parametrize("step", [4, 9])
+def test_the_users_checkpoint_is_the_starting_point(cluster, step):
+    expected = run(cluster, "a", "plain", plain=True, save_strategy="steps", save_steps=step)
+    checkpoint = cluster.folder / "plain" / "out" / f"checkpoint-{step}"
+    with pytest.raises(StateUsageError, match="resume_from_checkpoint"):
+        run(cluster, "a", "line", resume=f"{checkpoint}0")
+    result = run_through(cluster, "a", [(IN_STEP, step)], resume=str(checkpoint))
+    assert result["steps"][0] == step
+    assert result["weights"] == expected["weights"]
+
+
+@quick
+def test_a_damaged_checkpoint_gives_way_to_an_older_one(cluster):
+    arguments = {"neftune_noise_alpha": 1.0, "agents": False}
+    expected = run(cluster, "a", "plain", plain=True, **arguments)
+    assert run(cluster, "a", "line", leave_at=4, **arguments)
+    cluster.generation = 0  # another run
+    (cluster.folder / "store-1").unlink(missing_ok=True)
+    assert run(cluster, "a", "line", **arguments)
+    newest = max(
+        (cluster.folder / "line" / "out" / "_raylaunch").glob("*/*.distcp"), key=lambda file: file.stat().st_mtime
+    )
+    data = bytearray(newest.read_bytes())
+    start = data.index(struct.pack("4f", *expected["weights"][:4]))
+    data[start] ^= 1
+    newest.write_bytes(data)
+
+    result = run(cluster, "a", "line", **arguments)
+    assert result["steps"][0] == 4
+    assert result["weights"] == expected["weights"]
+
+
+@quick
+def test_without_a_usable_output_dir_the_advice_works(cluster):
+    (cluster.folder / "line" / "out").mkdir(parents=True)
+    (cluster.folder / "line" / "out" / "_raylaunch").touch()
+    with pytest.raises(CheckpointError, match="path=None"):
+        run(cluster, "a", "line")
+    result = run_through(cluster, "a", [(IN_STEP, 4)], options={"path": None, "ignore_keys_for_eval": []})
+    assert result["steps"][0] == 4
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        pytest.param({"kind": "stream", "length": 60}, id="iterable", marks=quick),
+        pytest.param({"kind": "missing_name"}, id="missing-name"),
+        pytest.param({"kind": "own_loading"}, id="own-loading"),
+        pytest.param({"auto_find_batch_size": True}, id="auto_find_batch_size"),
+    ],
+)
+def test_the_fallback_resumes_from_the_newest_complete_checkpoint(cluster, arguments):
+    arguments = {"max_steps": 7, "patience": 9, **BY_STEPS, **BEST, "save_total_limit": None, **arguments}
+    expected = run(
+        cluster,
+        "a",
+        "plain",
+        plain=True,
+        **{**arguments, "kind": arguments.get("kind", "").replace("missing_name", "")},
+    )
+    result = run_through(cluster, "a", [("on_save", 6)], **arguments)
+    assert result["steps"] == [4, 5, 6]
+    assert sum("samples may be repeated" in message for message in cluster.messages) == 1
+    rerun = run(cluster, "a", "line", **arguments)
+    assert rerun["steps"] == []
+    for key in ("weights", "best", "patience"):
+        assert result[key] == expected[key]
+        assert rerun[key] == expected[key]
