@@ -336,11 +336,12 @@ def _train_from(trainer: Any, start: _Start, state_options: Mapping[str, Any], o
             stack.enter_context(_skipping_finished_training(trainer, progress.step, is_stopped=progress.is_stopped()))
         elif checkpoint is not None:
             folder = checkpoint.path
-            stack.enter_context(_skipping_finished_training(trainer, checkpoint.step, is_stopped=False))
+            is_stopped = checkpoint.is_stopped_early and start.requested is True
+            stack.enter_context(_skipping_finished_training(trainer, checkpoint.step, is_stopped=is_stopped))
             if args.ignore_data_skip:
                 warn_once("ignore_data_skip has no effect: finished batches are skipped at no cost", topic="data skip")
         stack.enter_context(_replaced(args, gradient_accumulation_steps=accumulation, ignore_data_skip=False))
-        stack.enter_context(_replaced(trainer, get_train_dataloader=lambda: loader))
+        stack.enter_context(_handing_over(trainer, loader))
         # As the first callback, it restores the state before the others see it, and saves it before they change it.
         trainer.callback_handler.callbacks.insert(0, callback)
         stack.callback(trainer.remove_callback, callback)
@@ -351,6 +352,13 @@ def _train_from(trainer: Any, start: _Start, state_options: Mapping[str, Any], o
         output.metrics["train_loss"] = callback.train_loss
         output = output._replace(training_loss=callback.train_loss)
     return output
+
+
+def _handing_over(trainer: Any, loader: Any) -> contextlib.AbstractContextManager[None]:
+    """Make Trainer train with this loader. A callback that asks for a loader later gets a new one, as usual."""
+    original = trainer.get_train_dataloader
+    unused = [loader]
+    return _replaced(trainer, get_train_dataloader=lambda: unused.pop() if unused else original())
 
 
 def _names_of_sums(trainer: Any) -> list[str]:

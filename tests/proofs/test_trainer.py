@@ -7,6 +7,7 @@ Transformers, so a generation costs a fraction of a second.
 from __future__ import annotations
 
 import collections
+import gc
 import importlib
 import multiprocessing.forkserver
 import multiprocessing.resource_tracker
@@ -33,7 +34,8 @@ IN_STEP = "on_optimizer_step"
 def forks_with_transformers():
     multiprocessing.forkserver._forkserver._stop()
     with pytest.MonkeyPatch.context() as patch:
-        modules = ["transformers.models.gpt2.modeling_gpt2", "raylaunch.integrations.transformers"]
+        # Accelerate imports DeepSpeed if it is installed.
+        modules = ["transformers.models.gpt2.modeling_gpt2", "raylaunch.integrations.transformers", "deepspeed"]
         patch.setattr(nodes, "PRELOAD", [*nodes.PRELOAD, *modules])
         patch.setenv("OMP_NUM_THREADS", "1")
         yield
@@ -50,6 +52,7 @@ def cluster(forks_with_transformers, tmp_path):
 
 def scenario(*args, **kwargs):
     """Run a training in a rank. The test's own process doesn't import Transformers."""
+    gc.freeze()  # Trainer collects garbage, which would copy all pages of the fork.
     return importlib.import_module("trainer_scenarios").run(*args, **kwargs)
 
 

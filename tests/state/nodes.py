@@ -28,6 +28,7 @@ from raylaunch.protocol.agent_socket import (
     IS_CURRENT,
     KEEP_SNAPSHOT,
     NOTICE,
+    NOTICE_ONCE,
     SNAPSHOTS,
 )
 from raylaunch.protocol.env import rank_env
@@ -73,6 +74,8 @@ class Requests(socketserver.StreamRequestHandler):
                 node.snapshots.drop(value)
             elif kind == NOTICE:
                 node.cluster.messages.append(value)
+            elif kind == NOTICE_ONCE:
+                node.cluster.messages.append(value["text"])
             answers = {IS_CURRENT: not node.cluster.fenced}
             answer = node.snapshots.keep(*value) if kind == KEEP_SNAPSHOT else answers.get(kind, True)
         self.wfile.write(b"yes\n" if answer else b"no\n")

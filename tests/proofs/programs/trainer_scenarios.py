@@ -18,7 +18,9 @@ from transformers import (
 )
 from transformers.trainer_callback import ExportableState
 
-from raylaunch.integrations.transformers import train
+import raylaunch
+from raylaunch.context import step_loop
+from raylaunch.integrations import transformers as integration
 
 #: The logged values that depend on the clock.
 TIMES = ("runtime", "per_second")
@@ -83,6 +85,20 @@ class Leave(TrainerCallback):
             control.should_training_stop = True
 
 
+class PlannedChange(TrainerCallback):
+    """Does what the agent does before a drain, in the middle of a step."""
+
+    def __init__(self, step: int) -> None:
+        self.step = step
+        self.loop = step_loop(raylaunch.get_context().rank_file)
+        self.loop._is_child = False  # These ranks are started by multiprocessing.
+
+    def on_optimizer_step(self, _args: Any, state: Any, *_: Any, **__: Any) -> None:
+        if state.global_step == self.step:
+            self.loop.page.leaves = 1
+            self.loop.page.notice = 1
+
+
 class Stream(torch.utils.data.IterableDataset):
     def __init__(self, samples: list[Any]) -> None:
         self.samples = samples
@@ -137,9 +153,7 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
         trainer.accelerator.native_amp = True
         trainer.accelerator.unscale_gradients = lambda: trainer.accelerator.scaler.unscale_(trainer.optimizer.optimizer)
     if kind == "missing_name":
-        del trainer.accelerator.scaler
-        type(trainer.accelerator).scaler = None
-        del type(trainer.accelerator).even_batches
+        integration._NAMES += ("a_name_of_another_version",)
     return trainer
 
 
@@ -171,6 +185,7 @@ def run(
     failures: list[tuple[str, int]] | None = None,
     patience: int = 0,
     leave_at: int | None = None,
+    notice_at: int | None = None,
     calls: int = 1,
     resume: Any = None,
     options: dict[str, Any] | None = None,
@@ -178,6 +193,7 @@ def run(
 ) -> dict[str, Any] | None:
     """Train with `train`, or with `trainer.train` if `plain`. Return what a user would compare, or None."""
     folder.mkdir(exist_ok=True)
+    options = {"overhead": 1, **(options or {})}
     trainer = make_trainer(folder, kind=kind, length=length, dropout=dropout, arguments=arguments)
     trainer.remove_callback(PrinterCallback)
     watcher = Failures(folder, failures or [])
@@ -185,6 +201,8 @@ def run(
     stopping = EarlyStoppingCallback(patience, early_stopping_threshold=10.0)
     for callback in [counter, Leave(leave_at), watcher] + [stopping] * bool(patience):
         trainer.add_callback(callback)
+    if notice_at is not None:
+        trainer.add_callback(PlannedChange(notice_at))
 
     def note_samples(module: Any, _args: Any, inputs: dict[str, Any]) -> None:
         if module.training:
@@ -194,9 +212,11 @@ def run(
     trainer.model.register_forward_pre_hook(note_samples, with_kwargs=True)
     try:
         for _ in range(calls):
-            output = trainer.train(resume) if plain else train(trainer, resume, **{"overhead": 1, **(options or {})})
+            output = trainer.train(resume) if plain else integration.train(trainer, resume, **options)
     except Failure:
         return None
+    except raylaunch.PlannedExit:
+        return {"left_at": trainer.state.global_step}
     state = trainer.state
     scaler = trainer.accelerator.scaler
     return {
