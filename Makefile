@@ -101,7 +101,7 @@ proofs: $(PROOFS_READY)  ## training with Accelerate, Trainer, Lightning, DeepSp
 proofs-quick: $(PROOFS_READY)  ## one proof for each library, as in CI
 	$(PYTEST) -m "proof and quick"
 
-matrix:  ## the demo and some tests on every supported Python, torch and Ray: under an hour, downloads gigabytes
+matrix:  ## the demo and some tests on every supported Python, with old and new torch, Ray and frameworks: about an hour, downloads gigabytes
 	$(PYTHON) -m tests.matrix
 
 bench: $(BENCH_READY)  ## compare raylaunch with torchrun, Ray Train and bare actors: about 2 hours on 2 idle cores

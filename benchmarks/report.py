@@ -8,11 +8,12 @@ import time
 from collections.abc import Sequence
 from importlib import metadata
 
-from benchmarks.peers import LATER_STEPS
+from benchmarks.peers import LATER_STEPS, OVERHEAD
 from benchmarks.scenarios import (
     ALL,
     COLD,
     COMMAND,
+    FRAMEWORKS,
     LAUNCHED,
     PARALLEL,
     PROCESS,
@@ -43,6 +44,20 @@ PROGRAM_ROWS = tuple(
         ),
         Row(f"{name}-later", f"{title}: the {LATER_STEPS} steps after that", "s", SCRIPTED, {}),
         Row(f"{name}-start", f"{title}: launch -> first step", "s", SCRIPTED, {}),
+    )
+)
+FRAMEWORK_ROWS = tuple(
+    row
+    for name in FRAMEWORKS
+    for row in (
+        Row(
+            f"{name}-state",
+            f"{PROGRAMS[name][0]}: SIGKILL of a rank -> the step count is back",
+            "s",
+            SCRIPTED,
+            {COMMAND: (Goal(0.1, of=UNSHARED),)},
+        ),
+        Row(f"{name}-state-steps", f"{PROGRAMS[name][0]}: repeated", "steps", SCRIPTED, {}, digits=1),
     )
 )
 LAUNCH_ROWS = (
@@ -173,7 +188,7 @@ STATE_ROWS = (
     Row("state-node", "FSDP2: one of two nodes killed -> the step count is back", "s", (OURS,), {}),
     Row("state-node-steps", "FSDP2: repeated after that", "steps", (OURS,), {}, digits=1),
 )
-ROWS = PROGRAM_ROWS + LAUNCH_ROWS + STATE_ROWS + LAUNCHER_ROWS
+ROWS = PROGRAM_ROWS + FRAMEWORK_ROWS + LAUNCH_ROWS + STATE_ROWS + LAUNCHER_ROWS
 
 
 def write_pages(root: str, samples: Sequence[Sample]) -> None:
@@ -182,6 +197,9 @@ def write_pages(root: str, samples: Sequence[Sample]) -> None:
     if programs := _samples_of(PROGRAM_ROWS, samples):
         write_between(page, "programs", report(programs))
         write_between(os.path.join(root, "README.md"), "programs", summary(programs))
+    if frameworks := _samples_of(FRAMEWORK_ROWS, samples):
+        write_between(page, "frameworks", report(frameworks))
+        write_between(os.path.join(root, "README.md"), "frameworks", summary_of_frameworks(frameworks))
     if launches := _samples_of(LAUNCH_ROWS, samples):
         write_between(page, "launches", report(launches))
     if state := _samples_of(STATE_ROWS, samples):
@@ -221,6 +239,24 @@ def summary(samples: Sequence[Sample]) -> str:
         f"These are medians of `python -m benchmarks.bench --only {','.join(PROGRAMS)}`, on a running Ray",
         "cluster. torchrun has `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`, without which its restarts can fail with gloo.",
     ]
+    return "\n".join(lines) + "\n"
+
+
+def summary_of_frameworks(samples: Sequence[Sample]) -> str:
+    """Return the table of the project's README that shows the integrations: one line of medians for each framework."""
+    lines = [
+        "Seconds from `kill -9` of a rank until the step count is back, and the steps that were repeated. Under",
+        "raylaunch, the same programs have [the one line](docs/frameworks.md). Under torchrun, they save their own",
+        f"checkpoints as often as the same budget allows, {OVERHEAD * 100:g} % of the time.",
+        "",
+        "| | seconds: `raylaunch run` | `torchrun` | repeated steps: `raylaunch run` | `torchrun` |",
+        "|---|---|---|---|---|",
+    ]
+    for name in FRAMEWORKS:
+        cells = [_cell(samples, what, peer) for what in (f"{name}-state", f"{name}-state-steps") for peer in SCRIPTED]
+        lines.append(f"| {PROGRAMS[name][0]} | {' | '.join(cells)} |")
+    scenarios = ",".join(f"{name}-state" for name in FRAMEWORKS)
+    lines += ["", f"These are medians of `python -m benchmarks.bench --only {scenarios}`."]
     return "\n".join(lines) + "\n"
 
 

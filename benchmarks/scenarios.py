@@ -45,6 +45,8 @@ PROGRAMS = {
     "transformers": ("Transformers' `Trainer`", 0.35),
     "lightning": ("Lightning", 0.35),
 }
+#: The programs that raylaunch has an integration for.
+FRAMEWORKS = ("transformers", "lightning")
 #: The ways in which `benchmarks.transformer` is distributed, and their titles.
 PARALLEL = {"ddp": "DDP", "fsdp2": "FSDP2"}
 #: A run with `State` is killed within this time, in seconds. Its snapshots are 2 to 3 s apart on 2 cores.
@@ -137,16 +139,20 @@ def launch(peer: Peer, number: int, folder: str, *, what: str, task: str) -> Ite
             yield Sample(what, peer.name, number, None, str(failed))
 
 
-def lose_work(peer: Peer, number: int, folder: str, *, what: str, parallel: str, nodes: int = 1) -> Iterator[Sample]:
-    """Train the transformer, and kill a rank or the second node. Measure until the step count is back where it was."""
+def lose_work(
+    peer: Peer, number: int, folder: str, *, what: str, task: str = "transformer", parallel: str = "ddp", nodes: int = 1
+) -> Iterator[Sample]:
+    """Train, and kill a rank or the second node. Measure until the step count is back where it was."""
     options = {**peer.options, "parallel": parallel, "state": peer.name.startswith(OURS)}
     workers = (PROGRAM_RANKS // nodes, PROGRAM_RANKS)
-    order = Order(folder, "transformer", workers, nodes, RESTARTS_PER_KILL * peer.kills, options)
+    order = Order(folder, task, workers, nodes, RESTARTS_PER_KILL * peer.kills, options)
     kills, moment = peer.kills if nodes == 1 else 1, random.Random(number).random()
     with Session(peer.module, order, peer.environ) as session:
         try:
             group = session.wait_for_group("the start of training", PROGRAM_RANKS, START_SECONDS)
             for count in range(kills):
+                if task.endswith(".py"):  # As in `train_and_kill`, nobody asks whether a script's spares are ready.
+                    time.sleep(TRAINING_SECONDS)
                 armed = session.wait_until_armed(group, ARMED_SECONDS)
                 # A round's kills are spread evenly over the interval, in the same way for all peers.
                 _wait_within_interval(session, group, (count + moment) / kills, has_state=options["state"])
@@ -404,6 +410,16 @@ SCENARIOS = {
             rounds=2,
         )
         for name in PROGRAMS
+    },
+    **{
+        f"{name}-state": Scenario(
+            partial(lose_work, what=f"{name}-state", task=_script(f"{name}_state")),
+            SCRIPTED,
+            (f"{name}-state", f"{name}-state-steps"),
+            rounds=2,
+            kills=2,
+        )
+        for name in FRAMEWORKS
     },
     "launch": Scenario(partial(launch, what="launch", task="ddp"), (OURS, COLD, TORCHRUN), ("launch",)),
     **{

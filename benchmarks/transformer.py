@@ -26,14 +26,12 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-from benchmarks.peers import Order, write
+from benchmarks.peers import OVERHEAD, Order, write
 
 #: 16.8 million parameters. With AdamW's two moments, each has 12 bytes.
 VOCABULARY, WIDTH, HEADS, LAYERS = 1024, 512, 8, 5
 #: A rank's batch. It is small, so that a step is short.
 SEQUENCES, TOKENS = 2, 32
-#: The share of the training time for which saving may block it: `State`'s default.
-OVERHEAD = 0.03
 #: How often a duration is measured, and how many untimed saves come first: those allocate their memory.
 REPEATS, WARM_UPS = 3, 2
 #: The windows of `costs`, in steps. `State` takes the pause between its windows for a slow step, so each must have

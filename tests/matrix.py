@@ -1,12 +1,13 @@
-"""`make matrix`: the demo, and the tests marked `matrix`, on every supported Python, with old and new torch and Ray.
+"""`make matrix`: the demo, and the tests marked `matrix`, on every supported Python, with old and new libraries.
 
     python3 -m tests.matrix [ROW ...]
 
 Without arguments, all rows run. A row is one of these:
 
-    oldest      the oldest Python, with the latest patches of the oldest supported torch and Ray
-    3.12        this Python, with the newest torch and Ray; `python3.12` must be on PATH
-    FOLDER      an existing virtual environment that has raylaunch with the extras `test` and `examples`
+    oldest      the oldest Python, with the latest patches of the oldest supported torch, Ray and frameworks
+    3.12        this Python, with the newest torch, Ray, Transformers and Lightning; `python3.12` must be on PATH
+    FOLDER      an existing virtual environment that has raylaunch with the extras `test`, `examples` and
+                `frameworks`
 
 The program prints the table of docs/releases.md row by row, and the output of failures to stderr. A new environment
 takes some gigabytes of a temporary folder (TMPDIR), and is removed before the next one is made. If `uv` is on PATH, it
@@ -28,10 +29,12 @@ from pathlib import Path
 ROOT = Path(__file__).absolute().parent.parent
 PROJECT = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
 PYTHONS = re.findall(r'"Programming Language :: Python :: (3\.\d+)"', PROJECT)
+#: The libraries whose releases differ between the rows.
+LIBRARIES = ("torch", "ray", "transformers", "lightning")
 #: A program that prints the first cells of a row.
 VERSIONS = (
     "import platform; from importlib.metadata import version;"
-    " print(platform.python_version(), version('torch'), version('ray'), sep=' | ')"
+    f" print(platform.python_version(), *map(version, {LIBRARIES}), sep=' | ')"
 )
 #: Two test files run at a time, as in the Makefile.
 PYTEST = ("pytest", "-m", "matrix", "-n", "2", "--dist", "loadfile", "--no-loadscope-reorder", "--max-worker-restart=0")
@@ -39,22 +42,23 @@ PYTEST = ("pytest", "-m", "matrix", "-n", "2", "--dist", "loadfile", "--no-loads
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """A release of Python, and the requirements for torch and Ray."""
+    """A release of Python, and the requirement for each of the `LIBRARIES`."""
 
     python: str
-    torch: str = "torch"
-    ray: str = "ray"
+    requirements: tuple[str, ...] = LIBRARIES
 
 
 def main() -> int:
     """Test the requested rows. Return 1 if anything has failed, else 0."""
-    oldest = {name: f"{name}=={version}.*" for name, version in re.findall(r'"(torch|ray)>=([\d.]+)"', PROJECT)}
-    rows = {"oldest": Row(python=PYTHONS[0], **oldest)}
+    oldest_versions = dict(re.findall(r'"([\w-]+)>=([\d.]+)"', PROJECT))
+    oldest = tuple(f"{name}=={oldest_versions[name]}.*" for name in LIBRARIES)
+    rows = {"oldest": Row(python=PYTHONS[0], requirements=oldest)}
     rows |= {python: Row(python=python) for python in PYTHONS}
     names = sys.argv[1:] or list(rows)
     check_arguments(names, rows)
 
-    print("| Python | torch | Ray | demo | tests | date |\n|---|---|---|---|---|---|", flush=True)
+    print("| Python | torch | Ray | Transformers | Lightning | demo | tests | date |")
+    print("|---|---|---|---|---|---|---|---|", flush=True)
     results = [install_and_test(rows[name]) if name in rows else passes(Path(name).absolute()) for name in names]
     return int(not all(results))
 
@@ -83,9 +87,9 @@ def install_and_test(row: Row) -> bool:
         installer = ["uv", "pip", "install", "-p", python] if shutil.which("uv") else [python, "-m", "pip", "install"]
         installed, _ = run(f"python{row.python}", "-m", "venv", "--upgrade-deps", folder)
         if installed:
-            installed, _ = run(*installer, "-q", row.torch, row.ray, "-e", ".[test,examples]")
+            installed, _ = run(*installer, "-q", *row.requirements, "-e", ".[test,examples,frameworks]")
         if not installed:
-            print_row(row.python, row.torch, row.ray, "can't be installed", "")
+            print_row(row.python, *row.requirements, "can't be installed", "")
             return False
         return passes(Path(folder))
 

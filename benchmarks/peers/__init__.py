@@ -22,6 +22,8 @@ from typing import Any
 
 #: The number of steps that are timed after the first step of a recovery.
 LATER_STEPS = 20
+#: The share of the time for which saving may block training, under every launcher. It is the default of `State`.
+OVERHEAD = 0.03
 
 
 @dataclass(frozen=True)

@@ -29,12 +29,14 @@ def last_checkpoint(folder: str) -> str | None:
     return str(max(complete, key=lambda path: int(path.name.split("-")[1]))) if complete else None
 
 
-def main() -> None:
+def parse_arguments() -> TrainingArguments:
     parser = HfArgumentParser(TrainingArguments)
     parser.set_defaults(use_cpu=True, max_steps=100_000, save_steps=50, save_total_limit=2, logging_steps=50)
     (args,) = parser.parse_args_into_dataclasses()
-    record_first_step(args.output_dir)
+    return args
 
+
+def build_trainer(args: TrainingArguments) -> Trainer:
     logging.basicConfig(format="%(asctime)s - %(levelname)s - %(name)s - %(message)s", stream=sys.stdout)
     transformers.utils.logging.set_verbosity(args.get_process_log_level())
     logger.warning("Process rank: %s of %s, device: %s", args.process_index, args.world_size, args.device)
@@ -50,12 +52,18 @@ def main() -> None:
         bos_token_id=0,
         eos_token_id=0,
     )
-    trainer = Trainer(
+    return Trainer(
         model=AutoModelForCausalLM.from_config(config),
         args=args,
         train_dataset=[{"input_ids": block, "labels": block} for block in load_blocks()],
         data_collator=default_data_collator,
     )
+
+
+def main() -> None:
+    args = parse_arguments()
+    record_first_step(args.output_dir)
+    trainer = build_trainer(args)
     result = trainer.train(resume_from_checkpoint=last_checkpoint(args.output_dir))
     trainer.save_model()
     trainer.log_metrics("train", result.metrics)
