@@ -1,4 +1,4 @@
-"""The program of train_transformers.py, either with raylaunch's `train` or with its own checkpoints at the same cost."""
+"""The program of train_transformers.py, either with raylaunch's `train` or with checkpoints at the same cost."""
 
 from __future__ import annotations
 
