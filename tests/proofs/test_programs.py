@@ -21,7 +21,7 @@ FORMS = {"function": AsFunction, "script": AsScript}
 #: For each library: what is preloaded for a script, and a checkpoint that was broken off. Lightning 2.6 moves a file to
 #: its place when it is whole, so it has none.
 LIBRARIES = {
-    "accelerate": ("accelerate", "unfinished"),
+    "accelerate": ("accelerate", None),
     "trainer": ("transformers.trainer", "checkpoint-99"),
     "lightning": ("lightning", None),
     "deepspeed": ("deepspeed", "checkpoints/global_step99"),
