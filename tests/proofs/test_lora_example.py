@@ -36,7 +36,8 @@ def test_the_example_survives_a_killed_rank_and_a_lost_node(changing_nodes, tmp_
     command = CommandLine(changing_nodes, tmp_path, [*launcher, str(EXAMPLE), *OPTIONS, f"--output_dir={disturbed}"])
 
     def steps_made() -> int:
-        return command.stdout.count("'grad_norm'")
+        logs_of_rank_0 = tmp_path.glob("runs/lora/generation_*/0/stdout.log")
+        return sum(log.read_text().count("'grad_norm'") for log in logs_of_rank_0)
 
     def wait_for_steps(count: int) -> None:
         has_ended = lambda: command.process.poll() is not None  # noqa: E731
