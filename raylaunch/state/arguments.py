@@ -30,7 +30,9 @@ def check_arguments(
             raise StateUsageError(f"{name}: must be a dict by name, such as {{'model': model}}, without 'raylaunch'")
     if both := entries.keys() & per_rank.keys():
         raise StateUsageError(f"{min(both)!r} is in both entries and per_rank")
-    if not isinstance(skip_frozen, list | tuple | set | frozenset) or not all(name in entries for name in skip_frozen):
+    is_list = isinstance(skip_frozen, list | tuple | set | frozenset)
+    prefixes = tuple(f"{name}." for name in entries)
+    if not is_list or not all(isinstance(name, str) and f"{name}.".startswith(prefixes) for name in skip_frozen):
         raise StateUsageError(f"skip_frozen={skip_frozen!r}: must be a list of names of entries, such as ['model']")
     check_path(path)
     if not (isinstance(save_every, int | float) and save_every >= 0):

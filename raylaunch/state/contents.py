@@ -128,6 +128,8 @@ class Contents:
         self.describer = Describer()
         #: Whether this process has made a step. Until then, the program may not have finished its set-up.
         self.has_stepped = False
+        #: The names of the properties that an integration restores itself, so that their changes need no warning.
+        self.restored_properties: Collection[str] = ()
         self._peers = peers
         self._messages = messages
         self._inventory: Inventory | None = None
@@ -344,7 +346,7 @@ class Contents:
             now = properties.get(fact, "absent")
             # A plain tensor may come and go, because State creates it. A parameter has a shape, which reports that.
             is_other_tensor = fact.name == "requires_grad" and "absent" in (before, now)
-            if before != now and not is_other_tensor:
+            if before != now and not is_other_tensor and fact.name not in self.restored_properties:
                 changes.append(f"the {fact.name} of {fact.key} was {before}, and is {now} now")
         if changes:
             self._messages.warn_once(

@@ -7,10 +7,9 @@ from typing import Any
 
 import lightning
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
-from training import BATCH, SAVE_EVERY, Samples, as_script, in_step, summary
+from training import BATCH, Samples, as_script, in_step, summary
 
-from raylaunch.integrations.lightning import LightningSteps
+from raylaunch.integrations.lightning import Snapshots
 
 
 class Model(lightning.LightningModule):
@@ -37,29 +36,25 @@ class Model(lightning.LightningModule):
 
 def train(folder: str) -> dict[str, Any]:
     lightning.seed_everything(0, verbose=False)
-    steps = LightningSteps(f"{folder}/last.ckpt")
     trainer = lightning.Trainer(
         # Lightning 2.6 finds neither by itself: on CPUs devices="auto" is one process that trains alone
         devices=int(os.environ["LOCAL_WORLD_SIZE"]),
         num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
         strategy="ddp",
+        callbacks=[Snapshots(f"{folder}/state")],
         max_epochs=1,
-        callbacks=[ModelCheckpoint(folder, every_n_train_steps=SAVE_EVERY, save_last=True), steps],
         default_root_dir=folder,
         logger=False,
         enable_progress_bar=False,
     )
     data = Samples(ranks=trainer.world_size)
     model = Model(folder)
-    trainer.fit(model, torch.utils.data.DataLoader(data, batch_size=BATCH, shuffle=True), ckpt_path="last")
-    if steps.left:  # for a planned change: the run continues in new processes
-        return {}
+    trainer.fit(model, torch.utils.data.DataLoader(data, batch_size=BATCH, shuffle=True))
     return summary(trainer.world_size, model.resumed_from, trainer.global_step, model, data)
 
 
 def evaluate(folder: str) -> None:
-    steps = LightningSteps(f"{folder}/last.ckpt")
-    trainer = lightning.Trainer(devices=1, callbacks=[steps], default_root_dir=folder, logger=False)
+    trainer = lightning.Trainer(devices=1, callbacks=[Snapshots(folder)], default_root_dir=folder, logger=False)
     trainer.validate(Model(folder), torch.utils.data.DataLoader(Samples(ranks=1), batch_size=BATCH))
 
 
