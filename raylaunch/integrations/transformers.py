@@ -99,7 +99,7 @@ def train(trainer: Any, resume_from_checkpoint: Any = None, *, path: Any = ..., 
         CheckpointError: `path` can't be used.
     """
     state_options = {name: options.pop(name) for name in _STATE_OPTIONS if name in options}
-    _check_options(trainer, options)
+    _check_arguments(trainer, options)
     trainer.pop_callback(_EvaluationProgress)
     trainer.add_callback(_EvaluationProgress())  # It stays, because `evaluate` often follows the training.
 
@@ -141,7 +141,13 @@ class _EvaluationProgress(TrainerCallback):  # type: ignore[misc]
     on_substep_end = on_prediction_step
 
 
-def _check_options(trainer: Any, options: Mapping[str, Any]) -> None:
+def _check_arguments(trainer: Any, options: Mapping[str, Any]) -> None:
+    world_size = get_context().world_size
+    if trainer.args.world_size != world_size:
+        raise StateUsageError(
+            f"Trainer sees {trainer.args.world_size} processes, but the launcher's world size is {world_size}, so the"
+            " ranks wouldn't share the samples. Start them with raylaunch or torchrun, and on CPUs pass use_cpu=True"
+        )
     if options.get("trial") is not None:
         raise StateUsageError("train() can't resume a trial of a hyperparameter search. Call trainer.train() for it")
     try:

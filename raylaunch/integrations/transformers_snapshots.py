@@ -33,7 +33,7 @@ _CURRENT_FIELDS = (
 
 
 class OlderStateError(Exception):
-    """The newest saved state is damaged, so State has loaded another step than the one that Trainer was given."""
+    """The newest saved state is damaged, so State has loaded an older step than Trainer was given."""
 
     def __init__(self, progress: Progress | None) -> None:
         super().__init__("the newest snapshot is damaged. The next start continues from an older one")

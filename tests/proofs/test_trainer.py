@@ -26,6 +26,8 @@ quick = pytest.mark.quick
 BY_STEPS = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
 BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}
 BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "save_total_limit": 1}
+#: The ranks would start their workers by a forkserver, and these workers wouldn't notice the end of their rank.
+WORKERS = {"dataloader_num_workers": 1, "dataloader_multiprocessing_context": "fork"}
 #: The event at which a step fails in its middle. Its number is that of the finished steps.
 IN_STEP = "on_optimizer_step"
 
@@ -45,9 +47,9 @@ def forks_with_transformers():
 
 @pytest.fixture
 def cluster(forks_with_transformers, tmp_path):
-    made = nodes.Cluster(tmp_path)
-    yield made
-    made.lose("".join(made.nodes))
+    cluster = nodes.Cluster(tmp_path)
+    yield cluster
+    cluster.lose("".join(cluster.nodes))
 
 
 def scenario(*args, **kwargs):
@@ -72,12 +74,19 @@ def run_through(cluster, ranks: str, failures: list, **arguments):
     return run(cluster, ranks, "line", failures=failures, **arguments)
 
 
-def assert_same(result: dict, expected: dict, *, except_for: tuple[str, ...] = ()) -> None:
+def begin_another_run(cluster) -> None:
+    cluster.lose("".join(cluster.nodes))
+    cluster.generation = 0
+    for file in cluster.folder.glob("store-*"):
+        file.unlink()
+
+
+def assert_same(result: dict, expected: dict) -> None:
     assert result["train_loss"] == pytest.approx(expected["train_loss"])
     assert len(result["log"]) == len(expected["log"])
     for entry, expected_entry in zip(result["log"], expected["log"], strict=True):
         assert entry == pytest.approx(expected_entry)
-    for key in expected.keys() - {"steps", "train_loss", "log", *except_for}:
+    for key in expected.keys() - {"steps", "train_loss", "log"}:
         assert result[key] == expected[key], key
 
 
@@ -112,7 +121,7 @@ def test_failures_everywhere_change_nothing(cluster):
         pytest.param(
             {"train_sampling_strategy": "group_by_length", "ignore_data_skip": True}, id="by-length", marks=quick
         ),
-        pytest.param({"kind": "scaler", "max_steps": 8}, id="scaler", marks=quick),
+        pytest.param({"kind": "scaler", "max_steps": 8}, id="scaler"),
         pytest.param({"kind": "model_init", "bf16": True, "neftune_noise_alpha": 1.0}, id="model_init-bf16"),
         pytest.param(
             {
@@ -123,10 +132,10 @@ def test_failures_everywhere_change_nothing(cluster):
             },
             id="plateau",
         ),
-        pytest.param({"dataloader_num_workers": 1}, id="workers"),
+        pytest.param(WORKERS, id="workers"),
         pytest.param(
             {
-                "dataloader_num_workers": 1,
+                **WORKERS,
                 "dataloader_persistent_workers": True,
                 "train_sampling_strategy": "group_by_length",
                 **BY_STEPS,
@@ -153,23 +162,21 @@ def test_early_stopping_holds_in_later_runs(cluster):
     expected = run(cluster, "a", "plain", plain=True, **arguments)
     assert expected["counts"][0] == 6
     assert_same(run_through(cluster, "a", [(IN_STEP, 5), ("on_train_end", 6)], **arguments), expected)
-    cluster.generation = 0
-    (cluster.folder / "store-1").unlink(missing_ok=True)
+    begin_another_run(cluster)
     assert_same(run(cluster, "a", "line", agents=False, **arguments), expected)
 
 
 @pytest.mark.parametrize("first_steps", [5, 7])
-def test_a_later_run_trains_longer_from_the_last_weights(cluster, first_steps):
+def test_a_later_run_trains_longer(cluster, first_steps):
     arguments = {"gradient_accumulation_steps": 2, "lr_scheduler_type": "constant"}
     expected = run(cluster, "a", "plain", plain=True, max_steps=12, **arguments)
-    run(cluster, "a", "line", max_steps=first_steps, **arguments, **BY_STEPS, **BEST)
+    run(cluster, "a", "line", max_steps=first_steps, **arguments)
     result = run(cluster, "a", "line", max_steps=12, agents=False, **arguments)
     assert result["steps"] == list(range(first_steps, 12))
     assert samples_by_step(cluster.folder / "line") == samples_by_step(cluster.folder / "plain")
-    assert result["counts"] == expected["counts"]
+    assert result["weights"] == expected["weights"]
 
 
-@quick
 def test_a_second_call_is_a_training_of_its_own(cluster):
     expected = run(cluster, "a", "plain", plain=True, calls=2, num_train_epochs=1)
     assert_same(run(cluster, "a", "line", calls=2, num_train_epochs=1), expected)
@@ -213,14 +220,12 @@ def test_growth_keeps_the_steps_of_an_epoch_that_drops_its_last_batch(cluster):
     assert any("last step" in message for message in cluster.messages)
 
 
-@quick
-@pytest.mark.parametrize("plain", [False, True])
+@pytest.mark.parametrize("plain", [pytest.param(False, marks=quick), True])
 def test_half_an_epoch_on_two_ranks_and_half_on_one(cluster, plain):
     """Plain Trainer takes 50 samples for this epoch of 40, and a schedule of 20 steps."""
     arguments = {"length": 40, "num_train_epochs": 1, "agents": False}
     run(cluster, "ab", "line", leave_at=5, plain=plain, **arguments)
-    cluster.generation = 0  # another run
-    (cluster.folder / "store-1").unlink(missing_ok=True)
+    begin_another_run(cluster)
     result = run(cluster, "a", "line", resume=True, **arguments)
 
     assert result["counts"][:2] == (10, 10)
@@ -241,8 +246,7 @@ def test_other_sizes_and_batches_are_refused_or_reported(cluster):
     assert any("keeps its 6 samples" in message for message in cluster.messages)
 
 
-@quick
-@pytest.mark.parametrize("step", [4, 9])
+@pytest.mark.parametrize("step", [pytest.param(4, marks=quick), 9])
 def test_the_users_checkpoint_is_the_starting_point(cluster, step):
     expected = run(cluster, "a", "plain", plain=True, save_strategy="steps", save_steps=step)
     checkpoint = cluster.folder / "plain" / "out" / f"checkpoint-{step}"
@@ -253,13 +257,11 @@ def test_the_users_checkpoint_is_the_starting_point(cluster, step):
     assert result["weights"] == expected["weights"]
 
 
-@quick
 def test_a_damaged_checkpoint_gives_way_to_an_older_one(cluster):
     arguments = {"neftune_noise_alpha": 1.0, "agents": False}
     expected = run(cluster, "a", "plain", plain=True, **arguments)
     assert run(cluster, "a", "line", leave_at=4, **arguments)
-    cluster.generation = 0  # another run
-    (cluster.folder / "store-1").unlink(missing_ok=True)
+    begin_another_run(cluster)
     assert run(cluster, "a", "line", **arguments)
     newest = max(
         (cluster.folder / "line" / "out" / "_raylaunch").glob("*/*.distcp"), key=lambda file: file.stat().st_mtime
@@ -274,7 +276,6 @@ def test_a_damaged_checkpoint_gives_way_to_an_older_one(cluster):
     assert result["weights"] == expected["weights"]
 
 
-@quick
 def test_without_a_usable_output_dir_the_advice_works(cluster):
     (cluster.folder / "line" / "out").mkdir(parents=True)
     (cluster.folder / "line" / "out" / "_raylaunch").touch()
@@ -295,13 +296,7 @@ def test_without_a_usable_output_dir_the_advice_works(cluster):
 )
 def test_the_fallback_resumes_from_the_newest_complete_checkpoint(cluster, arguments):
     arguments = {"max_steps": 7, "patience": 9, **BY_STEPS, **BEST, "save_total_limit": None, **arguments}
-    expected = run(
-        cluster,
-        "a",
-        "plain",
-        plain=True,
-        **{**arguments, "kind": arguments.get("kind", "").replace("missing_name", "")},
-    )
+    expected = run(cluster, "a", "plain", plain=True, **arguments)
     result = run_through(cluster, "a", [("on_save", 6)], **arguments)
     assert result["steps"] == [4, 5, 6]
     assert sum("samples may be repeated" in message for message in cluster.messages) == 1
@@ -310,3 +305,25 @@ def test_the_fallback_resumes_from_the_newest_complete_checkpoint(cluster, argum
     for key in ("weights", "best", "patience"):
         assert result[key] == expected[key]
         assert rerun[key] == expected[key]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "arguments"),
+    [
+        pytest.param("ab", "a", {}, id="state", marks=quick),
+        pytest.param(
+            "ab",
+            "a",
+            {"kind": "own_loading", **BY_STEPS, **BEST, "eval_steps": 1, "save_steps": 1, "save_strategy": "best"},
+            id="fallback-best",
+        ),
+        pytest.param("ab", "a", {"kind": "own_loading"}, id="fallback", marks=quick),
+    ],
+)
+def test_a_planned_change_costs_no_step(cluster, first, second, arguments):
+    arguments = {"length": 32, "num_train_epochs": 1, **arguments}
+    left_at = run(cluster, first, "line", notice_at=1, **arguments)["left_at"]
+    assert any("no snapshots" in message for message in cluster.messages) == ("kind" in arguments)
+    assert run(cluster, second, "line", **arguments)["steps"] == list(range(left_at, 8))
+    lines = (cluster.folder / "line" / "samples").read_text().splitlines()
+    assert sorted(int(line.split()[1]) for line in lines) == list(range(32))

@@ -40,7 +40,7 @@ class Disturbances(TrainerCallback):
 
 
 def main(folder: Path) -> dict[str, Any]:
-    """Return the weights, and those of a plain training with the same global batch."""
+    """Train, and compare the weights with a plain training that has the same global batch."""
     trainer = make_trainer(folder, kind="", length=40, dropout=0.0, arguments=ARGUMENTS)
     trainer.add_callback(Disturbances(folder))
     train(trainer, overhead=1)
