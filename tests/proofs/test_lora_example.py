@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -29,7 +30,8 @@ def test_the_example_survives_a_killed_rank_and_a_lost_node(changing_nodes, tmp_
 
     undisturbed = tmp_path / "undisturbed"
     disturbed = tmp_path / "disturbed"
-    subprocess.run([sys.executable, EXAMPLE, *OPTIONS, f"--output_dir={undisturbed}"], check=True)
+    one_thread = {**os.environ, "OMP_NUM_THREADS": "1"}  # On a busy machine, several threads are far slower.
+    subprocess.run([sys.executable, EXAMPLE, *OPTIONS, f"--output_dir={undisturbed}"], env=one_thread, check=True)
 
     launcher = ["--nnodes=1:2", "--nproc-per-node=1", "--max-restarts=3", "--spares=0", "--rdzv-id=lora"]
     launcher.append(f"--log-dir={tmp_path / 'runs'}")
