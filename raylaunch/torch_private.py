@@ -135,3 +135,8 @@ def shard_offsets(tensor: Any) -> tuple[int, ...]:
     """Return where this rank's shard begins in a DTensor, as `torch.distributed.checkpoint` finds out."""
     (chunk,) = tensor.__create_chunk_list__()
     return tuple(chunk.offsets)
+
+
+def forget_persistent_workers(loader: Any) -> None:
+    """Make a copy of a `DataLoader` start its own persistent workers. Those of the original keep its batch sampler."""
+    vars(loader)["_iterator"] = None

@@ -25,6 +25,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from raylaunch import torch_private
 from raylaunch.errors import StateUsageError
 from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.lightning.support import WRAPPED_SAMPLER
@@ -71,7 +72,8 @@ def problem_of_loader(loader: Any, *, rank: int, ranks: int) -> str:
 def with_batches(loader: Any, batches: Batches) -> Any:
     """Return a copy of a loader with another batch sampler. The constructor of a subclass has unknown arguments."""
     duplicate = copy.copy(loader)
-    vars(duplicate).update(batch_sampler=batches, _iterator=None)
+    vars(duplicate)["batch_sampler"] = batches  # A DataLoader refuses an assignment.
+    torch_private.forget_persistent_workers(duplicate)
     return duplicate
 
 

@@ -1,7 +1,7 @@
 """Resumes from Lightning's own checkpoints, for the programs that State can't serve.
 
-Each complete checkpoint of the training is recorded in an index, whether `ModelCheckpoint` or this module has written
-it. So a new process finds the newest checkpoint without a `ckpt_path`, and never one that was broken off.
+Each complete checkpoint of the training is recorded in an index, whether it comes from `ModelCheckpoint` or from this
+module. So a new process finds the newest checkpoint without a `ckpt_path`, and never loads an incomplete checkpoint.
 """
 
 from __future__ import annotations

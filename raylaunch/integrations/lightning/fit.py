@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 import math
 import pickle
 import time
@@ -189,6 +188,11 @@ class Fit:
             self._scale_counters(checkpoint["loops"]["fit_loop"], saved_ranks=position["ranks"])
         else:
             self._user_position = {"ranks": position["ranks"]}
+            common.warn_once(
+                f"ckpt_path was written by {position['ranks']} ranks, and there are {self._ranks} now. {ACCUMULATION}"
+                " isn't adapted to that checkpoint, so check that the global batch is the intended one",
+                topic="size of the checkpoint",
+            )
 
     def on_fit_start(self) -> None:
         """Load State, now that the optimizers exist. Some strategies read the user's checkpoint only after this."""
@@ -456,7 +460,7 @@ class Fit:
             self._rejoin(resumed)
         finished = trainer.fit_loop.epoch_loop.batch_progress.current.completed
         is_first = self._boundary_step is None
-        if (is_first or not finished) and (problem := self._late_problem()):
+        if (is_first or not finished) and (problem := self._late_problem(fetcher)):
             has_progress = self._state is not None
             self._fall_back(problem, index=None)
             assert self._fallback is not None
@@ -476,17 +480,17 @@ class Fit:
         fetcher.fetched = finished
         if trainer.lightning_module.automatic_optimization:
             common.warn_about_world_sizes(trainer.accumulate_grad_batches * trainer.world_size, option=ACCUMULATION)
+        elif len(get_context().world_sizes) > 1:
+            common.warn_once(
+                f"the size of this run can change, but manual optimization has no {ACCUMULATION} to adapt. The global"
+                " batch and the number of steps would then change. To prevent that, give the run a fixed size",
+                topic="world sizes",
+            )
 
-    def _late_problem(self) -> str:
-        """Return a reason for the fallback that shows only when the loader and the optimizers exist, or ""."""
-        trainer = self._trainer
-        if trainer.train_dataloader is not self._loader:
+    def _late_problem(self, fetcher: Any) -> str:
+        if self._trainer.train_dataloader is not self._loader:
             return "the training has several loaders"
-        if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
-            return "training_step takes its batches from dataloader_iter"
-        if any(is_a(optimizer, "ZeroRedundancyOptimizer") for optimizer in trainer.optimizers):
-            return "the state of a ZeroRedundancyOptimizer depends on the world size"
-        return self._loader_problem
+        return self._loader_problem or support.problem_of_training(self._trainer, fetcher)
 
     def before_batch(self) -> None:
         """If a step has ended, save as far as that is due, and leave before a planned change."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -16,7 +17,7 @@ CONNECTOR_NAMES = (
     "_checkpoint_connector._ckpt_path",
 )
 #: The method that fetches and trains one batch. No hook runs between the end of a step and the next fetch. Its argument
-#: is the fetcher, which `iter` restarts, and whose attribute `fetched` counts the batches of the epoch.
+#: is the fetcher, which `iter` restarts.
 ADVANCE = "fit_loop.epoch_loop.advance"
 #: All undocumented attributes of the `Trainer` that are used (Lightning 2.6). If one is missing, the fallback is used.
 UNDOCUMENTED_NAMES = (
@@ -36,6 +37,9 @@ UNDOCUMENTED_NAMES = (
 )
 #: The key of `fit_loop.epoch_loop.batch_progress` in the state dict of the loop.
 BATCH_PROGRESS = "epoch_loop.batch_progress"
+#: The attributes of the `Trainer` and of the fetcher that exist only when the loader does.
+LATE_TRAINER_NAME = "val_check_batch"
+FETCHER_NAME = "fetched"
 #: The attributes of `ModelCheckpoint` that its state dict doesn't restore. They are saved if they exist. Without them,
 #: a resumed run may write one more checkpoint.
 CHECKPOINT_ATTRIBUTES = (
@@ -74,6 +78,20 @@ def problem_of_trainer(trainer: Any) -> str:
     for callback in trainer.callbacks:
         if is_a(callback, "StochasticWeightAveraging", "ModelPruning"):
             return f"{type(callback).__name__} rebuilds parts of the training while it runs"
+    return ""
+
+
+def problem_of_training(trainer: Any, fetcher: Any) -> str:
+    """Return a reason for the fallback that shows only when the loader and the optimizers exist, or ""."""
+    missing = missing_names({LATE_TRAINER_NAME: trainer, FETCHER_NAME: fetcher})
+    if BATCH_PROGRESS not in trainer.fit_loop.state_dict():
+        missing.append(BATCH_PROGRESS)
+    if missing:
+        return f"the loop of this release of Lightning has no {missing[0]}"
+    if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
+        return "training_step takes its batches from dataloader_iter"
+    if any(is_a(optimizer, "ZeroRedundancyOptimizer") for optimizer in trainer.optimizers):
+        return "the state of a ZeroRedundancyOptimizer depends on the world size"
     return ""
 
 

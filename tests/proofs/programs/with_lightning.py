@@ -38,8 +38,8 @@ def train(folder: str) -> dict[str, Any]:
     lightning.seed_everything(0, verbose=False)
     trainer = lightning.Trainer(
         # Lightning 2.6 finds neither by itself: on CPUs devices="auto" is one process that trains alone
-        devices=int(os.environ["LOCAL_WORLD_SIZE"]),
-        num_nodes=int(os.environ["GROUP_WORLD_SIZE"]),
+        devices=int(os.environ.get("LOCAL_WORLD_SIZE", "1")),
+        num_nodes=int(os.environ.get("GROUP_WORLD_SIZE", "1")),
         strategy="ddp",
         callbacks=[Snapshots(f"{folder}/state")],
         max_epochs=1,

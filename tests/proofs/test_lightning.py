@@ -1,0 +1,276 @@
+"""`Snapshots` in one plain process. An exception stands for a kill, and a checkpoint is written at every step."""
+
+from __future__ import annotations
+
+import importlib
+import pickle
+import threading
+
+import pytest
+
+import raylaunch
+
+# Lightning warns about each of the small settings that make these trainings fast.
+pytestmark = [pytest.mark.proof, pytest.mark.filterwarnings("ignore")]
+quick = pytest.mark.quick
+
+
+@pytest.fixture
+def trainings():
+    return importlib.import_module("lightning_trainings")
+
+
+@pytest.fixture
+def saves_every_step(monkeypatch):
+    from raylaunch.state.saver import Saver
+
+    monkeypatch.setattr(Saver, "save_if_due", lambda saver, *place: saver.save_now(*place, must_succeed=True))
+
+
+def crash(trainings, name, folder, step, **arguments):
+    with pytest.raises(trainings.CrashError):
+        trainings.train(name, folder, trainings.crashes_at(("training", step)), **{"options": {}, **arguments})
+
+
+def resumed_steps(trainings, name, folder, **arguments):
+    """Train to the end, and return the steps that were trained."""
+    points = []
+    trainings.train(name, folder, lambda *point: points.append(point), **{"options": {}, **arguments})
+    return sorted({step for kind, step in points if kind == "training"})
+
+
+def samples(trainings, folder):
+    return {key: value for key, value in trainings.notes(folder).items() if key.startswith("samples")}
+
+
+def files(folder):
+    return sorted(file.name for file in folder.rglob("*.ckpt"))
+
+
+@pytest.mark.usefixtures("saves_every_step")
+@pytest.mark.parametrize(
+    "name",
+    [*(pytest.param(name, marks=quick) for name in ("Usual", "StopsEarly", "Workers", "Finetuning", "Manual")), "Lora"],
+)
+def test_a_crash_at_every_point_changes_nothing(trainings, tmp_path, caplog, name):
+    expected = trainings.train(name, tmp_path / "plain", options=None)
+    outcome, crashes = trainings.train_with_crashes(name, tmp_path / "crashed")
+
+    assert crashes > 5
+    assert trainings.notes(tmp_path / "crashed") == trainings.notes(tmp_path / "plain")
+    assert outcome == expected
+    assert files(tmp_path / "crashed") == files(tmp_path / "plain")
+    messages = [record.getMessage() for record in caplog.records if record.name == "raylaunch"]
+    assert [text for text in messages if "continuing from" not in text and "already complete" not in text] == []
+
+
+@quick
+def test_a_complete_training_continues_only_with_a_larger_limit(trainings, tmp_path):
+    expected = trainings.train("Model", tmp_path / "plain", options=None, max_epochs=3)
+    trainings.train("Model", tmp_path, options={})
+    assert resumed_steps(trainings, "Model", tmp_path) == []
+    assert trainings.train("Model", tmp_path, options={}, max_epochs=3) == expected
+
+
+@quick
+@pytest.mark.parametrize("state_step", [None, 2, 8])
+def test_the_newer_of_state_and_ckpt_path_continues_at_the_next_sample(trainings, tmp_path, monkeypatch, state_step):
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    from raylaunch.state.saver import Saver
+
+    def save_at_one_step(saver, step, position):
+        if step == state_step:
+            saver.save_now(step, position, must_succeed=True)
+
+    def arguments():
+        return {"callbacks": [ModelCheckpoint(tmp_path, every_n_train_steps=7, save_last=True)], "ckpt_path": "last"}
+
+    trainings.train("Model", tmp_path / "plain", options=None)
+    monkeypatch.setattr(Saver, "save_if_due", save_at_one_step)
+    crash(trainings, "Model", tmp_path, 9, **arguments())
+
+    assert resumed_steps(trainings, "Model", tmp_path, **arguments()) == ([8, 9] if state_step == 8 else [7, 8, 9])
+    assert samples(trainings, tmp_path) == samples(trainings, tmp_path / "plain")
+    assert resumed_steps(trainings, "Model", tmp_path, **arguments()) == []
+
+
+@quick
+@pytest.mark.usefixtures("saves_every_step")
+def test_a_changed_batch_size_is_refused_and_a_crash_releases_the_threads(trainings, tmp_path, monkeypatch):
+    threads = set(threading.enumerate())
+    crash(trainings, "Model", tmp_path, 1)
+    for thread in set(threading.enumerate()) - threads:
+        if thread.name.startswith("raylaunch"):
+            thread.join(60)
+            assert not thread.is_alive()
+    monkeypatch.setattr(trainings.Model, "batch_size", 5)
+    with pytest.raises(raylaunch.StateUsageError, match="batch size 4"):
+        trainings.train("Model", tmp_path, options={})
+
+
+@quick
+@pytest.mark.usefixtures("saves_every_step")
+def test_a_sampler_with_another_seed_keeps_the_saved_order(trainings, tmp_path, monkeypatch):
+    from torch.utils.data import DataLoader, DistributedSampler
+
+    def use_seed(seed):
+        data = trainings.Samples(12)
+        loader = DataLoader(data, batch_size=4, sampler=DistributedSampler(data, 1, 0, seed=seed))
+        monkeypatch.setattr(trainings.Model, "train_dataloader", lambda _: loader)
+
+    use_seed(1)
+    expected = trainings.train("Model", tmp_path / "plain", options=None)
+    crash(trainings, "Model", tmp_path, 1)
+    use_seed(2)
+    assert trainings.train("Model", tmp_path, options={}) == expected
+
+
+@quick
+def test_an_iterable_data_set_resumes_from_lightnings_checkpoints_by_itself(trainings, tmp_path, caplog):
+    crash(trainings, "Streaming", tmp_path, 5)
+    assert caplog.text.count("samples may be repeated") == 1
+    assert resumed_steps(trainings, "Streaming", tmp_path)[0] == 4
+    assert resumed_steps(trainings, "Streaming", tmp_path) == []
+
+
+@quick
+@pytest.mark.parametrize("lacks_advance", [False, True])
+def test_a_missing_name_causes_the_fallback(trainings, tmp_path, caplog, monkeypatch, lacks_advance):
+    from raylaunch.integrations.lightning import support
+
+    monkeypatch.setattr(support, "UNDOCUMENTED_NAMES", ("fit_loop.renamed",))
+    if lacks_advance:
+        monkeypatch.setattr(support, "ADVANCE", "fit_loop.renamed")
+    options = {"save_every": 0, "keep": 2}
+    crash(trainings, "StopsEarly", tmp_path, 3, options=options)
+    assert "fit_loop.renamed" in caplog.text
+    assert resumed_steps(trainings, "StopsEarly", tmp_path, options=options)[0] == 3
+    assert resumed_steps(trainings, "StopsEarly", tmp_path, options=options) == []
+    assert len(files(tmp_path)) == 2
+
+
+def test_a_stateful_loader_continues_at_the_next_sample_in_the_fallback(trainings, tmp_path, monkeypatch):
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    monkeypatch.setattr(trainings.Model, "train_dataloader", lambda _: StatefulDataLoader(trainings.Samples(20), 4))
+    trainings.train("Model", tmp_path / "plain", options=None)
+    crash(trainings, "Model", tmp_path, 2, options={"save_every": 0})
+    assert resumed_steps(trainings, "Model", tmp_path)[0] == 2
+    assert samples(trainings, tmp_path) == samples(trainings, tmp_path / "plain")
+
+
+@quick
+@pytest.mark.usefixtures("saves_every_step")
+def test_other_calls_of_the_trainer_and_a_second_fit(trainings, tmp_path):
+    from lightning.pytorch.tuner import Tuner
+
+    def program(folder, *point, options):
+        trainer, model = trainings.build("Model", folder, options=options, max_epochs=1, limit_train_batches=2)
+        trainer.validate(model, verbose=False)
+        Tuner(trainer).lr_find(model, num_training=3, update_attr=False)
+        trainer.fit(model)
+        trainer.validate(model, verbose=False)
+        assert pickle.loads(pickle.dumps(trainer)).max_epochs == 1
+        model.head.weight.data *= 2
+        trainer.fit_loop.max_epochs = 2
+        if point:
+            (model.point,) = point
+        trainer.fit(model)
+        return trainings.outcome(trainer, model)
+
+    trainings.train("Model", tmp_path, options={}, fast_dev_run=True)
+    assert not (tmp_path / "state").exists()
+    expected = program(tmp_path / "plain", options=None)
+    with pytest.raises(trainings.CrashError):
+        program(tmp_path, trainings.crashes_at(("training", 3)), options={})
+    assert program(tmp_path, options={}) == expected
+
+
+@quick
+def test_a_running_trainer_can_be_pickled_for_spawned_workers(trainings, tmp_path):
+    copies = []
+
+    def pickle_trainer(*_):
+        model.point = None
+        copies.append(pickle.loads(pickle.dumps(trainer)))
+        model.point = pickle_trainer
+
+    trainer, model = trainings.build("Model", tmp_path, pickle_trainer, options={}, max_steps=1, num_sanity_val_steps=0)
+    trainer.fit(model)
+    assert copies
+
+
+@quick
+@pytest.mark.usefixtures("saves_every_step")
+def test_the_state_of_a_data_module_is_restored(trainings, tmp_path):
+    import lightning
+    from torch.utils.data import DataLoader
+
+    class Data(lightning.LightningDataModule):
+        batches = 0
+
+        def train_dataloader(self):
+            return DataLoader(trainings.Samples(12), batch_size=4)
+
+        def on_after_batch_transfer(self, batch, _):
+            self.batches += 1
+            return batch
+
+        def state_dict(self):
+            return {"batches": self.batches}
+
+        def load_state_dict(self, state):
+            self.batches = state["batches"]
+
+    def train(*point):
+        trainer, model = trainings.build("Model", tmp_path, *point, options={}, limit_val_batches=0)
+        trainer.fit(model, datamodule=Data())
+        return trainer.datamodule.batches
+
+    with pytest.raises(trainings.CrashError):
+        train(trainings.crashes_at(("training", 4)))
+    assert train() == 6
+
+
+def test_a_peft_base_is_left_out_but_not_a_teacher(trainings, tmp_path):
+    from torch.distributed.checkpoint import FileSystemReader
+
+    trainings.train("Lora", tmp_path, options={})
+    (metadata,) = tmp_path.rglob(".metadata")
+    keys = FileSystemReader(metadata.parent).read_metadata().state_dict_metadata
+    assert {key.split(".")[1] for key in keys if key.startswith("model.") and "base_layer" in key} == {"teacher"}
+
+
+@pytest.mark.usefixtures("saves_every_step")
+def test_a_compiled_module_resumes(trainings, tmp_path):
+    import torch
+
+    def train(folder, *point, options):
+        trainer, model = trainings.build("Compilable", folder, *point, options=options, limit_val_batches=0)
+        trainer.fit(torch.compile(model, backend="eager"))
+        return trainings.outcome(trainer, model)
+
+    expected = train(tmp_path / "plain", options=None)
+    with pytest.raises(trainings.CrashError):
+        train(tmp_path, trainings.crashes_at(("training", 3)), options={})
+    assert train(tmp_path, options={}) == expected
+
+
+@quick
+def test_the_package_pytorch_lightning_works_too(tmp_path):
+    import pytorch_lightning
+    from pytorch_lightning.demos.boring_classes import BoringModel
+
+    from raylaunch.integrations.lightning import Snapshots
+
+    def train():
+        callback = pickle.loads(pickle.dumps(Snapshots(tmp_path / "state")))
+        trainer = pytorch_lightning.Trainer(
+            accelerator="cpu", max_steps=2, limit_val_batches=0, default_root_dir=tmp_path, callbacks=[callback]
+        )
+        model = BoringModel()
+        trainer.fit(model)
+        return model.layer.weight.tolist()
+
+    assert train() == train()
