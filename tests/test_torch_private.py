@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from raylaunch import torch_private
 
 pytestmark = [pytest.mark.matrix, pytest.mark.heavy]
 
@@ -98,3 +101,15 @@ def test_an_optimizer_hook_is_invisible_to_the_compiler_and_still_runs():
     (*without, _), (*with_hook, steps) = (map(int, line.split()) for line in output.splitlines())
     assert with_hook == without > [0, 0]
     assert steps in (5, 6)  # torch 2.9 also calls it while it compiles
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_copy_of_a_loader_starts_its_own_persistent_workers():
+    from torch.utils.data import DataLoader
+
+    loader = DataLoader(range(4), num_workers=1, persistent_workers=True, multiprocessing_context="fork")
+    iterator = iter(loader)
+    duplicate = copy.copy(loader)
+    assert iter(duplicate) is iterator
+    torch_private.forget_persistent_workers(duplicate)
+    assert iter(duplicate) is not iterator

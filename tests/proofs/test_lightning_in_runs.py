@@ -89,6 +89,7 @@ def test_kills_and_a_drain_to_one_rank_leave_the_weights_unchanged(changing_node
     assert result.restarts == 2
     assert [file.name for file in tmp_path.glob("exported-*")] == ["exported-4"]
     steps = [[int(word) for word in (tmp_path / f"steps-{number}").read_text().split()] for number in (1, 2, 3, 4)]
-    assert steps[1][0] >= steps[0][-1] - 1
-    assert steps[2][0] >= steps[1][-1] - 1
+    # A kill may interrupt the commit of the last snapshot, while rank 0 has already begun the next step.
+    assert steps[1][0] >= steps[0][-1] - 2
+    assert steps[2][0] >= steps[1][-1] - 2
     assert steps[3][0] == steps[2][-1] + 1

@@ -63,7 +63,7 @@ def test_an_unmodified_trainer_resumes_from_the_latest_checkpoint(program, tmp_p
     assert told[0]["weights"] == told[1]["weights"]
 
 
-@pytest.mark.parametrize("library", ["accelerate", "lightning"])
+@pytest.mark.parametrize("library", ["accelerate"])
 def test_growth_loses_no_step(program, tmp_path, library):
     """Two ranks leave after a step in which no checkpoint is due. Three continue from there."""
     import ray

@@ -310,8 +310,12 @@ class Streaming(Model):
         return DataLoader(Stream(), batch_size=4)
 
 
+def never_crashes(_name: str, _step: int) -> None:
+    pass
+
+
 def build(
-    name: str, folder: Path, point: Point = lambda *_: None, *, options: dict[str, Any] | None, **changes: Any
+    name: str, folder: Path, point: Point = never_crashes, *, options: dict[str, Any] | None, **changes: Any
 ) -> tuple[Any, Model]:
     """Return a `Trainer` and a module. `options` are passed to `Snapshots`; with None, the callback is left out."""
     folder.mkdir(exist_ok=True)
