@@ -35,8 +35,8 @@ def accumulation_steps(batches_per_step: int, *, option: str) -> int:
         raise StateUsageError(
             f"this training can't continue on {context.world_size} ranks: {_describe_step(batches_per_step, option)},"
             f" and another global batch would change the samples and the schedule. Start the run again with"
-            f" {_world_sizes_option(_divisors(batches_per_step))}, or with one of these sizes. The new run will load the"
-            " last checkpoint"
+            f" {_world_sizes_option(_divisors(batches_per_step))}, or with one of these sizes. The new run will load"
+            " the last checkpoint"
         )
     return steps
 
