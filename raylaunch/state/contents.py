@@ -496,7 +496,8 @@ class Contents:
         if overridden:
             self._messages.warn(
                 f"the saved state overrides values that the program has changed: {_listed(overridden, limit=8)}. To"
-                " apply a new value once, assign it after you have created the State, as in `if state.step =="
+                " train with the new values from the beginning, save in another folder. In a loop of your own, you can"
+                " also apply a new value once: assign it after you have created the State, as in `if state.step =="
                 f" {structure.step}: optimizer.param_groups[0]['lr'] = ...`. Set attributes of a scheduler likewise"
             )
 

@@ -18,10 +18,11 @@ from pathlib import Path
 import nodes
 import pytest
 
-from raylaunch.errors import CheckpointError, StateUsageError
+from raylaunch.errors import CheckpointError, StateError, StateUsageError
 
 pytestmark = [pytest.mark.proof, pytest.mark.heavy]
 quick = pytest.mark.quick
+matrix = pytest.mark.matrix
 
 BY_STEPS = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
 BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}
@@ -99,6 +100,7 @@ def samples_by_step(folder: Path) -> dict[int, set[int]]:
 
 
 @quick
+@matrix
 def test_failures_everywhere_change_nothing(cluster):
     """An epoch has three steps, of which the last is short."""
     arguments = {"gradient_accumulation_steps": 2, "num_train_epochs": 3, "eval_on_start": True, **BY_STEPS, **BEST}
@@ -144,7 +146,7 @@ def test_failures_everywhere_change_nothing(cluster):
         ),
         pytest.param({"torch_compile": True, "torch_compile_backend": "eager"}, id="compile"),
         pytest.param({"restore_callback_states_from_checkpoint": True, "resume": True, **BY_STEPS}, id="own-resume"),
-        pytest.param({"kind": "sft"}, id="sft-lora"),
+        pytest.param({"kind": "sft"}, id="sft-lora", marks=quick),
     ],
 )
 def test_options_resume_exactly(cluster, arguments):
@@ -164,6 +166,24 @@ def test_early_stopping_holds_in_later_runs(cluster):
     assert_same(run_through(cluster, "a", [(IN_STEP, 5), ("on_train_end", 6)], **arguments), expected)
     begin_another_run(cluster)
     assert_same(run(cluster, "a", "line", agents=False, **arguments), expected)
+
+
+@quick
+def test_another_stop_holds_after_a_failure_but_not_in_a_later_run(cluster):
+    result = run_through(cluster, "a", [("on_train_end", 4)], leave_at=4)
+    assert result["steps"] == []
+    begin_another_run(cluster)
+    assert run(cluster, "a", "line", agents=False)["steps"] == list(range(4, 18))
+
+
+@quick
+def test_a_failure_after_the_last_step_repeats_nothing(cluster):
+    expected = run(cluster, "a", "plain", plain=True, max_steps=4)
+    result = run_through(cluster, "a", [("on_train_end", 4)], max_steps=4)
+    assert result["steps"] == []
+    assert_same(result, expected)
+    (advice,) = (message for message in cluster.messages if "already complete" in message)
+    assert "max_steps" in advice
 
 
 @pytest.mark.parametrize("first_steps", [5, 7])
@@ -189,7 +209,7 @@ def test_a_second_call_is_a_training_of_its_own(cluster):
 @pytest.mark.parametrize(
     ("first", "second", "arguments"),
     [
-        pytest.param("ab", "a", {"length": 21}, id="padded", marks=quick),
+        pytest.param("ab", "a", {"length": 21}, id="padded", marks=[quick, matrix]),
         pytest.param("ab", "a", {"length": 19, "dataloader_drop_last": True}, id="drop_last", marks=quick),
         pytest.param(
             "a",
@@ -197,7 +217,6 @@ def test_a_second_call_is_a_training_of_its_own(cluster):
             {"length": 24, "train_sampling_strategy": "group_by_length", "num_train_epochs": 1},
             id="by-length",
         ),
-        pytest.param("ab", "a", {"length": 9, "accelerator_config": {"split_batches": True}}, id="split_batches"),
     ],
 )
 def test_another_world_size_has_the_same_steps(cluster, first, second, arguments):
@@ -257,8 +276,8 @@ def test_the_users_checkpoint_is_the_starting_point(cluster, step):
     assert result["weights"] == expected["weights"]
 
 
-def test_a_damaged_checkpoint_gives_way_to_an_older_one(cluster):
-    arguments = {"neftune_noise_alpha": 1.0, "agents": False}
+def test_with_a_damaged_checkpoint_the_advice_works(cluster):
+    arguments = {"agents": False}
     expected = run(cluster, "a", "plain", plain=True, **arguments)
     assert run(cluster, "a", "line", leave_at=4, **arguments)
     begin_another_run(cluster)
@@ -271,6 +290,9 @@ def test_a_damaged_checkpoint_gives_way_to_an_older_one(cluster):
     data[start] ^= 1
     newest.write_bytes(data)
 
+    with pytest.raises(StateError, match="after step 4"):
+        run(cluster, "a", "line", **arguments)
+    shutil.rmtree(newest.parent)
     result = run(cluster, "a", "line", **arguments)
     assert result["steps"][0] == 4
     assert result["weights"] == expected["weights"]
@@ -288,7 +310,7 @@ def test_without_a_usable_output_dir_the_advice_works(cluster):
 @pytest.mark.parametrize(
     "arguments",
     [
-        pytest.param({"kind": "stream", "length": 60}, id="iterable", marks=quick),
+        pytest.param({"kind": "stream", "length": 60}, id="iterable", marks=[quick, matrix]),
         pytest.param({"kind": "missing_name"}, id="missing-name"),
         pytest.param({"kind": "own_loading"}, id="own-loading"),
         pytest.param({"auto_find_batch_size": True}, id="auto_find_batch_size"),
@@ -318,12 +340,14 @@ def test_the_fallback_resumes_from_the_newest_complete_checkpoint(cluster, argum
             id="fallback-best",
         ),
         pytest.param("ab", "a", {"kind": "own_loading"}, id="fallback", marks=quick),
+        pytest.param("ab", "a", {"accelerator_config": {"split_batches": True}, "length": 16}, id="split_batches"),
     ],
 )
 def test_a_planned_change_costs_no_step(cluster, first, second, arguments):
+    falls_back = bool(arguments)
     arguments = {"length": 32, "num_train_epochs": 1, **arguments}
     left_at = run(cluster, first, "line", notice_at=1, **arguments)["left_at"]
-    assert any("no snapshots" in message for message in cluster.messages) == ("kind" in arguments)
+    assert any("no snapshots" in message for message in cluster.messages) == falls_back
     assert run(cluster, second, "line", **arguments)["steps"] == list(range(left_at, 8))
     lines = (cluster.folder / "line" / "samples").read_text().splitlines()
-    assert sorted(int(line.split()[1]) for line in lines) == list(range(32))
+    assert sorted(int(line.split()[1]) for line in lines) == list(range(arguments["length"]))

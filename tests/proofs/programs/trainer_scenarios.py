@@ -21,6 +21,7 @@ from transformers.trainer_callback import ExportableState
 import raylaunch
 from raylaunch.context import step_loop
 from raylaunch.integrations import transformers as integration
+from raylaunch.integrations.transformers import support
 
 #: The logged values that depend on the clock.
 TIMES = ("runtime", "per_second")
@@ -153,7 +154,7 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
         trainer.accelerator.native_amp = True
         trainer.accelerator.unscale_gradients = lambda: trainer.accelerator.scaler.unscale_(trainer.optimizer.optimizer)
     if kind == "missing_name":
-        integration._NAMES += ("a_name_of_another_version",)
+        support.NAMES += ("a_name_of_another_version",)
     return trainer
 
 

@@ -5,21 +5,22 @@ from __future__ import annotations
 import contextlib
 import math
 import pickle
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
 from transformers import TrainerCallback
 
 from raylaunch.context import get_context
-from raylaunch.integrations import transformers_checkpoints as checkpoints
+from raylaunch.errors import StateError
 from raylaunch.integrations.common import warn_once
-from raylaunch.integrations.transformers_data import Layout, SampleOrder
+from raylaunch.integrations.transformers import support
+from raylaunch.integrations.transformers.checkpoints import record_layout
+from raylaunch.integrations.transformers.contents import Progress, Start, export_callbacks, restore_callbacks
+from raylaunch.integrations.transformers.data import SampleOrder
 from raylaunch.state import State
+from raylaunch.state.generators import get_generators, set_generators
 
-#: The key of the pickled `Progress` in `SavedState.values`.
-PROGRESS_KEY = "progress._pickled"
 #: The fields of `TrainerState` that Trainer sets from the current program, or has already read from the folder.
 _CURRENT_FIELDS = (
     "max_steps",
@@ -32,58 +33,8 @@ _CURRENT_FIELDS = (
 )
 
 
-class OlderStateError(Exception):
-    """The newest saved state is damaged, so State has loaded an older step than Trainer was given."""
-
-    def __init__(self, progress: Progress | None) -> None:
-        super().__init__("the newest snapshot is damaged. The next start continues from an older one")
-        self.progress = progress
-
-
 class _StoppedError(Exception):
     """Leaves the `with` block of a State without marking its loop as complete."""
-
-
-@dataclass(kw_only=True)
-class Progress:
-    """Everything that one rank saves besides the model, the optimizer, the scheduler and the scaler."""
-
-    #: The fields of `TrainerState`.
-    fields: dict[str, Any]
-    callbacks: dict[str, list[Any]]
-    sums: dict[str, Any]
-    world_size: int
-    layout: Layout
-    #: The step at which the sum of all losses began.
-    first_step: int
-    steps_per_epoch: int
-    #: See `SampleOrder.generators`. None means that the next epoch hasn't begun.
-    order_generators: dict[str, Any] | None
-    has_evaluated: bool
-    #: Whether a callback has ended the training after an evaluation.
-    is_stopped_early: bool
-    #: If a callback has ended the training, the id of that run, its generation and its number of restarts.
-    stopped_in: tuple[str, int, int] | None
-
-    @staticmethod
-    def unpickle(data: bytes) -> Progress:
-        """Return the progress that a State has saved."""
-        progress: Progress = pickle.loads(data)  # noqa: S301 - State unpickles its checkpoints too
-        return progress
-
-    @property
-    def step(self) -> int:
-        """The number of finished steps."""
-        return int(self.fields["global_step"])
-
-    def is_stopped(self) -> bool:
-        """Return whether a callback's decision to stop still holds. A limit on time, say, holds only for its run."""
-        if self.stopped_in is None:
-            return False
-        run_id, generation, restart_count = self.stopped_in
-        context = get_context()
-        has_restarted = generation < context.generation or restart_count < context.restart_count
-        return self.is_stopped_early or (run_id == context.run_id and has_restarted)
 
 
 class Snapshots(TrainerCallback):  # type: ignore[misc]
@@ -91,11 +42,8 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
 
     Args:
         trainer: The Trainer.
-        expected: The progress whose step Trainer has been given, if training continues from State.
-        checkpoint: The user's checkpoint, if training continues from there.
-        layout: The layout with which the training has begun.
+        start: The point from which training continues.
         order: The sampler of Trainer's loader.
-        sums: The names of Trainer's attributes to save.
         state_options: The keyword arguments of `State`.
 
     Attributes:
@@ -103,33 +51,21 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
         train_loss: After a resume, the mean loss of the whole training. Trainer's covers only this process's steps.
     """
 
-    def __init__(
-        self,
-        trainer: Any,
-        *,
-        expected: Progress | None,
-        checkpoint: checkpoints.Checkpoint | None,
-        layout: Layout,
-        order: SampleOrder,
-        sums: Sequence[str],
-        state_options: Mapping[str, Any],
-    ) -> None:
+    def __init__(self, trainer: Any, *, start: Start, order: SampleOrder, state_options: Mapping[str, Any]) -> None:
         self.resources = contextlib.ExitStack()
         self.train_loss: float | None = None
         self._trainer = trainer
-        self._expected = expected
-        self._checkpoint = checkpoint
-        self._layout = layout
+        self._start = start
         self._order = order
-        self._sums = sums
+        self._sums = support.names_of_sums(trainer)
         self._state_options = dict(state_options)
-        self._first_step = 0 if checkpoint is None else checkpoint.step
+        self._first_step = 0 if start.checkpoint is None else start.checkpoint.step
         self._steps_per_epoch = 0
         #: The pickled progress that State has loaded, until training continues.
         self._loaded: bytes | None = None
         self._steps: Iterator[int] | None = None
         #: Whether Trainer's next `on_epoch_begin` is for an epoch that has begun in an earlier process.
-        self._continues_epoch = checkpoint is not None
+        self._continues_epoch = start.checkpoint is not None
         #: The last step whose evaluation began before any callback had asked to stop.
         self._evaluated_step: int | None = None
         self._has_evaluated = False
@@ -157,20 +93,20 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
             fields["log_history"] = state.log_history[:-1]
             if "_total_loss_scalar" in sums:
                 sums["_total_loss_scalar"] -= sums.get("_tr_loss", 0.0)
-        context = get_context()
         is_stopped = self._is_finished and state.global_step < state.max_steps
         return Progress(
             fields=fields,
-            callbacks=checkpoints.export_callbacks(trainer),
+            callbacks=export_callbacks(trainer),
             sums=sums,
             world_size=trainer.args.world_size,
-            layout=self._layout,
+            layout=self._start.layout,
             first_step=self._first_step,
             steps_per_epoch=self._steps_per_epoch,
             order_generators=self._order.generators,
             has_evaluated=self._has_evaluated,
             is_stopped_early=is_stopped and self._evaluated_step == state.global_step,
-            stopped_in=(context.run_id, context.generation, context.restart_count) if is_stopped else None,
+            stopped_in_run=get_context().run_id if is_stopped else None,
+            final_generators=get_generators() if self._is_finished else None,
         )
 
     def _restore(self, progress: Progress) -> None:
@@ -179,7 +115,7 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
         vars(state).update({name: value for name, value in progress.fields.items() if name not in _CURRENT_FIELDS})
         state.num_train_epochs = state.num_train_epochs or progress.fields["num_train_epochs"]
         state.compute_steps(trainer.args, state.max_steps)
-        checkpoints.restore_callbacks(trainer, progress.callbacks)
+        restore_callbacks(trainer, progress.callbacks)
         for name, value in progress.sums.items():
             if isinstance(getattr(trainer, name, None), torch.Tensor):
                 getattr(trainer, name).fill_(value)
@@ -195,23 +131,23 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
     def on_train_begin(self, args: Any, state: Any, _control: Any, *, train_dataloader: Any, **objects: Any) -> None:
         """Create the State, and restore the progress. The optimizer and the scheduler exist by now."""
         trainer = self._trainer
-        if missing := [name for name in self._sums if not hasattr(trainer, name)]:
+        start = self._start
+        if missing := support.lacks(trainer, *self._sums):
             warn_once(
                 f"this version of Transformers lacks Trainer's {', '.join(missing)}. After a resume, the first logged"
                 " loss and the final summary may cover only the steps since the resume",
                 topic="sums",
             )
         self._steps_per_epoch = max(1, math.ceil(len(train_dataloader) / args.gradient_accumulation_steps))
-        if self._expected is not None and args.dataloader_persistent_workers:
-            self._start_workers(train_dataloader, self._expected)
+        if start.progress is not None and args.dataloader_persistent_workers:
+            self._start_workers(train_dataloader, start.progress)
         self._state = self.resources.enter_context(self._create_state(objects))
+        self._check_loaded_step(state.global_step)
 
-        progress = None if self._loaded is None else Progress.unpickle(self._loaded)
-        if self._state.step != state.global_step or (progress is None and self._expected is not None):
-            raise OlderStateError(progress)
-        if progress is not None:
+        if self._loaded is not None:
+            progress = Progress.unpickle(self._loaded)
             # Trainer expects a key for each callback when it writes a checkpoint.
-            state.stateful_callbacks = {name: {} for name in [*checkpoints.export_callbacks(trainer), "TrainerControl"]}
+            state.stateful_callbacks = {name: {} for name in [*export_callbacks(trainer), support.CONTROL_KEY]}
             self._restore(progress)
             self._order.generators = progress.order_generators
             self._continues_epoch = progress.order_generators is not None
@@ -222,18 +158,29 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
                     " training, choose another output_dir",
                     topic="length of an epoch",
                 )
-        elif self._checkpoint is not None and self._checkpoint.layout is not None:
-            checkpoints.restore_callbacks(trainer, state.stateful_callbacks)
-        checkpoints.record_layout(state, self._layout)
+        elif start.checkpoint is not None and start.checkpoint.layout is not None:
+            restore_callbacks(trainer, state.stateful_callbacks)
+        record_layout(state, start.layout)
 
     def _create_state(self, objects: Mapping[str, Any]) -> State:
         model = objects["model"]
         entries = {"model": model, "optimizer": objects["optimizer"], "scheduler": objects["lr_scheduler"]}
         if self._trainer.accelerator.scaler is not None:
             entries["scaler"] = self._trainer.accelerator.scaler
-        has_adapters = bool(getattr(model, "peft_config", None))
-        options = {"skip_frozen": ["model"] if has_adapters else [], **self._state_options}
-        return State({**entries, "progress": self}, first_step=self._first_step, **options)
+        return State({**entries, "progress": self}, first_step=self._first_step, **self._state_options)
+
+    def _check_loaded_step(self, step: int) -> None:
+        """Raise an error if State has skipped a damaged state, from which Trainer has already taken its position."""
+        has_lost_progress = self._start.progress is not None and self._loaded is None
+        if self._state.step == step and not has_lost_progress:
+            return
+        if self._start.in_memory:  # State has dropped the snapshot, so a restart cures this error.
+            raise RuntimeError(f"the snapshot of step {step} is damaged. The next restart continues from an older step")
+        raise StateError(
+            f"the checkpoint of step {step} in {self._state_options['path']} is damaged, and Trainer can't go back once"
+            f" it has begun. Delete the checkpoints after step {self._state.step} from that folder, and start the"
+            " program again. It then continues from that step"
+        )
 
     def _start_workers(self, loader: Any, progress: Progress) -> None:
         """Start the persistent workers that the saved process had. Each start draws a number from the generator."""
@@ -288,12 +235,12 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
 
     def on_log(self, _args: Any, state: Any, _control: Any, *, logs: dict[str, Any], **_: Any) -> None:
         """Finish at Trainer's summary, which is the last event before Trainer loads the best model."""
-        if self._is_finished or not {"train_loss", "total_flos"} <= logs.keys():
+        if self._is_finished or not support.SUMMARY_KEYS.issubset(logs):
             return
         self._has_summary = True
         self.finish(state)
         total_loss = getattr(self._trainer, "_total_loss_scalar", None)
-        if self._expected is not None and total_loss is not None:
+        if self._start.progress is not None and total_loss is not None:
             self.train_loss = total_loss / max(1, state.global_step - self._first_step)
             logs["train_loss"] = self.train_loss
             state.log_history[-1]["train_loss"] = self.train_loss
@@ -306,9 +253,7 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
         if state.global_step % self._steps_per_epoch == 0:
             self._order.generators = None
         if self._steps is None:
-            if self._loaded is not None:
-                checkpoints.restore_callbacks(self._trainer, Progress.unpickle(self._loaded).callbacks)
-            next(self._state.steps(state.global_step), None)  # The empty loop restores the random generators.
+            self._finish_without_steps(state)
         elif state.global_step >= state.max_steps:
             self._advance(state)
         else:
@@ -320,3 +265,14 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
                 raise _StoppedError
             get_context().progress(state.global_step)
         self.resources.close()
+
+    def _finish_without_steps(self, state: Any) -> None:
+        """Finish a training that had already ended when this process loaded it. State's loop never begins."""
+        if self._loaded is not None:
+            progress = Progress.unpickle(self._loaded)
+            restore_callbacks(self._trainer, progress.callbacks)
+            if self._start.in_memory and self._state_options["path"] is not None:
+                self._state.save()  # The failure may have interrupted the last checkpoint.
+            if progress.final_generators is not None:
+                set_generators(progress.final_generators)
+        get_context().progress(state.global_step)

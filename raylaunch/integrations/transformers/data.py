@@ -11,17 +11,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler
-from torch.utils.data import BatchSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler
-from transformers.trainer_pt_utils import LengthGroupedSampler
-
 from raylaunch.errors import StateUsageError
 from raylaunch.integrations.common import accumulation_steps, warn_about_world_sizes, warn_once
+from raylaunch.integrations.transformers.support import batch_sampler
 from raylaunch.state.generators import get_generators, preserve_cpu_generators, set_generators
 
 _OPTION = "gradient_accumulation_steps"
-#: Unless they have a generator of their own, these samplers draw an epoch's order from the global generator.
-_GLOBALLY_RANDOM_SAMPLERS = (LengthGroupedSampler, WeightedRandomSampler, SubsetRandomSampler)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,8 +26,6 @@ class Layout:
     world_size: int
     batch_size: int
     accumulation: int
-    #: Whether the ranks share one batch. Otherwise, each rank has a batch of its own.
-    split_batches: bool
 
     @classmethod
     def of(cls, args: Any) -> Layout:
@@ -41,13 +34,12 @@ class Layout:
             world_size=args.world_size,
             batch_size=args.train_batch_size,
             accumulation=args.gradient_accumulation_steps,
-            split_batches=args.accelerator_config.split_batches,
         )
 
     @property
     def samples_per_round(self) -> int:
         """The number of samples in one forward pass of all ranks."""
-        return self.batch_size if self.split_batches else self.batch_size * self.world_size
+        return self.batch_size * self.world_size
 
     @property
     def global_batch_size(self) -> int:
@@ -64,10 +56,8 @@ def adapted_accumulation(first: Layout, current: Layout) -> int:
             f" of {current.batch_size}. Set per_device_train_batch_size={first.batch_size} again, or begin a new"
             " training in another output_dir"
         )
-    accumulation = batches
-    if not current.split_batches:
-        accumulation = accumulation_steps(batches, option=_OPTION)
-        warn_about_world_sizes(batches, option=_OPTION)
+    accumulation = accumulation_steps(batches, option=_OPTION)
+    warn_about_world_sizes(batches, option=_OPTION)
     if current.batch_size != first.batch_size or current.accumulation not in (first.accumulation, accumulation):
         warn_once(
             f"the training began with batches of {first.batch_size} and {_OPTION}={first.accumulation}, but the program"
@@ -76,18 +66,6 @@ def adapted_accumulation(first: Layout, current: Layout) -> int:
             topic="batch size",
         )
     return accumulation
-
-
-def loader_problem(loader: Any, batch_size: int) -> str:
-    """Return why the position of a prepared loader can't be restored, or an empty string."""
-    batches = _batch_sampler(loader)
-    if type(loader) is not DataLoaderShard or type(batches) is not BatchSampler or batches.batch_size != batch_size:
-        return "the position in an iterable data set, or in dispatched or custom batches, can't be restored"
-    sampler = batches.sampler
-    is_globally_random = type(sampler) in _GLOBALLY_RANDOM_SAMPLERS and sampler.generator is None
-    if not is_globally_random and type(sampler) not in (SeedableRandomSampler, SequentialSampler):
-        return f"the order of the {type(sampler).__name__} can't be restored"
-    return ""
 
 
 class SampleOrder:
@@ -101,7 +79,7 @@ class SampleOrder:
     """
 
     def __init__(self, loader: Any, *, first: Layout, current: Layout, even_batches: bool) -> None:
-        batches = _batch_sampler(loader)
+        batches = batch_sampler(loader)
         self._sampler = batches.sampler
         self._length = len(self._sampler)
         self.generators: dict[str, Any] | None = None
@@ -140,8 +118,3 @@ class SampleOrder:
                 set_generators(self.generators)
                 indices = list(self._sampler)
         yield from itertools.islice(itertools.chain.from_iterable(itertools.repeat(indices)), self._length)
-
-
-def _batch_sampler(loader: Any) -> Any:
-    batches = getattr(loader, "batch_sampler", None)
-    return batches.batch_sampler if isinstance(batches, BatchSamplerShard) else batches
