@@ -113,6 +113,7 @@ def _folder_with_position(trainer: Any, progress: Progress) -> Iterator[str]:
     position = TrainerState(
         global_step=progress.step,
         best_model_checkpoint=progress.fields["best_model_checkpoint"],  # Trainer checks that it still exists.
+        num_input_tokens_seen=progress.fields["num_input_tokens_seen"],  # The speed counts only later tokens.
         # Trainer warns if these values differ from its arguments.
         train_batch_size=args.train_batch_size,
         logging_steps=args.logging_steps,

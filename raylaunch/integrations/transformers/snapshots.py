@@ -128,7 +128,7 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
 
     # -- the beginning -----------------------------------------------------------------------------------------------
 
-    def on_train_begin(self, args: Any, state: Any, _control: Any, *, train_dataloader: Any, **objects: Any) -> None:
+    def on_train_begin(self, args: Any, state: Any, control: Any, *, train_dataloader: Any, **objects: Any) -> None:
         """Create the State, and restore the progress. The optimizer and the scheduler exist by now."""
         trainer = self._trainer
         start = self._start
@@ -147,7 +147,8 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
         if self._loaded is not None:
             progress = Progress.unpickle(self._loaded)
             # Trainer expects a key for each callback when it writes a checkpoint.
-            state.stateful_callbacks = {name: {} for name in [*export_callbacks(trainer), support.CONTROL_KEY]}
+            state.stateful_callbacks = {name: {} for name in export_callbacks(trainer)}
+            state.stateful_callbacks[support.CONTROL_KEY] = control.state()
             self._restore(progress)
             self._order.generators = progress.order_generators
             self._continues_epoch = progress.order_generators is not None
