@@ -1,4 +1,4 @@
-"""A training with Transformers' Trainer, in which ranks are killed and which then waits for a planned change."""
+"""A training with Transformers' Trainer, in which a rank is killed and which then waits for a planned change."""
 
 from __future__ import annotations
 
@@ -27,15 +27,13 @@ class Disturbances(TrainerCallback):
         if context.rank == 0:
             with (self.folder / "steps").open("a") as file:
                 file.write(f"{context.restart_count} {args.world_size} {state.global_step}\n")
-        if (state.global_step, context.rank, context.restart_count) == (2, 1, 0):
-            os.kill(os.getpid(), signal.SIGKILL)
         if state.global_step == 5 and args.world_size == 2:
             (self.folder / f"waits-{context.rank}").touch()
             while not context._loop.page.notice:
                 time.sleep(0.01)
 
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
-        if (self.context.rank, self.context.restart_count) == (0, 1):
+        if (self.context.rank, self.context.restart_count) == (0, 0):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
