@@ -12,7 +12,6 @@ import importlib
 import multiprocessing.forkserver
 import multiprocessing.resource_tracker
 import shutil
-import struct
 from pathlib import Path
 
 import nodes
@@ -277,7 +276,7 @@ def test_the_users_checkpoint_is_the_starting_point(cluster, step):
 
 
 def test_with_a_damaged_checkpoint_the_advice_works(cluster):
-    arguments = {"agents": False}
+    arguments = {"kind": "large", "agents": False}
     expected = run(cluster, "a", "plain", plain=True, **arguments)
     assert run(cluster, "a", "line", leave_at=4, **arguments)
     begin_another_run(cluster)
@@ -286,8 +285,7 @@ def test_with_a_damaged_checkpoint_the_advice_works(cluster):
         (cluster.folder / "line" / "out" / "_raylaunch").glob("*/*.distcp"), key=lambda file: file.stat().st_mtime
     )
     data = bytearray(newest.read_bytes())
-    start = data.index(struct.pack("4f", *expected["weights"][:4]))
-    data[start] ^= 1
+    data[len(data) // 2] ^= 1
     newest.write_bytes(data)
 
     with pytest.raises(StateError, match="after step 4"):

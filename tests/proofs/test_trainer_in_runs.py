@@ -7,7 +7,7 @@ import importlib
 import pytest
 from starting import PATIENCE_SECONDS
 
-pytestmark = pytest.mark.proof
+pytestmark = [pytest.mark.proof, pytest.mark.quick]
 
 
 def elastic_trainer(folder):

@@ -22,6 +22,7 @@ import raylaunch
 from raylaunch.context import step_loop
 from raylaunch.integrations import transformers as integration
 from raylaunch.integrations.transformers import support
+from raylaunch.state.checksums import BLOCK_BYTES
 
 #: The logged values that depend on the clock.
 TIMES = ("runtime", "per_second")
@@ -141,6 +142,8 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
         **arguments,
     }
     model = language_model(dropout)
+    if kind == "large":  # The middle of a checkpoint then has only tensors, which `State.peek` doesn't read.
+        model.register_buffer("ballast", torch.zeros(5 * BLOCK_BYTES, dtype=torch.uint8))
     if kind == "sft":
         return sft_trainer(model, samples(length), arguments)
     data = Stream(samples(length)) if kind == "stream" else samples(length)
