@@ -249,6 +249,12 @@ class Loop:
         self._total = total
         return self._run()
 
+    def start_open_ended(self, expected_total: int | None) -> Iterator[int]:
+        """Return the iterator of `DrivenState.steps_until_closed`."""
+        self.position = replace(self.position, completed_total=None)
+        self._planned_steps = expected_total
+        return self.start("steps", STEPS_LIMIT)
+
     def _run(self) -> Iterator[int]:
         self._begin()
         try:
@@ -276,7 +282,8 @@ class Loop:
         steps = self._total
         if self._kind == "epochs":
             steps = self._total * self._steps_per_epoch()
-        self._planned_steps = steps if steps < STEPS_LIMIT else None
+        if steps < STEPS_LIMIT:
+            self._planned_steps = steps
         self._restore_generators()  # Only now, because the program's set-up may draw random numbers.
         self.position = replace(self.position, loop=self._kind)
         self._phase = LoopPhase.RUNNING

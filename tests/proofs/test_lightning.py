@@ -65,11 +65,28 @@ def test_a_crash_at_every_point_changes_nothing(trainings, tmp_path, caplog, nam
 
 
 @quick
+@pytest.mark.matrix
 def test_a_complete_training_continues_only_with_a_larger_limit(trainings, tmp_path):
     expected = trainings.train("Model", tmp_path / "plain", options=None, max_epochs=3)
     trainings.train("Model", tmp_path, options={})
     assert resumed_steps(trainings, "Model", tmp_path) == []
     assert trainings.train("Model", tmp_path, options={}, max_epochs=3) == expected
+
+
+@quick
+def test_early_stopping_is_final_but_a_limit_on_time_is_not(trainings, tmp_path):
+    trainings.train("StopsEarly", tmp_path / "stopped", options={})
+    assert resumed_steps(trainings, "StopsEarly", tmp_path / "stopped", max_epochs=20) == []
+
+    def use_up_time(kind, step):
+        if (kind, step) == ("training", 1):
+            timer.load_state_dict({"time_elapsed": {"train": 3600}})
+
+    trainer, model = trainings.build("Model", tmp_path, use_up_time, options={}, max_time={"hours": 1})
+    (timer,) = (callback for callback in trainer.callbacks if type(callback).__name__ == "Timer")
+    trainer.fit(model)
+    assert resumed_steps(trainings, "Model", tmp_path, max_time={"hours": 1}) == []
+    assert resumed_steps(trainings, "Model", tmp_path, max_time={"hours": 2})[0] == 2
 
 
 @quick
@@ -110,6 +127,7 @@ def test_a_changed_batch_size_is_refused_and_a_crash_releases_the_threads(traini
 
 
 @quick
+@pytest.mark.matrix
 @pytest.mark.usefixtures("saves_every_step")
 def test_a_sampler_with_another_seed_keeps_the_saved_order(trainings, tmp_path, monkeypatch):
     from torch.utils.data import DataLoader, DistributedSampler
@@ -127,6 +145,7 @@ def test_a_sampler_with_another_seed_keeps_the_saved_order(trainings, tmp_path, 
 
 
 @quick
+@pytest.mark.matrix
 def test_an_iterable_data_set_resumes_from_lightnings_checkpoints_by_itself(trainings, tmp_path, caplog):
     crash(trainings, "Streaming", tmp_path, 5)
     assert caplog.text.count("samples may be repeated") == 1

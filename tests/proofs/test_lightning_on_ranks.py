@@ -166,6 +166,23 @@ def test_a_size_that_does_not_divide_a_step_is_announced_and_refused(cluster, tm
     assert "world_sizes=(1,)" in str(error)
 
 
+def test_a_program_that_sets_the_accumulation_is_refused_at_another_size(cluster, tmp_path):
+    def run(**arguments):
+        from lightning.pytorch.callbacks import LambdaCallback
+
+        def set_accumulation(trainer, _):
+            trainer.accumulate_grad_batches = 2
+
+        return train(
+            "Resizable", tmp_path, callbacks=[LambdaCallback(on_train_epoch_start=set_accumulation)], **arguments
+        )
+
+    cluster.run("ab", run, leaves_at=0)
+    (error,) = cluster.run("a", run)
+    assert type(error) is raylaunch.StateUsageError
+    assert "accumulate_grad_batches=2" in str(error)
+
+
 @quick
 def test_ranks_that_would_train_alone_are_refused(cluster, tmp_path):
     error = next(filter(None, cluster.run("aa", train, "Model", tmp_path, devices=1)))

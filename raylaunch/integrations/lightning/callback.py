@@ -112,7 +112,7 @@ class Snapshots(Callback):  # type: ignore[misc]
         """Report progress, so that a long validation doesn't count as a hang."""
         get_context().progress()
         if self._fit is not None:
-            self._fit.has_validated = True
+            self._fit.loaders.has_validated = True
 
     def on_test_batch_end(self, *_: Any, **__: Any) -> None:
         """Report progress."""

@@ -185,6 +185,31 @@ class Batches:
         self.resume(position, finished=0)
         self._resumption = None
 
+    def resume_from_checkpoint(self, position: dict[str, Any], *, finished: int, is_own: bool) -> None:
+        """Continue where the user's checkpoint was written, as far as that is known.
+
+        Args:
+            position: The position in the checkpoint. It is empty if the checkpoint was written without `Snapshots`.
+            finished: The number of finished batches of the epoch.
+            is_own: Whether this training has written the checkpoint.
+        """
+        if not finished:
+            # Lightning has started the loader's workers before it has told the sampler the epoch.
+            self.is_stale = self.order.seed is not None
+            return
+        has_same_order = position.get("order") == asdict(self.order)
+        if is_own:
+            self.check(Order(**position["order"]))
+        elif not has_same_order:
+            if position or self.order.is_random:
+                warn_once(
+                    "ckpt_path was written in the middle of an epoch, and the order of its samples can't be repeated."
+                    " The rest of this epoch may repeat some samples, and leave out others",
+                    topic="unknown order",
+                )
+            position = self.position(is_in_epoch=False)
+        self.resume(position, finished=finished)
+
     def __len__(self) -> int:
         if not self._is_dealt:
             return len(self._original)

@@ -14,7 +14,7 @@ from typing import Any
 from raylaunch.context import get_context
 from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.lightning.files import absolute, exists, read_json, write_json
-from raylaunch.integrations.lightning.support import CONNECTOR_NAMES, lacks, stop_limits
+from raylaunch.integrations.lightning.support import CONNECTOR_NAMES, has_stopped_early, lacks
 
 #: The index lists at most this many checkpoints. `ModelCheckpoint` may have deleted the newest ones.
 _INDEX_LENGTH = 100
@@ -75,18 +75,17 @@ class Fallback:
             if newest is None or user_step > newest["step"]:
                 return
         load(newest["url"], weights_only=False)  # This training has written the file.
-        if newest["stopped_with"] == stop_limits(self._trainer):
+        if newest["has_stopped_early"]:
             self._trainer.should_stop = True
 
     def record(self, filepath: Any) -> None:
         """Add a checkpoint to the index, after all ranks have written it."""
         trainer = self._trainer
         url = absolute(filepath)
-        has_stopped = self._is_complete and trainer.should_stop
         newest = {
             "url": url,
             "step": trainer.global_step,
-            "stopped_with": stop_limits(trainer) if has_stopped else None,
+            "has_stopped_early": self._is_complete and has_stopped_early(trainer),
         }
         checkpoints = [checkpoint for checkpoint in self._checkpoints if checkpoint["url"] != url] + [newest]
         own = [checkpoint for checkpoint in checkpoints if checkpoint["url"].startswith(self._own_url(""))]

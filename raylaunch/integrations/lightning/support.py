@@ -51,8 +51,6 @@ CHECKPOINT_ATTRIBUTES = (
 #: The attribute in which `DistributedSamplerWrapper.dataset` keeps the user's sampler. Without it, the loader isn't
 #: served.
 WRAPPED_SAMPLER = "_sampler"
-#: The attribute in which `Timer` keeps `max_time`. Without it, a longer `max_time` doesn't continue a stopped training.
-TIMER_DURATION = "_duration"
 #: The attribute that marks the callbacks of the `Tuner`. Without it, tuning causes a needless warning.
 TUNER_MARK = "_early_exit"
 
@@ -95,10 +93,21 @@ def problem_of_training(trainer: Any, fetcher: Any) -> str:
     return ""
 
 
-def stop_limits(trainer: Any) -> list[Any]:
-    """Return the settings that end a training. A training that has stopped continues only if they have changed."""
-    durations = [getattr(callback, TIMER_DURATION, None) for callback in trainer.callbacks if is_a(callback, "Timer")]
-    return [trainer.max_epochs, trainer.max_steps, *durations]
+def is_out_of_time(trainer: Any) -> bool:
+    """Return whether the training has used up `max_time`, by this rank's clock."""
+    remaining = [callback.time_remaining() for callback in trainer.callbacks if is_a(callback, "Timer")]
+    return any(seconds is not None and seconds <= 0 for seconds in remaining)
+
+
+def has_stopped_early(trainer: Any) -> bool:
+    """Return whether the program has ended the training for good. A larger `max_time` continues a training."""
+    return bool(trainer.should_stop) and not is_out_of_time(trainer)
+
+
+def override(undo: contextlib.ExitStack, trainer: Any, name: str, value: Any) -> None:
+    """Change a setting of the `Trainer` until `undo` is closed."""
+    undo.callback(setattr, trainer, name, getattr(trainer, name))
+    setattr(trainer, name, value)
 
 
 def wrap_method(undo: contextlib.ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:

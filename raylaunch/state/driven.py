@@ -1,0 +1,31 @@
+"""A `State` for an integration whose framework decides when the training ends. It isn't part of the public API."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from raylaunch.state.state import State
+
+
+class DrivenState(State):
+    """A `State` that is driven by the hooks of a framework.
+
+    Args:
+        entries: See `State`.
+        restored_properties: The names of the properties that the integration restores itself, such as "requires_grad".
+            State doesn't warn when they change.
+        options: The other arguments of `State`.
+    """
+
+    def __init__(self, entries: Mapping[str, Any], *, restored_properties: Collection[str], **options: Any) -> None:
+        super().__init__(entries, **options)
+        self._contents.restored_properties = restored_properties
+
+    def steps_until_closed(self, *, expected_total: int | None) -> Iterator[int]:
+        """Like `steps`, but only `close` ends the loop, and a complete loop continues. The total is only reported."""
+        return self._loop.start_open_ended(expected_total)
+
+    def abort(self) -> None:
+        """Release the State's threads without saving."""
+        self._loop.abort()
