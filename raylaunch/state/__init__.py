@@ -2,6 +2,7 @@
 
     state.py        the public class
     loop.py         counts steps, epochs and samples, and finds the points at which the state can be saved
+    driven.py       a State for an integration whose framework ends the loop
     loader.py       the public loader
     data.py         chooses and loads the batches
     saver.py        loads the state, and decides when to take a snapshot or write a checkpoint
