@@ -14,6 +14,9 @@ try:
 except ModuleNotFoundError:
     from pytorch_lightning import Callback
 
+# State would import this slow module only during `fit`. That is too late for the spares, which can't repeat most of the
+# imports that follow `seed_everything`, because that function sets environment variables.
+import raylaunch.state.storage  # noqa: F401
 from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError
 from raylaunch.integrations.common import warn_once
