@@ -378,10 +378,14 @@ class Fit:
             self._fallback.complete()
             return
         if self._resume is not None:
+            if self._resume.progress.has_stopped_early:
+                advice = "It has stopped early, which is final"
+            else:
+                advice = "To train longer, raise max_epochs, max_steps or max_time"
             self._finish_resume()
             common.warn_once(
-                f"the training in {self._path} is already complete, after {self._trainer.global_step} steps. Unless it"
-                " has stopped early, a larger max_epochs or max_steps continues it. A new training needs a new path",
+                f"the training in {self._path} is already complete, after {self._trainer.global_step} steps. {advice}."
+                " To begin again, choose another path",
                 topic=f"complete {self._path}",
             )
         elif self._state is None and self.loaders.batches is not None:
