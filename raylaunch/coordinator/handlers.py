@@ -376,6 +376,7 @@ def stop_requested(state: State, event: e.StopRequested) -> None:
         assert state.run.incidents.newest is not None
         return state.run.incidents.newest.close_window(state.now)
     if state.phase not in (Phase.FORMING, Phase.RUNNING):
+        leaving.warn_about_unsaved_steps(state)
         return failures.finish(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {event.reason}")
     if state.phase is Phase.FORMING:
         failures.collect_returned(state)

@@ -9,7 +9,7 @@ get that one instead. Before growth they are killed.
 from __future__ import annotations
 
 from raylaunch.coordinator.cluster_state import Worker, WorkerState
-from raylaunch.coordinator.commands import Notify, StopWorkers
+from raylaunch.coordinator.commands import Level, Notify, StopWorkers
 from raylaunch.coordinator.state import State
 
 #: The grace period of the other ranks after the first one has left. All have saved by then.
@@ -43,10 +43,26 @@ def ignored(state: State) -> None:
     """Terminate the ranks of a program that ignores notices."""
     leaving = state.generation.leaving
     assert leaving is not None
+    if state.run.progress.steps.saved() is not None:
+        # The program has a State, so it is only still setting up after a restart. It finds the notice in its loop, and
+        # then writes the snapshot to storage. A signal would lose that snapshot.
+        return
     if leaving.deadline is None:
         leaving.deadline = state.now + leaving.grace
         if leaving.grace:
             state.output.add(StopWorkers(_running(state), leaving.grace, state.run.stop_signal))
+
+
+def warn_about_unsaved_steps(state: State) -> None:
+    """Tell the user if a stop between two generations loses steps that a State has only in memory."""
+    saved = state.run.progress.steps.saved()
+    if saved is None or saved.snapshot_step is None or saved.snapshot_step <= (saved.checkpoint_step or 0):
+        return
+    state.log(
+        f"no ranks are running that could write the snapshot of step {saved.snapshot_step} to storage, so the next run"
+        f" continues from step {saved.checkpoint_step or 0}",
+        Level.WARNING,
+    )
 
 
 def joined_late(state: State, worker: Worker) -> None:

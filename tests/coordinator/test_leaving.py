@@ -289,3 +289,31 @@ def test_a_node_may_die_while_ranks_leave():
     story.send(e.NodeLost, "b")
     story.wait(20)
     assert story.coordinator.run.restarts.total == 0
+
+
+def failed_after_snapshots() -> Story:
+    """Return a run whose State has a snapshot of step 50 and a checkpoint of step 20, and whose rank has failed."""
+    story = Story(1, spares=0).run("a")
+    story.send(e.StepReached, 50, story.generation, loaded=0, saved=e.StateReport(snapshot=50, checkpoint=20))
+    story.fail(0)
+    story.wait(2)
+    return story
+
+
+def test_a_stop_during_the_setup_after_a_restart_lets_the_state_save():
+    story = failed_after_snapshots()
+    story.start()
+    story.join()
+    story.send(e.StopRequested, "Ctrl-C")
+    story.wait(10)
+    assert not story.new(c.StopWorkers)
+    assert story.coordinator.phase is Phase.STOPPING
+    leave(story)
+    assert story.coordinator.phase is Phase.DONE
+
+
+def test_a_stop_between_two_generations_names_the_lost_steps():
+    story = failed_after_snapshots()
+    story.send(e.StopRequested, "Ctrl-C")
+    assert "step 50" in story.logged()
+    assert "step 20" in story.logged()
