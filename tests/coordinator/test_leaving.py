@@ -305,7 +305,7 @@ def test_a_stop_during_the_setup_after_a_restart_lets_the_state_save():
     story.start()
     story.join()
     story.send(e.StopRequested, "Ctrl-C")
-    story.wait(10)
+    story.wait(1)
     assert not story.new(c.StopWorkers)
     assert story.coordinator.phase is Phase.STOPPING
     leave(story)

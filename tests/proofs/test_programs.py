@@ -133,7 +133,8 @@ def survives(program, folder: Path, name: str, form, *, victim: int, **arguments
     told = run.told()
 
     assert [rank["world_size"] for rank in told] == [2, 2]
-    if name in ("with_trainer", "with_lightning"):  # The step of the last snapshot depends on the machine's speed.
+    uses_state = name in ("with_accelerate", "with_trainer", "with_lightning")
+    if uses_state:  # The step of the last snapshot depends on the machine's speed.
         assert told[0]["resumed_from"] == told[1]["resumed_from"] <= SAVED
     else:
         assert [rank["resumed_from"] for rank in told] == [SAVED, SAVED]
