@@ -29,7 +29,7 @@ _MODES = ("training", "track_running_stats")
 RESTORED_PROPERTIES = ("requires_grad", "sizes of the groups")
 
 
-class Entry:
+class ComputedEntry:
     """An entry of State that is computed for each snapshot. The caller applies the loaded contents itself."""
 
     def __init__(self, compute: Callable[[], dict[str, Any]]) -> None:

@@ -46,7 +46,7 @@ def write_json(url: str, value: Any) -> None:
     filesystem.mv(f"{file}.partial", file)
 
 
-class CheckpointFiles:
+class CheckpointNames:
     """Records the step at which a training writes each Lightning checkpoint. All ranks call each method together.
 
     Errors of the storage are ignored, whatever their type. Without the record, a file only gets a suffix.

@@ -18,10 +18,10 @@ from raylaunch.errors import PlannedExit, StateUsageError
 from raylaunch.integrations import common
 from raylaunch.integrations.lightning import contents, support
 from raylaunch.integrations.lightning.fallback import Fallback, read_index
-from raylaunch.integrations.lightning.files import CheckpointFiles
+from raylaunch.integrations.lightning.files import CheckpointNames
 from raylaunch.integrations.lightning.loader import Loaders
 from raylaunch.integrations.lightning.resizing import Resizing
-from raylaunch.integrations.lightning.resume import Progress, Resume
+from raylaunch.integrations.lightning.resume import FitProgress, Resume
 from raylaunch.integrations.lightning.support import is_a, lacks, wrap_method
 from raylaunch.state import SavedState, State
 from raylaunch.state.driven import DrivenState
@@ -41,7 +41,7 @@ class Fit:
         self._undo = contextlib.ExitStack()
         self._resizing = Resizing(trainer, self._undo)
         self.loaders = Loaders(trainer, self._resizing)
-        self._files = CheckpointFiles(trainer, path)
+        self._files = CheckpointNames(trainer, path)
         self._default_writers = [
             callback for callback in trainer.callbacks if is_a(callback, "ModelCheckpoint") and callback.dirpath is None
         ]
@@ -49,7 +49,7 @@ class Fit:
         # The starting point.
         self._saved: SavedState | None = None
         #: The progress in `_saved`, unless the user's checkpoint or the fallback is used instead.
-        self._saved_progress: Progress | None = None
+        self._saved_progress: FitProgress | None = None
         #: The resume from State, until the training has got back to the saved boundary.
         self._resume: Resume | None = None
         #: The user's checkpoint, and the position in it if training continues from there.
@@ -60,11 +60,11 @@ class Fit:
         self._fallback: Fallback | None = None
         self._state: DrivenState | None = None
         self._steps: Iterator[int] | None = None
-        self._entry = contents.Entry(self._compute_entry)
+        self._entry = contents.ComputedEntry(self._compute_entry)
         self._optimizers: list[Any] = []
         self._first_group_counts: list[int] = []
 
-        # The place in the loop. `Progress` describes the values of the epoch.
+        # The place in the loop. `FitProgress` describes the values of the epoch.
         self._is_in_epoch = False
         self._group_counts: list[int] = []
         self._epoch_generators: dict[str, Any] = {}
@@ -95,7 +95,7 @@ class Fit:
         elif self._saved is not None:
             if "lightning.progress" not in self._saved.values:
                 raise StateUsageError(f"{self._path} has the State of another program. Give Snapshots another path")
-            self._saved_progress = Progress.unpickle(self._saved.values["lightning.progress"])
+            self._saved_progress = FitProgress.unpickle(self._saved.values["lightning.progress"])
             self._resizing.adapt(self._saved_progress.position)
 
         self._wrap(trainer.strategy, "process_dataloader", Fit._process_loader)
@@ -331,7 +331,7 @@ class Fit:
         trainer = self._trainer
         position = self.position()
         assert position is not None
-        progress = Progress(
+        progress = FitProgress(
             global_step=trainer.global_step,
             loop=trainer.fit_loop.state_dict(),
             position=position,

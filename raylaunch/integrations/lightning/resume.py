@@ -23,7 +23,7 @@ from raylaunch.state.generators import set_generators
 
 
 @dataclass(kw_only=True)
-class Progress:
+class FitProgress:
     """The plain values of a snapshot. They are readable before the tensors are loaded."""
 
     global_step: int
@@ -45,9 +45,9 @@ class Progress:
     has_stopped_early: bool
 
     @staticmethod
-    def unpickle(value: bytes) -> Progress:
+    def unpickle(value: bytes) -> FitProgress:
         """Return the progress that State has saved. Like any checkpoint, the path of State must be trusted."""
-        progress: Progress = pickle.loads(value)  # noqa: S301
+        progress: FitProgress = pickle.loads(value)  # noqa: S301
         return progress
 
 
@@ -75,7 +75,7 @@ class Resume:
         self._extras = entry["extras"]
         self._resizing = resizing
         self._default_writers = default_writers
-        progress = Progress.unpickle(entry["progress"])
+        progress = FitProgress.unpickle(entry["progress"])
         self.progress = progress
         self._is_same_size = progress.position["ranks"] == resizing.ranks
         if not self._is_same_size:

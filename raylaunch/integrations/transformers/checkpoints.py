@@ -13,7 +13,7 @@ from accelerate.utils import broadcast_object_list
 from raylaunch.context import get_context
 from raylaunch.errors import StateUsageError
 from raylaunch.integrations.common import warn_once
-from raylaunch.integrations.transformers.data import Layout
+from raylaunch.integrations.transformers.data import StepLayout
 from raylaunch.integrations.transformers.support import CONTROL_KEY, RANK_FILES, STATE_FILE
 
 #: The key of the first layout in `TrainerState.stateful_callbacks`, which Trainer writes into its checkpoints.
@@ -21,7 +21,7 @@ _LAYOUT_KEY = "raylaunch"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Checkpoint:
+class TrainerCheckpoint:
     """A complete checkpoint of Trainer."""
 
     path: str
@@ -29,11 +29,11 @@ class Checkpoint:
     #: The number of ranks that have written it, or 0 if that is unknown.
     world_size: int
     #: The layout with which the training began, or None if a plain `trainer.train()` has written the checkpoint.
-    layout: Layout | None
+    layout: StepLayout | None
     #: Whether a callback has ended the training after an evaluation.
     is_stopped_early: bool
 
-    def first_layout(self, current: Layout) -> Layout:
+    def first_layout(self, current: StepLayout) -> StepLayout:
         """Return the layout with which the training began. A plain checkpoint tells only its world size."""
         if self.layout is not None:
             return self.layout
@@ -49,7 +49,7 @@ class Checkpoint:
         return layout
 
 
-def read_checkpoint(folder: Path) -> Checkpoint | None:
+def read_checkpoint(folder: Path) -> TrainerCheckpoint | None:
     """Describe a checkpoint. Return None if it is missing or incomplete."""
     try:
         state = json.loads((folder / STATE_FILE).read_bytes())
@@ -63,20 +63,20 @@ def read_checkpoint(folder: Path) -> Checkpoint | None:
     step = state["global_step"]
     last_logs = [entry for entry in state["log_history"] if entry.get("step") == step]
     is_evaluated = any(name.startswith("eval_") for entry in last_logs for name in entry)
-    return Checkpoint(
+    return TrainerCheckpoint(
         path=str(folder),
         step=step,
         world_size=len(list(folder.glob(RANK_FILES))),
-        layout=Layout(**callbacks[_LAYOUT_KEY]) if _LAYOUT_KEY in callbacks else None,
+        layout=StepLayout(**callbacks[_LAYOUT_KEY]) if _LAYOUT_KEY in callbacks else None,
         is_stopped_early=is_stopped and is_evaluated and step < state["max_steps"],
     )
 
 
-def find_checkpoint(requested: Any, output_dir: str) -> Checkpoint | None:
+def find_checkpoint(requested: Any, output_dir: str) -> TrainerCheckpoint | None:
     """Return the checkpoint that `resume_from_checkpoint` selects, as rank 0 sees it. It is a collective."""
     if not requested:
         return None
-    found: list[Checkpoint | None] = [None]
+    found: list[TrainerCheckpoint | None] = [None]
     if get_context().rank == 0:
         if requested is not True:
             found = [read_checkpoint(Path(requested))]
@@ -101,12 +101,12 @@ def _is_unfinished(requested: Any, output_dir: str) -> bool:
     return folder.is_dir() and folder.parent == Path(output_dir).resolve() and folder.name.startswith("checkpoint-")
 
 
-def _newest_checkpoint(output_dir: str) -> Checkpoint | None:
+def _newest_checkpoint(output_dir: str) -> TrainerCheckpoint | None:
     folders = [path for path in Path(output_dir).glob("checkpoint-*") if path.name.partition("-")[2].isdecimal()]
     folders.sort(key=lambda path: int(path.name.partition("-")[2]), reverse=True)
     return next(filter(None, map(read_checkpoint, folders)), None)
 
 
-def record_layout(state: Any, layout: Layout) -> None:
+def record_layout(state: Any, layout: StepLayout) -> None:
     """Make Trainer write the layout into its checkpoints."""
     state.stateful_callbacks[_LAYOUT_KEY] = asdict(layout)

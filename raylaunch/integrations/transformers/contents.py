@@ -11,15 +11,15 @@ from transformers import EarlyStoppingCallback
 from transformers.trainer_callback import ExportableState
 
 from raylaunch.context import get_context
-from raylaunch.integrations.transformers.checkpoints import Checkpoint
-from raylaunch.integrations.transformers.data import Layout
+from raylaunch.integrations.transformers.checkpoints import TrainerCheckpoint
+from raylaunch.integrations.transformers.data import StepLayout
 
-#: The key of the pickled `Progress` in `SavedState.values`.
+#: The key of the pickled `TrainerProgress` in `SavedState.values`.
 PROGRESS_KEY = "progress._pickled"
 
 
 @dataclass(kw_only=True)
-class Progress:
+class TrainerProgress:
     """Everything that one rank saves besides the model, the optimizer, the scheduler and the scaler."""
 
     #: The fields of `TrainerState`.
@@ -27,7 +27,7 @@ class Progress:
     callbacks: dict[str, list[Any]]
     sums: dict[str, Any]
     world_size: int
-    layout: Layout
+    layout: StepLayout
     #: The step at which the sum of all losses began.
     first_step: int
     steps_per_epoch: int
@@ -43,9 +43,9 @@ class Progress:
     final_generators: dict[str, Any] | None
 
     @staticmethod
-    def unpickle(data: bytes) -> Progress:
+    def unpickle(data: bytes) -> TrainerProgress:
         """Return the progress that a State has saved."""
-        progress: Progress = pickle.loads(data)  # noqa: S301 - State unpickles its checkpoints too
+        progress: TrainerProgress = pickle.loads(data)  # noqa: S301 - State unpickles its checkpoints too
         return progress
 
     @property
@@ -65,11 +65,11 @@ class Start:
     """Where training begins: at the saved `progress`, or at the user's `checkpoint`, or with neither at step 0."""
 
     #: The layout with which the training has begun.
-    layout: Layout
-    progress: Progress | None = None
+    layout: StepLayout
+    progress: TrainerProgress | None = None
     #: Whether `progress` comes from a snapshot of this run, and not from a checkpoint of State.
     in_memory: bool = False
-    checkpoint: Checkpoint | None = None
+    checkpoint: TrainerCheckpoint | None = None
 
 
 def export_callbacks(trainer: Any) -> dict[str, list[Any]]:

@@ -20,7 +20,7 @@ _OPTION = "gradient_accumulation_steps"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Layout:
+class StepLayout:
     """How a step is divided into batches. The layout with which a training has begun is saved."""
 
     world_size: int
@@ -28,7 +28,7 @@ class Layout:
     accumulation: int
 
     @classmethod
-    def of(cls, args: Any) -> Layout:
+    def of(cls, args: Any) -> StepLayout:
         """Return the layout that `TrainingArguments` describe."""
         return cls(
             world_size=args.world_size,
@@ -47,7 +47,7 @@ class Layout:
         return self.samples_per_round * self.accumulation
 
 
-def adapted_accumulation(first: Layout, current: Layout) -> int:
+def adapted_accumulation(first: StepLayout, current: StepLayout) -> int:
     """Return the accumulation that keeps the first global batch. Raises `StateUsageError` if there is none."""
     batches, remainder = divmod(first.global_batch_size, current.batch_size)
     if remainder:
@@ -78,7 +78,7 @@ class SampleOrder:
         generators: The global generators from which the current epoch has drawn its order, or None before that.
     """
 
-    def __init__(self, loader: Any, *, first: Layout, current: Layout, even_batches: bool) -> None:
+    def __init__(self, loader: Any, *, first: StepLayout, current: StepLayout, even_batches: bool) -> None:
         batches = batch_sampler(loader)
         self._sampler = batches.sampler
         self._length = len(self._sampler)

@@ -14,7 +14,7 @@ from raylaunch.errors import PlannedExit
 from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.transformers.checkpoints import find_checkpoint, record_layout, require_checkpoint
 from raylaunch.integrations.transformers.contents import restore_callbacks
-from raylaunch.integrations.transformers.data import Layout, adapted_accumulation
+from raylaunch.integrations.transformers.data import StepLayout, adapted_accumulation
 from raylaunch.integrations.transformers.support import lacks, replaced, skipping_finished_training
 
 
@@ -27,7 +27,7 @@ def train_with_checkpoints(trainer: Any, requested: Any, *, options: Mapping[str
     if checkpoint is None:
         require_checkpoint(requested, args.output_dir)
 
-    current = Layout.of(args)
+    current = StepLayout.of(args)
     first = current
     accumulation = current.accumulation
     if _can_adapt_accumulation(trainer):
@@ -79,7 +79,7 @@ def warn_about_fallback(problem: str, args: Any) -> None:
 class _CheckpointSteps(TrainerCallback):  # type: ignore[misc]
     """Reports steps. Before a planned change, it makes Trainer save a checkpoint, and then raises `PlannedExit`."""
 
-    def __init__(self, trainer: Any, *, layout: Layout, restores_callbacks: bool) -> None:
+    def __init__(self, trainer: Any, *, layout: StepLayout, restores_callbacks: bool) -> None:
         self._trainer = trainer
         self._layout = layout
         self._restores_callbacks = restores_callbacks

@@ -20,9 +20,9 @@ from raylaunch.errors import StateUsageError
 from raylaunch.integrations.common import prefers_state, warn_once
 from raylaunch.integrations.transformers import support
 from raylaunch.integrations.transformers.checkpoints import find_checkpoint, require_checkpoint
-from raylaunch.integrations.transformers.contents import PROGRESS_KEY, Progress, Start
-from raylaunch.integrations.transformers.data import Layout, SampleOrder, adapted_accumulation
-from raylaunch.integrations.transformers.snapshots import Snapshots
+from raylaunch.integrations.transformers.contents import PROGRESS_KEY, Start, TrainerProgress
+from raylaunch.integrations.transformers.data import SampleOrder, StepLayout, adapted_accumulation
+from raylaunch.integrations.transformers.snapshots import StateCallback
 from raylaunch.integrations.transformers.support import replaced, skipping_finished_training
 from raylaunch.state import State
 
@@ -47,7 +47,7 @@ def train_with_state(
     args = trainer.args
     start = _find_start(args, requested, state_options["path"])
     first = start.layout
-    current = Layout.of(args)
+    current = StepLayout.of(args)
 
     # With group_by_length, the order of the samples depends on the product of the batch size and the accumulation.
     first_accumulation = max(1, first.batch_size * first.accumulation // current.batch_size)
@@ -59,7 +59,7 @@ def train_with_state(
         require_checkpoint(requested, args.output_dir)
     accumulation = adapted_accumulation(first, current)
     order = SampleOrder(loader, first=first, current=current, even_batches=trainer.accelerator.even_batches)
-    callback = Snapshots(trainer, start=start, order=order, state_options=state_options)
+    callback = StateCallback(trainer, start=start, order=order, state_options=state_options)
 
     with contextlib.ExitStack() as stack:
         folder = None
@@ -89,11 +89,11 @@ def _find_start(args: Any, requested: Any, path: Any) -> Start:
     checkpoint = find_checkpoint(requested, args.output_dir)
     saved = State.peek(path)
     if saved is None:
-        layout = Layout.of(args)
+        layout = StepLayout.of(args)
         return Start(layout=layout if checkpoint is None else checkpoint.first_layout(layout), checkpoint=checkpoint)
     if PROGRESS_KEY not in saved.values:
         raise StateUsageError(f"{path} has the State of another program. Pass another path to train()")
-    progress = Progress.unpickle(saved.values[PROGRESS_KEY])
+    progress = TrainerProgress.unpickle(saved.values[PROGRESS_KEY])
     if checkpoint is None or prefers_state(saved, checkpoint.step):
         return Start(layout=progress.layout, progress=progress, in_memory=saved.in_memory)
     return Start(layout=checkpoint.layout or progress.layout, checkpoint=checkpoint)
@@ -107,7 +107,7 @@ def _handing_over(trainer: Any, loader: Any) -> contextlib.AbstractContextManage
 
 
 @contextlib.contextmanager
-def _folder_with_position(trainer: Any, progress: Progress) -> Iterator[str]:
+def _folder_with_position(trainer: Any, progress: TrainerProgress) -> Iterator[str]:
     """Yield a checkpoint from which Trainer computes its epoch and the batches to skip, and loads nothing else."""
     args = trainer.args
     position = TrainerState(

@@ -16,7 +16,7 @@ from raylaunch.errors import StateError
 from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.transformers import support
 from raylaunch.integrations.transformers.checkpoints import record_layout
-from raylaunch.integrations.transformers.contents import Progress, Start, export_callbacks, restore_callbacks
+from raylaunch.integrations.transformers.contents import Start, TrainerProgress, export_callbacks, restore_callbacks
 from raylaunch.integrations.transformers.data import SampleOrder
 from raylaunch.state import State
 from raylaunch.state.generators import get_generators, set_generators
@@ -37,8 +37,8 @@ class _StoppedError(Exception):
     """Leaves the `with` block of a State without marking its loop as complete."""
 
 
-class Snapshots(TrainerCallback):  # type: ignore[misc]
-    """Creates the State and drives its loop. The callback is also the State's entry for the `Progress`.
+class StateCallback(TrainerCallback):  # type: ignore[misc]
+    """Creates the State and drives its loop. The callback is also the State's entry for the `TrainerProgress`.
 
     Args:
         trainer: The Trainer.
@@ -83,7 +83,7 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
         """Keep the pickled progress. It is applied once its step is known to be the expected one."""
         self._loaded = saved["_pickled"]
 
-    def _progress(self) -> Progress:
+    def _progress(self) -> TrainerProgress:
         trainer = self._trainer
         state = trainer.state
         fields = dict(vars(state))
@@ -94,7 +94,7 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
             if "_total_loss_scalar" in sums:
                 sums["_total_loss_scalar"] -= sums.get("_tr_loss", 0.0)
         is_stopped = self._is_finished and state.global_step < state.max_steps
-        return Progress(
+        return TrainerProgress(
             fields=fields,
             callbacks=export_callbacks(trainer),
             sums=sums,
@@ -109,7 +109,7 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
             final_generators=get_generators() if self._is_finished else None,
         )
 
-    def _restore(self, progress: Progress) -> None:
+    def _restore(self, progress: TrainerProgress) -> None:
         trainer = self._trainer
         state = trainer.state
         vars(state).update({name: value for name, value in progress.fields.items() if name not in _CURRENT_FIELDS})
@@ -145,7 +145,7 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
         self._check_loaded_step(state.global_step)
 
         if self._loaded is not None:
-            progress = Progress.unpickle(self._loaded)
+            progress = TrainerProgress.unpickle(self._loaded)
             # Trainer expects a key for each callback when it writes a checkpoint.
             state.stateful_callbacks = {name: {} for name in export_callbacks(trainer)}
             state.stateful_callbacks[support.CONTROL_KEY] = control.state()
@@ -183,7 +183,7 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
             " program again. It then continues from that step"
         )
 
-    def _start_workers(self, loader: Any, progress: Progress) -> None:
+    def _start_workers(self, loader: Any, progress: TrainerProgress) -> None:
         """Start the persistent workers that the saved process had. Each start draws a number from the generator."""
         loaders = [loader] if progress.step or progress.order_generators else []
         if progress.has_evaluated:
@@ -219,7 +219,7 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
         if self._steps is None:
             if self._loaded is not None:
                 # The other callbacks have seen the beginning of the training, and perhaps of this epoch, twice.
-                self._restore(Progress.unpickle(self._loaded))
+                self._restore(TrainerProgress.unpickle(self._loaded))
                 self._loaded = None
             self._steps = self._state.steps(state.max_steps)
         elif self._state.step == state.global_step:
@@ -270,7 +270,7 @@ class Snapshots(TrainerCallback):  # type: ignore[misc]
     def _finish_without_steps(self, state: Any) -> None:
         """Finish a training that had already ended when this process loaded it. State's loop never begins."""
         if self._loaded is not None:
-            progress = Progress.unpickle(self._loaded)
+            progress = TrainerProgress.unpickle(self._loaded)
             restore_callbacks(self._trainer, progress.callbacks)
             if self._start.in_memory and self._state_options["path"] is not None:
                 self._state.save()  # The failure may have interrupted the last checkpoint.
