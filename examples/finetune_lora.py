@@ -12,7 +12,7 @@ Kill a rank while it trains, and the run continues about one step earlier. The p
 plain Python. It takes all options of `TrainingArguments`, and `--model`, `--text` and `--help`.
 
 By default, distilgpt2 (350 MB, from the Hugging Face hub) learns to write like the first act of Shakespeare's
-"Richard III", which is in the public domain. That takes about five minutes on two CPU cores.
+"Richard III", which is in the public domain. That takes some minutes on two CPU cores.
 """
 
 from __future__ import annotations
