@@ -12,10 +12,10 @@ import statistics
 import sys
 import time
 
-from raylaunch.coordinator import commands as do
-from raylaunch.coordinator import events as e
-from raylaunch.coordinator.machine import Coordinator
-from raylaunch.coordinator.phase import Phase
+from raylaunch.core.coordinator.machine import Coordinator
+from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.protocol import commands as do
+from raylaunch.core.protocol import events as e
 from raylaunch.errors import Ending, EndKind
 from raylaunch.options import Options
 

@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import raylaunch
-from raylaunch.coordinator.root_cause import LONGEST_WINDOW
-from raylaunch.protocol.env import FAKE_GPUS
+from raylaunch.core.coordinator.root_cause import LONGEST_WINDOW
+from raylaunch.core.system.env import FAKE_GPUS
 
 if TYPE_CHECKING:
     from raylaunch.testing import BackgroundRun, LocalCluster

@@ -23,19 +23,19 @@ from unittest.mock import patch
 import psutil
 import ray
 
-from raylaunch.coordinator import commands as do
-from raylaunch.coordinator import events as e
-from raylaunch.driver import executor, nodes, placement
-from raylaunch.driver.run_handle import RunHandle
-from raylaunch.driver.serialization import pack
-from raylaunch.driver.session import Session
+from raylaunch.core.driver import executor, nodes, placement
+from raylaunch.core.driver.run_handle import RunHandle
+from raylaunch.core.driver.serialization import pack
+from raylaunch.core.driver.session import Session
+from raylaunch.core.node.driver_link import DriverLink
+from raylaunch.core.node.heartbeat_relay import HeartbeatRelay
+from raylaunch.core.protocol import commands as do
+from raylaunch.core.protocol import events as e
+from raylaunch.core.protocol.config import RunConfig, WorkerConfig
+from raylaunch.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
 from raylaunch.errors import Ending, EndKind
-from raylaunch.node.driver_link import DriverLink
-from raylaunch.node.heartbeat_relay import HeartbeatRelay
 from raylaunch.options import Options, RunOptions, Timeouts
-from raylaunch.protocol.config import RunConfig, WorkerConfig
-from raylaunch.protocol.messages import AgentEvent, AgentReport, CommandBatch
-from raylaunch.protocol.versions import versions
+from raylaunch.version import versions
 
 RANKS_PER_NODE = 8
 #: The number of processes that simulate agents.

@@ -17,8 +17,8 @@ from typing import Any
 from sphinx.application import Sphinx
 
 from raylaunch import cli
-from raylaunch.driver.metrics import GAUGES
-from raylaunch.protocol.versions import __version__
+from raylaunch.plugins.status.driver_metrics import GAUGES
+from raylaunch.version import __version__
 
 project = "raylaunch"
 author = "the raylaunch authors"

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raylaunch.coordinator.events import EVENTS, Event
-from raylaunch.coordinator.machine import TABLE
-from raylaunch.coordinator.phase import LIVE_PHASES, Phase
+from raylaunch.core.coordinator.machine import TABLE
+from raylaunch.core.coordinator.phase import LIVE_PHASES, Phase
+from raylaunch.core.protocol.events import EVENTS, Event
 
 PAGE = Path(__file__).with_name("state-machine.md")
 BEGIN, END = "<!-- begin: drawn by make_state_diagram.py -->\n", "<!-- end -->\n"

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylaunch.api import Launcher, run
 from raylaunch.context import Context, get_context
-from raylaunch.coordinator.costs import Costs, Recovery
+from raylaunch.core.coordinator.costs import Costs, Recovery
 from raylaunch.errors import (
     CheckpointError,
     ConfigError,
@@ -39,9 +39,9 @@ from raylaunch.errors import (
     StateUsageError,
 )
 from raylaunch.options import Timeouts
-from raylaunch.protocol.reports import Report
-from raylaunch.protocol.versions import __version__
+from raylaunch.plugins.reports.messages import Report
 from raylaunch.result import RunResult
+from raylaunch.version import __version__
 
 if TYPE_CHECKING:
     from raylaunch import elastic as elastic

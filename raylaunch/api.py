@@ -1,4 +1,4 @@
-"""`raylaunch.run` and `raylaunch.Launcher`: they check their arguments and pass them to `raylaunch/driver`."""
+"""`raylaunch.run` and `raylaunch.Launcher`: they check their arguments and pass them to the driver."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from raylaunch.result import RunResult
 if TYPE_CHECKING:
     from concurrent import futures
 
-    from raylaunch.driver.run_handle import RunHandle
-    from raylaunch.driver.session import Session
+    from raylaunch.core.driver.run_handle import RunHandle
+    from raylaunch.core.driver.session import Session
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -85,7 +85,7 @@ def run(arguments: RunArguments) -> RunResult:
         KeyboardInterrupt: Ctrl-C, or `ray.cancel` of the calling task; the run was stopped first.
         BaseException: whatever `on_report` has raised; the run was stopped first.
     """
-    from raylaunch.driver.session import launch  # after the checks, because it imports Ray
+    from raylaunch.core.driver.session import launch  # after the checks, because it imports Ray
 
     return launch(arguments, arguments.run_id or random_id(), arguments)
 
@@ -152,7 +152,7 @@ class Launcher:
         return run.future
 
     def _request(self, call: RunOptions) -> tuple[RunHandle, Session]:
-        from raylaunch.driver.serialization import pack
+        from raylaunch.core.driver.serialization import pack
 
         session = self._session
         if session is None:
@@ -176,8 +176,8 @@ class Launcher:
         """Start to reserve workers."""
         if self._session is not None or self._left:
             raise LauncherClosedError(f"launcher {self.name} can be entered only once; create another one")
-        from raylaunch.driver.console_logging import announce
-        from raylaunch.driver.session import Session
+        from raylaunch.core.driver.console_logging import announce
+        from raylaunch.core.driver.session import Session
 
         announce("launcher", self.name)
         self._session = Session(self._options, self.name, held=True)
@@ -187,8 +187,8 @@ class Launcher:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Wait for the submitted runs, unless an exception leaves the block. Then release everything."""
-        from raylaunch.driver.signals import requests_counted
-        from raylaunch.driver.waiting import wait
+        from raylaunch.core.driver.signals import requests_counted
+        from raylaunch.core.driver.waiting import wait
 
         session, self._session, self._left = self._session, None, True
         assert session is not None, "__exit__ without __enter__"

@@ -15,14 +15,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from raylaunch.core.protocol.agent_socket import IS_CURRENT, ask_agent
+from raylaunch.core.protocol.world_sizes import decode_world_sizes
 from raylaunch.errors import ConfigError
-from raylaunch.protocol.agent_socket import IS_CURRENT, ask_agent
-from raylaunch.protocol.world_sizes import decode_world_sizes
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raylaunch.rank.step_loop import StepLoop
+    from raylaunch.core.rank.step_loop import StepLoop
 
 #: Step numbers must be lower than this, so that a step and a rank together fit into 64 bits (`rank/step_loop.py`).
 STEPS_LIMIT = 10**14
@@ -167,7 +167,7 @@ class Context:
         Raises:
             ConfigError: a name or a value is invalid. The message says which.
         """
-        from raylaunch.rank.reports import append_report, encode_report  # keeps `import raylaunch` fast
+        from raylaunch.plugins.reports.rank import append_report, encode_report  # keeps `import raylaunch` fast
 
         loop = self._loop
         step = loop.page.reached - 1 if loop is not None and loop.page.reached else None
@@ -225,8 +225,8 @@ class _TorchrunContext(Context):
 def step_loop(path: Path) -> StepLoop:
     """Return the `StepLoop` for a control page. It is kept outside the context, which programs may copy and pickle."""
     # These imports take longer than `import raylaunch`.
-    from raylaunch.protocol.control_page import ControlPage, open_control_page
-    from raylaunch.rank.step_loop import StepLoop
+    from raylaunch.core.protocol.control_page import ControlPage, open_control_page
+    from raylaunch.core.rank.step_loop import StepLoop
 
     try:
         page = open_control_page(path)
@@ -279,7 +279,7 @@ def context_in(environ: Mapping[str, str]) -> Context:
     )
     if "RAYLAUNCH_AGENT" not in environ:
         return _TorchrunContext(**place, run_id=environ["TORCHELASTIC_RUN_ID"])
-    from raylaunch.protocol.control_page import control_page_path  # keeps `import raylaunch` fast
+    from raylaunch.core.protocol.control_page import control_page_path  # keeps `import raylaunch` fast
 
     generation, lease = int(environ["RAYLAUNCH_GENERATION"]), float(environ["RAYLAUNCH_LEASE"])
     directory = environ["RAYLAUNCH_AGENT"]

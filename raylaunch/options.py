@@ -26,8 +26,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, ParamSpec, TypeVar
 
+from raylaunch.core.system.user_env import DEFAULT_COPY_ENV, check_env
 from raylaunch.errors import ConfigError
-from raylaunch.protocol.user_env import DEFAULT_COPY_ENV, check_env
 
 #: Upper limit of a timeout, in seconds (three years): the operating system's timers can hold it.
 LONGEST_TIMEOUT = 1e8
@@ -635,7 +635,7 @@ class RunOptions:
 
     def _check_call(self) -> None:
         """Refuse a call that would fail on every rank, or do nothing."""
-        from raylaunch.protocol.pickled_call import function_name  # keeps `import raylaunch` fast
+        from raylaunch.core.pickling.pickled_call import function_name  # keeps `import raylaunch` fast
 
         fn, name = self.train_fn, function_name(self.train_fn)
         if type(fn).__module__ == "ray.remote_function":  # without importing Ray

@@ -15,8 +15,8 @@ from typing import Any
 
 import psutil
 
+from raylaunch.core.protocol.command import Logs, RankCommand
 from raylaunch.options import Options, random_id
-from raylaunch.protocol.command import Logs, RankCommand
 from raylaunch.testing import BackgroundRun
 from raylaunch.testing.background_run import DEFAULT_TIMEOUT as LONGEST
 
@@ -61,7 +61,7 @@ class CommandRun(Run):
         super().__init__(cluster, lambda: command, arguments)
 
     def _run(self, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> Any:
-        from raylaunch.driver.session import launch_command
+        from raylaunch.core.driver.session import launch_command
 
         run_id, max_restarts = arguments.pop("run_id", random_id()), arguments.pop("max_restarts", 3)
         logs = arguments.pop("logs", Logs())

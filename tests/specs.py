@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from raylaunch.coordinator.costs import Costs
-from raylaunch.coordinator.journal import user_name
-from raylaunch.coordinator.run_status import Activity, RunStatus
+from raylaunch.core.coordinator.costs import Costs
+from raylaunch.core.coordinator.journal import user_name
 from raylaunch.options import Options, RunSpec, random_id
+from raylaunch.plugins.status.coordinator import Activity, RunStatus
 
 
 def make_spec(*, run_id: str | None = None, max_restarts: int = 3, **options: Any) -> RunSpec:

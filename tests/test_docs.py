@@ -15,8 +15,8 @@ from types import ModuleType
 import pytest
 
 import raylaunch
-from raylaunch.coordinator.run_status import Activity, RunStatus
-from raylaunch.protocol.user_env import DEFAULT_COPY_ENV
+from raylaunch.core.system.user_env import DEFAULT_COPY_ENV
+from raylaunch.plugins.status.coordinator import Activity, RunStatus
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import json
 import os
+import re
 import subprocess
 import sys
 from graphlib import TopologicalSorter
@@ -15,9 +16,12 @@ import pytest
 ROOT = Path(__file__).parent.parent
 PACKAGE = ROOT / "raylaunch"
 #: All but the actor and its helpers.
-COORDINATOR = sorted(
-    set((PACKAGE / "coordinator").glob("*.py"))
-    - {PACKAGE / "coordinator" / name for name in ("actor.py", "journal.py", "reachability.py")}
+IMPURE_FILES = {PACKAGE / "core" / "coordinator" / name for name in ("actor.py", "journal.py", "reachability.py")}
+COORDINATOR = sorted({*PACKAGE.glob("core/coordinator/*.py"), *PACKAGE.glob("plugins/*/coordinator.py")} - IMPURE_FILES)
+#: The modules of raylaunch that the pure modules may import.
+PURE = re.compile(
+    r"raylaunch\.(core\.coordinator|core\.protocol\.(events|commands)|core\.plugin_loader|errors|options"
+    r"|plugins\.\w+\.(coordinator|events|commands))\b"
 )
 
 #: Modules that could change a replayed coordinator's decisions: clocks, randomness, environment, concurrency.
@@ -36,10 +40,10 @@ def test_importing_loads_neither_torch_nor_ray_nor_numpy() -> None:
         "raylaunch.elastic",
         "raylaunch.integrations",
         "raylaunch.torchrun.run_command",
-        "raylaunch.coordinator.journal",
-        "raylaunch.coordinator.machine",
+        "raylaunch.core.coordinator.journal",
+        "raylaunch.core.coordinator.machine",
         "raylaunch.testing.background_run",
-        "raylaunch.node.reaper",
+        "raylaunch.core.node.reaper",
     ]
     program = f"import json, sys, {', '.join(modules)}; print(json.dumps(sorted(sys.modules)))"
     out = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=os.sep).stdout
@@ -58,19 +62,19 @@ def imports(path: Path) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("path", COORDINATOR, ids=lambda path: path.name)
+@pytest.mark.parametrize("path", COORDINATOR, ids=lambda path: f"{path.parent.name}/{path.name}")
 def test_coordinator_is_pure(path: Path) -> None:
-    """They import only pure modules of the standard library, and of raylaunch only errors and spec."""
+    """They import only pure modules of the standard library, and of raylaunch only the pure modules."""
     for name in imports(path):
         top = name.partition(".")[0]
         if top == "raylaunch":
-            assert name.startswith(("raylaunch.coordinator", "raylaunch.errors.", "raylaunch.options.")), name
+            assert PURE.match(name), name
         else:
             assert top in sys.stdlib_module_names, name
             assert top not in IMPURE, name
 
 
-@pytest.mark.parametrize("path", COORDINATOR, ids=lambda path: path.name)
+@pytest.mark.parametrize("path", COORDINATOR, ids=lambda path: f"{path.parent.name}/{path.name}")
 def test_coordinator_never_awaits(path: Path) -> None:
     """The pure modules have no coroutines."""
     tree = ast.parse(path.read_text(encoding="utf-8"))

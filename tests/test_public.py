@@ -17,9 +17,9 @@ from specs import make_spec
 
 import raylaunch
 from raylaunch import cli
-from raylaunch.coordinator import journal
-from raylaunch.coordinator.events import BundlesPlaced, RunRequested, Tick
-from raylaunch.coordinator.machine import Coordinator
+from raylaunch.core.coordinator import journal
+from raylaunch.core.coordinator.machine import Coordinator
+from raylaunch.core.protocol.events import BundlesPlaced, RunRequested, Tick
 
 PACKAGE = Path(raylaunch.__file__).parent
 

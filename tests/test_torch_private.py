@@ -18,8 +18,8 @@ PROGRAM = """
 import dataclasses, datetime, json, sys
 import torch, torch.distributed as dist
 from raylaunch import torch_private
-from raylaunch.rank.flight_recorder import FlightRecorder, longest_timeout
-from raylaunch.rank.step_loop import AGREEMENT_GROUP
+from raylaunch.plugins.hangs.rank_flight_recorder import FlightRecorder, longest_timeout
+from raylaunch.core.rank.step_loop import AGREEMENT_GROUP
 
 def show():
     recorder.read()
@@ -75,7 +75,7 @@ def test_the_flight_recorder_says_who_waits_for_what(tmp_path: Path):
 COMPILES = """
 import os, torch
 from torch._dynamo.utils import counters
-from raylaunch.rank.progress import after_each_step
+from raylaunch.core.rank.progress import after_each_step
 
 steps = []
 if os.fork():

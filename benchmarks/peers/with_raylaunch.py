@@ -16,7 +16,7 @@ from benchmarks.peers import Order
 from benchmarks.peers.cluster import cluster_for
 from benchmarks.quiet import wait_until_quiet
 from benchmarks.work import TASKS
-from raylaunch.coordinator.actor import NAMESPACE, actor_name
+from raylaunch.core.coordinator.actor import NAMESPACE, actor_name
 
 RUN_ID = "bench"
 #: How often the coordinator is asked for the number of spares, in seconds. Each call costs it some time.

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 
 from raylaunch.cli.history import FailureRecord, GenerationRecord, History, RunRecord
 from raylaunch.errors import EndKind
-from raylaunch.protocol.curves import Curve, Point, RunMetrics
+from raylaunch.plugins.reports.curves import Curve, Point, RunMetrics
 
 #: Marks of the same kind that are nearer to each other than this percentage of the width are merged.
 NEAR = 2.5

@@ -13,15 +13,16 @@ import psutil
 import ray
 
 from raylaunch import ray_private
-from raylaunch.coordinator.journal import sessions
-from raylaunch.coordinator.run_status import RunStatus
-from raylaunch.driver import discovery, status_files
-from raylaunch.driver.admission import admitted
-from raylaunch.driver.connection import check_listener
-from raylaunch.driver.status_publisher import current
+from raylaunch.core.coordinator.journal import sessions
+from raylaunch.core.driver import discovery
+from raylaunch.core.driver.admission import admitted
+from raylaunch.core.driver.connection import check_listener
+from raylaunch.core.system.linux import stat_fields
+from raylaunch.core.system.shared_folders import is_own_folder
 from raylaunch.errors import ConfigError
-from raylaunch.protocol.linux import stat_fields
-from raylaunch.protocol.shared_folders import is_own_folder
+from raylaunch.plugins.status import driver_files as status_files
+from raylaunch.plugins.status.coordinator import RunStatus
+from raylaunch.plugins.status.driver import current
 
 #: Ray hides jobs in a namespace with this prefix from its list of jobs.
 _NAMESPACE = "_ray_internal_raylaunch"

@@ -23,10 +23,10 @@ from collections.abc import Sequence
 from typing import Any
 
 import raylaunch
-from raylaunch.coordinator import journal
+from raylaunch.core.coordinator import journal
+from raylaunch.core.system import shared_folders
 from raylaunch.errors import ConfigError, printable
 from raylaunch.options import RUN_ID
-from raylaunch.protocol import shared_folders
 
 #: The argument of commands that read a journal.
 _JOURNAL_ARGUMENT: dict[str, Any] = {
@@ -147,7 +147,7 @@ def _add_logs(commands: Any) -> None:
 
 def _logs(args: argparse.Namespace) -> int:
     from raylaunch.cli.logs import LogSelection, json_writer, parse_ranks, show_logs
-    from raylaunch.node.rank_output import Merger
+    from raylaunch.core.node.rank_output import Merger
 
     def write(data: bytes) -> None:
         sys.stdout.buffer.write(data)

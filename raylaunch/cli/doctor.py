@@ -22,15 +22,15 @@ from raylaunch import ray_private
 from raylaunch.api import run
 from raylaunch.cli.clusters import NoAnswerError, connected, named_address, running_clusters
 from raylaunch.cli.node_probe import TORCH_TIMEOUT, NodeInfo, NodeProbe
-from raylaunch.coordinator.handlers import version_mismatch
-from raylaunch.driver import status_files
-from raylaunch.driver.discovery import NO_CLUSTER, with_other_users_clusters
-from raylaunch.driver.status_publisher import forget
+from raylaunch.core.coordinator.handlers import version_mismatch
+from raylaunch.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
+from raylaunch.core.system import cuda_driver
+from raylaunch.core.system.paths import session_folder
 from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, short_id
 from raylaunch.options import Timeouts
-from raylaunch.protocol import cuda_driver
-from raylaunch.protocol.paths import session_folder
-from raylaunch.protocol.versions import versions
+from raylaunch.plugins.status import driver_files as status_files
+from raylaunch.plugins.status.driver import forget
+from raylaunch.version import versions
 
 #: Timeout for all checks together, in seconds. On a healthy cluster they take about 15.
 TOTAL_TIMEOUT = 300.0

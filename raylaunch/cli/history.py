@@ -11,18 +11,18 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from raylaunch.coordinator import events as e
-from raylaunch.coordinator import journal
-from raylaunch.coordinator.commands import Finish, Promote
-from raylaunch.coordinator.costs import Costs, Recovery, Saved
-from raylaunch.coordinator.generation import Shortage
-from raylaunch.coordinator.machine import Coordinator, Decision
-from raylaunch.coordinator.phase import Phase
-from raylaunch.coordinator.root_cause import Incident
+from raylaunch.core.coordinator import journal
+from raylaunch.core.coordinator.costs import Costs, Recovery, Saved
+from raylaunch.core.coordinator.generation import Shortage
+from raylaunch.core.coordinator.machine import Coordinator, Decision
+from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.root_cause import Incident
+from raylaunch.core.protocol import events as e
+from raylaunch.core.protocol.commands import Finish, Promote
+from raylaunch.core.system import shared_folders
 from raylaunch.errors import Failure, InternalError
 from raylaunch.options import RunSpec
-from raylaunch.protocol import shared_folders
-from raylaunch.protocol.curves import Summary, decode_summary, summary_path
+from raylaunch.plugins.reports.curves import Summary, decode_summary, summary_path
 
 #: The largest number of points in the curve of steps.
 CURVE_POINTS = 2000

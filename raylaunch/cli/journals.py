@@ -11,11 +11,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from raylaunch.coordinator.journal import sessions
-from raylaunch.coordinator.run_status import RunStatus
+from raylaunch.core.coordinator.journal import sessions
+from raylaunch.core.system import shared_folders
 from raylaunch.errors import ConfigError
-from raylaunch.protocol import shared_folders
-from raylaunch.protocol.curves import summary_path
+from raylaunch.plugins.reports.curves import summary_path
+from raylaunch.plugins.status.coordinator import RunStatus
 
 #: Timeout for fetching a journal from the driver's node.
 NODE_TIMEOUT = 60.0

@@ -23,12 +23,12 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch.cli.runs import Runs
 from raylaunch.cli.status import last_event
-from raylaunch.coordinator.root_cause import ranges
-from raylaunch.coordinator.run_status import ENDED, RunStatus
+from raylaunch.core.coordinator.root_cause import ranges
+from raylaunch.core.node.rank_output import Followers, Output, Source
+from raylaunch.core.system import shared_folders
+from raylaunch.core.system.paths import rank_folder
 from raylaunch.errors import ConfigError, short_id
-from raylaunch.node.rank_output import Followers, Output, Source
-from raylaunch.protocol import shared_folders
-from raylaunch.protocol.paths import rank_folder
+from raylaunch.plugins.status.coordinator import ENDED, RunStatus
 
 #: The default number of lines from each file: for one rank, and for several.
 TAIL, TAIL_OF_SEVERAL = 100, 10

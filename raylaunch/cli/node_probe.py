@@ -17,9 +17,9 @@ from pathlib import Path
 
 import ray
 
-from raylaunch.protocol import cuda_driver, shared_folders
-from raylaunch.protocol.paths import log_root
-from raylaunch.protocol.versions import versions
+from raylaunch.core.system import cuda_driver, shared_folders
+from raylaunch.core.system.paths import log_root
+from raylaunch.version import versions
 
 #: Timeouts for torch to count the GPUs, and for a TCP connection.
 TORCH_TIMEOUT, CONNECT_TIMEOUT = 35.0, 5.0

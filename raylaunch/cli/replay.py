@@ -5,9 +5,9 @@ from __future__ import annotations
 import dataclasses
 import time
 
-from raylaunch.coordinator import journal
-from raylaunch.coordinator.commands import Promote
-from raylaunch.coordinator.events import Event
+from raylaunch.core.coordinator import journal
+from raylaunch.core.protocol.commands import Promote
+from raylaunch.core.protocol.events import Event
 from raylaunch.errors import Ending, printable, short_id
 
 #: Fields of events that are shown.

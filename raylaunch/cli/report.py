@@ -23,12 +23,12 @@ import jinja2
 from raylaunch.cli import charts
 from raylaunch.cli.history import FailureRecord, GenerationRecord, History, NodeRecord, RunRecord, Stage
 from raylaunch.cli.timeline import Timeline
-from raylaunch.coordinator.commands import Outcome
-from raylaunch.coordinator.costs import Recovery, Saved, describe_parts, duration
+from raylaunch.core.coordinator.costs import Recovery, Saved, describe_parts, duration
+from raylaunch.core.protocol.commands import Outcome
+from raylaunch.core.system import shared_folders
+from raylaunch.core.system.paths import rank_folder
 from raylaunch.errors import EndKind, short_id
-from raylaunch.protocol import shared_folders
-from raylaunch.protocol.curves import MAX_CURVES, MAX_NAME_LENGTH
-from raylaunch.protocol.paths import rank_folder
+from raylaunch.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
 
 #: Replace a value that doesn't exist, and one that isn't known.
 NONE, UNKNOWN = "-", "unknown"

@@ -11,11 +11,11 @@ import ray
 import ray.exceptions
 
 from raylaunch.cli.clusters import FoundCluster, connected, ended_clusters, named_address, running_clusters
-from raylaunch.coordinator.actor import NAMESPACE, actor_name
-from raylaunch.coordinator.run_status import ENDED, Activity, RunStatus
-from raylaunch.driver.discovery import NO_CLUSTER, with_other_users_clusters
-from raylaunch.driver.status_publisher import published
+from raylaunch.core.coordinator.actor import NAMESPACE, actor_name
+from raylaunch.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
 from raylaunch.errors import ConfigError
+from raylaunch.plugins.status.coordinator import ENDED, Activity, RunStatus
+from raylaunch.plugins.status.driver import published
 
 #: Timeout for a call to a coordinator.
 COORDINATOR_TIMEOUT = 30.0

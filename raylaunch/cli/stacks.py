@@ -12,12 +12,12 @@ import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch.cli.runs import Runs
-from raylaunch.coordinator.actor import Status
-from raylaunch.coordinator.commands import Process
-from raylaunch.coordinator.root_cause import ranges
-from raylaunch.protocol.exit_record import exit_record_path, recorded_sessions
-from raylaunch.protocol.inspection import Inspection, inspect_rank
-from raylaunch.protocol.linux import open_files, start_time
+from raylaunch.core.coordinator.actor import Status
+from raylaunch.core.coordinator.root_cause import ranges
+from raylaunch.core.protocol.commands import Process
+from raylaunch.core.protocol.exit_record import exit_record_path, recorded_sessions
+from raylaunch.core.system.linux import open_files, start_time
+from raylaunch.plugins.hangs.messages import Inspection, inspect_rank
 
 #: Timeout for a node's answer. Ray may have to start a process there.
 NODE_TIMEOUT = 30.0

@@ -10,10 +10,10 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 
-from raylaunch.coordinator.costs import Saved, duration
-from raylaunch.coordinator.root_cause import ranges
-from raylaunch.coordinator.run_status import ENDED, Activity, NodeRanks, RunStatus
+from raylaunch.core.coordinator.costs import Saved, duration
+from raylaunch.core.coordinator.root_cause import ranges
 from raylaunch.errors import printable, short_id
+from raylaunch.plugins.status.coordinator import ENDED, Activity, NodeRanks, RunStatus
 
 #: How many ended runs the list of runs shows.
 SHOWN_ENDED = 5

@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable, Sequence
 
 from raylaunch.cli.runs import COORDINATOR_TIMEOUT, FoundRun, Runs, choose, listed
-from raylaunch.coordinator.journal import user_name
-from raylaunch.coordinator.run_status import ENDED, RunStatus
+from raylaunch.core.coordinator.journal import user_name
 from raylaunch.errors import ConfigError
+from raylaunch.plugins.status.coordinator import ENDED, RunStatus
 
 #: Poll interval while waiting for the run to end. Ray's key-value store has no notifications.
 POLL_INTERVAL = 0.2

@@ -8,13 +8,13 @@ from typing import Any
 
 import torch.distributed as dist
 
+from raylaunch.core.rank.process_group import bind_device
 from raylaunch.distutils.config import Config, read
 from raylaunch.distutils.devices import CURRENT_DEVICE_STR, assign_device_for_local_rank
 from raylaunch.distutils.environment import os_environ_get_or_throw
 from raylaunch.distutils.group import get_world_size, initialized
 from raylaunch.distutils.place import from_environment, from_slurm
 from raylaunch.errors import ConfigError
-from raylaunch.rank.process_group import bind_device
 
 
 def setup(config: Any) -> None:

@@ -8,13 +8,13 @@ from contextlib import contextmanager
 from typing import Any
 
 from raylaunch.context import Context, enter_context, get_context
-from raylaunch.coordinator.commands import Assignment
+from raylaunch.core.protocol.commands import Assignment
+from raylaunch.core.rank import process_group
+from raylaunch.core.system.env import rank_env
 from raylaunch.elastic.current import entered
 from raylaunch.elastic.device_strings import Devices, NodeDevices, resolve
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
-from raylaunch.protocol.env import rank_env
-from raylaunch.rank import process_group
 
 HOST = "127.0.0.1"
 RUN_ID = "eager"

@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
 
+from raylaunch.core.protocol.command import PerLocalRank
 from raylaunch.elastic.device_strings import parse_devices
 from raylaunch.errors import ConfigError
 from raylaunch.options import BACKENDS, Options, check_max_restarts
-from raylaunch.protocol.command import PerLocalRank
 from raylaunch.torchrun import values
 from raylaunch.torchrun.rendezvous_options import check_backend, parse_conf, timeouts_of
 

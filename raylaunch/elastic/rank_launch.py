@@ -9,14 +9,14 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
-from raylaunch.driver.console_logging import announce
+from raylaunch.core.driver.console_logging import announce
+from raylaunch.core.protocol.command import Logs
 from raylaunch.elastic.call import Call, DevicesTakenError
 from raylaunch.elastic.device_strings import NodeDevices
 from raylaunch.elastic.params import OMP, Params
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, RunOptions, Timeouts, random_id
-from raylaunch.protocol.command import Logs
 from raylaunch.torchrun.rendezvous_options import run_id_for
 
 logger = logging.getLogger("raylaunch")
@@ -24,8 +24,8 @@ logger = logging.getLogger("raylaunch")
 
 def nodes() -> list[Mapping[str, float]]:
     """Connect to the cluster, as a launch does, and return the resources of each node."""
-    from raylaunch.driver.placement import total_resources
-    from raylaunch.driver.session import connect
+    from raylaunch.core.driver.placement import total_resources
+    from raylaunch.core.driver.session import connect
 
     connect()
     return list(total_resources().values())
@@ -50,9 +50,9 @@ def launch(
     given = params.without_effect()
     if given:
         logger.warning("without effect on Ray: %s", "; ".join(given))
-    from raylaunch.driver.gpu_indices import chosen_gpus
-    from raylaunch.driver.serialization import pack
-    from raylaunch.driver.session import Session, check_with_ray, connect
+    from raylaunch.core.driver.serialization import pack
+    from raylaunch.core.driver.session import Session, check_with_ray, connect
+    from raylaunch.elastic.gpu_indices import chosen_gpus
 
     no_retry = params.run_options.get("no_retry", ())
     if isinstance(no_retry, (tuple, list)):

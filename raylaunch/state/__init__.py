@@ -24,7 +24,7 @@
     files.py        the file system of the checkpoints
     peers.py        collectives that don't touch the training's process group
 
-The node's agent holds the memfds (`node/snapshots.py`). `coordinator/snapshots.py` chooses among the snapshots.
+The node's agent holds the memfds (`plugins/snapshots/agent.py`). `state/candidates.py` chooses among the snapshots.
 """
 
 from raylaunch.state.loader import Loader

@@ -22,7 +22,7 @@ import secrets
 from collections.abc import Callable
 from typing import NamedTuple
 
-from raylaunch.coordinator.snapshots import Checkpoint
+from raylaunch.state.candidates import Checkpoint
 from raylaunch.state.checksums import CommitMarker
 from raylaunch.state.files import Files, FolderEntry
 from raylaunch.state.messages import Messages

@@ -20,7 +20,10 @@ from typing import NamedTuple
 import torch
 
 from raylaunch.context import Context
-from raylaunch.coordinator.snapshots import (
+from raylaunch.core.protocol.agent_socket import DROP_SNAPSHOTS, KEEP_SNAPSHOT, SNAPSHOTS, ask_agent
+from raylaunch.core.system.linux import free_memory, open_memory_file
+from raylaunch.errors import StateError
+from raylaunch.state.candidates import (
     Label,
     SaveResult,
     Snapshot,
@@ -29,9 +32,6 @@ from raylaunch.coordinator.snapshots import (
     parts_to_free,
     snapshots_to_keep,
 )
-from raylaunch.errors import StateError
-from raylaunch.protocol.agent_socket import DROP_SNAPSHOTS, KEEP_SNAPSHOT, SNAPSHOTS, ask_agent
-from raylaunch.protocol.linux import free_memory, open_memory_file
 from raylaunch.state.contents import Capture
 from raylaunch.state.parts import HEADER_BYTES, Layout, Part, StoredChunk
 from raylaunch.state.peers import Peers

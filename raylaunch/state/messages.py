@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 
-from raylaunch.protocol.agent_socket import NOTICE, NOTICE_ONCE, ask_agent
+from raylaunch.core.protocol.agent_socket import NOTICE, NOTICE_ONCE, ask_agent
 
 #: How long the agent may take to accept a message, in seconds. Afterwards, the message is logged instead.
 DELIVERY_TIMEOUT = 10.0

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raylaunch.context import step_loop
-from raylaunch.protocol.control_page import ControlPage
+from raylaunch.core.protocol.control_page import ControlPage
 
 #: How many measurements a median is taken of.
 WINDOW = 5

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import torch
 
-from raylaunch.coordinator.snapshots import Label, Snapshot
+from raylaunch.state.candidates import Label, Snapshot
 from raylaunch.state.gpus import Copier
 from raylaunch.state.tensors import Chunk, Leaf
 

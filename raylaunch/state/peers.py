@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 import torch.distributed as dist
 
-from raylaunch.rank.step_loop import AGREEMENT_GROUP, AGREEMENT_TIMEOUT
+from raylaunch.core.rank.step_loop import AGREEMENT_GROUP, AGREEMENT_TIMEOUT
 
 T = TypeVar("T")
 

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from raylaunch.coordinator.snapshots import Checkpoint, Snapshot
+from raylaunch.core.rank.waiting import wait_until
 from raylaunch.errors import CheckpointError, StateError
-from raylaunch.rank.waiting import wait_until
+from raylaunch.state.candidates import Checkpoint, Snapshot
 from raylaunch.state.checksums import UnreadableError
 from raylaunch.state.contents import DIFFERENT_TENSORS, Capture, Contents, differs_between_ranks
 from raylaunch.state.gpus import wait_for_gpus

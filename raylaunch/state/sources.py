@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raylaunch.coordinator.snapshots import Checkpoint, Snapshot, candidates
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state import tree
+from raylaunch.state.candidates import Checkpoint, Snapshot, candidates
 from raylaunch.state.checksums import UnreadableError
 from raylaunch.state.memory import Memory
 from raylaunch.state.peers import Peers

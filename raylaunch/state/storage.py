@@ -25,9 +25,9 @@ from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, Metadata
 from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, WriteItem, WriteItemType
 from torch.distributed.checkpoint.storage import WriteResult
 
-from raylaunch.coordinator.snapshots import Checkpoint
+from raylaunch.core.rank.waiting import wait_until
 from raylaunch.errors import CheckpointError, StateError, StateUsageError
-from raylaunch.rank.waiting import wait_until
+from raylaunch.state.candidates import Checkpoint
 from raylaunch.state.capture import rank_key
 from raylaunch.state.checksums import CommitMarker, FileChecksums, UnreadableError
 from raylaunch.state.contents import DIFFERENT_TENSORS, Capture

@@ -15,7 +15,7 @@ from raylaunch.errors import ConfigError
 from raylaunch.result import RunResult
 
 if TYPE_CHECKING:
-    from raylaunch.coordinator.actor import Status
+    from raylaunch.core.coordinator.actor import Status
 
 T = TypeVar("T")
 

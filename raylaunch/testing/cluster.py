@@ -34,14 +34,14 @@ from ray.cluster_utils import Cluster
 from ray.util.placement_group import placement_group_table
 
 from raylaunch import ray_private
-from raylaunch.coordinator.actor import NAMESPACE, Member, Status, actor_name
-from raylaunch.coordinator.commands import Process
-from raylaunch.driver.loop import abandon_all_runs
+from raylaunch.core.coordinator.actor import NAMESPACE, Member, Status, actor_name
+from raylaunch.core.driver.loop import abandon_all_runs
+from raylaunch.core.protocol.commands import Process
+from raylaunch.core.protocol.exit_record import exit_record_path
+from raylaunch.core.system.env import FAKE_GPUS
+from raylaunch.core.system.linux import open_files, open_pidfd
+from raylaunch.core.system.paths import log_root
 from raylaunch.errors import ConfigError
-from raylaunch.protocol.env import FAKE_GPUS
-from raylaunch.protocol.exit_record import exit_record_path
-from raylaunch.protocol.linux import open_files, open_pidfd
-from raylaunch.protocol.paths import log_root
 from raylaunch.testing import cluster_reaper
 from raylaunch.testing.background_run import BackgroundRun
 from raylaunch.testing.cluster_reaper import KILL_SECONDS, MARK, processes

@@ -8,9 +8,9 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from raylaunch.core.protocol.command import Entry, RankCommand
 from raylaunch.errors import ConfigError
-from raylaunch.protocol.command import Entry, RankCommand
-from raylaunch.protocol.latest import patterns_in
+from raylaunch.plugins.latest_checkpoint.placeholder import patterns_in
 
 Entrypoint = Callable[..., Any] | str | None
 

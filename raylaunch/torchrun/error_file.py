@@ -11,8 +11,8 @@ import logging
 import os
 from typing import Any
 
+from raylaunch.core.system import shared_folders
 from raylaunch.errors import UNHEALTHY, Failure, RunFailedError
-from raylaunch.protocol import shared_folders
 from raylaunch.torchrun.failure import process_exit_code, rank_file, wall_clock
 
 logger = logging.getLogger("raylaunch")

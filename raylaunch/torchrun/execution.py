@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any
 
-from raylaunch.driver.console_logging import announce
+from raylaunch.core.driver.console_logging import announce
 from raylaunch.errors import ConfigError, RunFailedError, RunInUseError
 from raylaunch.options import Options, RunOptions, random_id
 from raylaunch.result import RunResult
@@ -32,7 +32,7 @@ class Followed(SystemExit):
 
     def result(self) -> RunResult:
         """Return the run's result, or raise the run's error."""
-        from raylaunch.driver.attach import outcome_of
+        from raylaunch.torchrun.attach import outcome_of
 
         outcome = outcome_of(self._run_id)
         if isinstance(outcome, RunResult):
@@ -80,7 +80,7 @@ def launch(
         install_again()
         size = settled(asked.size_request)
         if size is None:
-            from raylaunch.driver.placement import total_resources
+            from raylaunch.core.driver.placement import total_resources
 
             size = size_for(asked.size_request, list(total_resources().values()))
         if size.note:
@@ -90,8 +90,8 @@ def launch(
 
 def cli_connection(asked: Plan, log: Callable[[str], None]) -> AbstractContextManager[None]:
     """Return the command's connection to Ray. Raises `ConfigError` for what Ray would refuse."""
-    from raylaunch.driver.connection import connected
-    from raylaunch.driver.session import check_with_ray
+    from raylaunch.core.driver.connection import connected
+    from raylaunch.core.driver.session import check_with_ray
 
     def check_here() -> None:
         missing = asked.command.missing(asked.command.cwd, os.environ)
@@ -124,7 +124,7 @@ def launch_or_follow(
     """
     if asked.run_id is None or asked.standalone:  # no other launcher can have the same run
         return work(options, run_id)
-    from raylaunch.driver.attach import follow, last_end, record_end
+    from raylaunch.torchrun.attach import follow, last_end, record_end
 
     last = last_end(run_id)
     if last is not None and last.is_foreign() and last.age() < time.monotonic() - _STARTED:  # ended after our start
@@ -150,8 +150,8 @@ def launch_or_follow(
 
 def run_command(asked: Plan, options: Options, run_id: str) -> RunResult:
     """Run the plan's command on every rank."""
-    from raylaunch.driver.connection import shipped
-    from raylaunch.driver.session import launch_command
+    from raylaunch.core.driver.connection import shipped
+    from raylaunch.core.driver.session import launch_command
 
     options = replace(options, runtime_env=shipped(options.runtime_env))
     return launch_command(options, run_id, asked.max_restarts, asked.command, asked.logs)
@@ -161,7 +161,7 @@ def run_function(
     asked: Plan, function: Callable[..., Any], args: Sequence[Any], options: Options, run_id: str
 ) -> RunResult:
     """Run a function on every rank."""
-    from raylaunch.driver.session import launch as launch_function
+    from raylaunch.core.driver.session import launch as launch_function
 
     call = RunOptions(function, args=tuple(args), max_restarts=asked.max_restarts)
     return launch_function(options, run_id, call, command=asked.command, logs=asked.logs)

@@ -17,9 +17,9 @@ from torch.distributed.elastic.rendezvous.api import RendezvousTimeoutError
 from torch.distributed.launcher import api as torch_api
 from torch.numa.binding import NumaOptions
 
+from raylaunch.core.protocol.command import Logs
 from raylaunch.errors import ConfigError, Failure, PlacementTimeout, RunFailedError
 from raylaunch.options import Options, Timeouts
-from raylaunch.protocol.command import Logs
 from raylaunch.result import RunResult
 from raylaunch.torchrun.entry import Entrypoint, command_for
 from raylaunch.torchrun.error_file import error_data, write_error_file
@@ -238,7 +238,7 @@ def _process_failure(error: RunFailedError, failure: Failure) -> ProcessFailure:
 @contextlib.contextmanager
 def _session() -> Iterator[None]:
     """Use the current Ray session, or open one as `raylaunch.run` does. It stays open."""
-    from raylaunch.driver.session import connect
+    from raylaunch.core.driver.session import connect
 
     connect()
     yield

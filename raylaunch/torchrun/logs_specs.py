@@ -13,8 +13,8 @@ from dataclasses import replace
 from importlib import metadata
 from typing import TYPE_CHECKING, Any
 
+from raylaunch.core.protocol.command import Logs, PerLocalRank, Streams
 from raylaunch.errors import ConfigError
-from raylaunch.protocol.command import Logs, PerLocalRank, Streams
 
 if TYPE_CHECKING:
     from raylaunch.torchrun.plan import Plan

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from importlib import metadata
 from typing import Any
 
-from raylaunch.protocol.versions import __version__
 from raylaunch.torchrun.options import GROUPS, PROGRAM, RAY, TORCH_OPTIONS, USE_ENV, Option, names_in_torchrun
+from raylaunch.version import __version__
 
 
 class _UnsupportedOption(argparse.Action):

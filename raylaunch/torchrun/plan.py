@@ -15,9 +15,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from raylaunch.core.protocol.command import Logs, RankCommand
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, Timeouts, check_max_restarts
-from raylaunch.protocol.command import Logs, RankCommand
 from raylaunch.torchrun import rendezvous_options, values
 from raylaunch.torchrun.entry import command_of
 from raylaunch.torchrun.options import OPTIONS, WITHOUT_EFFECT, DefaultText, comma_separated

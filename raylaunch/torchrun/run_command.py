@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from raylaunch.driver.console_logging import show_messages
+from raylaunch.core.driver.console_logging import show_messages
 from raylaunch.errors import ConfigError, RunFailedError, printable
 from raylaunch.torchrun import event_records
 from raylaunch.torchrun.error_file import propagate_error_file

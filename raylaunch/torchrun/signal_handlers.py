@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 
-from raylaunch.driver.signals import forwarded, one_request
+from raylaunch.core.driver.signals import forwarded, one_request
 from raylaunch.errors import signal_name
 
 

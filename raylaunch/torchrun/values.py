@@ -13,10 +13,10 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raylaunch.core.protocol.command import PerLocalRank, Streams
+from raylaunch.core.system.user_env import copied_env
 from raylaunch.errors import ConfigError
 from raylaunch.options import LONGEST_TIMEOUT
-from raylaunch.protocol.command import PerLocalRank, Streams
-from raylaunch.protocol.user_env import copied_env
 
 
 def seconds(option: str, text: str) -> float:

@@ -18,13 +18,13 @@ from specs import make_spec
 from raylaunch.cli.charts import Chart, sections
 from raylaunch.cli.history import History
 from raylaunch.cli.report import page
-from raylaunch.coordinator.journal import read_header
-from raylaunch.driver.curve_recorder import CurveRecorder
+from raylaunch.core.coordinator.journal import read_header
+from raylaunch.core.protocol.messages import ReportBatch
 from raylaunch.options import Timeouts
-from raylaunch.protocol.curves import MAX_CURVES, Summary, encode_summary, summary_path
-from raylaunch.protocol.messages import ReportBatch
-from raylaunch.protocol.reports import Report
-from raylaunch.rank.reports import encode_report
+from raylaunch.plugins.reports.curves import MAX_CURVES, Summary, encode_summary, summary_path
+from raylaunch.plugins.reports.driver_curves import CurveRecorder
+from raylaunch.plugins.reports.messages import Report
+from raylaunch.plugins.reports.rank import encode_report
 
 RUN_ID = "story"
 

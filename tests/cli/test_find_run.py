@@ -17,10 +17,10 @@ from raylaunch.cli import clusters
 from raylaunch.cli.clusters import FoundCluster
 from raylaunch.cli.runs import FoundRun, choose
 from raylaunch.cli.status import table
-from raylaunch.coordinator.run_status import Activity, FailedRank, StatusMessage
-from raylaunch.driver import status_files
-from raylaunch.driver.console_logging import show_messages
+from raylaunch.core.driver.console_logging import show_messages
 from raylaunch.errors import ConfigError, Ending, EndKind, Failure, RunFailedError
+from raylaunch.plugins.status import driver_files as status_files
+from raylaunch.plugins.status.coordinator import Activity, FailedRank, StatusMessage
 from raylaunch.torchrun.failure import failure_table
 
 

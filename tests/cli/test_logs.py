@@ -10,10 +10,10 @@ import pytest
 
 from raylaunch.cli import logs
 from raylaunch.cli.logs import LogReader, LogSelection, json_writer, parse_ranks, tail_offset
-from raylaunch.coordinator.costs import Costs
-from raylaunch.coordinator.run_status import Activity, RunStatus
+from raylaunch.core.coordinator.costs import Costs
+from raylaunch.core.node.rank_output import Source
 from raylaunch.errors import ConfigError
-from raylaunch.node.rank_output import Source
+from raylaunch.plugins.status.coordinator import Activity, RunStatus
 
 
 def test_ranks_are_given_as_ranges():

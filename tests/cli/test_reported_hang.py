@@ -6,7 +6,7 @@ import pytest
 from specs import make_status
 
 from raylaunch.cli.status import details
-from raylaunch.driver.metrics import _values
+from raylaunch.plugins.status.driver_metrics import _values
 
 
 @pytest.mark.parametrize("hang", ["", "rank 1 in load (data.py:12)"])

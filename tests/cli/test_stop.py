@@ -10,8 +10,8 @@ from specs import make_status
 from raylaunch.cli import stop
 from raylaunch.cli.clusters import FoundCluster
 from raylaunch.cli.runs import FoundRun, Runs
-from raylaunch.coordinator.run_status import Activity
 from raylaunch.errors import ConfigError
+from raylaunch.plugins.status.coordinator import Activity
 
 HERE = FoundCluster("10.0.0.7:6379")
 MINE = FoundRun(make_status("mine", driver_pid=4711, driver_host="10.0.0.7"), HERE)

@@ -12,7 +12,7 @@ import sysconfig
 from dataclasses import dataclass
 from pathlib import Path
 
-from raylaunch.protocol.env import FAKE_GPUS
+from raylaunch.core.system.env import FAKE_GPUS
 from raylaunch.testing import LocalCluster
 from raylaunch.testing.surroundings import environment
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from raylaunch.coordinator import root_cause
-from raylaunch.protocol import collateral, failure_report
-from raylaunch.rank import process_group
+from raylaunch.core.coordinator import root_cause
+from raylaunch.core.rank import collateral, process_group
+from raylaunch.plugins.scripts import failure_report
 
 #: The texts that raylaunch knows for each kind of error. Each release of torch must have one of them.
 KINDS = {

@@ -14,8 +14,8 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from raylaunch.coordinator import commands as c
-from raylaunch.coordinator import events as e
+from raylaunch.core.protocol import commands as c
+from raylaunch.core.protocol import events as e
 from raylaunch.errors import UNHEALTHY, Ending, EndKind
 from simulator.fake_memory import FakeMemory
 from simulator.fake_parts import (

@@ -5,7 +5,7 @@ Each returns whether it found a victim: a fault without one has not happened.
 
 from __future__ import annotations
 
-from raylaunch.coordinator import events as e
+from raylaunch.core.protocol import events as e
 from raylaunch.errors import Ending, EndKind
 from simulator.fake_cluster import FakeCluster
 from simulator.fake_parts import FakeGeneration, FakeNode, FakeWorker

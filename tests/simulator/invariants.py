@@ -6,9 +6,9 @@ in a sentence.
 
 from __future__ import annotations
 
-from raylaunch.coordinator.cluster_state import MEMBER_STATES, BundleState, ClusterState, Slot, WorkerState
-from raylaunch.coordinator.machine import Coordinator
-from raylaunch.coordinator.phase import LIVE_PHASES, Phase
+from raylaunch.core.coordinator.cluster_state import MEMBER_STATES, BundleState, ClusterState, Slot, WorkerState
+from raylaunch.core.coordinator.machine import Coordinator
+from raylaunch.core.coordinator.phase import LIVE_PHASES, Phase
 
 _SPARE_STATES = frozenset({WorkerState.STARTING, WorkerState.WARMING, WorkerState.READY, WorkerState.SILENT})
 

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from raylaunch.coordinator import events as e
-from raylaunch.coordinator.journal import Journal
-from raylaunch.coordinator.machine import Coordinator
-from raylaunch.coordinator.phase import Phase
+from raylaunch.core.coordinator.journal import Journal
+from raylaunch.core.coordinator.machine import Coordinator
+from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.protocol import events as e
 from raylaunch.errors import Ending
 from raylaunch.options import RunSpec
 from simulator.fake_cluster import FakeCluster

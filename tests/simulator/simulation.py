@@ -18,12 +18,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from unittest import mock
 
-from raylaunch.coordinator import events as e
-from raylaunch.coordinator import exclusion, spares
-from raylaunch.coordinator.cluster_state import BundleState
-from raylaunch.coordinator.commands import Command, Finish, Outcome, Promote, WakeAt
-from raylaunch.coordinator.machine import Coordinator, Decision
-from raylaunch.coordinator.phase import Phase
+from raylaunch.core.coordinator import exclusion, spares
+from raylaunch.core.coordinator.cluster_state import BundleState
+from raylaunch.core.coordinator.machine import Coordinator, Decision
+from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.protocol import events as e
+from raylaunch.core.protocol.commands import Command, Finish, Outcome, Promote, WakeAt
 from simulator.fake_cluster import FakeCluster
 from simulator.fake_faults import FakeFaults
 from simulator.fake_parts import CONNECTION_CLOSED, GROUP_TIMEOUT, FakeWorker

@@ -11,10 +11,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 from itertools import groupby
 
-from raylaunch.coordinator import commands as c
-from raylaunch.coordinator import events as e
-from raylaunch.coordinator.machine import Decision
-from raylaunch.coordinator.phase import Phase
+from raylaunch.core.coordinator.machine import Decision
+from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.protocol import commands as c
+from raylaunch.core.protocol import events as e
 from raylaunch.errors import UNHEALTHY, EndKind
 from raylaunch.options import RunSpec
 

@@ -20,9 +20,7 @@ from typing import Any
 import cloudpickle
 import torch.distributed as dist
 
-from raylaunch.coordinator.commands import Assignment
-from raylaunch.node.snapshots import Snapshots
-from raylaunch.protocol.agent_socket import (
+from raylaunch.core.protocol.agent_socket import (
     AGENT_SOCKET,
     DROP_SNAPSHOTS,
     IS_CURRENT,
@@ -31,7 +29,9 @@ from raylaunch.protocol.agent_socket import (
     NOTICE_ONCE,
     SNAPSHOTS,
 )
-from raylaunch.protocol.env import rank_env
+from raylaunch.core.protocol.commands import Assignment
+from raylaunch.core.system.env import rank_env
+from raylaunch.plugins.snapshots.agent import Snapshots
 
 PRELOAD = [
     "torch._dynamo",

@@ -21,8 +21,8 @@ from trainings import BATCH, SAMPLES, die, dies_at, train
 import raylaunch
 from raylaunch import ConfigError, StateError
 from raylaunch.context import step_loop
-from raylaunch.protocol.control_page import read_steps
-from raylaunch.rank.step_counter import StepCounter
+from raylaunch.core.protocol.control_page import read_steps
+from raylaunch.core.rank.step_counter import StepCounter
 from raylaunch.state import memory, parts, storage
 from raylaunch.state.contents import Contents
 from raylaunch.state.messages import Messages

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import raylaunch
 
 if TYPE_CHECKING:
-    from raylaunch.coordinator.actor import Status
+    from raylaunch.core.coordinator.actor import Status
     from raylaunch.testing import BackgroundRun
 
 

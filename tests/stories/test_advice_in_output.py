@@ -16,7 +16,7 @@ from harness import LONGEST, eventually, nothing_is_left
 
 from raylaunch import ConfigError
 from raylaunch.cli import stop
-from raylaunch.driver.status_publisher import published
+from raylaunch.plugins.status.driver import published
 
 SCRIPT = """
 print("rank", RANK, "of restart", os.environ["TORCHELASTIC_RESTART_COUNT"], flush=True)

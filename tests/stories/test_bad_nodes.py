@@ -1,6 +1,6 @@
 """Nodes that a run doesn't use: excluded by the user, or by a health check; and runs that make no progress.
 
-The decisions are tested in tests/coordinator/test_repeated_failures.py, the health check in tests/node.
+The decisions are tested in tests/core/coordinator/test_repeated_failures.py, the health check in tests/core/node.
 """
 
 from __future__ import annotations

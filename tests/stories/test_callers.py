@@ -17,7 +17,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import raylaunch
 from raylaunch import ray_private
-from raylaunch.driver.caller import CLAIMS
+from raylaunch.core.driver.caller import CLAIMS
 
 QUICK = {"spares": 0, "backend": None, "preload": ()}
 

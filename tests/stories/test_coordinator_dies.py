@@ -13,8 +13,8 @@ from harness import actor_pids, eventually, nothing_is_left, runs
 from steps import step_until, wait_for_file, wait_for_more_steps
 
 import raylaunch
-from raylaunch.driver import coordinator_link
-from raylaunch.driver.coordinator_link import CoordinatorLink
+from raylaunch.core.driver import coordinator_link
+from raylaunch.core.driver.coordinator_link import CoordinatorLink
 
 
 def coordinator_pid(cluster) -> int:

@@ -17,11 +17,11 @@ from harness import eventually, runs
 from steps import step_until
 
 import raylaunch
-from raylaunch.coordinator import journal
-from raylaunch.coordinator.events import Tick
-from raylaunch.driver.nodes import NodeLink, Nodes
-from raylaunch.protocol.linux import open_files
-from raylaunch.protocol.messages import AgentReport
+from raylaunch.core.coordinator import journal
+from raylaunch.core.driver.nodes import NodeLink, Nodes
+from raylaunch.core.protocol.events import Tick
+from raylaunch.core.protocol.messages import AgentReport
+from raylaunch.core.system.linux import open_files
 
 
 def ignore_sigterm_and_step(enough: Path, gates: Path) -> tuple[int, int, int]:

@@ -8,9 +8,9 @@ import os
 import time
 
 import raylaunch
-from raylaunch.coordinator.commands import Promote, StartWorker
-from raylaunch.driver import coordinator_link
-from raylaunch.driver.nodes import Nodes
+from raylaunch.core.driver import coordinator_link
+from raylaunch.core.driver.nodes import Nodes
+from raylaunch.core.protocol.commands import Promote, StartWorker
 
 
 def test_a_node_gets_one_message_per_step(one_node, start, monkeypatch):

@@ -12,7 +12,7 @@ from harness import eventually
 from ray.util.placement_group import placement_group, remove_placement_group
 
 from raylaunch import ConfigError, ElasticLauncher, RunFailedError, Timeouts
-from raylaunch.driver import gpu_indices
+from raylaunch.elastic import gpu_indices
 
 NO_SPARES = {"spares": 0}
 

@@ -17,7 +17,7 @@ from test_coordinator_dies import coordinator_pid
 
 import raylaunch
 from raylaunch import Timeouts
-from raylaunch.driver import coordinator_link
+from raylaunch.core.driver import coordinator_link
 
 #: A timeout that a test waits out, in seconds. On a busy machine, healthy processes are silent for a second or two.
 SILENCE = 5

@@ -14,7 +14,7 @@ from steps import step_until
 
 import raylaunch
 from raylaunch import EndKind, Timeouts
-from raylaunch.protocol.linux import PARENT, stat_fields
+from raylaunch.core.system.linux import PARENT, stat_fields
 
 #: A module whose import takes long, once in each forkserver.
 SLOW = """

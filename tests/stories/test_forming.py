@@ -1,6 +1,6 @@
 """Workers die or hang while they start, and before, in and just after joining the process group.
 
-tests/coordinator has the decisions, and the simulator such deaths in any order.
+tests/core/coordinator has the decisions, and the simulator such deaths in any order.
 """
 
 from __future__ import annotations

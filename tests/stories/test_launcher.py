@@ -20,13 +20,13 @@ from steps import step_until
 
 import raylaunch
 from raylaunch import LauncherClosedError, ray_private
-from raylaunch.coordinator import journal
-from raylaunch.coordinator.actor import NAMESPACE
-from raylaunch.coordinator.run_status import Activity
-from raylaunch.driver.session import Session
-from raylaunch.driver.signals import ONE_REQUEST_SECONDS
-from raylaunch.driver.status_publisher import published
+from raylaunch.core.coordinator import journal
+from raylaunch.core.coordinator.actor import NAMESPACE
+from raylaunch.core.driver.session import Session
+from raylaunch.core.driver.signals import ONE_REQUEST_SECONDS
 from raylaunch.options import Options
+from raylaunch.plugins.status.coordinator import Activity
+from raylaunch.plugins.status.driver import published
 
 
 @pytest.fixture
@@ -113,11 +113,11 @@ def test_an_interrupted_start_leaves_nothing(one_node, tmp_path, monkeypatch, mo
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
     name, replacement = {
-        "journal": ("driver.session.Journal", interrupt),
-        "first agents": ("driver.executor.Executor.prestart", interrupt),
+        "journal": ("core.driver.session.Journal", interrupt),
+        "first agents": ("core.driver.executor.Executor.prestart", interrupt),
     }[moment]
     monkeypatch.setattr(f"raylaunch.{name}", replacement)
-    monkeypatch.setattr("raylaunch.driver.loop.PRESTART_SECONDS", 60)
+    monkeypatch.setattr("raylaunch.core.driver.loop.PRESTART_SECONDS", 60)
     with pytest.raises(KeyboardInterrupt):
         Session(Options(num_workers=4, preload=(), log_dir=tmp_path / "runs"), "interrupted", held=False)
     nothing_is_left(tmp_path / "runs")

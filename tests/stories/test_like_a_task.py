@@ -16,7 +16,8 @@ from harness import LONGEST, eventually, runs
 
 import raylaunch
 from raylaunch import ray_private
-from raylaunch.driver import starvation, uploads
+from raylaunch.core.driver import uploads
+from raylaunch.plugins.starvation import driver as starvation
 
 QUICK = {"spares": 0, "backend": None}
 

@@ -10,8 +10,8 @@ import pytest
 from drivers import Driver
 from harness import LONGEST, eventually, nothing_is_left
 
-from raylaunch.coordinator.run_status import Activity
-from raylaunch.driver.status_publisher import published
+from raylaunch.plugins.status.coordinator import Activity
+from raylaunch.plugins.status.driver import published
 
 #: Every rank ignores SIGTERM, and has children of all kinds: a program and a fork in sessions of their own, and a
 #: DataLoader's worker. It reports its own pid and theirs in a file. The second generation does so before it has formed.

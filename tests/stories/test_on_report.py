@@ -17,7 +17,7 @@ from harness import cli, eventually, nothing_is_left
 import raylaunch
 from raylaunch.cli.history import History
 from raylaunch.cli.status import details
-from raylaunch.driver.status_publisher import published
+from raylaunch.plugins.status.driver import published
 
 
 def count(steps: int, ending: str = "return") -> None:

@@ -15,10 +15,10 @@ import ray
 import torch.distributed as dist
 
 import raylaunch
-from raylaunch.driver.console import Console
-from raylaunch.driver.nodes import NodeLink, Nodes
-from raylaunch.node.rank_output import Source
-from raylaunch.protocol.command import Logs
+from raylaunch.core.driver.console import Console
+from raylaunch.core.driver.nodes import NodeLink, Nodes
+from raylaunch.core.node.rank_output import Source
+from raylaunch.core.protocol.command import Logs
 
 LINE = b"x" * 100
 

@@ -54,7 +54,7 @@ def test_hanging_ranks_are_found_and_named(one_node, start, tmp_path, hangs, iso
 SHORT_LIMITS = """
 import sys
 if any("default_worker" in word for word in sys.orig_argv):
-    from raylaunch.node import hang_watch
+    from raylaunch.plugins.hangs import agent as hang_watch
     hang_watch.AUTO_SECONDS = hang_watch.EARLY_SECONDS = 3.0
     hang_watch.POLL_INTERVAL = 0.4
 """

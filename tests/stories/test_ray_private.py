@@ -14,8 +14,8 @@ from harness import LONGEST, eventually
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private
-from raylaunch.driver import discovery
-from raylaunch.protocol.paths import log_root
+from raylaunch.core.driver import discovery
+from raylaunch.core.system.paths import log_root
 
 pytestmark = pytest.mark.matrix
 

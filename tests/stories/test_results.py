@@ -10,7 +10,7 @@ import pytest
 from harness import leftovers, nothing_is_left
 
 import raylaunch
-from raylaunch.coordinator import journal
+from raylaunch.core.coordinator import journal
 
 MEGABYTE = 1_000_000
 

@@ -19,7 +19,7 @@ from facts import facts
 from harness import eventually, runs
 
 from raylaunch.cli.history import History
-from raylaunch.driver.signals import ONE_REQUEST_SECONDS
+from raylaunch.core.driver.signals import ONE_REQUEST_SECONDS
 
 LAUNCH = ("raylaunch.launch",)
 

@@ -109,7 +109,7 @@ except ChildFailedError as error:
 #: `raylaunch run`, but it waits only briefly for the exit code of the launcher that it follows.
 IMPATIENT = """
 import sys
-from raylaunch.driver import attach
+from raylaunch.torchrun import attach
 from raylaunch.torchrun.run_command import main
 
 attach.END_RECORD_TIMEOUT = 0.5

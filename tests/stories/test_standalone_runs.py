@@ -18,7 +18,7 @@ from command_lines import PRELUDE, CommandLine, said
 from harness import LONGEST, eventually, runs
 
 from raylaunch.cli.history import History
-from raylaunch.driver.discovery import cluster_to_join
+from raylaunch.core.driver.discovery import cluster_to_join
 
 SCRIPT = """
 def leave(number, frame):
@@ -133,7 +133,7 @@ def test_a_launcher_ends_though_its_cluster_is_gone(standalone):
 #: Starts a Ray as `raylaunch.run` does, and prints its address.
 OTHER_PROGRAM = """
 import os, ray
-from raylaunch.driver.session import connect
+from raylaunch.core.driver.session import connect
 
 connect()
 connect()  # as a second run does
@@ -146,7 +146,7 @@ input()
 #: Connects as `--standalone` does, and then as `--address` does.
 CONNECTS_TWICE = """
 import sys, ray
-from raylaunch.driver.connection import connected
+from raylaunch.core.driver.connection import connected
 
 for address in (None, sys.argv[1]):
     with connected(address, standalone=address is None, cpus=1, min_nodes=1, before_start=lambda: None, log=print):

@@ -20,9 +20,9 @@ from raylaunch import Timeouts
 from raylaunch.cli.history import History
 from raylaunch.cli.report import page
 from raylaunch.cli.status import details
-from raylaunch.coordinator.journal import decode
-from raylaunch.coordinator.run_status import RunStatus
-from raylaunch.protocol.linux import open_files
+from raylaunch.core.coordinator.journal import decode
+from raylaunch.core.system.linux import open_files
+from raylaunch.plugins.status.coordinator import RunStatus
 
 SCRIPT = """
 import counting, torch.distributed as dist

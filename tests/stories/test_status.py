@@ -25,10 +25,10 @@ from specs import make_status
 
 import raylaunch
 from raylaunch import ConfigError, RunStoppedError, Timeouts
-from raylaunch.coordinator.actor import NAMESPACE, actor_name
-from raylaunch.coordinator.costs import Costs
-from raylaunch.coordinator.run_status import ENDED, Activity, IdleRanks, NodeRanks, RunStatus, StatusMessage
-from raylaunch.driver.status_publisher import KEPT_RUNS, _put, forget, published
+from raylaunch.core.coordinator.actor import NAMESPACE, actor_name
+from raylaunch.core.coordinator.costs import Costs
+from raylaunch.plugins.status.coordinator import ENDED, Activity, IdleRanks, NodeRanks, RunStatus, StatusMessage
+from raylaunch.plugins.status.driver import KEPT_RUNS, _put, forget, published
 
 
 def train(folder: str) -> None:
@@ -233,7 +233,7 @@ def test_every_panel_of_the_dashboard_has_data(two_nodes, start, tmp_path):
 ELSEWHERE = """
 import sys
 from raylaunch import cli
-from raylaunch.protocol import shared_folders
+from raylaunch.core.system import shared_folders
 folder = sys.argv[1]
 opener = shared_folders.opener
 

@@ -20,8 +20,8 @@ import torch.distributed as dist
 from harness import eventually, nothing_is_left, runs
 
 import raylaunch
-from raylaunch.driver.nodes import Nodes
-from raylaunch.protocol.paths import log_root
+from raylaunch.core.driver.nodes import Nodes
+from raylaunch.core.system.paths import log_root
 
 
 @pytest.fixture(scope="module")
@@ -178,7 +178,7 @@ sys.stdin.read()
 FAULTS = {
     "its actor ended while it started": "import os; os.setpgid = lambda *_: os._exit(1)",
     "Too many open files": """
-from raylaunch.node import deaths
+from raylaunch.core.node import deaths
 def watch(process):
     raise OSError(24, "Too many open files")
 deaths.Watch = watch

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from raylaunch.driver import admission
-from raylaunch.driver.connection import connected
+from raylaunch.core.driver import admission
+from raylaunch.core.driver.connection import connected
 from raylaunch.errors import ConfigError
 
 

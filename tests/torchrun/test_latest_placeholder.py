@@ -8,7 +8,7 @@ import shlex
 import pytest
 
 from raylaunch.errors import ConfigError
-from raylaunch.protocol.latest import fill_in, find_matches, patterns_in
+from raylaunch.plugins.latest_checkpoint.placeholder import fill_in, find_matches, patterns_in
 from raylaunch.torchrun.entry import command_for
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import plan

@@ -15,8 +15,8 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, r
 from torch.distributed.launcher import api as torch_api
 
 import raylaunch.torchrun
+from raylaunch.core.protocol.command import Entry, RankCommand, Streams
 from raylaunch.errors import ConfigError, Ending, EndKind, Failure, RunFailedError
-from raylaunch.protocol.command import Entry, RankCommand, Streams
 from raylaunch.torchrun import LaunchConfig
 from raylaunch.torchrun.launcher_api import child_failed_error, plan_of
 

@@ -9,8 +9,8 @@ import signal
 import pytest
 from facts import facts
 
+from raylaunch.core.protocol.command import Entry, RankCommand, Streams
 from raylaunch.errors import ConfigError
-from raylaunch.protocol.command import Entry, RankCommand, Streams
 from raylaunch.torchrun.options import WITHOUT_EFFECT
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import Plan, plan

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from raylaunch.driver import signals
+from raylaunch.core.driver import signals
 from raylaunch.torchrun.signal_handlers import Stopped, raise_on_signals
 
 

@@ -1,0 +1,1 @@
+"""The specification of raylaunch, with one folder for each process."""

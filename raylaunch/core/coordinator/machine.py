@@ -1,0 +1,174 @@
+"""The coordinator: a pure state machine with events as input and commands as output.
+
+It controls one run or, for a launcher, several runs that follow one another on the same placement groups.
+
+`TABLE` at the end of this file defines which events a phase accepts and which phases may follow it.
+`Coordinator.handle` processes an event in three steps:
+
+1. If `TABLE` doesn't allow the event in this phase, raise `InternalError` and change nothing.
+2. Call the event's function in `handlers.py`, which records it in the state, the same way in every phase.
+3. Unless the event was late, call the phase's function in `transitions.py`, which may change the phase. Repeat until
+   the phase is stable.
+
+The state machine must not use ray, torch, clocks, random numbers, environment variables, threads or async code. So
+tests can simulate ten thousand failure schedules in a minute, and a user's run can be replayed from its journal.
+
+To add a kind of failure, add an `EndKind` and its strength in `root_cause.py`. If it needs a new event, add that to
+`EVENTS` and its handler to `HANDLERS`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Any
+
+from raylaunch.core.coordinator import handlers, recovery, transitions
+from raylaunch.core.coordinator.output import Output
+from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import State
+from raylaunch.core.protocol import events as e
+from raylaunch.core.protocol.commands import Command, WakeAt
+from raylaunch.errors import InternalError
+from raylaunch.plugins.hangs import coordinator as hangs
+from raylaunch.plugins.latest_checkpoint import coordinator as latest
+
+
+@dataclass
+class Decision:
+    """The coordinator's output for one event."""
+
+    commands: tuple[Command, ...]
+    reason: str
+    before: Phase
+    after: Phase
+    generation: int
+    #: The event was invalid and has changed nothing. This is a bug in raylaunch.
+    refused: bool = False
+
+    def is_empty(self) -> bool:
+        """Return whether the event had no effect: no commands, no reason, and the same phase."""
+        return not self.commands and not self.reason and self.before is self.after
+
+
+class Coordinator(State):
+    """Controls a run, or the runs of a launcher. The module's docstring describes how."""
+
+    #: The time of the last `WakeAt`.
+    _timer = -math.inf
+
+    def handle(self, event: e.Event) -> Decision:
+        """Process one event. An invalid event raises `InternalError` and changes nothing."""
+        self._check(event)
+        before = self.phase
+        self.now = event.at
+        self.output = output = Output()
+        if before is Phase.DONE:
+            output.ignore("the run is over")
+        else:
+            HANDLERS[type(event)](self, event)
+        for _ in range(0 if output.skips_transitions else len(Phase)):  # one event leads to each phase at most once
+            phase = self.phase
+            TABLE[phase].decide(self)
+            if self.phase is phase:
+                break
+        for phase, following in pairwise((before, *output.phases)):
+            assert following in TABLE[phase].leads_to, f"phase {following.value!r} can't follow {phase.value!r}"
+        if self.phase is not Phase.DONE and output.timer is not None and not self.now < self._timer <= output.timer:
+            self._timer = output.timer
+            output.add(WakeAt(output.timer))
+        return Decision(tuple(output.commands), "; ".join(output.reasons), before, self.phase, self.generation.number)
+
+    def refuse(self, error: InternalError) -> Decision:
+        """Return the decision to journal for an event that `handle` has rejected. It has a reason and no commands."""
+        reason = f"InternalError, please report it: {error}"
+        return Decision((), reason, self.phase, self.phase, self.generation.number, refused=True)
+
+    def _check(self, event: e.Event) -> None:
+        if type(event) not in TABLE[self.phase].accepts:
+            raise InternalError(f"{type(event).__name__} can't happen in phase {self.phase.value!r}")
+        if event.at < self.now:
+            raise InternalError(f"time runs backwards: {event.at} after {self.now}")
+        if isinstance(event, e.RunRequested) and self.phase is Phase.HELD:
+            own = replace(event.spec, run_id=self.spec.run_id, max_restarts=self.spec.max_restarts)
+            if own != self.spec:
+                raise InternalError("a launcher's run must have the launcher's spec")
+        worker, group = getattr(event, "worker", None), getattr(event, "group", None)
+        if worker is not None and not 1 <= worker <= self.cluster.last_worker:
+            raise InternalError(f"{type(event).__name__}: no worker {worker} was ever started")
+        if group is not None and not 1 <= group <= self.cluster.last_group:
+            raise InternalError(f"{type(event).__name__}: no group {group} was ever requested")
+        if isinstance(event, e.BundlesPlaced):
+            known = self.cluster.groups.get(event.group)
+            if known is not None and len(event.nodes) != len(known.bundles):
+                raise InternalError(f"group {event.group} has {len(known.bundles)} bundles, not {len(event.nodes)}")
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """The events that a phase accepts, its function in `transitions.py`, and the phases that may follow it."""
+
+    accepts: frozenset[type[e.Event]]
+    decide: Callable[[State], None]
+    leads_to: frozenset[Phase]
+
+
+_FIRST_EVENTS = frozenset({e.HoldRequested, e.RunRequested})
+#: Events other than the first can happen in every phase of a run.
+_LATER_EVENTS = frozenset(e.EVENTS.values()) - _FIRST_EVENTS
+_ENDS = frozenset({Phase.SETTLING, Phase.HELD, Phase.DONE})
+
+TABLE: dict[Phase, Row] = {
+    Phase.NEW: Row(_FIRST_EVENTS, transitions.nothing, frozenset({Phase.HELD, Phase.RENDEZVOUS})),
+    Phase.HELD: Row(
+        _LATER_EVENTS | {e.RunRequested}, transitions.held, frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.DONE})
+    ),
+    Phase.RENDEZVOUS: Row(_LATER_EVENTS, transitions.rendezvous, _ENDS | {Phase.FORMING}),
+    Phase.PINGING: Row(_LATER_EVENTS, transitions.pinging, _ENDS | {Phase.RENDEZVOUS}),
+    Phase.FORMING: Row(
+        _LATER_EVENTS,
+        transitions.forming,
+        _ENDS | {Phase.RUNNING, Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING},
+    ),
+    Phase.RUNNING: Row(_LATER_EVENTS, transitions.running, _ENDS | {Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING}),
+    Phase.SETTLING: Row(_LATER_EVENTS, transitions.settling, frozenset({Phase.HELD, Phase.DONE})),
+    Phase.STOPPING: Row(_LATER_EVENTS, transitions.stopping, frozenset({Phase.HELD, Phase.DONE})),
+    Phase.DONE: Row(_LATER_EVENTS, transitions.nothing, frozenset()),
+}
+
+#: The handler of each event. In `Phase.DONE` none is called: every event is late.
+HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
+    e.HoldRequested: handlers.hold_requested,
+    e.RunRequested: handlers.run_requested,
+    e.BundlesPlaced: handlers.bundles_placed,
+    e.BundlesLost: handlers.bundles_lost,
+    e.WorkerStarted: handlers.worker_started,
+    e.WorkerReady: handlers.worker_ready,
+    e.WorkerAnswered: handlers.worker_answered,
+    e.WorkerJoined: handlers.worker_joined,
+    e.LatestFound: latest.latest_found,
+    e.WorkerReturned: handlers.worker_returned,
+    e.ResultCollected: handlers.result_collected,
+    e.WorkerFailed: handlers.worker_failed,
+    e.WorkerLost: handlers.worker_lost,
+    e.DomainsFound: handlers.domains_found,
+    e.NodeLost: handlers.node_lost,
+    e.NodeUnreachable: handlers.node_unreachable,
+    e.NodeDraining: handlers.node_draining,
+    e.PreemptionAnnounced: handlers.preemption_announced,
+    e.NoticeIgnored: handlers.notice_ignored,
+    e.OthersWaiting: handlers.others_waiting,
+    e.ClusterMeasured: handlers.cluster_measured,
+    e.HeartbeatMissed: handlers.heartbeat_missed,
+    e.RankIdle: hangs.rank_idle,
+    e.RankActive: hangs.rank_active,
+    e.RankAbsent: hangs.rank_absent,
+    e.FirstStep: handlers.first_step,
+    e.EarlierRanksRemain: recovery.earlier_ranks_remain,
+    e.StepReached: handlers.step_reached,
+    e.StopRequested: handlers.stop_requested,
+    e.ReleaseRequested: handlers.release_requested,
+    e.Tick: handlers.tick,
+}

@@ -1,0 +1,248 @@
+"""State that lasts for one run. A launcher creates a new `Run` for each of its runs."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass, field, replace
+
+from raylaunch.core.coordinator.costs import Costs, Recovery, StepCount
+from raylaunch.core.coordinator.root_cause import Incidents, Recovered
+from raylaunch.core.protocol.commands import Outcome
+from raylaunch.core.protocol.events import Match, StepReached, StepSource
+from raylaunch.errors import SIGTERM
+
+#: A generation that fails within this long of a save request may not have saved, so the next one gets the request too.
+SAVE_SECONDS = 600.0
+
+
+@dataclass(slots=True, eq=False)
+class Progress:
+    """The training's progress, and the failures since it last advanced."""
+
+    #: -1: the program has reported no step.
+    highest_step: int = -1
+    total_steps: int = 0
+    #: The program's newest report. After a restart its step may be lower than `highest_step`.
+    last_report: StepReached | None = None
+    #: For the costs. It also has the steps that were only counted, on which no decision may rest.
+    steps: StepCount = field(default_factory=StepCount)
+    #: Whether a generation has made a step, and whether one has begun at step 0 again.
+    makes_steps: bool = False
+    #: The last generation that has begun at step 0 after a restart; 0: none.
+    begun_again_in: int = 0
+    advanced_at: float = -math.inf
+    #: The number of consecutive generations that have failed without progress.
+    failures_without_progress: int = 0
+    #: The node of each root cause since `advanced_at`.
+    blamed_nodes: list[str] = field(default_factory=list)
+
+    def record(self, report: StepReached, *, current: bool) -> bool:
+        """Record a report, and return whether it has a new highest step. `current`: the newest generation sent it."""
+        if current:
+            self.last_report = report
+        if report.step <= self.highest_step:
+            return False
+        self.highest_step, self.total_steps = report.step, report.total
+        return True
+
+    def record_first_step(self) -> None:
+        """Record that the program's steps can be seen."""
+        self.makes_steps = True
+
+    def record_begun_again(self, generation: int) -> None:
+        """Record that a generation has begun at step 0 after a restart."""
+        self.begun_again_in = generation
+
+    def advance(self, now: float) -> None:
+        """Record progress, which clears the failure counts."""
+        self.advanced_at, self.failures_without_progress, self.blamed_nodes = now, 0, []
+
+    def count_failure(self, promoted_at: float) -> None:
+        """Count a failed generation, unless training has advanced since its ranks were promoted."""
+        if self.advanced_at <= promoted_at:
+            self.failures_without_progress += 1
+
+    def blame(self, node: str) -> int:
+        """Count a root cause against a node, and return its count."""
+        self.blamed_nodes.append(node)
+        return self.blamed_nodes.count(node)
+
+    def clear_blame(self, node: str) -> None:
+        """Reset a node's count."""
+        self.blamed_nodes = [other for other in self.blamed_nodes if other != node]
+
+
+@dataclass(slots=True, eq=False)
+class Restarts:
+    """Counts restarts. Only those since the last progress count against `max_restarts`."""
+
+    total: int = 0
+    #: `total` at the start of the generation that reached the highest step.
+    before_progress: int = 0
+    #: `total` at the start of each of the last three generations: a step may be reported after its generation ended.
+    _at_start: dict[int, int] = field(default_factory=dict)
+
+    @property
+    def used(self) -> int:
+        """The number of restarts that count against `max_restarts`."""
+        return self.total - self.before_progress
+
+    def charge(self) -> None:
+        """Count a restart."""
+        self.total += 1
+
+    def begin_generation(self, generation: int) -> None:
+        """Record the count at the start of a generation."""
+        self._at_start[generation] = self.total
+        self._at_start.pop(generation - 3, None)
+
+    def record_progress(self, generation: int) -> None:
+        """Stop counting the restarts before a generation that has reached a new highest step."""
+        self.before_progress = self._at_start.get(generation, self.before_progress)
+
+
+@dataclass(slots=True, eq=False)
+class HangHistory:
+    """The steps at which generations were restarted without proof of a hang, since the last progress."""
+
+    #: See `Hang.positions`.
+    positions: set[str] = field(default_factory=set)
+    _last_generation: int = 0
+
+    def add(self, positions: set[str], generation: int) -> None:
+        """Record that a generation is restarted because it hangs at this position."""
+        self.positions |= positions
+        self._last_generation = generation
+
+    def record_progress(self, generation: int) -> None:
+        """Clear the history if a generation after the last hang has reached a new highest step."""
+        if generation > self._last_generation:
+            self.positions.clear()
+
+
+@dataclass(slots=True, eq=False)
+class Latest:
+    """What has replaced the command's `{latest:GLOB}` placeholders. See `plugins/latest_checkpoint/coordinator.py`."""
+
+    #: The last paths, and the generation that got them.
+    paths: tuple[str | None, ...] = ()
+    generation: int = 0
+    #: The failures with these paths before the first step, and whether the run has gone back because of them.
+    failures: int = 0
+    went_back: bool = False
+    skipped: set[Match] = field(default_factory=set)
+
+    def choose(self, paths: tuple[str | None, ...], generation: int) -> None:
+        """Record a generation's paths."""
+        self.paths, self.generation = paths, generation
+
+    def count_failure(self) -> None:
+        """Count a generation that has failed before its first step."""
+        self.failures += 1
+
+    def clear_failures(self) -> None:
+        """Record that training has continued."""
+        self.failures, self.went_back = 0, False
+
+    def go_back(self, skipped: list[Match]) -> None:
+        """Skip these matches from now on."""
+        self.skipped.update(skipped)
+        self.went_back = True
+
+
+@dataclass(slots=True, eq=False)
+class SaveRequest:
+    """A request that the ranks save a checkpoint and continue."""
+
+    reason: str
+    expires_at: float = math.inf
+
+    def deliver(self, now: float) -> bool:
+        """Return whether to send the request to the live generation. It expires `SAVE_SECONDS` after the first send."""
+        self.expires_at = min(self.expires_at, now + SAVE_SECONDS)
+        return now < self.expires_at
+
+
+@dataclass(slots=True, eq=False)
+class Run:
+    """One run, from its request to `Finish`."""
+
+    requested_at: float = 0.0
+    #: The number of its first generation. In a launcher, the numbers continue from run to run.
+    first_generation: int = 1
+    progress: Progress = field(default_factory=Progress)
+    restarts: Restarts = field(default_factory=Restarts)
+    incidents: Incidents = field(default_factory=Incidents)
+    hangs: HangHistory = field(default_factory=HangHistory)
+    latest: Latest = field(default_factory=Latest)
+    save_request: SaveRequest | None = None
+    #: The newest log messages with their times, for the run's status.
+    messages: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=10))
+    #: Why and how the run ends, once that is decided.
+    end_reason: str = ""
+    outcome: Outcome = Outcome.FAILED
+    #: When the ranks of a stopped run are killed.
+    stop_deadline: float = 0.0
+    #: The signal for ranks that have to leave and ignore notices.
+    stop_signal: int = SIGTERM
+    #: The topics of the warnings that appear only once in a run, and have appeared.
+    _warned: set[str] = field(default_factory=set)
+
+    def first_warning(self, topic: str) -> bool:
+        """Record a warning on this topic, and return whether it is the run's first."""
+        is_first = topic not in self._warned
+        self._warned.add(topic)
+        return is_first
+
+    def record_step(self, report: StepReached, *, current: bool) -> None:
+        """Record a reported step. `current`: the newest generation reported it."""
+        steps = self.progress.steps
+        if steps.record(report):
+            self.incidents.record_repeated(report.generation, steps.repeated_last if steps.known else None)
+        if report.source is StepSource.PROGRAM and self.progress.record(report, current=current):
+            self.restarts.record_progress(report.generation)
+            self.hangs.record_progress(report.generation)
+            self.advance(report.at)
+
+    def advance(self, now: float) -> None:
+        """Record that training has made progress."""
+        self.progress.advance(now)
+        self.outcome = Outcome.FAILED  # a late report refutes NO_PROGRESS, although the run still fails
+
+    def request_save(self, reason: str) -> None:
+        """Record that the ranks should save a checkpoint."""
+        self.save_request = SaveRequest(reason)
+
+    def stop(self, reason: str, deadline: float, signal: int) -> None:
+        """Record that the run is being stopped."""
+        self.end_reason, self.stop_deadline, self.stop_signal = reason, deadline, signal
+
+    def fail(self, reason: str, outcome: Outcome) -> None:
+        """Record that the run fails, and why no restart follows."""
+        self.end_reason, self.outcome = reason, outcome
+
+    def recovery(self, one: Recovered, now: float) -> Recovery:
+        """Return what a recovery has cost so far."""
+        reforming, setup = one.formed_at - one.failed_at, self._setup_seconds(one, now)
+        parts = reforming, setup if one.stepped_in else None, one.repeated_steps
+        return Recovery(one.generation, one.describe(), reforming + (setup or 0.0), one.world_size, *parts)
+
+    def _setup_seconds(self, one: Recovered, now: float) -> float | None:
+        """Return the time between a recovery's new group and its end. None: the program may have worked meanwhile."""
+        if not self.progress.makes_steps or (one.until is None and self.incidents.run_has_ended):
+            return None
+        return (now if one.until is None else one.until) - one.formed_at
+
+    def costs(self, now: float) -> Costs:
+        """Return what the run has cost so far."""
+        seconds, steps = now - self.requested_at, self.progress.steps
+        recoveries = [*self.incidents.recoveries, *self.incidents.unformed(now)]
+        reforming = sum([one.formed_at - one.failed_at for one in recoveries], 0.0)
+        setups = [self._setup_seconds(one, now) for one in recoveries]
+        setup = sum(filter(None, setups), 0.0)
+        costs = Costs(seconds, len(recoveries), reforming + setup, reforming, None if None in setups else setup)
+        if not steps.known or not seconds:
+            return costs
+        repeated, again, new = steps.totals()
+        return replace(costs, repeated_steps=repeated, repeated_seconds=again, goodput=min(1.0, new / seconds))

@@ -1,0 +1,128 @@
+"""Serves the ranks' requests on a Unix socket in the run's folder.
+
+`protocol/agent_socket.py` lists the requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import json
+import os
+import socket
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import ray.exceptions
+
+from raylaunch.core.protocol.agent_socket import (
+    AGENT_SOCKET,
+    DROP_SNAPSHOTS,
+    HEARTBEAT,
+    IMPORT_ADVICE,
+    IS_CURRENT,
+    KEEP_SNAPSHOT,
+    NOTICE,
+    NOTICE_ONCE,
+)
+from raylaunch.core.protocol.config import WorkerConfig
+from raylaunch.core.protocol.messages import AgentEvent, UserMessage
+from raylaunch.core.system.background import Background
+from raylaunch.core.system.linux import is_own_user
+from raylaunch.plugins.snapshots.agent import Snapshots
+
+#: Retry interval for calls to a coordinator that is restarting, in seconds.
+RETRY_SECONDS = 0.2
+
+
+class RankRequests:
+    """The request server of one node. Runs on the agent's event loop."""
+
+    def __init__(
+        self,
+        coordinator: Any,
+        config: WorkerConfig,
+        emit: Callable[[AgentEvent], None],
+        *,
+        heartbeat: Callable[[int], Awaitable[bool]],
+    ) -> None:
+        self._coordinator = coordinator
+        self._lease = config.spec.timeouts.lease
+        self._config = config
+        self._emit = emit
+        self.snapshots = Snapshots(config.directory)
+        self._handlers: dict[str, Callable[[Any], Awaitable[bool]]] = {
+            IS_CURRENT: self._is_current,
+            HEARTBEAT: heartbeat,
+            NOTICE: lambda text: self._forward(UserMessage(text)),
+            NOTICE_ONCE: lambda message: self._forward(UserMessage(text=message["text"], topic=message["topic"])),
+            IMPORT_ADVICE: self._forward_import_advice,
+            KEEP_SNAPSHOT: self._keep_snapshot,
+            DROP_SNAPSHOTS: self._drop_snapshots,
+        }
+        self._listener = _listen(config.directory)
+        self._server: asyncio.Task[asyncio.AbstractServer] | None = None
+        self._background = Background()
+
+    async def serve(self) -> None:
+        """Start to accept requests, if that hasn't happened yet."""
+        if self._server is None:
+            # Python 3.11 keeps no strong reference to a handler's task, and may garbage-collect it.
+            answer = lambda reader, writer: self._background.start(self._answer(reader, writer))  # noqa: E731
+            serving = asyncio.start_unix_server(answer, sock=self._listener)
+            self._server = asyncio.get_running_loop().create_task(serving)
+        await self._server
+
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(OSError, KeyError, ValueError):  # a rank may die in the middle of a request
+            if is_own_user(writer.get_extra_info("socket")):
+                while line := (await reader.readline()).decode():
+                    kind, _, payload = line.partition(" ")
+                    reply = await self._handlers[kind](json.loads(payload))
+                    writer.write(b"yes\n" if reply else b"no\n")
+                    await writer.drain()
+        writer.close()
+
+    async def _forward(self, event: AgentEvent) -> bool:
+        self._emit(event)
+        return True
+
+    async def _forward_import_advice(self, fields: dict[str, Any]) -> bool:
+        """Pass on a message about early imports, unless the user has turned them off."""
+        has_spares = self._config.spec.spares != 0
+        spares_import = self._config.calls_function or self._config.forks_scripts
+        if has_spares and spares_import:
+            self._emit(UserMessage(**fields))
+        return True
+
+    async def _keep_snapshot(self, name_and_path: list[str]) -> bool:
+        return self.snapshots.keep(*name_and_path)
+
+    async def _drop_snapshots(self, names: list[str]) -> bool:
+        self.snapshots.drop(names)
+        return True
+
+    async def _is_current(self, generation: int) -> bool:
+        """Ask the coordinator, and retry while it is restarting, for the length of the lease."""
+        loop = asyncio.get_running_loop()
+        until = loop.time() + self._lease
+        while (left := until - loop.time()) > 0:
+            try:
+                answer = self._coordinator.is_current.remote(generation)
+                return bool(await asyncio.wait_for(asyncio.wrap_future(answer.future()), left))
+            except asyncio.TimeoutError:
+                return False
+            except ray.exceptions.RayActorError:
+                await asyncio.sleep(RETRY_SECONDS)
+        return False
+
+
+def _listen(directory: str) -> socket.socket:
+    listener = socket.socket(socket.AF_UNIX)
+    folder = os.open(directory, os.O_RDONLY)  # stays open: asyncio of Python 3.13 checks the socket's path
+    # systemd-tmpfiles deletes old files in /tmp, usually after 10 days, but nothing in a locked folder.
+    fcntl.flock(folder, fcntl.LOCK_SH)
+    listener.bind(f"/proc/self/fd/{folder}/{AGENT_SOCKET}")  # a socket's path can have at most 107 bytes
+    listener.listen()
+    return listener

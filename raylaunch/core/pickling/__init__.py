@@ -1,0 +1,1 @@
+"""Pickles a training function, its arguments and its return value."""

@@ -1,0 +1,264 @@
+"""A summary of bounded size of the metrics from `Context.report`, and its file beside the journal (ADR 33).
+
+The driver adds each report to the summary (`plugins/reports/driver_curves.py`), and `raylaunch report` draws the
+summary
+(`cli/charts.py`). Each numeric metric has a curve. A *position* on a curve is the report's step. If the report has no
+step, the position is the number of times that the rank has reported the metric.
+
+A curve has one segment for each generation, because a generation may repeat the steps of an earlier generation. A point
+of a segment summarizes the values of all ranks in a range of positions. When a curve has too many points, the width of
+these ranges is doubled. A point keeps its lowest and highest value, so a spike is never lost.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import astuple, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from raylaunch.plugins.reports.messages import Report
+
+#: The limits of a summary. They keep its file below 2 MB.
+MAX_CURVES = 32
+MAX_POINTS = 600
+MAX_SEGMENTS = 100
+MAX_TEXTS = 32
+MAX_NAME_LENGTH = 120
+MAX_TEXT_LENGTH = 120
+
+
+@dataclass
+class Point:
+    """The values at the positions from `first` to `last`. `mean`, `low` and `high` describe the finite values."""
+
+    first: int
+    last: int
+    finite: int = 0
+    non_finite: int = 0
+    mean: float = 0.0
+    low: float = 0.0
+    high: float = 0.0
+
+    @classmethod
+    def of(cls, position: int, value: float) -> Point:
+        """Return the point of a single value."""
+        if not math.isfinite(value):
+            return cls(first=position, last=position, non_finite=1)
+        return cls(first=position, last=position, finite=1, mean=value, low=value, high=value)
+
+    def merge(self, other: Point) -> None:
+        """Add the values of another point."""
+        self.first = min(self.first, other.first)
+        self.last = max(self.last, other.last)
+        self.non_finite += other.non_finite
+        if not other.finite:
+            return
+        self.low = min(self.low, other.low) if self.finite else other.low
+        self.high = max(self.high, other.high) if self.finite else other.high
+        self.finite += other.finite
+        weight = other.finite / self.finite
+        # A sum of the values could overflow. The limits keep rounding errors out of a constant metric.
+        mean = self.mean * (1 - weight) + other.mean * weight
+        self.mean = min(max(mean, self.low), self.high)
+
+
+class Curve:
+    """The values of one metric in one run."""
+
+    def __init__(self, name: str, *, has_steps: bool) -> None:
+        self.name = name
+        self.has_steps = has_steps
+        #: The number of positions that a point may cover.
+        self.width = 1
+        #: The points by generation, and then by `position // width`.
+        self.segments: dict[int, dict[int, Point]] = {}
+        #: The values at the last position of the newest generation.
+        self.latest = Point(first=-1, last=-1)
+        self._latest_generation = -1
+        #: For reports without a step: the position at which the newest generation began, and each rank's next position.
+        self._first_position = 0
+        self._next_positions: dict[int, int] = {}
+
+    def add(self, report: Report, value: float) -> None:
+        """Add this metric's value in a report."""
+        position = self._count(report) if report.step is None else report.step
+
+        if (report.generation, position) > (self._latest_generation, self.latest.last):
+            self._latest_generation = report.generation
+            self.latest = Point.of(position, value)
+        elif (report.generation, position) == (self._latest_generation, self.latest.last):
+            self.latest.merge(Point.of(position, value))
+
+        segment = self.segments.setdefault(report.generation, {})
+        if self._insert(segment, Point.of(position, value)):
+            self._shrink()
+
+    def _count(self, report: Report) -> int:
+        """Return the position of a report without a step. A new generation continues after the previous one."""
+        if report.generation > self._latest_generation:
+            self._first_position = self.latest.last + 1
+            self._next_positions.clear()
+        elif report.generation < self._latest_generation:  # The report has arrived late.
+            return max(self._first_position - 1, 0)
+        position = self._next_positions.get(report.rank, self._first_position)
+        self._next_positions[report.rank] = position + 1
+        return position
+
+    def _insert(self, segment: dict[int, Point], point: Point) -> bool:
+        """Add a point to a segment, and return whether the segment has grown."""
+        index = point.first // self.width
+        if index in segment:
+            segment[index].merge(point)
+            return False
+        segment[index] = point
+        return True
+
+    def _shrink(self) -> None:
+        """Merge segments and points until the curve is within its limits."""
+        if len(self.segments) > MAX_SEGMENTS:
+            # The oldest segment joins its successor, without the steps that the successor has repeated.
+            oldest = self.segments.pop(min(self.segments))
+            successor = self.segments[min(self.segments)]
+            resumed_at = min(point.first for point in successor.values())
+            for point in oldest.values():
+                if point.first < resumed_at:
+                    self._insert(successor, point)
+        while sum(map(len, self.segments.values())) > MAX_POINTS:
+            self.width *= 2
+            for segment in self.segments.values():
+                points = list(segment.values())
+                segment.clear()
+                for point in points:
+                    self._insert(segment, point)
+
+
+@dataclass
+class RunMetrics:
+    """The summary of one run's reports."""
+
+    #: The curves, by their name and by whether their reports have steps.
+    curves: dict[tuple[str, bool], Curve] = field(default_factory=dict)
+    #: The last value of each metric that isn't a number.
+    texts: dict[str, str] = field(default_factory=dict)
+    #: Whether metrics were left out, because there were too many or their names were too long.
+    lacks_metrics: bool = False
+    #: Whether reports were dropped, because they arrived faster than they could be added.
+    lacks_reports: bool = False
+
+
+class Summary:
+    """The metrics of the runs in one journal. The oldest runs of a launcher are removed to make room for new ones."""
+
+    def __init__(self) -> None:
+        self.runs: dict[str, RunMetrics] = {}
+
+    def add(self, run_id: str, report: Report) -> None:
+        """Add the metrics of a report."""
+        run = self.runs.setdefault(run_id, RunMetrics())
+        for name, value in _flattened(report.metrics):
+            if len(name) > MAX_NAME_LENGTH:
+                run.lacks_metrics = True
+            elif isinstance(value, (int, float)):
+                self._add_number(run, name, report, float(value))
+            elif name in run.texts or len(run.texts) < MAX_TEXTS:
+                run.texts[name] = _shortened(value)
+            else:
+                run.lacks_metrics = True
+        if len(self.runs) > MAX_CURVES:
+            self._remove_oldest_run()
+
+    def _add_number(self, run: RunMetrics, name: str, report: Report, value: float) -> None:
+        has_steps = report.step is not None
+        if (name, has_steps) not in run.curves:
+            while self._is_full() and next(iter(self.runs.values())) is not run:
+                self._remove_oldest_run()
+            if self._is_full():
+                run.lacks_metrics = True
+                return
+            run.curves[name, has_steps] = Curve(name, has_steps=has_steps)
+        run.curves[name, has_steps].add(report, value)
+
+    def _is_full(self) -> bool:
+        return sum(len(run.curves) for run in self.runs.values()) >= MAX_CURVES
+
+    def _remove_oldest_run(self) -> None:
+        del self.runs[next(iter(self.runs))]
+
+
+def _flattened(metrics: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the names and values of metrics, except None. `{"train": {"loss": 1}}` has the name "train/loss"."""
+    for key, value in metrics.items():
+        name = prefix + key
+        if isinstance(value, dict) and len(name) <= MAX_NAME_LENGTH:
+            yield from _flattened(value, f"{name}/")
+        elif value is not None:
+            yield name, value
+
+
+def _shortened(value: str | list[Any]) -> str:
+    text = value if isinstance(value, str) else json.dumps(value[:MAX_TEXT_LENGTH])
+    return text if len(text) <= MAX_TEXT_LENGTH else f"{text[: MAX_TEXT_LENGTH - 1]}…"
+
+
+# -- the file --------------------------------------------------------------------------------------------------------
+
+
+def summary_path(journal: str) -> str:
+    """Return the path of the summary that belongs to a journal: journal.metrics.json for journal.jsonl."""
+    return str(Path(journal).with_suffix(".metrics.json"))
+
+
+def encode_summary(summary: Summary, journal_time: float) -> bytes:
+    """Return the contents of a summary's file. `journal_time` is the time in the header of its journal."""
+    runs = {
+        run_id: {**vars(run), "curves": [_encode_curve(curve) for curve in run.curves.values()]}
+        for run_id, run in summary.runs.items()
+    }
+    text = json.dumps({"journal_time": journal_time, "runs": runs}, separators=(",", ":"), ensure_ascii=False)
+    return text.encode(errors="replace")  # A string from a rank may contain lone surrogates.
+
+
+def _encode_curve(curve: Curve) -> dict[str, Any]:
+    segments = {
+        generation: [list(vars(point).values()) for point in segment.values()]
+        for generation, segment in curve.segments.items()
+    }
+    return {
+        "name": curve.name,
+        "has_steps": curve.has_steps,
+        "width": curve.width,
+        "latest": astuple(curve.latest),
+        "segments": segments,
+    }
+
+
+def decode_summary(data: bytes, journal_time: float) -> Summary:
+    """Return the summary in a file, or an empty summary if the file was left by an earlier run with the same id.
+
+    Raises:
+        ValueError: The file is damaged.
+    """
+    summary = Summary()
+    try:
+        contents = json.loads(data)
+        if contents["journal_time"] != journal_time:
+            return summary
+        for run_id, run in contents["runs"].items():
+            curves = [_decode_curve(curve) for curve in run.pop("curves")]
+            summary.runs[run_id] = RunMetrics(curves={(curve.name, curve.has_steps): curve for curve in curves}, **run)
+    except (KeyError, TypeError, AttributeError) as error:
+        raise ValueError(f"not a summary of metrics of this version of raylaunch: {error!r}") from error
+    return summary
+
+
+def _decode_curve(data: dict[str, Any]) -> Curve:
+    curve = Curve(data["name"], has_steps=data["has_steps"])
+    curve.width = data["width"]
+    curve.latest = Point(*data["latest"])
+    for generation, rows in data["segments"].items():
+        points = [Point(*row) for row in rows]
+        curve.segments[int(generation)] = {point.first // curve.width: point for point in points}
+    return curve

@@ -1,0 +1,166 @@
+"""Tests of the search for a cluster when no address is given. Plain processes and sockets imitate the clusters."""
+
+from __future__ import annotations
+
+import os
+import select
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from specs import make_status
+
+import raylaunch
+from raylaunch import cli
+from raylaunch.cli.clusters import ended_clusters, running_clusters
+from raylaunch.core.driver import admission, discovery
+from raylaunch.core.driver.connection import connected
+from raylaunch.plugins.status import driver_files as status_files
+
+#: The id of the user `nobody`.
+OTHER_USER = 65534
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as a second user")
+
+#: Takes the real, effective and saved user ids from its first three arguments, and waits until its input is closed.
+WAIT_AS_USER = "import os, sys; os.setresuid(*map(int, sys.argv[1:4])); print(flush=True); sys.stdin.read()"
+
+
+@dataclass
+class FakeCluster:
+    listener: socket.socket
+    address: str
+
+    def was_contacted(self) -> bool:
+        readable, _, _ = select.select([self.listener], [], [], 0)
+        return bool(readable)
+
+
+def as_user(real: int, effective: int) -> list[str]:
+    return [sys.executable, "-S", "-c", WAIT_AS_USER, str(real), str(effective), str(effective)]
+
+
+@pytest.fixture
+def rays_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Hide the machine's real clusters. The path is too long for sockets, so Ray's start fails at once."""
+    folder = tmp_path / ("x" * 100) / "ray"
+    folder.mkdir(parents=True)
+    folder.chmod(0o777)
+    monkeypatch.setenv("RAY_TMPDIR", str(folder.parent))
+    monkeypatch.setenv("RAY_AUTH_MODE", "disabled")  # Otherwise ray.init changes the mode of this process.
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    return folder
+
+
+@pytest.fixture
+def fake_cluster(rays_folder: Path) -> Iterator[Callable[..., FakeCluster]]:
+    """Start a program with the arguments of a raylet, and listen on the address in these arguments."""
+    started: list[tuple[subprocess.Popen[bytes], socket.socket]] = []
+
+    def start(
+        program: list[str] | None = None, *, session: Path = rays_folder / "session_2", **env: str
+    ) -> FakeCluster:
+        listener = socket.create_server(("127.0.0.1", 0))
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        program = program or as_user(real=os.geteuid(), effective=os.geteuid())
+        arguments = ["--raylet_socket_name=/dev/null", f"--gcs-address={address}", f"--session_dir={session}"]
+        process = subprocess.Popen(
+            [*program, *arguments], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={**os.environ, **env}
+        )
+        started.append((process, listener))
+        assert process.stdout.readline() == b"\n"
+        return FakeCluster(listener=listener, address=address)
+
+    yield start
+    for process, listener in started:
+        process.communicate()
+        listener.close()
+
+
+@pytest.fixture
+def foreign(fake_cluster) -> FakeCluster:
+    """A cluster of another user, who has also written Ray's address file."""
+    cluster = fake_cluster(as_user(real=OTHER_USER, effective=OTHER_USER))
+    discovery.address_file().write_text(cluster.address)
+    os.chown(discovery.address_file(), OTHER_USER, OTHER_USER)
+    return cluster
+
+
+@needs_root
+@pytest.mark.parametrize("variable", ["", "auto"])
+@pytest.mark.parametrize("command", ["status", "logs", "stop", "stacks", "report", "doctor"])
+def test_a_command_only_names_another_users_cluster(foreign, monkeypatch, capsys, command, variable):
+    monkeypatch.setenv("RAY_ADDRESS", variable)
+    assert cli.main([command]) != 0
+    assert f"RAY_ADDRESS={foreign.address}" in "".join(capsys.readouterr())
+    assert not foreign.was_contacted()
+
+
+@needs_root
+@pytest.mark.parametrize("address", [None, "auto"])
+def test_the_run_command_only_names_another_users_cluster(foreign, address):
+    messages = []
+    options = {"standalone": False, "cpus": 1, "before_start": lambda: None, "log": messages.append}
+    with pytest.raises(ConnectionError, match="Ray can't start"), connected(address, min_nodes=1, **options):
+        pass
+    assert f"RAY_ADDRESS={foreign.address}" in messages[0]
+    with pytest.raises(ConnectionError, match=foreign.address), connected(address, min_nodes=2, **options):
+        pass
+    assert not foreign.was_contacted()
+
+
+@needs_root
+def test_a_function_never_runs_on_another_users_cluster(foreign, monkeypatch):
+    with pytest.raises(OSError, match="AF_UNIX path length"):  # The launcher has tried to start its own Ray.
+        raylaunch.run(print)
+    monkeypatch.setenv("RAY_ADDRESS", "auto")
+    with pytest.raises(ConnectionError, match=f"RAY_ADDRESS={foreign.address}"):
+        raylaunch.run(print)
+    assert not foreign.was_contacted()
+
+
+@needs_root
+def test_root_does_not_trust_a_set_user_id_program(fake_cluster, tmp_path):
+    """Any user can choose the arguments of such a program. Some of them, such as sudo, take root's real id too."""
+    like_sudo = Path(shutil.copy("/bin/sh", tmp_path))
+    like_sudo.chmod(0o4700)
+    fake_cluster([str(like_sudo), "-c", "echo; read line"])
+    fake_cluster(as_user(real=OTHER_USER, effective=0))
+    assert running_clusters() == []
+
+
+@needs_root
+def test_another_users_session_is_not_read(rays_folder):
+    session = rays_folder / "session_2026-01-01_1"
+    session.mkdir()
+    status_files.write(str(session), make_status("run"))
+    assert len(ended_clusters()) == 1
+    os.chown(session, OTHER_USER, OTHER_USER)
+    assert ended_clusters() == []
+
+
+def test_an_address_file_without_a_raylet_is_ignored(rays_folder):
+    """The user's cluster was killed, so any user may listen on its port now."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        discovery.address_file().write_text(f"127.0.0.1:{listener.getsockname()[1]}")
+        assert running_clusters() == []
+        assert discovery.cluster_to_join(below=str(rays_folder)) == ""
+
+
+def test_the_address_file_chooses_among_the_users_clusters(fake_cluster, rays_folder, tmp_path):
+    inside = fake_cluster()
+    outside = fake_cluster(session=tmp_path / "session_2")
+    assert discovery.cluster_to_join(below=str(rays_folder)) == inside.address
+    discovery.address_file().write_text(outside.address)
+    assert discovery.cluster_to_join(below=str(rays_folder)) == outside.address
+    assert [cluster.address for cluster in running_clusters()] == [outside.address, inside.address]
+
+
+@needs_root
+def test_another_user_cannot_switch_on_tokens(fake_cluster):
+    cluster = fake_cluster(as_user(real=OTHER_USER, effective=OTHER_USER), RAY_AUTH_MODE="token")
+    assert not admission._wants_token(cluster.address)

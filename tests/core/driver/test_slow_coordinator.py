@@ -1,0 +1,80 @@
+"""How long the driver waits for the coordinator, and what it does with a restarted one. Without a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import Future
+from types import SimpleNamespace
+
+import pytest
+import ray
+
+from raylaunch.core.driver import coordinator_link
+from raylaunch.core.driver.coordinator_link import CoordinatorLink
+
+
+class Link(CoordinatorLink):
+    """Its coordinator gives these answers, each after 100 s."""
+
+    def __init__(self, clock, answers, start_seconds=600.0):
+        super().__init__(None, ("", 0), start_seconds, str)
+        self.clock = clock
+        self.answers = [*answers, []]
+
+    async def _ask(self, *_, **__):
+        self.clock.now += 100.0
+        answer = self.answers.pop(0)
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    def own_node_lives(self):
+        return True
+
+
+@pytest.fixture
+def decide(monkeypatch):
+    """Sends one event. Returns how often the coordinator was killed."""
+    clock, killed = SimpleNamespace(now=0.0), []
+    monkeypatch.setattr(coordinator_link, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(ray, "kill", lambda *_, **__: killed.append(clock.now))
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+
+    def decide(*answers, start_seconds):
+        assert asyncio.run(Link(clock, answers, start_seconds).decide([])) == []
+        return len(killed)
+
+    return decide
+
+
+def test_a_coordinator_may_start_slowly(decide):
+    assert decide(asyncio.TimeoutError(), start_seconds=600) == 0
+
+
+def test_a_silent_coordinator_is_restarted(decide):
+    assert decide(asyncio.TimeoutError(), start_seconds=0) == 1
+
+
+def test_a_driver_that_was_stopped_itself_is_patient(decide):
+    """After Ctrl-Z and `fg`, all of the driver's timeouts are over at once."""
+    assert decide(asyncio.TimeoutError(), ray.exceptions.RayActorError(), start_seconds=0) == 1
+
+
+def test_a_restarted_coordinators_snapshot_is_ignored(monkeypatch):
+    """It has no state yet."""
+    monkeypatch.setattr(coordinator_link, "SNAPSHOT_EVENTS", 5)
+    states = [(7, b"state"), (0, b"empty")]
+
+    def snapshot():
+        taken: Future[tuple[int, bytes]] = Future()
+        taken.set_result(states.pop(0))
+        return SimpleNamespace(future=lambda: taken)
+
+    link = Link(SimpleNamespace(now=0.0), [[], []])
+    link._actor = SimpleNamespace(snapshot=SimpleNamespace(remote=snapshot))
+    asyncio.run(link.decide([*range(17)]))
+    asyncio.run(link.shorten_history())
+    assert link._snapshot == (7, b"state")
+    asyncio.run(link.shorten_history())
+    assert link._snapshot == (7, b"state")
+    assert link.next_event == 18

@@ -1,0 +1,264 @@
+"""Another user of the machine can neither redirect, read nor forge the files of a run.
+
+The other user is real: the tests that need that user run only as root.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import stat
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from specs import make_status
+
+from raylaunch import cli
+from raylaunch.core.coordinator.journal import Journal, encode
+from raylaunch.core.driver.log_folder import prepare_log_folder
+from raylaunch.core.node.earlier_agents import end_earlier_agents
+from raylaunch.core.system import shared_folders
+from raylaunch.core.system.linux import start_time
+from raylaunch.core.system.paths import make_rank_folder, remove_old_logs
+from raylaunch.core.system.shared_folders import UntrustedPathError
+from raylaunch.errors import ConfigError
+from raylaunch.plugins.status import driver_files as status_files
+from raylaunch.plugins.status.coordinator import Activity
+
+OTHER = 65534
+#: The user of the tests in which root's privileges would hide a fault.
+ORDINARY = 65533
+
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="becomes another user")
+
+
+def other_user(script: str, folder: Path) -> bool:
+    """Run a shell script as the other user. Return whether it has succeeded."""
+    ended = subprocess.run(["sh", "-ec", script], cwd=folder, user=OTHER, group=OTHER, extra_groups=(), check=False)
+    return ended.returncode == 0
+
+
+@contextlib.contextmanager
+def as_user(user: int) -> Iterator[None]:
+    os.seteuid(user)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+
+
+def mode_of(path: Path | str) -> int:
+    return stat.S_IMODE(os.stat(path).st_mode)
+
+
+@pytest.fixture
+def shared(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A folder to which all users can write, as to Ray's. Other users can't reach pytest's own folders."""
+    monkeypatch.setattr(shared_folders, "_partners", set())
+    umask = os.umask(0o022)
+    folder = Path(tempfile.mkdtemp(dir="/tmp"))
+    folder.chmod(0o777)
+    yield folder
+    os.umask(umask)
+    shutil.rmtree(folder)
+
+
+@pytest.fixture
+def session(shared: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The session folder of this user's cluster, which has ended."""
+    monkeypatch.setenv("RAY_TMPDIR", str(shared))
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    folder = shared / "ray" / "session_2026-01-01_1"
+    for path in (folder.parent, folder, folder / "logs"):
+        path.mkdir()
+        path.chmod(0o777)
+    return folder
+
+
+@pytest.fixture
+def thesis(tmp_path: Path) -> Iterator[Path]:
+    """A file that the other user wants to damage. It and its folder must be unchanged after the test."""
+    path = tmp_path / "home" / "thesis.txt"
+    path.parent.mkdir()
+    path.write_text("precious")
+    yield path
+    assert path.read_text() == "precious"
+    assert os.listdir(path.parent) == [path.name]
+
+
+@needs_root
+@pytest.mark.parametrize(
+    "plant",
+    [
+        "mkdir folder; ln -s {thesis} folder/file",
+        "ln -s {thesis.parent} folder",
+        "mkdir folder; mkfifo -m 666 folder/file",
+        "mkdir folder; echo forged >folder/file",
+    ],
+)
+def test_planted_entries_are_neither_read_nor_written(shared, thesis, plant):
+    assert other_user(plant.format(thesis=thesis), shared)
+    for mode in ("r", "w", "a"):
+        with pytest.raises(UntrustedPathError, match=f"{shared}/folder"):
+            open(shared / "folder" / "file", mode, opener=shared_folders.opener)
+
+
+def test_a_hard_link_in_a_shared_folder_is_not_written(shared):
+    (shared / "thesis.txt").write_text("precious")
+    os.link(shared / "thesis.txt", shared / "file")
+    with pytest.raises(UntrustedPathError):
+        shared_folders.write_text(shared / "file", "")
+    assert (shared / "thesis.txt").read_text() == "precious"
+
+
+@needs_root
+def test_a_runs_folder_is_private(shared):
+    """The user's own link works, below a folder of the other user, who may have created /tmp/ray."""
+    assert other_user("mkdir -m 777 ray", shared)
+    with as_user(ORDINARY):
+        (shared / "big-disk").mkdir()
+        (shared / "ray" / "logs").symlink_to("../big-disk")
+        journal = Journal(str(shared / "ray" / "logs" / "driver"), "driver")
+        journal.close()
+        files = make_rank_folder(str(shared / "ray" / "logs"), "node", 1, 0)
+        status_files.write(str(shared), make_status("job"))
+        status = status_files.path_of(str(shared), "job")
+    for path in (journal.path, files.stdout, status):
+        assert os.path.isfile(path)
+        assert not other_user(f"cat {path}", shared)
+    assert mode_of(shared / "big-disk" / "driver") == mode_of(shared / "big-disk" / "node") == 0o700
+
+
+@needs_root
+def test_an_administrators_link_works(shared):
+    """No third user can have planted this link, because only its owner can write to the folders above."""
+    shared.chmod(0o755)
+    (shared / "data").mkdir()
+    os.chown(shared / "data", OTHER, OTHER)
+    assert other_user("mkdir -m 777 disk; ln -s disk scratch", shared / "data")
+    make_rank_folder(str(shared / "data" / "scratch"), "job", 1, 0)
+    assert mode_of(shared / "data" / "disk" / "job") == 0o700
+
+
+@needs_root
+def test_a_file_system_may_show_another_owner(shared):
+    """As NFS does with root_squash, setfsuid gives root's new files to another user."""
+    program = f"""
+import ctypes
+from raylaunch.core.system import paths, shared_folders
+ctypes.CDLL(None).setfsuid({OTHER})
+for _ in range(2):
+    files = paths.make_rank_folder({str(shared)!r}, "job", 1, 0)
+    shared_folders.write_text(files.stdout, "step 1")
+    assert shared_folders.read_bytes(files.stdout) == b"step 1"
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+    assert (shared / "job").stat().st_uid == OTHER
+
+
+@needs_root
+@pytest.mark.parametrize(
+    "plant",
+    [
+        "ln -s {thesis.parent} raylaunch",
+        "mkdir raylaunch; ln -s {thesis.parent} raylaunch/job",
+        "mkdir -p raylaunch/job",
+    ],
+)
+def test_a_planted_log_folder_is_refused(session, thesis, plant):
+    assert other_user(plant.format(thesis=thesis), session / "logs")
+    root = str(session / "logs" / "raylaunch")
+    with pytest.raises(ConfigError, match=r"another user.*log_dir"):
+        prepare_log_folder(str(session), root, "job")
+    with pytest.raises(UntrustedPathError):
+        make_rank_folder(root, "job", 1, 0)
+
+
+@needs_root
+def test_old_logs_are_not_removed_through_a_link(shared, tmp_path):
+    (tmp_path / "generation_2").mkdir()
+    make_rank_folder(str(shared), "job", 1, 0)
+    assert other_user(f"mv job moved; ln -s {tmp_path} job", shared)
+    remove_old_logs(str(shared), "job", generation=9, kept=1)
+    assert (tmp_path / "generation_2").exists()
+
+
+@needs_root
+@pytest.mark.parametrize(("driver", "umask", "mode"), [(0, 0o022, 0o700), (ORDINARY, 0o000, 0o777)])
+def test_a_driver_shares_the_folder_with_rays_user(shared, driver, umask, mode):
+    assert other_user("mkdir -m 777 session", shared)
+    os.umask(umask)
+    root = str(shared / "logs")
+    with as_user(driver):
+        folder = prepare_log_folder(str(shared / "session"), root, "job")
+    shared_folders.trust(driver)  # as an agent does
+    with as_user(OTHER):
+        files = make_rank_folder(root, "job", 1, 0)
+    with as_user(driver):
+        assert shared_folders.read_bytes(files.stdout) == b""
+    assert mode_of(folder) == mode
+
+
+@needs_root
+@pytest.mark.parametrize(
+    "plant",
+    ["mkdir raylaunch-status; ln -s {thesis} raylaunch-status/job.part", "ln -s {thesis.parent} raylaunch-status"],
+)
+def test_a_planted_status_folder_causes_only_a_warning(session, thesis, plant, caplog):
+    assert other_user(plant.format(thesis=thesis), session)
+    status_files.prepare(str(session))
+    status_files.write(str(session), make_status("job"))
+    assert "another user" in caplog.text
+    assert status_files.refused(str(session))  # commands ask the cluster instead
+
+
+def test_a_status_is_not_written_through_a_link(session, thesis):
+    status_files.folder_of(str(session)).mkdir()
+    for name in ("job.part", "job.json"):
+        (status_files.folder_of(str(session)) / name).symlink_to(thesis)
+    status_files.write(str(session), make_status("job"))
+    assert [status.run for status in status_files.read_all(str(session))] == ["job"]
+
+
+@needs_root
+def test_commands_ignore_planted_statuses_journals_and_logs(session, shared, thesis, capsys):
+    logs = session / "logs" / "raylaunch"
+    mine = make_status("mine", Activity.FINISHED, journal=str(logs / "mine" / "journal.jsonl"))
+    status_files.write(str(session), mine)
+    status_files.folder_of(str(session)).chmod(0o777)
+    (shared / "forged.json").write_text(encode(make_status("forged", Activity.FINISHED)))
+    script = f"""
+        cp {shared}/forged.json raylaunch-status
+        mkfifo raylaunch-status/blocks.json
+        mkdir -p {logs}/mine/generation_1/0 {logs}/forged
+        echo forged >{logs}/mine/generation_1/0/stdout.log
+        mkfifo {logs}/mine/journal.jsonl
+        echo forged >{logs}/forged/journal.jsonl
+    """
+    assert other_user(script, session)
+    assert cli.main(["status", "--json"]) == 0
+    assert [status["run"] for status in json.loads(capsys.readouterr().out)] == ["mine"]
+    for command in ("logs", "report", "replay"):
+        assert cli.main([command, "mine"]) == 2
+        shown = capsys.readouterr()
+        assert not shown.out
+        assert "another user" in shown.err
+    for run in ("forged", "mine-1"):  # the second would be a run in the journal of the launcher "mine"
+        assert cli.main(["report", run]) == 2
+        assert "neither a journal nor a run" in capsys.readouterr().err
+
+
+@needs_root
+def test_an_agent_ignores_a_planted_folder_of_its_predecessor(shared):
+    """The folder's name was visible in /tmp. Its files name the processes that the next agent kills."""
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as bystander:
+        assert other_user(f"mkdir earlier; echo {bystander.pid} {start_time(bystander.pid)} >earlier/agent", shared)
+        asyncio.run(end_earlier_agents([str(shared / "earlier")], stop_seconds=0.0))
+    assert bystander.returncode == 0

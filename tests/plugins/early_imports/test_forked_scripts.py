@@ -1,0 +1,368 @@
+"""A script can't tell what was imported before it started: a real forkserver and small libraries, without Ray or torch.
+
+Each case runs in two generations. Its output must be that of `python -u train.py` with the same variables.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+import textwrap
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import pytest
+from test_forkserver import config_for
+
+from raylaunch.core.protocol.agent_socket import AGENT_SOCKET
+from raylaunch.core.protocol.command import Entry, RankCommand
+from raylaunch.core.protocol.commands import Assignment
+from raylaunch.core.protocol.worker_calls import ForkRequest, ImportRequest
+from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES, rank_env
+from raylaunch.errors import Ending
+from raylaunch.plugins.early_imports.rank_advice import NOTABLE_SECONDS
+from raylaunch.plugins.early_imports.rank_record import record_path
+from raylaunch.plugins.scripts.agent_forkserver import FOR_SCRIPTS, ForkserverSettings, ForkserverSupervisor, Imports
+from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient, WorkerGoneError
+
+#: The end of each library. It notes whether the script had started.
+NOTE = """
+import sys as _sys
+with open({notes!r}, "a") as _file:
+    _file.write("" if hasattr(_sys.modules["__main__"], "__file__") else __name__ + " ")
+"""
+SETTING = "import os\nVALUE = os.environ.get('SETTING')"
+
+
+def variables(rank: int, generation: int) -> dict[str, str]:
+    assignment = Assignment(generation, rank, rank, 0, 2, 2, 1, "127.0.0.1", 2000 + generation, generation - 1)
+    return rank_env(assignment, run_id="r", max_restarts=1, error_file="", virtual_local_rank=False, use_gpu=False)
+
+
+class Project:
+    """A script with its files. Those whose names begin with `lib` are installed."""
+
+    def __init__(self, folder: Path, files: dict[str, str], preload: tuple[str, ...] = ()) -> None:
+        self.folder, self.notes = folder / "project", folder / "notes"
+        for name, text in files.items():
+            path = (folder / "site-packages" if name.startswith("lib") else self.folder) / f"{name}.py"
+            path.parent.mkdir(exist_ok=True, parents=True)
+            path.write_text(textwrap.dedent(text) + ("" if name == "train" else NOTE.format(notes=str(self.notes))))
+        self.env = {**os.environ, "PYTHONPATH": str(folder / "site-packages"), "RAYLAUNCH_RUN_ID": "r"}
+        self.env["CUDA_VISIBLE_DEVICES"] = ""
+        command = RankCommand(Entry.SCRIPT, "train.py", ("--lr=1",), cwd=str(self.folder))
+        self.config = replace(config_for(folder / "agent", os.getpid(), preload), command=command)
+        settings = ForkserverSettings(self.config, FOR_SCRIPTS, sys.maxsize)
+        self.forkserver = ForkserverSupervisor(settings, self.env, pytest.fail)
+        self.agent = socket.socket(socket.AF_UNIX)
+        agent_folder = os.open(self.config.directory, os.O_RDONLY)
+        self.agent.bind(f"/proc/self/fd/{agent_folder}/{AGENT_SOCKET}")  # a socket's path can have at most 107 bytes
+        os.close(agent_folder)
+        self.agent.listen()
+        self.agent.setblocking(False)
+
+    def advice(self) -> list[str]:
+        """Return the messages that ranks have sent for the console since the last call."""
+        texts = []
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                connection, _ = self.agent.accept()
+                with connection, connection.makefile() as requests:
+                    texts.append(json.loads(requests.readline().partition(" ")[2])["text"])
+        return texts
+
+    def early(self) -> list[str]:
+        """Return the modules that were imported before a script had started, since the last call."""
+        names = self.notes.read_text().split() if self.notes.exists() else []
+        self.notes.unlink(missing_ok=True)
+        return list(dict.fromkeys(names))
+
+    def python(self, rank: int, generation: int) -> str:
+        env = {**self.env, **variables(rank, generation)}
+        line = [sys.executable, "-u", "train.py", "--lr=1"]
+        done = subprocess.run(line, cwd=self.folder, env=env, capture_output=True, text=True, check=True)
+        return done.stdout + done.stderr
+
+    def fork(self, rank: int, generation: int, before_promotion=lambda: None) -> tuple[str | None, object]:
+        """Run a rank. Returns its output, and the reply of its spare."""
+        return asyncio.run(self._fork(rank, generation, before_promotion))
+
+    async def _fork(self, rank, generation, before_promotion):
+        directory = self.config.directory
+        client, pinned = ForkserverClient(directory, FOR_SCRIPTS), ()
+        try:
+            try:
+                process = await client.fork(Imports.PRELOAD)
+            except WorkerGoneError:  # an import has crashed; the coordinator starts another worker
+                process = await client.fork(Imports.PRELOAD)
+            if generation > 1:
+                client.send(ImportRequest(record_path(directory, rank, generation - 1), self.env))
+                if isinstance(pinned := await client.next_answer(), Ending):
+                    return None, pinned
+            before_promotion()
+            out, err, exit_record = (Path(directory, f"{process.pid}.{name}") for name in ("out", "err", "txt"))
+            env, cwd = {**self.env, **variables(rank, generation)}, str(self.folder)
+            client.send(
+                ForkRequest(
+                    Entry.SCRIPT, "train.py", ("--lr=1",), cwd, env, str(out), str(err), False, str(exit_record)
+                )
+            )
+            await client.ended
+            return out.read_text() + err.read_text(), pinned
+        finally:
+            client.close()
+
+
+@pytest.fixture
+def project(tmp_path):
+    made = []
+
+    def make(files, preload=()):
+        made.append(Project(tmp_path, files, preload))
+        return made[-1]
+
+    yield make
+    for one in made:
+        one.forkserver.end(at_once=True)
+        one.agent.close()
+
+
+@dataclass
+class Case:
+    train: str
+    lib: str = SETTING
+    #: Whether the spare has `lib` before its promotion, and what it is pinned to then, besides the run.
+    early: bool = True
+    pinned: tuple[str, ...] = ()
+    more: dict[str, str] = field(default_factory=dict)
+
+
+SHOW = "\nimport lib; print(lib.VALUE)"
+CASES = {
+    "a literal in the head": Case("import os\nos.environ['A'] = os.environ['SETTING'] = '1'" + SHOW),
+    "a default in the head": Case("import os\nos.environ.setdefault('SETTING', '1')" + SHOW),
+    "a variable after the import": Case("import os, lib\nos.environ['SETTING'] = '1'" + SHOW),
+    "a variable in the user's module": Case(
+        "import own" + SHOW, more={"own": "import os; os.environ['SETTING'] = 'x'"}
+    ),
+    "a variable that is set again": Case(
+        "import os\nprint(os.getenv('SETTING'))\nos.environ['SETTING'] = '1'\nimport lib\ndel os.environ['SETTING']"
+        + SHOW
+    ),
+    "a variable from the rank": Case(
+        "import os\nos.environ['SETTING'] = '01'[int(os.environ['RANK'])]" + SHOW, early=False
+    ),
+    "a variable that only a restart sets": Case(
+        "import os\nif os.environ['RAYLAUNCH_GENERATION'] > '1':\n    os.environ['SETTING'] = '1'" + SHOW, early=False
+    ),
+    "a computed variable that no library reads": Case("import os\nos.environ['OTHER'] = str(os.getpid())" + SHOW),
+    "a variable from the restart count": Case(
+        "import os\nos.environ['SETTING'] = '01'[int(os.environ['TORCHELASTIC_RESTART_COUNT'])]" + SHOW, early=False
+    ),
+    "a variable from the pid": Case(
+        "import os\nos.environ['SETTING'] = str(os.getpid())\nimport lib\nprint(lib.VALUE == str(os.getpid()))",
+        early=False,
+    ),
+    "putenv": Case(
+        "import os\nos.putenv('SETTING', '1')" + SHOW,
+        "import os\nVALUE = os.popen('echo $SETTING').read()",
+        early=False,
+    ),
+    "a library reads the rank": Case(
+        "import os\nos.environ.setdefault('RANK', '0')" + SHOW, "import os\nVALUE = os.getenv('RANK')", pinned=("rank",)
+    ),
+    "a library reads the port": Case(SHOW, "import os\nVALUE = os.environ['MASTER_PORT']", early=False),
+    "a library copies all variables": Case(SHOW, "import os\nVALUE = len(dict(os.environ)['PATH'])"),
+    "a library sets a variable": Case(
+        "import os\nprint()\nimport lib\nprint(os.environ['SETTING'])", "import os\nos.environ['SETTING'] = 'lib'"
+    ),
+    "a library overwrites a variable": Case(
+        "import os\nos.environ['SETTING'] = 'own'\nimport lib\nprint(os.environ['SETTING'])",
+        "import os\nos.environ['SETTING'] = 'lib'",
+        early=False,
+    ),
+    "order, output, folder and arguments": Case(
+        "import lib_b\nimport os\nos.chdir('..')\nimport lib",
+        "import os, sys\nprint('a', os.getcwd(), sys.argv, sys.path[0])\nprint('warning', file=sys.stderr)",
+        more={"lib_b": "import os\nprint('b', os.getcwd())"},
+    ),
+    "a library imports the user's module": Case(
+        SHOW, "from own import VALUE", early=False, more={"own": "import os; VALUE = os.environ['RANK']"}
+    ),
+    "a library draws random numbers": Case(
+        "import random\nrandom.seed(1)\nimport lib\nprint(random.random())",
+        "import random\nrandom.random()",
+        early=False,
+    ),
+    "a library seeds": Case("import lib, random\nprint(random.random())", "import random\nrandom.seed(1)"),
+    "a library seeds numpy": Case(
+        "import lib, numpy\nprint(numpy.random.rand())", "import numpy\nnumpy.random.seed(1)"
+    ),
+    "a replaced environment": Case("import os\nos.environ = {'SETTING': '1'}" + SHOW, early=False),
+    "a library handles a signal": Case(
+        "import lib, os\nos.kill(os.getpid(), 15)",
+        "import signal\nsignal.signal(15, lambda *_: print('!'))",
+        early=False,
+    ),
+    "a library starts a thread": Case(
+        "import lib\nprint(lib.thread.is_alive())",
+        "import threading\nthread = threading.Thread(target=threading.Event().wait, daemon=True)\nthread.start()",
+    ),
+    "a library looks at logging": Case(
+        "import logging\nlogging.basicConfig(format='own %(msg)s')\nimport lib\nlogging.error('')",
+        "import logging\nlogging.basicConfig(format='lib %(msg)s')",
+    ),
+    "a hidden library": Case(
+        "import sys\nsys.modules['lib_b'] = None" + SHOW,
+        "try:\n    from lib_b import VALUE\nexcept ImportError:\n    VALUE = 'none'",
+        early=False,
+        more={"lib_b": "VALUE = 'b'"},
+    ),
+    "a patched library": Case(
+        "import lib_b\nlib_b.VALUE = 2" + SHOW, "from lib_b import VALUE", early=False, more={"lib_b": "VALUE = 1"}
+    ),
+    "a replaced stream": Case(
+        "import io, sys\nsys.stderr = io.StringIO()\nimport lib\nprint(lib.stderr is sys.stderr)",
+        "from sys import stderr",
+        early=False,
+    ),
+    "a file with the name of one of raylaunch's imports": Case(
+        "import selectors\nprint(selectors.OWN)" + SHOW, more={"selectors": "OWN = 1"}
+    ),
+    "a class from a spawned child": Case("""
+        import multiprocessing, lib
+        class Sample: pass
+        if __name__ == "__main__":
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                print(type(pool.apply_async(Sample).get(60)) is Sample)
+        """),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_script_prints_what_it_prints_in_a_new_interpreter(project, name):
+    case = CASES[name]
+    made = project({"train": case.train, "lib": case.lib, **case.more})
+    assert made.fork(1, 1)[0] == made.python(1, 1)
+    in_head = made.early()
+    output, pinned = made.fork(1, 2)
+    in_spare = made.early()
+    assert output == made.python(1, 2)
+    assert not {*in_head, *in_spare} - {"lib", "lib_b"}, "the user's code has run early"
+    assert "lib" in in_head + in_spare if case.early else "lib" not in in_spare
+    assert tuple(name for name in pinned if name != "run") == case.pinned
+
+
+#: Makes the import of a library slow enough for a message, but only in a rank.
+SLOW = f"\nimport sys, time\nhasattr(sys.modules['__main__'], '__file__') and time.sleep({NOTABLE_SECONDS + 0.01})"
+#: The cases in which a rank imports `lib` itself, each with the cause that the message must name.
+CAUSES = {
+    "a variable that only a restart sets": "SETTING",
+    "putenv": "putenv",
+    "a library reads the port": "MASTER_PORT",
+    "a library overwrites a variable": "SETTING",
+    "a library imports the user's module": "own",
+    "a library draws random numbers": "random",
+    "a library handles a signal": "signal",
+    "a patched library": "lib_b.VALUE",
+    "a variable in the user's module": "line 1 of train.py",
+    "a file with the name of one of raylaunch's imports": "selectors",
+}
+
+
+@pytest.mark.parametrize("name", CAUSES)
+def test_a_restart_with_slow_imports_names_the_cause(project, name):
+    case = CASES[name]
+    made = project({"train": case.train, "lib": case.lib + SLOW, **case.more})
+    made.fork(1, 2)
+    (message,) = made.advice()
+    assert CAUSES[name] in message
+
+
+@pytest.mark.parametrize(("first", "is_reported"), [("lib", True), ("lib_b", False)])
+def test_an_import_that_forks_cannot_share_is_reported_if_others_follow(project, first, is_reported):
+    second = "lib_b" if first == "lib" else "lib"
+    reads_rank = "import os\nos.getenv('RANK')"
+    made = project({"train": f"import {first}\nimport {second}", "lib": reads_rank + SLOW, "lib_b": SLOW})
+    made.fork(1, 2)
+    assert ["RANK" in message for message in made.advice()] == ([True] if is_reported else [])
+
+
+def test_variables_from_a_file_stop_early_imports_until_the_launcher_has_them(project):
+    files = {
+        "train": "import lib_dotenv\nlib_dotenv.load()" + SHOW,
+        "lib_dotenv": "import os\ndef load(): os.environ.setdefault('SETTING', 'secret')",
+        "lib": SETTING + SLOW,
+    }
+    made = project(files)
+    made.fork(1, 2)
+    (message,) = made.advice()
+    assert "SETTING" in message
+    assert "secret" not in message
+    made.env["SETTING"] = "secret"
+    made.fork(0, 1)
+    assert made.fork(0, 2)[0] == "secret\n"
+    assert "lib" in made.early()
+    assert made.advice() == []
+
+
+def test_a_restart_without_a_step_before_it_is_explained(project):
+    made = project({"train": "print()" + SHOW, "lib": SETTING + SLOW})
+    made.fork(0, 1)
+    record_path(made.config.directory, 0, 1).write_bytes(b"")  # without a step, no spare is told to replay the record
+    made.fork(0, 2)
+    (message,) = made.advice()
+    assert "progress(" in message
+
+
+def test_forks_draw_other_numbers_from_a_librarys_generator_unless_it_has_a_seed(project):
+    lib = "from random import Random\nfree, seeded = Random(), Random(1)"
+    made = project({"train": "import lib\nprint(lib.free.random(), lib.seeded.random())", "lib": lib})
+    one, other = (made.fork(rank, 1)[0].split() for rank in range(2))
+    assert (one[0] == other[0], one[1] == other[1], made.early()) == (False, True, ["lib"])
+
+
+def test_forks_share_the_head_and_preload_unless_it_reads_the_rank(project):
+    files = {"train": "import lib\nprint()\nimport lib_b\nprint(lib_b.RANK)", "lib": "", "lib_c": ""}
+    made = project({**files, "lib_b": "import os; RANK = os.getenv('RANK')"}, preload=("lib_b", "lib_c"))
+    assert made.fork(1, 1)[0] == "\n1\n"
+    assert made.early() == ["lib", "lib_b", "lib_c"]
+    assert "lib_b" in made.forkserver.warnings[0]
+    assert made.fork(0, 1)[0] == "\n0\n"
+    assert made.early() == []
+
+
+@pytest.mark.parametrize("trouble", ["1 / 0", "os._exit(3)"])
+def test_an_import_that_fails_early_costs_only_time(project, trouble):
+    lib = f"import os, sys\nhasattr(sys.modules['__main__'], '__file__') or {trouble}\nVALUE = 1"
+    made = project({"train": SHOW, "lib": lib})
+    made.forkserver.needed.set()
+    assert made.fork(0, 1)[0] == "1\n"
+
+
+def test_a_spare_whose_import_raises_is_not_used(project):
+    made = project({"train": "import os\nos.ready = 1" + SHOW, "lib": "import os\nVALUE = os.ready"})
+    made.fork(0, 1)
+    assert "lib" in made.fork(0, 2)[1].message
+
+
+@pytest.mark.parametrize("edited", ["train", "own"])
+def test_an_edit_takes_effect_in_the_next_generation(project, edited):
+    made = project(
+        {"train": "import lib\nimport own\nimport lib_b\nprint(lib.VALUE, lib_b.VALUE)", "own": ""}
+        | dict.fromkeys(("lib", "lib_b"), SETTING)
+    )
+    assert made.fork(0, 1)[0] == "None None\n"
+    path = made.folder / f"{edited}.py"
+    output, _ = made.fork(0, 2, lambda: path.write_text(f"import os\nos.environ['SETTING'] = '1'\n{path.read_text()}"))
+    assert output == made.python(0, 2) != "None None\n"
+    assert "edited" in made.advice()[0]
+
+
+def test_all_variables_of_a_rank_are_known():
+    assert variables(0, 1).keys() - {"RAYLAUNCH_RUN_ID"} <= GENERATION_VARIABLES.union(RANK_VARIABLES)

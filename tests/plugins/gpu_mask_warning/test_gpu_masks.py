@@ -1,0 +1,49 @@
+"""CUDA_VISIBLE_DEVICES and ROCm's masks, of the driver and of a node."""
+
+from __future__ import annotations
+
+import pytest
+
+from raylaunch.core.protocol.events import WorkerStarted
+from raylaunch.core.system.gpu_masks import CUDA, HIP, ROCR, rocm_conflict
+from raylaunch.plugins.gpu_mask_warning.driver import MaskWarning
+
+
+@pytest.mark.parametrize(
+    ("environ", "node", "node_mask", "warnings"),
+    [
+        pytest.param({CUDA: "6,7"}, "head", (), 1, id="ignored"),
+        pytest.param({HIP: "6,7"}, "head", (), 1, id="ROCm"),
+        pytest.param({CUDA: "6,7"}, "other", (), 1, id="on another node"),
+        pytest.param({CUDA: "1,7"}, "head", ("0", "1", "7"), 1, id="narrower than the node's"),
+        pytest.param({CUDA: "1,0"}, "head", ("1", "0"), 0, id="honoured"),
+        pytest.param({CUDA: "6,7"}, "other", ("0", "1"), 0, id="each node has its own"),
+        pytest.param({CUDA: "6", "RAY_RAYLET_PID": "71"}, "head", (), 0, id="set by Ray"),
+        pytest.param({CUDA: ""}, "head", (), 0, id="the driver avoids GPUs"),
+        pytest.param({}, "head", (), 0, id="no mask"),
+    ],
+)
+def test_an_ignored_mask_of_the_driver_is_reported_once(monkeypatch, environ, node, node_mask, warnings):
+    logged = []
+    monkeypatch.setattr(
+        "raylaunch.plugins.gpu_mask_warning.driver.logger.warning", lambda *message: logged.append(message)
+    )
+    warning = MaskWarning(environ, "head")
+    for worker in (1, 2):
+        warning.check(WorkerStarted(0.0, worker, node, "host", 71, 7, {}, ("0", "1"), (), node_mask))
+    assert len(logged) == warnings
+
+
+@pytest.mark.parametrize(
+    ("environ", "device", "named"),
+    [
+        pytest.param({ROCR: "4,5", HIP: "0,1"}, "0", f"{ROCR}=4,5", id="indices within another mask"),
+        pytest.param({HIP: "4,5"}, "0", f"{HIP}=4,5", id="Ray hasn't detected AMD's GPUs"),
+        pytest.param({HIP: "4,5"}, "4", "", id="Ray has read the mask"),
+        pytest.param({ROCR: "4,5", CUDA: "4,5"}, "4", "", id="Slurm sets both"),
+        pytest.param({ROCR: "0", CUDA: "MIG-1"}, "MIG-1", "", id="Slurm with MIG"),
+    ],
+)
+def test_rocm_masks_that_rays_ids_contradict_are_refused(environ, device, named):
+    conflict = rocm_conflict(environ, (device,))
+    assert named in conflict if named else not conflict

@@ -1,0 +1,305 @@
+"""What the agent reports about the progress of its ranks, without Ray."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from raylaunch.context import step_loop
+from raylaunch.core.protocol.control_page import control_page_path, read_steps
+from raylaunch.core.protocol.events import Event, FirstStep, RankIdle, StepReached
+from raylaunch.plugins.hangs.agent import HangWatch, Watched, hang_timeout
+from raylaunch.plugins.hangs.agent_activity import Usage, usage_of
+from raylaunch.plugins.hangs.messages import inspect_rank
+from raylaunch.plugins.hangs.rank import Frame, place_of
+
+
+def only_steps(emit: Callable[[StepReached], None]) -> Callable[[Event], None]:
+    return lambda event: emit(event) if isinstance(event, StepReached) else None
+
+
+def test_a_node_reports_the_first_finished_step_once(tmp_path: Path):
+    async def train() -> None:
+        events: asyncio.Queue[Event] = asyncio.Queue()
+        watch = HangWatch("auto", events.put_nowait)
+        loops = [step_loop(control_page_path(tmp_path / f"{worker}.txt")) for worker in range(3)]
+        for worker, loop in enumerate(loops):
+            watch.watch(worker, Watched(1, lambda: 0, tmp_path / f"{worker}.txt", tmp_path / "stacks"))
+            loop.reached(100, before_step=True)
+        watch.forget(0)
+        assert isinstance(events.get_nowait(), StepReached)
+        for loop in loops[1:]:
+            loop.reached(101, before_step=True)
+        assert isinstance(await events.get(), FirstStep)
+        watch.forget(1)
+        assert isinstance(events.get_nowait(), StepReached)
+        assert events.empty()
+
+    asyncio.run(train())
+
+
+def test_each_generation_reports_its_steps(tmp_path: Path):
+    """A launcher's next run begins with low numbers again. The first step says what is repeated after a restart."""
+    said: list[StepReached] = []
+
+    async def train() -> None:
+        watch = HangWatch("auto", only_steps(said.append))
+        for generation, step in ((1, 1000), (2, 10)):
+            exit_record = tmp_path / f"{generation}.txt"
+            watch.watch(generation, Watched(generation, lambda: 0, exit_record, tmp_path / "stacks"))
+            loop = step_loop(control_page_path(exit_record))
+            loop.reached(step)
+            loop.reached(step + 5)
+            watch.forget(generation)
+
+    asyncio.run(train())
+    assert [(one.generation, one.first, one.step) for one in said] == [(1, 1000, 1005), (2, 10, 15)]
+    assert all(0 < one.seconds < 60 for one in said)
+
+
+@pytest.mark.parametrize("optimizer", [False, True])
+@pytest.mark.parametrize("before_step", [False, True])
+def test_the_loaded_step_is_the_same_for_reports_before_and_after_a_step(tmp_path: Path, optimizer, before_step):
+    loop = step_loop(path := tmp_path / "1.steps")
+    for step in range(80, 83):
+        if before_step:
+            loop.reached(step, before_step=True)
+        loop.page.made += optimizer
+        if not before_step:
+            loop.reached(step + 1)
+    assert (read_steps(path).loaded, read_steps(path).first) == (80, 81)
+
+
+def test_the_loaded_step_of_a_program_that_reports_rarely(tmp_path: Path):
+    loop = step_loop(path := tmp_path / "1.steps")
+    for step in (100, 200):
+        loop.page.made = step - 80
+        loop.reached(step)
+    assert read_steps(path).loaded == 80
+
+
+def test_an_evaluation_keeps_the_total(tmp_path: Path):
+    """It reports the same step again, without a total."""
+    said: list[StepReached] = []
+
+    async def train() -> None:
+        watch = HangWatch("auto", only_steps(said.append))
+        watch.watch(1, Watched(1, lambda: 0, tmp_path / "1.txt", tmp_path / "stacks"))
+        loop = step_loop(control_page_path(tmp_path / "1.txt"))
+        loop.reached(10, 100)
+        loop.reached(10)
+        watch.forget(1)
+
+    asyncio.run(train())
+    assert [(one.step, one.total) for one in said] == [(10, 100)]
+
+
+def test_only_the_first_node_reports_each_step(tmp_path: Path):
+    other: list[StepReached] = []
+
+    async def train() -> None:
+        reports: asyncio.Queue[StepReached] = asyncio.Queue()
+        watches = [HangWatch(0.08, only_steps(reports.put_nowait)), HangWatch(0.08, only_steps(other.append))]
+        for node_rank, watch in enumerate(watches):
+            exit_record = tmp_path / f"{node_rank}.txt"
+            watch.watch(1, Watched(1, lambda: 0, exit_record, tmp_path / "stacks", node_rank))
+        for step in range(1, 4):
+            for node_rank in (1, 0):
+                step_loop(control_page_path(tmp_path / f"{node_rank}.txt")).reached(step)
+            assert (await reports.get()).step == step
+        assert other == []
+        watches[1].forget(1)
+
+    asyncio.run(train())
+    assert [one.step for one in other] == [3]
+
+
+@pytest.mark.parametrize(
+    ("steps", "pause", "limit"),
+    [(0, 0, 600), (19, 2, 600), (20, 2, 60), (5000, 300, 1500)],
+    ids=["a first step with compilation", "the first steps", "short steps", "minutes of saving"],
+)
+def test_the_limit_follows_the_steps(steps, pause, limit):
+    assert hang_timeout("auto", steps, pause) == limit
+    assert hang_timeout(7.0, steps, pause) == 7
+
+
+def test_a_launchers_next_run_has_new_limits(tmp_path: Path):
+    async def train() -> list[float]:
+        watch, limits = HangWatch("auto", lambda _: None), []
+        for generation, run_id in enumerate(("first", "first", "second"), 1):
+            rank = Watched(generation, lambda: 0, tmp_path / f"{generation}.txt", tmp_path / "stacks", run_id=run_id)
+            watch.watch(generation, rank)
+            limits.append(watch.limit(rank))
+            step_loop(control_page_path(rank.exit_record)).page.longest_pause = 300
+            watch.forget(generation)
+        return limits
+
+    assert asyncio.run(train()) == [600, 1500, 600]
+
+
+#: What each rank does, and whether it is idle. `peer` is a TCP connection whose other end reads or writes 20 kB/s.
+PROGRAMS = {
+    "time.sleep(1000)": True,
+    "while True: time.sleep(0.05)": True,
+    "ctypes.PyDLL(None).sleep(1000)": True,
+    "peer('mute').recv(1)": True,
+    "hashlib.pbkdf2_hmac('sha256', b'', b'', 2**31 - 1)": False,
+    "peer('reads').sendall(bytes(10**8))": False,
+    "peer('writes').recv(10**8, socket.MSG_WAITALL)": False,
+    "os.wait() if os.fork() else peer('writes').recv(10**8, socket.MSG_WAITALL)": False,
+    "while True:\n with peer('mute') as short: short.send(b'PUT'); time.sleep(0.3)": False,
+    "pdb.set_trace()\npass": False,
+}
+START = """
+import ctypes, hashlib, os, pathlib, pdb, socket, subprocess, sys, time
+from raylaunch.core.rank.progress import publish_progress
+publish_progress(pathlib.Path(sys.argv[1]))
+def peer(kind):
+    connection = socket.socket()
+    connection.connect(("127.0.0.1", int(sys.argv[2])))
+    connection.send(kind[0].encode())
+    return connection
+print(flush=True)
+"""
+
+
+async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    kind = await reader.read(1)
+    with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
+        while kind == b"w" or await reader.read(1000):
+            writer.write(bytes(1000 * (kind == b"w")))
+            await writer.drain()
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.heavy
+def test_ranks_that_compute_send_or_receive_are_not_idle(tmp_path: Path, stack: contextlib.ExitStack):
+    async def idle_programs() -> set[str]:
+        listener = socket.socket()
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2000)  # so that a sender advances in small steps
+        listener.bind(("127.0.0.1", 0))
+        events: asyncio.Queue[Event] = asyncio.Queue()
+        watch, programs = HangWatch(2.0, events.put_nowait), list(PROGRAMS)
+        with contextlib.closing(await asyncio.start_server(serve, sock=listener, limit=1000)):
+            for number, program in enumerate(programs):
+                path = tmp_path / f"{number}.txt"
+                pid = rank(stack, program, path, listener.getsockname()[1]).pid
+                watch.watch(number, Watched(1, lambda pid=pid: pid, path, tmp_path / "log"))
+            reports: Counter[str] = Counter()
+            while any(reports[program] < 2 for program, idle in PROGRAMS.items() if idle):
+                event = await events.get()
+                reports[programs[event.worker]] += isinstance(event, RankIdle)
+        return set(+reports)
+
+    assert asyncio.run(idle_programs()) == {program for program, idle in PROGRAMS.items() if idle}
+
+
+def test_polls_of_the_store_are_no_activity():
+    """NCCL's monitor threads poll it during a hang, and with thousands of ranks that is much traffic for rank 0."""
+    with socket.create_server(("127.0.0.1", 0)) as store, socket.create_connection(store.getsockname()) as client:
+        serve = "import os, sys\nwhile data := os.read(0, 10**5): print(len(data), flush=True)"
+        with store.accept()[0] as accepted:
+            server = subprocess.Popen([sys.executable, "-c", serve], stdin=accepted, stdout=subprocess.PIPE)
+
+        def poll(size: int) -> list[Usage]:
+            client.sendall(bytes(size))
+            while size:
+                size -= int(server.stdout.readline())
+            return [usage_of(server.pid, port) for port in (store.getsockname()[1], 0)]
+
+        with server:
+            pairs = list(zip(poll(1), poll(50_000), strict=True))
+            server.kill()
+    as_store, otherwise = (after.transferred_since(before) for before, after in pairs)
+    assert as_store < 1000
+    assert otherwise > 50_000
+
+
+@pytest.fixture
+def stack() -> Iterator[contextlib.ExitStack]:
+    with contextlib.ExitStack() as stack:
+        yield stack
+
+
+def rank(stack: contextlib.ExitStack, program: str, exit_record: Path, port: int = 0) -> subprocess.Popen[bytes]:
+    """Start a program that has an inspector."""
+    script = exit_record.with_suffix(".py")
+    script.write_text(START + program)
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    process = stack.enter_context(subprocess.Popen([sys.executable, script, exit_record, str(port)], **pipes))
+    stack.callback(process.kill)
+    process.stdout.readline()
+    return process
+
+
+BUSY = """
+import threading
+sys.setswitchinterval(0.0002)
+def descend(depth):
+    return eval(compile("descend(depth - 1)", "made.py", "eval")) if depth else [[] for _ in range(50)]
+def churn():
+    while True:
+        thread = threading.Thread(target=descend, args=(20,))
+        thread.start()
+        descend(30)
+        thread.join()
+for _ in range(2):
+    threading.Thread(target=churn, daemon=True).start()
+def wait():
+    input()
+wait()
+os._exit(7)
+"""
+
+
+@pytest.mark.heavy
+def test_inspections_do_not_hurt_a_rank_with_busy_threads(tmp_path: Path, stack: contextlib.ExitStack):
+    """Its threads begin, end, and free their code. faulthandler reads their frames without the GIL, and crashes."""
+    process = rank(stack, BUSY, tmp_path / "1.txt")
+    found = [inspect_rank(process.pid, tmp_path / "1.txt") for _ in range(2000)]
+    assert any(one.place.startswith("wait (1.py:") and "made.py" in one.threads for one in found)
+    process.communicate(b"\n")
+    assert process.returncode == 7
+
+
+def test_a_rank_that_holds_the_gil_writes_its_stacks_before_it_is_killed(tmp_path: Path, stack: contextlib.ExitStack):
+    process = rank(stack, "def hold(): ctypes.PyDLL(None).sleep(1000)\nhold()", tmp_path / "1.txt")
+
+    async def hang() -> RankIdle:
+        events: asyncio.Queue[RankIdle] = asyncio.Queue()
+        watch = HangWatch(0.1, events.put_nowait)
+        watch.watch(1, Watched(1, lambda: process.pid, tmp_path / "1.txt", tmp_path / "log"))
+        report = await events.get()
+        await watch.inspect_before_kill(1, peer_failed=False)
+        return report
+
+    assert "GIL" in asyncio.run(hang()).place
+    assert any(b"in hold" in line for line in process.stderr)
+
+
+def test_a_place_is_in_the_users_code():
+    frames = [
+        Frame("/x/site-packages/torch/distributed/distributed_c10d.py", 7, "wait", "torch"),
+        Frame("/home/me/raylaunch/train.py", 40, "train", "train"),
+        Frame("/home/me/main.py", 3, "<module>", "__main__"),
+    ]
+    assert [place_of(frames, one) for one in ("", "all_reduce")] == ["train (train.py:40)", "all_reduce (train.py:40)"]
+
+
+def test_a_stopped_process_needs_no_handler(python, tmp_path):
+    """A command's spare has none yet, and may be promoted while it is stopped."""
+    process = python("input()")
+    os.kill(process.pid, signal.SIGSTOP)
+    os.waitpid(process.pid, os.WUNTRACED)
+    assert inspect_rank(process.pid, tmp_path / "1.txt").stopped
