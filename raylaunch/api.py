@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, get_type
 
 from raylaunch.errors import ConfigError, LauncherClosedError
 from raylaunch.options import LauncherArguments, Options, RunArguments, RunOptions, plain, random_id, spelling_checked
+from raylaunch.plugins import PLUGINS
 from raylaunch.result import RunResult
 
 if TYPE_CHECKING:
@@ -87,7 +88,7 @@ def run(arguments: RunArguments) -> RunResult:
     """
     from raylaunch.core.driver.session import launch  # after the checks, because it imports Ray
 
-    return launch(arguments, arguments.run_id or random_id(), arguments)
+    return launch(arguments, arguments.run_id or random_id(), arguments, plugins=PLUGINS)
 
 
 class Launcher:
@@ -180,7 +181,7 @@ class Launcher:
         from raylaunch.core.driver.session import Session
 
         announce("launcher", self.name)
-        self._session = Session(self._options, self.name, held=True)
+        self._session = Session(self._options, self.name, held=True, plugins=PLUGINS)
         return self
 
     def __exit__(

@@ -440,6 +440,8 @@ class RunSpec(SharedOptions):
     latest: tuple[str, ...] = ()
     #: For each of the run's bundles, its index in the caller's placement group. Empty: the run has its own groups.
     borrowed: tuple[int, ...] = ()
+    #: The names of the plugins that each process of the run loads.
+    plugins: tuple[str, ...] = ()
 
     # Shared options whose type is narrower once they are resolved.
     num_workers: tuple[int, int] = field()

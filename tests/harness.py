@@ -17,6 +17,7 @@ import psutil
 
 from raylaunch.core.protocol.command import Logs, RankCommand
 from raylaunch.options import Options, random_id
+from raylaunch.plugins import PLUGINS
 from raylaunch.testing import BackgroundRun
 from raylaunch.testing.background_run import DEFAULT_TIMEOUT as LONGEST
 
@@ -65,7 +66,9 @@ class CommandRun(Run):
 
         run_id, max_restarts = arguments.pop("run_id", random_id()), arguments.pop("max_restarts", 3)
         logs = arguments.pop("logs", Logs())
-        return launch_command(Options(copy_env=(), **arguments), run_id, max_restarts, train_fn(), logs)
+        return launch_command(
+            Options(copy_env=(), **arguments), run_id, max_restarts, train_fn(), logs, plugins=PLUGINS
+        )
 
 
 def journal_lines(path: Path) -> list[dict[str, Any]]:

@@ -8,12 +8,13 @@ from typing import Any
 from raylaunch.core.coordinator.costs import Costs
 from raylaunch.core.coordinator.journal import user_name
 from raylaunch.options import Options, RunSpec, random_id
+from raylaunch.plugins import PLUGINS
 from raylaunch.plugins.status.coordinator import Activity, RunStatus
 
 
 def make_spec(*, run_id: str | None = None, max_restarts: int = 3, **options: Any) -> RunSpec:
     """Return the spec of `raylaunch.run` with these arguments."""
-    return Options(**options).spec(run_id or random_id(), max_restarts)
+    return replace(Options(**options).spec(run_id or random_id(), max_restarts), plugins=PLUGINS)
 
 
 def make_status(run: str, state: Activity = Activity.TRAINING, **fields: Any) -> RunStatus:

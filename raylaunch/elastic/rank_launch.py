@@ -17,6 +17,7 @@ from raylaunch.elastic.params import OMP, Params
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, RunOptions, Timeouts, random_id
+from raylaunch.plugins import PLUGINS
 from raylaunch.torchrun.rendezvous_options import run_id_for
 
 logger = logging.getLogger("raylaunch")
@@ -67,7 +68,7 @@ def launch(
         connect()
         if resolved.indices is not None:
             options = stack.enter_context(chosen_gpus(options, run_id, resolved.indices))
-        session = stack.enter_context(Session(options, run_id, held=False, logs=logs))
+        session = stack.enter_context(Session(options, run_id, held=False, plugins=PLUGINS, logs=logs))
         run = session.request(packed, run_id, call.max_restarts)
         return list(session.result(run))
 

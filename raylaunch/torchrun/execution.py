@@ -13,6 +13,7 @@ from typing import Any
 from raylaunch.core.driver.console_logging import announce
 from raylaunch.errors import ConfigError, RunFailedError, RunInUseError
 from raylaunch.options import Options, RunOptions, random_id
+from raylaunch.plugins import PLUGINS
 from raylaunch.result import RunResult
 from raylaunch.torchrun.failure import exit_code
 from raylaunch.torchrun.plan import Plan
@@ -154,7 +155,7 @@ def run_command(asked: Plan, options: Options, run_id: str) -> RunResult:
     from raylaunch.core.driver.session import launch_command
 
     options = replace(options, runtime_env=shipped(options.runtime_env))
-    return launch_command(options, run_id, asked.max_restarts, asked.command, asked.logs)
+    return launch_command(options, run_id, asked.max_restarts, asked.command, asked.logs, plugins=PLUGINS)
 
 
 def run_function(
@@ -164,4 +165,4 @@ def run_function(
     from raylaunch.core.driver.session import launch as launch_function
 
     call = RunOptions(function, args=tuple(args), max_restarts=asked.max_restarts)
-    return launch_function(options, run_id, call, command=asked.command, logs=asked.logs)
+    return launch_function(options, run_id, call, plugins=PLUGINS, command=asked.command, logs=asked.logs)

@@ -25,6 +25,7 @@ from raylaunch.core.coordinator.actor import NAMESPACE
 from raylaunch.core.driver.session import Session
 from raylaunch.core.driver.signals import ONE_REQUEST_SECONDS
 from raylaunch.options import Options
+from raylaunch.plugins import PLUGINS
 from raylaunch.plugins.status.coordinator import Activity
 from raylaunch.plugins.status.driver import published
 
@@ -101,7 +102,7 @@ def test_a_launcher_works_only_in_its_block(one_node, launcher, tmp_path):
 
 def test_a_session_without_a_run_leaves_nothing(one_node, tmp_path, caplog):
     """An interrupt between a run's request and its beginning leaves the session in this state."""
-    with Session(Options(preload=(), log_dir=tmp_path / "runs"), "taken-back", held=False):
+    with Session(Options(preload=(), log_dir=tmp_path / "runs"), "taken-back", held=False, plugins=PLUGINS):
         pass
     assert "ERROR" not in caplog.text  # a release that has to wait for its timeout logs an error
     nothing_is_left(tmp_path / "runs")
@@ -119,7 +120,9 @@ def test_an_interrupted_start_leaves_nothing(one_node, tmp_path, monkeypatch, mo
     monkeypatch.setattr(f"raylaunch.{name}", replacement)
     monkeypatch.setattr("raylaunch.core.driver.loop.PRESTART_SECONDS", 60)
     with pytest.raises(KeyboardInterrupt):
-        Session(Options(num_workers=4, preload=(), log_dir=tmp_path / "runs"), "interrupted", held=False)
+        Session(
+            Options(num_workers=4, preload=(), log_dir=tmp_path / "runs"), "interrupted", held=False, plugins=PLUGINS
+        )
     nothing_is_left(tmp_path / "runs")
 
 

@@ -71,7 +71,13 @@ AT_ONCE_SECONDS = 5.0
 
 
 def launch(
-    options: Options, run_id: str, call: RunOptions, *, command: RankCommand | None = None, logs: Logs | None = None
+    options: Options,
+    run_id: str,
+    call: RunOptions,
+    *,
+    plugins: tuple[str, ...],
+    command: RankCommand | None = None,
+    logs: Logs | None = None,
 ) -> RunResult:
     """Carry out a single run. It raises what `raylaunch.run` raises.
 
@@ -80,13 +86,15 @@ def launch(
     packed = pack(call, options.isolation)
     if command is None:  # otherwise `torchrun/execution.py` has announced the run before it connected
         announce("run", plain(run_id))
-    with Session(options, run_id, held=False, command=command, logs=logs) as session:
+    with Session(options, run_id, held=False, plugins=plugins, command=command, logs=logs) as session:
         return session.result(
             session.request(packed, run_id, call.max_restarts, on_report=call.on_report, datasets=call.datasets)
         )
 
 
-def launch_command(options: Options, run_id: str, max_restarts: int, command: RankCommand, logs: Logs) -> RunResult:
+def launch_command(
+    options: Options, run_id: str, max_restarts: int, command: RankCommand, logs: Logs, *, plugins: tuple[str, ...]
+) -> RunResult:
     """Carry out a single run of a command. Each rank's value is None. It raises what `raylaunch.run` raises.
 
     Commands get the driver's environment without the variables that only apply to the driver's process. On other nodes,
@@ -98,7 +106,7 @@ def launch_command(options: Options, run_id: str, max_restarts: int, command: Ra
     if "working_dir" in runtime_env:  # the commands run in that folder
         command = replace(command, cwd="")
     options = replace(options, backend=None, env=env, copy_env=("*", *options.copy_env))
-    with Session(options, run_id, held=False, command=command, logs=logs) as session:
+    with Session(options, run_id, held=False, plugins=plugins, command=command, logs=logs) as session:
         _explain_slow_restarts(options, max_restarts, command)
         return session.result(session.request(None, run_id, max_restarts))
 
@@ -127,6 +135,7 @@ class Session:
         name: str,
         *,
         held: bool,
+        plugins: tuple[str, ...],
         command: RankCommand | None = None,
         logs: Logs | None = None,
     ) -> None:
@@ -135,7 +144,7 @@ class Session:
         connect()
         self._has_working_dir = _has_working_dir(options)
         latest = patterns_in(command.args if command else ())
-        spec = replace(options.spec(name), versions=versions(), latest=latest)
+        spec = replace(options.spec(name), versions=versions(), latest=latest, plugins=plugins)
         placement.check_topology_label(spec)
         for node in placement.unknown_names(spec.exclude_nodes):
             logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
