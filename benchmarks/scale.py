@@ -28,7 +28,7 @@ from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.driver.serialization import pack
 from raylaunch.core.driver.session import Session
 from raylaunch.core.node.driver_link import DriverLink
-from raylaunch.core.node.heartbeat_relay import HeartbeatRelay
+from raylaunch.core.node.rank_requests import HeartbeatRelay
 from raylaunch.core.protocol import commands as do
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig

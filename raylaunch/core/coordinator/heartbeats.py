@@ -1,7 +1,7 @@
 """Tracks each worker's last heartbeat. This state lives in the coordinator's actor and isn't journaled.
 
 A worker sends its heartbeat to its node's agent (`rank/heartbeat.py`). The agent sends one heartbeat for all of its
-workers (`node/heartbeat_relay.py`).
+workers (`node/rank_requests.py`).
 """
 
 from __future__ import annotations

@@ -29,16 +29,13 @@ import ray
 from raylaunch.core.coordinator.root_cause import LONGEST_WINDOW
 from raylaunch.core.node.actor_worker import ActorWorker
 from raylaunch.core.node.deaths import Deaths
-from raylaunch.core.node.driver_link import DriverLink
-from raylaunch.core.node.earlier_agents import claim_folder, end_earlier_agents
+from raylaunch.core.node.driver_link import DriverLink, OutputReader
 from raylaunch.core.node.gpu_probe import DeviceProbes
-from raylaunch.core.node.heartbeat_relay import HeartbeatRelay
-from raylaunch.core.node.output_reader import OutputReader
 from raylaunch.core.node.processes import Watch, ended_within
 from raylaunch.core.node.rank_output import Output, sources
-from raylaunch.core.node.rank_requests import RankRequests
+from raylaunch.core.node.rank_requests import HeartbeatRelay, RankRequests
 from raylaunch.core.node.ray_errors import ending_from
-from raylaunch.core.node.reaper import start_reaper
+from raylaunch.core.node.reaper import claim_folder, end_earlier_agents, start_reaper
 from raylaunch.core.node.worker import NodeWorker
 from raylaunch.core.protocol import commands as do
 from raylaunch.core.protocol import events as e

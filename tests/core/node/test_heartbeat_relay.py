@@ -8,8 +8,8 @@ import re
 import socket
 
 from raylaunch.core.coordinator.reachability import connect
-from raylaunch.core.node import heartbeat_relay
-from raylaunch.core.node.heartbeat_relay import HeartbeatRelay
+from raylaunch.core.node import rank_requests as heartbeat_relay
+from raylaunch.core.node.rank_requests import HeartbeatRelay
 
 
 def test_a_failed_first_connection_is_tried_again(monkeypatch):

@@ -6,7 +6,7 @@ import asyncio
 import os
 from pathlib import Path
 
-from raylaunch.core.node.output_reader import OutputReader
+from raylaunch.core.node.driver_link import OutputReader
 from raylaunch.core.node.rank_output import Source
 
 OUT = Source(1, 0, "stdout")

@@ -23,7 +23,7 @@ from specs import make_status
 from raylaunch import cli
 from raylaunch.core.coordinator.journal import Journal, encode
 from raylaunch.core.driver.log_folder import prepare_log_folder
-from raylaunch.core.node.earlier_agents import end_earlier_agents
+from raylaunch.core.node.reaper import end_earlier_agents
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.linux import start_time
 from raylaunch.core.system.paths import make_rank_folder, remove_old_logs
