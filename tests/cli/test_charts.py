@@ -19,11 +19,10 @@ from raylaunch.cli.charts import Chart, sections
 from raylaunch.cli.history import History
 from raylaunch.cli.report import page
 from raylaunch.core.coordinator.journal import read_header
-from raylaunch.core.protocol.messages import ReportBatch
 from raylaunch.options import Timeouts
 from raylaunch.plugins.reports.curves import MAX_CURVES, Summary, encode_summary, summary_path
 from raylaunch.plugins.reports.driver_curves import CurveRecorder
-from raylaunch.plugins.reports.messages import Report
+from raylaunch.plugins.reports.messages import Report, ReportBatch
 from raylaunch.plugins.reports.rank import encode_report
 
 RUN_ID = "story"

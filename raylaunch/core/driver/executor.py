@@ -28,7 +28,7 @@ from raylaunch.core.node.ray_errors import RefusedError, ending_from, is_loss
 from raylaunch.core.protocol import commands as do
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
-from raylaunch.core.protocol.messages import AgentEvent, ReportBatch, UserMessage
+from raylaunch.core.protocol.messages import AgentEvent, UserMessage
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.background import Background
 from raylaunch.core.system.env import without_values
@@ -36,6 +36,7 @@ from raylaunch.core.system.paths import log_root, rank_folder
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.plugins.gpu_mask_warning.driver import MaskWarning
 from raylaunch.plugins.ray_data.driver import Datasets
+from raylaunch.plugins.reports.messages import ReportBatch
 from raylaunch.plugins.starvation.driver import StarvationWarning
 from raylaunch.plugins.terminals.driver import LauncherTerminal
 from raylaunch.plugins.terminals.messages import Keys, Prompt, Resize
@@ -79,7 +80,7 @@ class Executor:
         self._nodes = Nodes(config, self._on_event, self._agent_lost, console)
         self.datasets = Datasets(config)
         self.exception = self._nodes.exception
-        self.terminal = LauncherTerminal(config.terminal, self._from_terminal)
+        self.terminal = LauncherTerminal(config.plugin_settings["terminals"], self._from_terminal)
         self._loop: asyncio.AbstractEventLoop
         self._groups: dict[int, asyncio.Future[PlacementGroup]] = {}
         #: If the run uses its caller's bundles, it has no groups of its own.
@@ -371,6 +372,7 @@ class Executor:
         if isinstance(event, Prompt):
             self.terminal.record(event)
             return
+        assert isinstance(event, e.Event), "other messages were handled above"
         if isinstance(event, (e.FirstStep, e.StepReached)):
             self._starvation.record_step()
         if isinstance(event, e.WorkerStarted):

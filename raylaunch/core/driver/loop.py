@@ -34,10 +34,10 @@ from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.protocol import commands as do
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.config import WorkerConfig
-from raylaunch.core.protocol.messages import ReportBatch
 from raylaunch.core.system.background import Background
 from raylaunch.errors import SIGTERM, ConfigError, EndKind, InternalError, LauncherClosedError
 from raylaunch.plugins.reports.driver_curves import CurveRecorder
+from raylaunch.plugins.reports.messages import ReportBatch
 from raylaunch.plugins.status.driver import StatusPublisher
 
 logger = logging.getLogger("raylaunch")

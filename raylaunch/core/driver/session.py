@@ -290,8 +290,10 @@ def _worker_config(
         logs=logs,
         command=replace(command, fresh_interpreter=bool(_why_fresh_interpreter(options, command))),
         actors=options.isolation == "actor" and command.entry is Entry.FUNCTION,
-        health_check=pack_check(options.health_check, ray.cloudpickle.dumps),
-        terminal=TerminalStreams() if command.entry is Entry.FUNCTION else terminal_streams(),
+        plugin_settings={
+            "health_check": pack_check(options.health_check, ray.cloudpickle.dumps),
+            "terminals": TerminalStreams() if command.entry is Entry.FUNCTION else terminal_streams(),
+        },
         argv=program_arguments(),
     )
 

@@ -79,7 +79,7 @@ class NodeAgent:
         # Each incarnation has its own folder and token, so that it can't mistake another's processes for its own.
         tokens = [f"{config.token}.{number}" for number in range(1, incarnation)]
         self._earlier_folders = [run_folder_path(config.spec.run_id, token) for token in tokens]
-        self._health_check = config.health_check
+        self._health_check = config.plugin_settings.get("health_check")
         actor, own = config.coordinator, own_process()
         self._config = config = _for_this_node(config, node, f"{config.token}.{incarnation}")
         self._directory, raylet, timeouts = config.directory, config.raylet, config.spec.timeouts
@@ -111,7 +111,7 @@ class NodeAgent:
         self._run: RunConfig | None = None
         self._function_file = FunctionFile(self._directory)
         self._output = OutputReader()
-        self._terminals = Terminals(config.terminal, self._directory, self._emit)
+        self._terminals = Terminals(config.plugin_settings["terminals"], self._directory, self._emit)
         self._hangs = HangWatch(timeouts.hang, self._emit)
         self._background = Background()
         self._handlers: dict[type[do.Command], Callable[[Any, CommandBatch], None]] = {
@@ -497,7 +497,7 @@ def _for_this_node(config: WorkerConfig, node: str, token: str) -> WorkerConfig:
         token=token,
         coordinator=None,
         ray_options={},
-        health_check=None,
+        plugin_settings={name: value for name, value in config.plugin_settings.items() if name != "health_check"},
         copied_env={**config.copied_env, **home_env},
         log_dir=config.log_dir or log_root(),
         directory=run_folder(config.spec.run_id, token),

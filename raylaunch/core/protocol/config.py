@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from raylaunch.core.protocol.command import Entry, Logs, RankCommand
@@ -12,7 +12,6 @@ from raylaunch.core.protocol.driver_settings import DriverSettings, can_enter, w
 from raylaunch.core.protocol.world_sizes import encode_world_sizes
 from raylaunch.core.system.env import import_env, process_env
 from raylaunch.options import RunSpec
-from raylaunch.plugins.terminals.messages import TerminalStreams
 
 
 @dataclass(frozen=True)
@@ -50,10 +49,8 @@ class WorkerConfig:
     command: RankCommand
     #: Whether the workers are Ray actors. Otherwise they are forks.
     actors: bool
-    #: The user's health check: a command, or a pickled function.
-    health_check: tuple[str, ...] | bytes | None
-    #: The launcher's terminal, which the ranks of a command get too.
-    terminal: TerminalStreams = TerminalStreams()  # noqa: RUF009 - it is frozen
+    #: The settings that the plugins' files for the driver send to the nodes, by the name of the plugin.
+    plugin_settings: dict[str, Any] = field(default_factory=dict)
     #: The driver's `sys.argv` at the start of the session, for a function's `preload`.
     argv: tuple[str, ...] = ()
     #: In a node's copy: the agent's folder, the address that Ray uses for the node, and its raylet.

@@ -10,11 +10,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeAlias
 
 from raylaunch.core.protocol.commands import Command
-from raylaunch.core.protocol.events import Event
-from raylaunch.plugins.terminals.messages import Prompt
 
 
 @dataclass(frozen=True)
@@ -37,17 +35,9 @@ class UserMessage:
     level: int = logging.WARNING
 
 
-@dataclass(frozen=True)
-class ReportBatch:
-    """Reports of a node's ranks, oldest first. Too frequent for the journal, so not an event."""
-
-    lines: tuple[bytes, ...]
-    #: Whether the agent has dropped older ones.
-    dropped: bool
-
-
-#: What an agent reports. The driver sets the events' times, since the nodes' clocks differ.
-AgentEvent = Event | UserMessage | ReportBatch | Prompt
+#: An agent reports an `Event` for the coordinator, a `UserMessage`, or any message for a plugin in the driver.
+#: The driver sets the events' times, since the nodes' clocks differ.
+AgentEvent: TypeAlias = object
 
 
 @dataclass(frozen=True)

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from raylaunch.core.node.driver_link import DriverLink
 from raylaunch.core.protocol.events import WorkerFailed, WorkerLost, WorkerReturned
-from raylaunch.core.protocol.messages import AgentEvent, ReportBatch
+from raylaunch.core.protocol.messages import AgentEvent
 from raylaunch.core.system.linux import punch_hole
-from raylaunch.plugins.reports.messages import MAX_WAITING_BYTES, REPORTS_FILE, Backlog
+from raylaunch.plugins.reports.messages import MAX_WAITING_BYTES, REPORTS_FILE, Backlog, ReportBatch
 
 #: Poll interval for new reports, in seconds. It is longer on many nodes, because each batch costs the driver a call.
 POLL_INTERVAL = 0.1

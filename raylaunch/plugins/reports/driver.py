@@ -11,8 +11,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from raylaunch.core.driver.waiting import raise_if_cancelled
-from raylaunch.core.protocol.messages import ReportBatch
-from raylaunch.plugins.reports.messages import MAX_WAITING, MAX_WAITING_BYTES, Backlog, Report
+from raylaunch.plugins.reports.messages import MAX_WAITING, MAX_WAITING_BYTES, Backlog, Report, ReportBatch
 
 logger = logging.getLogger("raylaunch")
 

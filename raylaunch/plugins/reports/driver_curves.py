@@ -9,10 +9,9 @@ import threading
 import time
 
 from raylaunch.core.coordinator.journal import CLOSE_TIMEOUT, Header
-from raylaunch.core.protocol.messages import ReportBatch
 from raylaunch.core.system import shared_folders
 from raylaunch.plugins.reports.curves import Summary, encode_summary, summary_path
-from raylaunch.plugins.reports.messages import Backlog, Report
+from raylaunch.plugins.reports.messages import Backlog, Report, ReportBatch
 
 logger = logging.getLogger("raylaunch")
 

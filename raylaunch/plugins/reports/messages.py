@@ -38,6 +38,15 @@ class Report:
     step: int | None
 
 
+@dataclass(frozen=True)
+class ReportBatch:
+    """Reports of a node's ranks, oldest first. Too frequent for the journal, so not an event."""
+
+    lines: tuple[bytes, ...]
+    #: Whether the agent has dropped older ones.
+    dropped: bool
+
+
 class Backlog:
     """A bounded queue of reports, which drops the oldest. Not thread-safe."""
 

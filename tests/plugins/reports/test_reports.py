@@ -18,11 +18,17 @@ import raylaunch
 from raylaunch import ConfigError, Context, Report
 from raylaunch.core.node.driver_link import DriverLink
 from raylaunch.core.protocol.events import Tick, WorkerReturned
-from raylaunch.core.protocol.messages import ReportBatch
 from raylaunch.plugins.reports import agent as relay_module
 from raylaunch.plugins.reports.agent import ReportRelay
 from raylaunch.plugins.reports.driver import ReportQueue
-from raylaunch.plugins.reports.messages import MAX_REPORT_BYTES, MAX_WAITING, MAX_WAITING_BYTES, REPORTS_FILE, Backlog
+from raylaunch.plugins.reports.messages import (
+    MAX_REPORT_BYTES,
+    MAX_WAITING,
+    MAX_WAITING_BYTES,
+    REPORTS_FILE,
+    Backlog,
+    ReportBatch,
+)
 from raylaunch.plugins.reports.rank import encode_report
 
 RETURNED = WorkerReturned(0.0, 1, 2)
