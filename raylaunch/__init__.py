@@ -39,8 +39,7 @@ from raylaunch.errors import (
     StateUsageError,
 )
 from raylaunch.options import Timeouts
-from raylaunch.plugins.reports.messages import Report
-from raylaunch.result import RunResult
+from raylaunch.result import Report, RunResult
 from raylaunch.version import __version__
 
 if TYPE_CHECKING:

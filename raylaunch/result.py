@@ -1,4 +1,4 @@
-"""The result of a successful run: `RunResult`."""
+"""The values that a run gives to its caller: a `RunResult` at its end, and each `Report` while it runs."""
 
 from __future__ import annotations
 
@@ -55,3 +55,29 @@ class RunResult(Sequence[Any]):
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self.values)
+
+
+@dataclass(frozen=True)
+class Report:
+    """The metrics of one call of `Context.report`, as `on_report` gets them.
+
+    Attributes:
+        metrics: the values by name. Tensors and numpy's scalars have become Python's numbers, and tuples lists.
+        rank: the rank that has reported them.
+        generation: its generation. After a failure, the steps since the last checkpoint are reported again.
+        step: the rank's last step from `State.steps`, `Context.between_steps` or `Context.progress`. None: it had none.
+    """
+
+    metrics: dict[str, Any]
+    rank: int
+    generation: int
+    step: int | None
+
+
+@dataclass(frozen=True)
+class ReportBatch:
+    """Reports of a node's ranks, oldest first. Too frequent for the journal, so not an event."""
+
+    lines: tuple[bytes, ...]
+    #: Whether the agent has dropped older ones.
+    dropped: bool

@@ -51,11 +51,10 @@ from raylaunch.options import Options, RunOptions, RunSpec, plain
 from raylaunch.plugins.health_check.agent import pack_check
 from raylaunch.plugins.latest_checkpoint.placeholder import patterns_in
 from raylaunch.plugins.reports.driver import ReportQueue
-from raylaunch.plugins.reports.messages import Report
 from raylaunch.plugins.starvation.driver import warn_if_no_cpu_remains
 from raylaunch.plugins.terminals.driver import terminal_streams
 from raylaunch.plugins.terminals.messages import TerminalStreams
-from raylaunch.result import RunResult
+from raylaunch.result import Report, RunResult
 from raylaunch.version import versions
 
 logger = logging.getLogger("raylaunch")

@@ -19,7 +19,7 @@ from dataclasses import astuple, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from raylaunch.plugins.reports.messages import Report
+from raylaunch.result import Report
 
 #: The limits of a summary. They keep its file below 2 MB.
 MAX_CURVES = 32

@@ -10,8 +10,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any
 
 #: The file to which a node's ranks append their reports, in the folder RAYLAUNCH_AGENT.
 REPORTS_FILE = "reports.jsonl"
@@ -19,32 +17,6 @@ REPORTS_FILE = "reports.jsonl"
 MAX_REPORT_BYTES = 1 << 20
 #: The most that may wait in an agent or in the driver, in reports and in bytes. Chosen.
 MAX_WAITING, MAX_WAITING_BYTES = 10_000, 64 << 20
-
-
-@dataclass(frozen=True)
-class Report:
-    """The metrics of one call of `Context.report`, as `on_report` gets them.
-
-    Attributes:
-        metrics: the values by name. Tensors and numpy's scalars have become Python's numbers, and tuples lists.
-        rank: the rank that has reported them.
-        generation: its generation. After a failure, the steps since the last checkpoint are reported again.
-        step: the rank's last step from `State.steps`, `Context.between_steps` or `Context.progress`. None: it had none.
-    """
-
-    metrics: dict[str, Any]
-    rank: int
-    generation: int
-    step: int | None
-
-
-@dataclass(frozen=True)
-class ReportBatch:
-    """Reports of a node's ranks, oldest first. Too frequent for the journal, so not an event."""
-
-    lines: tuple[bytes, ...]
-    #: Whether the agent has dropped older ones.
-    dropped: bool
 
 
 class Backlog:

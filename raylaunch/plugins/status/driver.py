@@ -26,10 +26,10 @@ from raylaunch.core.protocol.commands import Finish, Outcome
 from raylaunch.core.protocol.events import HoldRequested
 from raylaunch.core.system.paths import session_folder
 from raylaunch.options import RunSpec
-from raylaunch.plugins.reports.messages import Report
 from raylaunch.plugins.status import driver_files as status_files
 from raylaunch.plugins.status.coordinator import ENDED, Activity, RunStatus, status_of
 from raylaunch.plugins.status.driver_metrics import set_gauges
+from raylaunch.result import Report
 
 #: The shortest time between two publications, in seconds. It is longer for runs on many nodes.
 PERIOD_SECONDS = 1.0
