@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from raylaunch.api import Launcher, run
 from raylaunch.context import Context, get_context
-from raylaunch.core.coordinator.costs import Costs, Recovery
+from raylaunch.core.protocol.costs import Costs, Recovery
 from raylaunch.errors import (
     CheckpointError,
     ConfigError,

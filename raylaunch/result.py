@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, overload
 
-from raylaunch.core.coordinator.costs import Costs, Recovery
+from raylaunch.core.protocol.costs import Costs, Recovery
 
 
 @dataclass(frozen=True, repr=False)

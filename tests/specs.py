@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from raylaunch.core.coordinator.costs import Costs
 from raylaunch.core.coordinator.journal import user_name
+from raylaunch.core.protocol.costs import Costs
 from raylaunch.options import Options, RunSpec, random_id
 from raylaunch.plugins import PLUGINS
 from raylaunch.plugins.status.coordinator import Activity, RunStatus

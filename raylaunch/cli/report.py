@@ -23,8 +23,8 @@ import jinja2
 from raylaunch.cli import charts
 from raylaunch.cli.history import FailureRecord, GenerationRecord, History, NodeRecord, RunRecord, Stage
 from raylaunch.cli.timeline import Timeline
-from raylaunch.core.coordinator.costs import Recovery, Saved, describe_parts, duration
 from raylaunch.core.protocol.commands import Outcome
+from raylaunch.core.protocol.costs import Recovery, Saved, describe_parts, duration
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.paths import rank_folder
 from raylaunch.errors import EndKind, short_id

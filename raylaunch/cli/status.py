@@ -10,8 +10,8 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 
-from raylaunch.core.coordinator.costs import Saved, duration
 from raylaunch.core.coordinator.root_cause import ranges
+from raylaunch.core.protocol.costs import Saved, duration
 from raylaunch.errors import printable, short_id
 from raylaunch.plugins.status.coordinator import ENDED, Activity, NodeRanks, RunStatus
 

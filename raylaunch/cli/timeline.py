@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from raylaunch.cli.history import GenerationRecord, History, Stage
-from raylaunch.core.coordinator.costs import duration
+from raylaunch.core.protocol.costs import duration
 
 #: Bars narrower than this share of the width, in percent, are merged with their neighbours.
 NARROW = 0.4

@@ -10,8 +10,8 @@ import pytest
 
 from raylaunch.cli import logs
 from raylaunch.cli.logs import LogReader, LogSelection, json_writer, parse_ranks, tail_offset
-from raylaunch.core.coordinator.costs import Costs
 from raylaunch.core.node.rank_output import Source
+from raylaunch.core.protocol.costs import Costs
 from raylaunch.errors import ConfigError
 from raylaunch.plugins.status.coordinator import Activity, RunStatus
 

@@ -18,9 +18,9 @@ from specs import make_spec
 from raylaunch import cli
 from raylaunch.cli.history import History, Stage
 from raylaunch.cli.report import page
-from raylaunch.core.coordinator.costs import duration
 from raylaunch.core.coordinator.journal import Journal
 from raylaunch.core.protocol.commands import Outcome
+from raylaunch.core.protocol.costs import duration
 from raylaunch.core.protocol.events import RunRequested
 from raylaunch.options import Timeouts
 from raylaunch.result import RunResult

@@ -17,6 +17,7 @@ from typing import Any
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import UNHEALTHY, Ending, EndKind
+from raylaunch.plugins.hangs.commands import KeepStacks
 from simulator.fake_memory import FakeMemory
 from simulator.fake_parts import (
     CONNECTION_CLOSED,
@@ -64,7 +65,7 @@ class FakeCluster:
             c.Notify: self._notify,
             c.StopWorkers: self._stop,
             c.KillWorkers: self._kill,
-            c.KeepStacks: lambda _: None,
+            KeepStacks: lambda _: None,
             c.WakeAt: self._wake_at,
             c.Log: lambda _: None,
             c.Finish: lambda _: self.memory.end_run(),

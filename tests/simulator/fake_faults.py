@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import Ending, EndKind
+from raylaunch.plugins.hangs.events import Collective, RankIdle
 from simulator.fake_cluster import FakeCluster
 from simulator.fake_parts import FakeGeneration, FakeNode, FakeWorker
 from simulator.schedules import FAULTS_END, KINDS, Fault
@@ -160,9 +161,9 @@ class FakeFaults:
     def _report_idle(self, worker: FakeWorker, cause: FakeWorker, limit: float, step: int) -> None:
         if worker.state == "running" and worker.generation is not None and cause.hung:
             place = "load (data.py:12)" if worker is cause else "all_reduce (train.py:40)"
-            collectives = () if worker is cause else (e.Collective("0", step, "all_reduce"),)
+            collectives = () if worker is cause else (Collective("0", step, "all_reduce"),)
             idle = worker.id, worker.generation.number, limit, place, collectives
-            self.cluster.say(worker, e.RankIdle, *idle, "", step, 0, True, False, limit)  # torch's timeout has passed
+            self.cluster.say(worker, RankIdle, *idle, "", step, 0, True, False, limit)  # torch's timeout has passed
             self.cluster.act(worker, limit, self._report_idle, cause, limit, step)
 
     def stubborn(self, _: Fault) -> bool:

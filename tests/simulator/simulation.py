@@ -24,6 +24,7 @@ from raylaunch.core.coordinator.machine import Coordinator, Decision
 from raylaunch.core.coordinator.phase import Phase
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Command, Finish, Outcome, Promote, WakeAt
+from raylaunch.plugins.hangs.events import RankIdle
 from simulator.fake_cluster import FakeCluster
 from simulator.fake_faults import FakeFaults
 from simulator.fake_parts import CONNECTION_CLOSED, GROUP_TIMEOUT, FakeWorker
@@ -57,7 +58,7 @@ _BLOCKS = frozenset({"cannot_work", "drain"})
 
 #: Only these events can tell of a failure while a generation runs.
 _FAILURES = (
-    *(e.WorkerFailed, e.WorkerLost, e.NodeLost, e.NodeUnreachable, e.BundlesLost, e.HeartbeatMissed, e.RankIdle),
+    *(e.WorkerFailed, e.WorkerLost, e.NodeLost, e.NodeUnreachable, e.BundlesLost, e.HeartbeatMissed, RankIdle),
 )
 
 Step = tuple[e.Event, Decision]

@@ -17,6 +17,9 @@ from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import UNHEALTHY, EndKind
 from raylaunch.options import RunSpec
+from raylaunch.plugins.hangs.commands import KeepStacks
+from raylaunch.plugins.hangs.events import RankIdle
+from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest
 
 #: A failure of this kind, unless it is collateral, is a root cause.
 _EXPLAINS_ITSELF = frozenset({EndKind.RAISED, EndKind.EXITED, EndKind.SIGNALED, EndKind.OUT_OF_MEMORY})
@@ -170,7 +173,7 @@ class Witness:
 
     def _watch_silence(self, event: e.Event, decision: Decision) -> None:
         """Check that no two generations are ended for silence at the same step, without proof and unasked."""
-        if isinstance(event, e.RankIdle) and event.generation == self.generation:
+        if isinstance(event, RankIdle) and event.generation == self.generation:
             self.idle_at[event.worker] = event.step, event.since
             if decision.before is not decision.after and not event.stopped and self.spec.timeouts.hang == "auto":
                 step = max(self.idle_at[worker] for worker in self.members.values() if worker in self.idle_at)
@@ -317,13 +320,13 @@ class Witness:
             assert not self.workers[worker].killed, f"worker {worker} was killed twice"
             self.workers[worker].killed = True
 
-    def _see_FindLatest(self, command: c.FindLatest, _: e.Event) -> None:
+    def _see_FindLatest(self, command: FindLatest, _: e.Event) -> None:
         assert command.workers == (self.members[0],), "only rank 0's worker looks for matches"
 
-    def _see_UseLatest(self, command: c.UseLatest, _: e.Event) -> None:
+    def _see_UseLatest(self, command: UseLatest, _: e.Event) -> None:
         assert set(command.workers) == set(self.members.values()), "all ranks get the same paths"
 
-    def _see_KeepStacks(self, command: c.KeepStacks, _: e.Event) -> None:
+    def _see_KeepStacks(self, command: KeepStacks, _: e.Event) -> None:
         assert command.generation == self.generation, "the stacks of an old generation are kept"
 
     def _see_WakeAt(self, command: c.WakeAt, event: e.Event) -> None:

@@ -26,7 +26,7 @@ from specs import make_status
 import raylaunch
 from raylaunch import ConfigError, RunStoppedError, Timeouts
 from raylaunch.core.coordinator.actor import NAMESPACE, actor_name
-from raylaunch.core.coordinator.costs import Costs
+from raylaunch.core.protocol.costs import Costs
 from raylaunch.plugins.status.coordinator import ENDED, Activity, IdleRanks, NodeRanks, RunStatus, StatusMessage
 from raylaunch.plugins.status.driver import KEPT_RUNS, _put, forget, published
 

@@ -6,7 +6,7 @@ import enum
 import math
 from dataclasses import dataclass, field
 
-from raylaunch.core.protocol.events import RankIdle
+from raylaunch.plugins.hangs.events import RankIdle
 
 #: A long wait is logged after this many seconds, and then at doubling intervals.
 FIRST_REMINDER_SECONDS = 10.0

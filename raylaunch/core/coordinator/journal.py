@@ -29,8 +29,8 @@ import typing
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, BinaryIO
 
-from raylaunch.core.coordinator.machine import Coordinator, Decision
-from raylaunch.core.protocol.events import EVENTS, Event
+from raylaunch.core.coordinator.machine import HANDLERS, Coordinator, Decision
+from raylaunch.core.protocol.events import Event
 from raylaunch.core.system.shared_folders import make_log_folder, opener
 from raylaunch.errors import InternalError
 
@@ -260,7 +260,7 @@ def read(path: str) -> Iterator[JournalEntry]:
                     continue
                 seq = data.pop("seq")
                 if "event" in data:
-                    cls = EVENTS[data.pop("event")]
+                    cls = {cls.__name__: cls for cls in HANDLERS}[data.pop("event")]
                     yield JournalEntry(seq, decode(cls, data), None)
                 else:
                     yield JournalEntry(seq, None, data)

@@ -33,7 +33,9 @@ from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Command, WakeAt
 from raylaunch.errors import InternalError
 from raylaunch.plugins.hangs import coordinator as hangs
+from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 from raylaunch.plugins.latest_checkpoint import coordinator as latest
+from raylaunch.plugins.latest_checkpoint.events import LatestFound
 
 
 @dataclass
@@ -115,9 +117,44 @@ class Row:
     leads_to: frozenset[Phase]
 
 
+#: The handler of each event. In `Phase.DONE` none is called: every event is late.
+HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
+    e.HoldRequested: handlers.hold_requested,
+    e.RunRequested: handlers.run_requested,
+    e.BundlesPlaced: handlers.bundles_placed,
+    e.BundlesLost: handlers.bundles_lost,
+    e.WorkerStarted: handlers.worker_started,
+    e.WorkerReady: handlers.worker_ready,
+    e.WorkerAnswered: handlers.worker_answered,
+    e.WorkerJoined: handlers.worker_joined,
+    LatestFound: latest.latest_found,
+    e.WorkerReturned: handlers.worker_returned,
+    e.ResultCollected: handlers.result_collected,
+    e.WorkerFailed: handlers.worker_failed,
+    e.WorkerLost: handlers.worker_lost,
+    e.DomainsFound: handlers.domains_found,
+    e.NodeLost: handlers.node_lost,
+    e.NodeUnreachable: handlers.node_unreachable,
+    e.NodeDraining: handlers.node_draining,
+    e.PreemptionAnnounced: handlers.preemption_announced,
+    e.NoticeIgnored: handlers.notice_ignored,
+    e.OthersWaiting: handlers.others_waiting,
+    e.ClusterMeasured: handlers.cluster_measured,
+    e.HeartbeatMissed: handlers.heartbeat_missed,
+    RankIdle: hangs.rank_idle,
+    RankActive: hangs.rank_active,
+    RankAbsent: hangs.rank_absent,
+    e.FirstStep: handlers.first_step,
+    e.EarlierRanksRemain: recovery.earlier_ranks_remain,
+    e.StepReached: handlers.step_reached,
+    e.StopRequested: handlers.stop_requested,
+    e.ReleaseRequested: handlers.release_requested,
+    e.Tick: handlers.tick,
+}
+
 _FIRST_EVENTS = frozenset({e.HoldRequested, e.RunRequested})
 #: Events other than the first can happen in every phase of a run.
-_LATER_EVENTS = frozenset(e.EVENTS.values()) - _FIRST_EVENTS
+_LATER_EVENTS = frozenset(HANDLERS) - _FIRST_EVENTS
 _ENDS = frozenset({Phase.SETTLING, Phase.HELD, Phase.DONE})
 
 TABLE: dict[Phase, Row] = {
@@ -136,39 +173,4 @@ TABLE: dict[Phase, Row] = {
     Phase.SETTLING: Row(_LATER_EVENTS, transitions.settling, frozenset({Phase.HELD, Phase.DONE})),
     Phase.STOPPING: Row(_LATER_EVENTS, transitions.stopping, frozenset({Phase.HELD, Phase.DONE})),
     Phase.DONE: Row(_LATER_EVENTS, transitions.nothing, frozenset()),
-}
-
-#: The handler of each event. In `Phase.DONE` none is called: every event is late.
-HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
-    e.HoldRequested: handlers.hold_requested,
-    e.RunRequested: handlers.run_requested,
-    e.BundlesPlaced: handlers.bundles_placed,
-    e.BundlesLost: handlers.bundles_lost,
-    e.WorkerStarted: handlers.worker_started,
-    e.WorkerReady: handlers.worker_ready,
-    e.WorkerAnswered: handlers.worker_answered,
-    e.WorkerJoined: handlers.worker_joined,
-    e.LatestFound: latest.latest_found,
-    e.WorkerReturned: handlers.worker_returned,
-    e.ResultCollected: handlers.result_collected,
-    e.WorkerFailed: handlers.worker_failed,
-    e.WorkerLost: handlers.worker_lost,
-    e.DomainsFound: handlers.domains_found,
-    e.NodeLost: handlers.node_lost,
-    e.NodeUnreachable: handlers.node_unreachable,
-    e.NodeDraining: handlers.node_draining,
-    e.PreemptionAnnounced: handlers.preemption_announced,
-    e.NoticeIgnored: handlers.notice_ignored,
-    e.OthersWaiting: handlers.others_waiting,
-    e.ClusterMeasured: handlers.cluster_measured,
-    e.HeartbeatMissed: handlers.heartbeat_missed,
-    e.RankIdle: hangs.rank_idle,
-    e.RankActive: hangs.rank_active,
-    e.RankAbsent: hangs.rank_absent,
-    e.FirstStep: handlers.first_step,
-    e.EarlierRanksRemain: recovery.earlier_ranks_remain,
-    e.StepReached: handlers.step_reached,
-    e.StopRequested: handlers.stop_requested,
-    e.ReleaseRequested: handlers.release_requested,
-    e.Tick: handlers.tick,
 }

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from itertools import takewhile
 
-from raylaunch.core.coordinator.costs import describe_parts, duration
 from raylaunch.core.coordinator.state import State
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Level, Log
+from raylaunch.core.protocol.costs import describe_parts, duration
 
 
 def end_at_step(state: State, generation: int, at: float) -> None:

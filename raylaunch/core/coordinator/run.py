@@ -6,14 +6,95 @@ import math
 from collections import deque
 from dataclasses import dataclass, field, replace
 
-from raylaunch.core.coordinator.costs import Costs, Recovery, StepCount
 from raylaunch.core.coordinator.root_cause import Incidents, Recovered
 from raylaunch.core.protocol.commands import Outcome
-from raylaunch.core.protocol.events import Match, StepReached, StepSource
+from raylaunch.core.protocol.costs import Costs, Recovery, Saved
+from raylaunch.core.protocol.events import StepReached, StepSource
 from raylaunch.errors import SIGTERM
+from raylaunch.plugins.latest_checkpoint.events import Match
 
 #: A generation that fails within this long of a save request may not have saved, so the next one gets the request too.
 SAVE_SECONDS = 600.0
+
+
+class StepCount:
+    """Tells the steps that were repeated from the new ones."""
+
+    def __init__(self) -> None:
+        #: The furthest report of the newest generation that has sent one.
+        self.report: StepReached | None = None
+        #: The highest step of the generations before that one; -1: they made none.
+        self.highest_before = -1
+        #: Whether all generations number their steps alike. Not so if one of several only counts its own.
+        self.comparable = True
+        self._repeated, self._repeated_seconds, self._new_seconds = 0, 0.0, 0.0
+        #: The sums of the earlier generations' `StateReport`s.
+        self._blocked, self._loop_seconds = 0.0, 0.0
+
+    def record(self, report: StepReached) -> bool:
+        """Record a report, and return whether it is news. Several nodes report the same steps."""
+        last = self.report
+        if last is not None:
+            if last.source is StepSource.PROGRAM and report.source is not StepSource.PROGRAM:
+                return False  # a program may count in other units than its optimizer
+            if not report.is_beyond(last):
+                return False
+            if report.generation > last.generation:
+                self._repeated, self._repeated_seconds, self._new_seconds = self.totals()
+                self.highest_before = self.highest
+                self.comparable &= last.source is not StepSource.COUNT
+                if last.saved is not None:
+                    self._blocked += last.saved.blocked
+                    self._loop_seconds += last.saved.seconds
+        self.report = report
+        return True
+
+    @property
+    def highest(self) -> int:
+        """The highest step so far; -1: none."""
+        return max(self.highest_before, -1 if self.report is None else self.report.step)
+
+    @property
+    def is_relative(self) -> bool:
+        """Whether the newest report counts from a restart, at a step that isn't known."""
+        return self.report is not None and self.report.source is StepSource.COUNT and self.highest_before >= 0
+
+    @property
+    def known(self) -> bool:
+        """Whether there are steps, and it is known which of them were repeated."""
+        return self.report is not None and self.comparable and not self.is_relative
+
+    @property
+    def repeated_last(self) -> int:
+        """The number of steps that the newest generation has repeated."""
+        report = self.report
+        if report is None or self.highest_before < 0:
+            return 0
+        return max(
+            0, min(report.step, self.highest_before) - (report.first if report.loaded is None else report.loaded)
+        )
+
+    def saved(self) -> Saved | None:
+        """Return what the program's `State` has saved, or None if it has none."""
+        if self.report is None or (last := self.report.saved) is None:
+            return None
+        step, seconds = self.report.step, self._loop_seconds + last.seconds
+        return Saved(
+            snapshot_step=None if last.snapshot < 0 else last.snapshot,
+            checkpoint_step=None if last.checkpoint < 0 else last.checkpoint,
+            # A step may be saved just before it is reported.
+            steps_at_risk=max(0, step - max(0, last.snapshot, last.checkpoint)),
+            steps_since_checkpoint=max(0, step - max(0, last.checkpoint)),
+            overhead=(self._blocked + last.blocked) / seconds if seconds else None,
+        )
+
+    def totals(self) -> tuple[int, float, float]:
+        """Return the number of repeated steps, the seconds spent on them, and the seconds spent on new ones."""
+        report, again, new = self.report, 0.0, 0.0
+        if report is not None and report.step > report.first:
+            share = max(0, min(report.step, self.highest_before) - report.first) / (report.step - report.first)
+            again, new = report.seconds * share, report.seconds * (1 - share)
+        return self._repeated + self.repeated_last, self._repeated_seconds + again, self._new_seconds + new
 
 
 @dataclass(slots=True, eq=False)

@@ -104,7 +104,7 @@ class Pings:
             spare.ping = self._count
         self.unanswered = {node: spare.id for node, spare in pinged.items()}
         self.deadline = now + PING_SECONDS + len(pinged) * PING_SECONDS_PER_NODE
-        return PingWorkers(self._count, tuple(self.unanswered.values()))
+        return PingWorkers(workers=tuple(self.unanswered.values()), ping=self._count)
 
     def record_answer(self, spare: Worker) -> None:
         """Record a spare's answer."""

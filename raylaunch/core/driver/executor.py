@@ -35,6 +35,8 @@ from raylaunch.core.system.env import without_values
 from raylaunch.core.system.paths import log_root, rank_folder
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.plugins.gpu_mask_warning.driver import MaskWarning
+from raylaunch.plugins.hangs.commands import KeepStacks
+from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest
 from raylaunch.plugins.ray_data.driver import Datasets
 from raylaunch.plugins.reports.messages import ReportBatch
 from raylaunch.plugins.starvation.driver import StarvationWarning
@@ -53,7 +55,7 @@ STACKS_SECONDS = 1.0
 PRESTART_AT_ONCE = 32
 
 #: Commands that are split by the nodes of their workers.
-_FOR_WORKERS = (do.PingWorkers, do.FindLatest, do.UseLatest, do.Notify, do.StopWorkers, do.KillWorkers)
+_FOR_WORKERS = (do.PingWorkers, FindLatest, UseLatest, do.Notify, do.StopWorkers, do.KillWorkers)
 
 
 class Executor:
@@ -172,7 +174,7 @@ class Executor:
                     self._promoted(nodes[0], command)
             elif isinstance(command, do.ImportEarly) and command.worker in self._workers:
                 by_node.setdefault(self._workers[command.worker], []).append(command)
-            elif isinstance(command, do.KeepStacks):  # before the agents kill the ranks
+            elif isinstance(command, KeepStacks):  # before the agents kill the ranks
                 self._keep_stacks(command)
             elif isinstance(command, do.CollectResult):
                 self._background.start(self._collect(command))
@@ -232,7 +234,7 @@ class Executor:
 
         self._loop.call_soon_threadsafe(send)
 
-    def _keep_stacks(self, command: do.KeepStacks) -> None:
+    def _keep_stacks(self, command: KeepStacks) -> None:
         """Write the ranks' merged stacks next to their logs. Wait only briefly: the file system may hang too."""
         assert self.run is not None, "a run is going on"
         first = rank_folder(self._config.log_dir or log_root(), self.run.run_id, command.generation, 0)

@@ -55,6 +55,8 @@ from raylaunch.options import excluded_as
 from raylaunch.plugins.early_imports.rank_record import record_path
 from raylaunch.plugins.hangs.agent import HangWatch, Watched
 from raylaunch.plugins.health_check.agent import run_check
+from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest
+from raylaunch.plugins.latest_checkpoint.events import LatestFound
 from raylaunch.plugins.reports.agent import ReportRelay
 from raylaunch.plugins.scripts.agent_command_worker import CommandWorker
 from raylaunch.plugins.scripts.agent_forkserver import start_forkservers
@@ -119,8 +121,8 @@ class NodeAgent:
             do.ImportEarly: self._import_early,
             do.PingWorkers: self._ping,
             do.Promote: self._promote,
-            do.FindLatest: lambda command, _: self._background.start(self._find_latest(command)),
-            do.UseLatest: self._use_latest,
+            FindLatest: lambda command, _: self._background.start(self._find_latest(command)),
+            UseLatest: self._use_latest,
             do.Notify: self._notify,
             do.StopWorkers: self._stop,
             do.KillWorkers: self._kill,
@@ -371,7 +373,7 @@ class NodeAgent:
                     return Ending(EndKind.CANNOT_WORK, message=message)
         return None
 
-    async def _find_latest(self, command: do.FindLatest) -> None:
+    async def _find_latest(self, command: FindLatest) -> None:
         (number,), generation = command.workers, command.generation
         if isinstance(worker := self._workers.get(number), CommandWorker):
             try:
@@ -380,10 +382,10 @@ class NodeAgent:
                 return self._call_failed(number, error)
             if isinstance(found, Ending):
                 return self._emit(e.WorkerFailed(0.0, number, generation, found))
-            self._emit(e.LatestFound(0.0, generation, found))
+            self._emit(LatestFound(0.0, generation, found))
         return None
 
-    def _use_latest(self, command: do.UseLatest, _: CommandBatch) -> None:
+    def _use_latest(self, command: UseLatest, _: CommandBatch) -> None:
         for worker in map(self._workers.get, command.workers):
             if isinstance(worker, CommandWorker):
                 worker.use_latest(command.paths)

@@ -9,13 +9,20 @@ import enum
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
-from raylaunch.core.coordinator.costs import Costs, Recovery
+from raylaunch.core.protocol.costs import Costs, Recovery
 from raylaunch.errors import SIGTERM, Failure
 
 
 @dataclass(frozen=True)
 class Command:
     """Base class of all commands."""
+
+
+@dataclass(frozen=True)
+class WorkersCommand(Command):
+    """Base class of the commands that the driver passes on to the agents of `workers`."""
+
+    workers: tuple[int, ...]
 
 
 @dataclass(frozen=True)
@@ -83,11 +90,10 @@ class ImportEarly(Command):
 
 
 @dataclass(frozen=True)
-class PingWorkers(Command):
+class PingWorkers(WorkersCommand):
     """Ping spares. Responses: `WorkerAnswered`."""
 
     ping: int
-    workers: tuple[int, ...]
 
 
 @dataclass(frozen=True)
@@ -143,22 +149,6 @@ class Promote(Command):
 
 
 @dataclass(frozen=True)
-class FindLatest(Command):
-    """Find the matches of `RunSpec.latest` in rank 0's worker. Response: `LatestFound`, or a failure."""
-
-    workers: tuple[int, ...]
-    generation: int
-
-
-@dataclass(frozen=True)
-class UseLatest(Command):
-    """Start the ranks of a command, with these paths for its placeholders. None: nothing matches."""
-
-    workers: tuple[int, ...]
-    paths: tuple[str | None, ...]
-
-
-@dataclass(frozen=True)
 class CollectResult(Command):
     """Fetch a worker's return value to the driver. Response: `ResultCollected`, or a failure."""
 
@@ -167,10 +157,9 @@ class CollectResult(Command):
 
 
 @dataclass(frozen=True)
-class Notify(Command):
+class Notify(WorkersCommand):
     """Send a notice to ranks. Responses: `NoticeIgnored`, or with `leaves` a `WorkerReturned` for each."""
 
-    workers: tuple[int, ...]
     generation: int
     #: A sequence number, so that all ranks can agree on the newest notice.
     number: int
@@ -182,33 +171,23 @@ class Notify(Command):
 
 
 @dataclass(frozen=True)
-class StopWorkers(Command):
+class StopWorkers(WorkersCommand):
     """Send a signal to running workers. Their exits are reported as usual."""
 
-    workers: tuple[int, ...]
     #: The grace period before SIGKILL.
     seconds: float
     signal: int = SIGTERM
 
 
 @dataclass(frozen=True)
-class KillWorkers(Command):
+class KillWorkers(WorkersCommand):
     """Kill workers asynchronously. Response: one `WorkerLost` for each, once it has exited.
 
     With `collect_errors`, each worker first gets a grace period to report its own error, which may be the root cause,
     and each rank that is in no collective is reported by `RankAbsent`.
     """
 
-    workers: tuple[int, ...]
     collect_errors: bool = False
-
-
-@dataclass(frozen=True)
-class KeepStacks(Command):
-    """Write the stacks of a generation's ranks to its log folder. Precedes any command that kills them."""
-
-    generation: int
-    text: str
 
 
 @dataclass(frozen=True)

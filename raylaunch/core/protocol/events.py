@@ -107,23 +107,6 @@ class WorkerJoined(Event):
     generation: int
 
 
-@dataclass(frozen=True)
-class Match:
-    """A file or folder that matches the pattern of a `{latest:GLOB}`."""
-
-    path: str
-    #: The time of its latest change, in nanoseconds of its file system's clock.
-    changed: int
-
-
-@dataclass
-class LatestFound(Event):
-    """Rank 0's worker has looked up `RunSpec.latest`. `matches`: the newest few of each pattern, the newest first."""
-
-    generation: int
-    matches: tuple[tuple[Match, ...], ...]
-
-
 @dataclass
 class WorkerReturned(Event):
     """train_fn returned or called sys.exit(0). The worker still holds the return value.
@@ -254,71 +237,6 @@ class HeartbeatMissed(Event):
     silent: float
 
 
-@dataclass(frozen=True)
-class Collective:
-    """A collective that a rank has enqueued, and that isn't complete."""
-
-    #: The same on all ranks of the process group.
-    group: str
-    #: Its sequence number in that group. None for send and recv, in which not all ranks take part.
-    sequence: int | None
-    operation: str
-
-
-@dataclass
-class RankIdle(Event):
-    """A rank has shown no activity for `seconds`: no step, no collective, no I/O, and an unchanged stack.
-
-    It has used no CPU time either, unless it has an incomplete collective. Reported repeatedly.
-    """
-
-    worker: int
-    generation: int
-    seconds: float
-    #: Its current function or collective, and its line, such as `load (data.py:12)`.
-    place: str
-    #: The first incomplete collective of each of its process groups.
-    collectives: tuple[Collective, ...] = ()
-    #: The stack of its main thread.
-    stack: str = ""
-    #: The last step that its program has reported (-1: none), and how many steps it has made since.
-    step: int = -1
-    since: int = 0
-    #: Whether it is known to train. A rank that has made no step may be a server that waits for requests.
-    trains: bool = True
-    #: Whether a signal has stopped it, and no debugger is attached.
-    stopped: bool = False
-    #: The longest timeout of its process groups, in seconds. None: unknown.
-    timeout: float | None = None
-    #: Its pid. For a script, that isn't the worker's.
-    pid: int = 0
-
-    @property
-    def waits(self) -> bool:
-        """Whether it waits for other ranks."""
-        return bool(self.collectives)
-
-
-@dataclass
-class RankAbsent(Event):
-    """A rank was in no collective, and had seen none fail, when its generation ended for a peer's error."""
-
-    worker: int
-    generation: int
-    #: As in `RankIdle`.
-    place: str
-    stack: str = ""
-    pid: int = 0
-
-
-@dataclass
-class RankActive(Event):
-    """An idle rank has become active again."""
-
-    worker: int
-    generation: int
-
-
 @dataclass
 class FirstStep(Event):
     """A rank has finished its first step, `ago` seconds before the event. At most one for each node and generation.
@@ -408,41 +326,3 @@ class ReleaseRequested(Event):
 @dataclass
 class Tick(Event):
     """A `WakeAt` timer has expired, or there was no event for a minute."""
-
-
-EVENTS: dict[str, type[Event]] = {
-    cls.__name__: cls
-    for cls in (
-        HoldRequested,
-        RunRequested,
-        BundlesPlaced,
-        BundlesLost,
-        WorkerStarted,
-        WorkerReady,
-        WorkerAnswered,
-        WorkerJoined,
-        LatestFound,
-        WorkerReturned,
-        ResultCollected,
-        WorkerFailed,
-        WorkerLost,
-        DomainsFound,
-        NodeLost,
-        NodeUnreachable,
-        NodeDraining,
-        PreemptionAnnounced,
-        NoticeIgnored,
-        OthersWaiting,
-        ClusterMeasured,
-        HeartbeatMissed,
-        RankIdle,
-        RankActive,
-        RankAbsent,
-        FirstStep,
-        StepReached,
-        EarlierRanksRemain,
-        StopRequested,
-        ReleaseRequested,
-        Tick,
-    )
-}

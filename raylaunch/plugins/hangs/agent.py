@@ -20,19 +20,11 @@ from pathlib import Path
 from raylaunch.core.node.processes import Watch
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.control_page import STACKS_SIGNAL, RankSteps, control_page_path, read_steps
-from raylaunch.core.protocol.events import (
-    Event,
-    FirstStep,
-    RankAbsent,
-    RankActive,
-    RankIdle,
-    StateReport,
-    StepReached,
-    StepSource,
-)
+from raylaunch.core.protocol.events import Event, FirstStep, StateReport, StepReached, StepSource
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.linux import start_time
 from raylaunch.plugins.hangs.agent_activity import Usage, usage_of
+from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 from raylaunch.plugins.hangs.messages import Inspection, inspect_rank
 
 logger = logging.getLogger("raylaunch")

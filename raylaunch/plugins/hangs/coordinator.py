@@ -22,9 +22,10 @@ from raylaunch.core.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.core.coordinator.phase import Phase
 from raylaunch.core.coordinator.root_cause import ranges
 from raylaunch.core.coordinator.state import State
-from raylaunch.core.protocol.commands import KeepStacks, Level
-from raylaunch.core.protocol.events import RankAbsent, RankActive, RankIdle
+from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import Ending, EndKind
+from raylaunch.plugins.hangs.commands import KeepStacks
+from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 
 #: A message names at most this many places. `stacks.txt` has all.
 MAX_PLACES = 6

@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from raylaunch.core.protocol.control_page import inspector_path
-from raylaunch.core.protocol.events import Collective
 from raylaunch.core.system.linux import STATE, short_path, stat_fields
+from raylaunch.plugins.hangs.events import Collective
 
 #: Timeout for a rank's answer, in seconds.
 ANSWER_TIMEOUT = 1.0

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from raylaunch import torch_private
-from raylaunch.core.protocol.events import Collective
 from raylaunch.core.rank.step_loop import AGREEMENT_GROUP
+from raylaunch.plugins.hangs.events import Collective
 
 #: A collective counts as incomplete if it stays so for this many seconds. NCCL's watchdog polls every 0.1 s.
 SETTLE_SECONDS = 0.15

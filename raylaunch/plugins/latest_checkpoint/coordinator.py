@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from raylaunch.core.coordinator.phase import Phase
 from raylaunch.core.coordinator.state import State
-from raylaunch.core.protocol.commands import FindLatest, Level, UseLatest
-from raylaunch.core.protocol.events import LatestFound, Match
+from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import EndKind
+from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest
+from raylaunch.plugins.latest_checkpoint.events import LatestFound, Match
 
 #: After this many failures before the first step, go back by one match.
 MAX_FAILURES = 2

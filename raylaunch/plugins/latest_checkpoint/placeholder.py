@@ -11,8 +11,8 @@ import os
 import re
 from collections.abc import Sequence
 
-from raylaunch.core.protocol.events import Match
 from raylaunch.errors import ConfigError
+from raylaunch.plugins.latest_checkpoint.events import Match
 
 #: `${latest:...}` belongs to OmegaConf, or to a shell.
 _BEGINNING = re.compile(r"(?<!\$)\{latest:")

@@ -24,11 +24,11 @@ from raylaunch.core.node.processes import Watch, end_process, ending_from_status
 from raylaunch.core.node.worker import ForkWorker
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
-from raylaunch.core.protocol.events import Match
 from raylaunch.core.protocol.exit_record import token_of
 from raylaunch.core.protocol.worker_calls import ForkRequest, ImportRequest
 from raylaunch.core.system.background import Background
 from raylaunch.errors import Ending, EndKind
+from raylaunch.plugins.latest_checkpoint.events import Match
 from raylaunch.plugins.latest_checkpoint.placeholder import fill_in
 from raylaunch.plugins.scripts.agent_forkserver import FOR_SCRIPTS, MAIN, ForkserverError, Imports
 from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient, WorkerGoneError

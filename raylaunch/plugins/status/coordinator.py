@@ -11,11 +11,11 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any
 
-from raylaunch.core.coordinator.costs import Costs, Saved
 from raylaunch.core.coordinator.generation import Shortage
 from raylaunch.core.coordinator.phase import Phase
 from raylaunch.core.coordinator.recovery import is_setting_up
 from raylaunch.core.coordinator.state import State
+from raylaunch.core.protocol.costs import Costs, Saved
 
 
 class Activity(str, enum.Enum):

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from story_driver import Story
 
-from raylaunch.core.coordinator.costs import Saved
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
+from raylaunch.core.protocol.costs import Saved
 from raylaunch.plugins.status.coordinator import Activity, status_of
 
 

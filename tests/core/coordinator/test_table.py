@@ -13,6 +13,8 @@ from raylaunch.core.coordinator.machine import HANDLERS, TABLE, Coordinator
 from raylaunch.core.coordinator.phase import Phase
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import InternalError
+from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
+from raylaunch.plugins.latest_checkpoint.events import LatestFound
 
 SPEC = Story(2).spec
 #: The fields of each event after `at`, about worker 1 and group 1, which every run has had.
@@ -25,7 +27,7 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     e.WorkerReady: (1, 20_001),
     e.WorkerAnswered: (1, 1),
     e.WorkerJoined: (1, 1),
-    e.LatestFound: (1, ()),
+    LatestFound: (1, ()),
     e.WorkerReturned: (1, 1),
     e.ResultCollected: (1, 1),
     e.WorkerFailed: (1, 1, RAISED),
@@ -37,9 +39,9 @@ FIELDS: dict[type[e.Event], tuple[Any, ...]] = {
     e.OthersWaiting: (True,),
     e.ClusterMeasured: (2, False, e.Growth.BY_HAND),
     e.HeartbeatMissed: (1, 5.0),
-    e.RankIdle: (1, 1, 60.0, "load (data.py:12)"),
-    e.RankAbsent: (1, 1, "load (data.py:12)"),
-    e.RankActive: (1, 1),
+    RankIdle: (1, 1, 60.0, "load (data.py:12)"),
+    RankAbsent: (1, 1, "load (data.py:12)"),
+    RankActive: (1, 1),
     e.PreemptionAnnounced: ("SIGUSR1",),
     e.NoticeIgnored: (1,),
     e.EarlierRanksRemain: (1, "host", (4711,), 27.0),

@@ -17,9 +17,10 @@ import pytest
 
 from raylaunch.context import step_loop
 from raylaunch.core.protocol.control_page import control_page_path, read_steps
-from raylaunch.core.protocol.events import Event, FirstStep, RankIdle, StepReached
+from raylaunch.core.protocol.events import Event, FirstStep, StepReached
 from raylaunch.plugins.hangs.agent import HangWatch, Watched, hang_timeout
 from raylaunch.plugins.hangs.agent_activity import Usage, usage_of
+from raylaunch.plugins.hangs.events import RankIdle
 from raylaunch.plugins.hangs.messages import inspect_rank
 from raylaunch.plugins.hangs.rank import Frame, place_of
 

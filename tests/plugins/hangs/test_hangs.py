@@ -8,9 +8,10 @@ import pytest
 from story_driver import CLOSED, SIGKILL, Story
 
 from raylaunch.core.coordinator.phase import Phase
-from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import Ending, EndKind
+from raylaunch.plugins.hangs.commands import KeepStacks
+from raylaunch.plugins.hangs.events import Collective, RankAbsent, RankActive, RankIdle
 from raylaunch.plugins.status.coordinator import status_of
 
 LOAD = "load (data.py:12)"
@@ -19,13 +20,13 @@ TIMED_OUT = Ending(EndKind.RAISED, message="Timed out waiting 5000ms for recv op
 
 
 def idle(story: Story, rank: int, seconds: float = 60.0, place: str = LOAD, **fields: Any) -> None:
-    story.send(e.RankIdle, story.rank(rank), story.generation, seconds, place, **{"timeout": 1800.0, **fields})
+    story.send(RankIdle, story.rank(rank), story.generation, seconds, place, **{"timeout": 1800.0, **fields})
 
 
 def waits(
     story: Story, rank: int, seconds: float = 60.0, operation: str = "all_reduce", at: Any = ("0", 7), **fields: Any
 ) -> None:
-    idle(story, rank, seconds, f"{operation} (train.py:40)", collectives=(e.Collective(*at, operation),), **fields)
+    idle(story, rank, seconds, f"{operation} (train.py:40)", collectives=(Collective(*at, operation),), **fields)
 
 
 def recover(story: Story) -> None:
@@ -53,7 +54,7 @@ def test_a_hang_is_reported_first_and_ended_after_the_groups_timeout():
         assert (story.phase, story.generation) == (Phase.RUNNING, 1)
     assert story.logged().count(f"rank 1 in {LOAD}; ranks 0, 2 waiting in all_reduce") == 1
     assert LOAD in reported(story)
-    assert [kept.generation for kept in story.all(c.KeepStacks)] == [1]
+    assert [kept.generation for kept in story.all(KeepStacks)] == [1]
     waits(story, 0, 1800.0)
     idle(story, 1, 1800.0)
     waits(story, 2, 1800.0)
@@ -63,7 +64,7 @@ def test_a_hang_is_reported_first_and_ended_after_the_groups_timeout():
 def test_ranks_may_wait_for_an_active_one():
     story = Story(2, timeouts=ASKED).run("a", "b").warm()
     idle(story, 1)
-    story.send(e.RankActive, story.rank(1), 1)
+    story.send(RankActive, story.rank(1), 1)
     waits(story, 0, 1e6)
     assert (story.generation, reported(story)) == (1, "")
 
@@ -72,7 +73,7 @@ def test_a_report_ends_when_a_rank_is_active_again():
     story = Story(1).run("a").warm()
     idle(story, 0)
     assert reported(story)
-    story.send(e.RankActive, story.rank(0), 1)
+    story.send(RankActive, story.rank(0), 1)
     assert not reported(story)
 
 
@@ -161,7 +162,7 @@ def test_without_reported_steps_the_same_line_is_the_same_step():
     assert (story.generation, story.phase) == (2, Phase.RUNNING)
 
 
-@pytest.mark.parametrize("collectives", [(), (e.Collective("0", 7, "all_reduce"),)], ids=["for files", "for peers"])
+@pytest.mark.parametrize("collectives", [(), (Collective("0", 7, "all_reduce"),)], ids=["for files", "for peers"])
 def test_no_node_is_blamed_if_all_wait(collectives):
     story = Story(3, timeouts=ASKED).run("a", "b", "c").warm()
     for rank in range(3):
@@ -188,7 +189,7 @@ def test_after_torchs_timeout_the_cause_is_the_absent_rank(later, absent, cause,
     workers = [story.rank(rank) for rank in range(4)]
     story.send(e.WorkerFailed, workers[0], 1, CLOSED)
     for rank in absent:
-        story.send(e.RankAbsent, workers[rank], 1, LOAD)
+        story.send(RankAbsent, workers[rank], 1, LOAD)
     story.send(e.WorkerFailed, workers[1], 1, later)
     assert blamed(story) == nodes
     assert status_of(story.coordinator, 0.0).failed.rank == cause
@@ -201,5 +202,5 @@ def test_a_rank_that_has_timed_out_is_not_absent():
     for rank in (1, 0):
         story.send(e.WorkerFailed, workers[rank], 1, TIMED_OUT)
     for rank in (0, 2):
-        story.send(e.RankAbsent, workers[rank], 1, LOAD)
+        story.send(RankAbsent, workers[rank], 1, LOAD)
     assert blamed(story) == ["c"]

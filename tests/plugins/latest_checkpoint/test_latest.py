@@ -7,7 +7,8 @@ from story_driver import Story
 
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
-from raylaunch.core.protocol.events import Match
+from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest
+from raylaunch.plugins.latest_checkpoint.events import LatestFound, Match
 
 NEWEST, OLDER, OLDEST = (Match(f"out/step-{step}", step) for step in (30, 20, 10))
 ALL = NEWEST, OLDER, OLDEST
@@ -20,10 +21,10 @@ def story() -> Story:
 
 def choose(story: Story, *matches: Match) -> str | None:
     """Return the path that the live generation gets."""
-    assert story.all(c.FindLatest)[-1].generation == story.generation
+    assert story.all(FindLatest)[-1].generation == story.generation
     story.mark()
-    story.send(e.LatestFound, story.generation, (matches,))
-    (command,) = story.new(c.UseLatest)
+    story.send(LatestFound, story.generation, (matches,))
+    (command,) = story.new(UseLatest)
     return command.paths[0]
 
 
@@ -52,9 +53,9 @@ def test_the_lookup_waits_for_all_ranks():
     story.place(1, "a", "b")
     story.start()
     story.send(e.WorkerJoined, story.rank(0), 1)
-    assert not story.all(c.FindLatest)
+    assert not story.all(FindLatest)
     story.send(e.WorkerJoined, story.rank(1), 1)
-    assert story.all(c.FindLatest)
+    assert story.all(FindLatest)
 
 
 def test_two_failures_before_the_first_step_go_back_by_one_match_once(story):
@@ -102,7 +103,7 @@ def test_only_a_match_that_has_vanished_is_a_reason_to_warn(story):
 def test_generations_that_never_got_the_match_do_not_count(story):
     fail_with(story, *ALL)
     story.fail(0)
-    story.send(e.LatestFound, story.generation, (ALL,))  # late
+    story.send(LatestFound, story.generation, (ALL,))  # late
     form_next(story)
     assert choose(story, *ALL) == NEWEST.path
 

@@ -13,6 +13,7 @@ from raylaunch.cli.logs import LogSelection
 from raylaunch.cli.status import details, table
 from raylaunch.core.coordinator.journal import decode, encode
 from raylaunch.core.protocol import events as e
+from raylaunch.plugins.hangs.events import Collective, RankIdle
 from raylaunch.plugins.status.coordinator import RunStatus, status_of
 
 EPOCH = 1_800_000_000.0
@@ -27,10 +28,10 @@ def large_run() -> Story:
     story.start()
     story.join()
     story.send(e.StepReached, 41_250, story.generation, 100_000, 39_900, 600.0, after=600)
-    waits = (e.Collective("0", 7, "all_reduce"),)
+    waits = (Collective("0", 7, "all_reduce"),)
     for rank in range(512):
         if rank != 100:
-            story.send(e.RankIdle, story.rank(rank), story.generation, 70.0, "all_reduce (train.py:118)", waits)
+            story.send(RankIdle, story.rank(rank), story.generation, 70.0, "all_reduce (train.py:118)", waits)
     return story
 
 
