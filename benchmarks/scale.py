@@ -25,10 +25,10 @@ import ray
 
 from raylaunch.core.driver import executor, nodes, placement
 from raylaunch.core.driver.run_handle import RunHandle
-from raylaunch.core.driver.serialization import pack
 from raylaunch.core.driver.session import Session
 from raylaunch.core.node.driver_link import DriverLink
 from raylaunch.core.node.rank_requests import HeartbeatRelay
+from raylaunch.core.pickling.serialization import pack
 from raylaunch.core.protocol import commands as do
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig

@@ -153,7 +153,7 @@ class Launcher:
         return run.future
 
     def _request(self, call: RunOptions) -> tuple[RunHandle, Session]:
-        from raylaunch.core.driver.serialization import pack
+        from raylaunch.core.pickling.serialization import pack
 
         session = self._session
         if session is None:
@@ -188,8 +188,8 @@ class Launcher:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Wait for the submitted runs, unless an exception leaves the block. Then release everything."""
+        from raylaunch.core.driver.run_handle import wait
         from raylaunch.core.driver.signals import requests_counted
-        from raylaunch.core.driver.waiting import wait
 
         session, self._session, self._left = self._session, None, True
         assert session is not None, "__exit__ without __enter__"

@@ -15,8 +15,7 @@ import ray
 from raylaunch import ray_private
 from raylaunch.core.coordinator.journal import sessions
 from raylaunch.core.driver import discovery
-from raylaunch.core.driver.admission import admitted
-from raylaunch.core.driver.connection import check_listener
+from raylaunch.core.driver.connection import admitted, check_listener
 from raylaunch.core.system.linux import stat_fields
 from raylaunch.core.system.shared_folders import is_own_folder
 from raylaunch.errors import ConfigError

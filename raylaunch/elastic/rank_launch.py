@@ -51,8 +51,8 @@ def launch(
     given = params.without_effect()
     if given:
         logger.warning("without effect on Ray: %s", "; ".join(given))
-    from raylaunch.core.driver.serialization import pack
     from raylaunch.core.driver.session import Session, check_with_ray, connect
+    from raylaunch.core.pickling.serialization import pack
     from raylaunch.elastic.gpu_indices import chosen_gpus
 
     no_retry = params.run_options.get("no_retry", ())

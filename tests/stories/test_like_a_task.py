@@ -16,7 +16,7 @@ from harness import LONGEST, eventually, runs
 
 import raylaunch
 from raylaunch import ray_private
-from raylaunch.core.driver import uploads
+from raylaunch.core.driver import connection
 from raylaunch.plugins.starvation import driver as starvation
 
 QUICK = {"spares": 0, "backend": None}
@@ -111,14 +111,14 @@ def test_references_live_as_long_as_the_run(one_node, tmp_path):
 
 def test_an_upload_is_kept_for_late_nodes_and_then_deleted(one_node, tmp_path, monkeypatch):
     monkeypatch.setenv("RAY_RUNTIME_ENV_TEMPORARY_REFERENCE_EXPIRATION_S", "5")
-    monkeypatch.setattr(uploads, "PIN_INTERVAL", 0.1)
-    monkeypatch.setattr(uploads, "PIN_SECONDS", 5)
+    monkeypatch.setattr(connection, "PIN_INTERVAL", 0.1)
+    monkeypatch.setattr(connection, "PIN_SECONDS", 5)
 
     def exists(uri: str) -> bool:
         return ray_private.get(uri.encode(), "") is not None
 
     (tmp_path / "kept").touch()
-    with uploads.uploaded({"working_dir": tmp_path}) as kept:
+    with connection.uploaded({"working_dir": tmp_path}) as kept:
         (tmp_path / "later").touch()
         later = ray_private.upload({"working_dir": str(tmp_path)})["working_dir"]
         assert exists(later)

@@ -1,4 +1,7 @@
-"""Connects a launcher to Ray: to a given cluster, to the user's cluster on this machine, or to a new one."""
+"""Connects a launcher to Ray: to a given cluster, to the user's cluster on this machine, or to a new one.
+
+The later sections check that the cluster admits this process, start a private Ray, and upload a run's local folders.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +10,20 @@ import logging
 import os
 import re
 import socket
+import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
+from types import ModuleType
 from typing import Any
 
+import psutil
 import ray
+import ray.exceptions
 
 from raylaunch import ray_private
-from raylaunch.core.driver import discovery, private_ray
-from raylaunch.core.driver.admission import admitted
+from raylaunch.core.driver import discovery
+from raylaunch.core.driver.discovery import Raylet, raylets
+from raylaunch.core.system.paths import make_as_rays_user
 from raylaunch.errors import ConfigError
 
 #: Timeout for a TCP connection to the cluster's head, in seconds.
@@ -98,7 +107,7 @@ def connected(
         # sessions Ray's processes get no such signals, and the kernel still ends them when the launcher ends.
         with ray_private.started_in_own_sessions(), _shipping(job_env):
             try:
-                private_ray.start(num_cpus=max(os.cpu_count() or 1, cpus), include_dashboard=False, **options)
+                start_private_ray(num_cpus=max(os.cpu_count() or 1, cpus), include_dashboard=False, **options)
             except OSError as error:  # no permission, no space left, or a path that is too long for a socket
                 raise ConnectionError(
                     f"Ray can't start on this machine: {error}. RAY_TMPDIR selects another folder for its files"
@@ -159,3 +168,170 @@ def check_listener(where: str) -> None:
     host, _, port = where.rpartition(":")
     if host and port.isdigit():
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT).close()
+
+
+# -- checks before connecting ------------------------------------------------------------------------------------------
+# The Ray on this machine may belong to another user or require a token. Without these checks, Ray 2.60 gives no reason,
+# aborts the process, or hangs.
+
+
+@contextlib.contextmanager
+def admitted(address: str) -> Iterator[None]:
+    """Raise a `ConfigError` with a remedy if the block can't connect to the cluster at `address` with ray.init."""
+    # A raylet in a container may use another file system.
+    nodes = [raylet for raylet in raylets() if raylet.has_port_of(address) and _has_visible_socket(raylet)]
+    if nodes:
+        _check_user(nodes)
+        _prepare_logs(nodes)
+    if "RAY_AUTH_MODE" not in os.environ and _wants_token(address):
+        ray_private.use_own_token()
+    try:
+        yield
+    except ConnectionError as error:
+        if "InvalidAuthToken" not in str(error.__cause__):
+            raise
+        raise ConfigError(
+            f"{error}: the cluster requires a token, and this process has none or a wrong one. Copy ~/.ray/auth_token"
+            " from the user who started the cluster's head, and set RAY_AUTH_MODE=token. If RAY_AUTH_TOKEN or"
+            " RAY_AUTH_TOKEN_PATH is set, Ray uses that instead of the file"
+        ) from error
+
+
+def _has_visible_socket(raylet: Raylet) -> bool:
+    """Return whether a raylet's socket exists here, and belongs to the raylet's user, as does its session folder."""
+    try:
+        return os.lstat(raylet.socket).st_uid == os.lstat(raylet.session).st_uid == raylet.uid
+    except OSError:
+        return False
+
+
+def _check_user(nodes: list[Raylet]) -> None:
+    """Raise a `ConfigError` if Ray belongs to another user: this process can't write to its sockets."""
+    if any(os.access(raylet.socket, os.W_OK) for raylet in nodes):
+        return
+    owner = nodes[0].uid
+    raise ConfigError(
+        f"the Ray on this machine belongs to the user with the id {owner}, and this process runs as {os.geteuid()}."
+        " Only that user and root can connect. Start this program as that user or by `ray job submit`, or set"
+        " RAY_ADDRESS=local to start your own Ray"
+    )
+
+
+def _prepare_logs(nodes: list[Raylet]) -> None:
+    """Create folders for Ray's logs that belong to Ray's user. Otherwise a driver that runs as root creates them.
+
+    Ray's workers (2.60) crash if they can't write there, and ray.init then waits for them forever.
+    """
+    for session in {raylet.session for raylet in nodes}:
+        logs = (os.path.join(session, "logs", name) for name in ("events", "export_events", "raylaunch"))
+        make_as_rays_user(session, *logs)
+
+
+def _wants_token(address: str) -> bool:
+    """Return whether the current user has started this machine's node of a cluster with a token.
+
+    `ray start` (2.60) then sets RAY_AUTH_MODE for Ray's processes, but ray.init doesn't find out.
+    """
+    for raylet in raylets():
+        if raylet.is_own and raylet.has_port_of(address):
+            with contextlib.suppress(psutil.Error):  # The raylet has ended.
+                if raylet.process.environ().get("RAY_AUTH_MODE") == "token":
+                    return True
+    return False
+
+
+# -- a private Ray -----------------------------------------------------------------------------------------------------
+# If there is no cluster to connect to, the driver starts a Ray with one node. Such a Ray ends with the process at the
+# latest, so other launchers don't join it (see `discovery.py`).
+
+#: Ray adds the value of this variable to the niceness of its workers. The default is 15.
+_NICENESS = "RAY_worker_niceness"
+
+#: The duration of Ray's start in seconds, until a run has counted it.
+_uncounted_seconds = 0.0
+
+
+def start_private_ray(**options: Any) -> None:
+    """Start Ray and connect to it. `options` are passed to `ray.init`.
+
+    As under torchrun, the workers have the priority of this process, unless the user has set another priority.
+    """
+    global _uncounted_seconds  # noqa: PLW0603 - a process has only one connection to Ray
+    began = time.monotonic()
+    is_chosen_by_user = _NICENESS in os.environ
+    os.environ.setdefault(_NICENESS, "0")
+    try:
+        ray.init(address="local", **options)
+    finally:
+        if not is_chosen_by_user:  # Ray's processes have inherited the variable.
+            del os.environ[_NICENESS]
+    _uncounted_seconds = time.monotonic() - began
+
+
+def take_start_seconds() -> float:
+    """Return the duration of Ray's start to the first caller, and 0 afterwards. Only the first run has waited."""
+    global _uncounted_seconds  # noqa: PLW0603 - see `start_private_ray`
+    seconds = _uncounted_seconds
+    _uncounted_seconds = 0.0
+    return seconds
+
+
+# -- uploads -----------------------------------------------------------------------------------------------------------
+# Ray 2.60 uploads the local folders of a runtime_env only for a whole job, in `ray.init`. A run uploads its own.
+
+#: The cluster deletes an upload this many seconds after its last pin, unless a job uses it.
+PIN_SECONDS = 3600
+#: Interval between the pins, in seconds. A node that joins after days still needs the upload.
+PIN_INTERVAL = 120.0
+
+
+def with_paths(runtime_env: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return a copy of a runtime_env in which `Path` objects and imported modules are strings."""
+    copy = dict(runtime_env or {})
+    if "working_dir" in copy:
+        copy["working_dir"] = _path(copy["working_dir"])
+    if isinstance(copy.get("py_modules"), list):
+        copy["py_modules"] = [_path(module) for module in copy["py_modules"]]
+    return copy
+
+
+@contextlib.contextmanager
+def uploaded(runtime_env: Mapping[str, Any] | None) -> Iterator[dict[str, Any]]:
+    """Yield a runtime_env with URIs in place of local paths. They stay valid in the block. Raises `ConfigError`."""
+    given = with_paths(runtime_env)
+    local = [path for path in _packages(given) if "://" not in path]
+    if not local:
+        yield given
+        return
+    try:
+        remote = ray_private.upload(given)
+    except (ValueError, OSError, RuntimeError, ray.exceptions.RayError) as error:
+        raise ConfigError(f"runtime_env: Ray can't upload {', '.join(local)}: {error}") from error
+    if remote is None:
+        raise ConfigError(f"runtime_env: can't upload {', '.join(local)}: pass it to ray.init(runtime_env=...) instead")
+    uris = set(_packages(remote)) - set(_packages(given))
+    ended = threading.Event()
+    threading.Thread(target=_keep, args=(uris, ended), name="raylaunch-uploads", daemon=True).start()
+    try:
+        yield remote
+    finally:
+        ended.set()
+
+
+def _path(entry: Any) -> Any:
+    if isinstance(entry, ModuleType):
+        paths = list(getattr(entry, "__path__", None) or [getattr(entry, "__file__", entry)])
+        return paths[0] if len(paths) == 1 else entry
+    return os.fspath(entry) if isinstance(entry, os.PathLike) else entry
+
+
+def _packages(runtime_env: Mapping[str, Any]) -> list[str]:
+    return [path for path in (runtime_env.get("working_dir"), *(runtime_env.get("py_modules") or ())) if path]
+
+
+def _keep(uris: set[str], ended: threading.Event) -> None:
+    """Pin uploads until the event is set. Ray's own pin lasts for ten minutes."""
+    while not ended.wait(PIN_INTERVAL):
+        for uri in uris:
+            with contextlib.suppress(ConnectionError, ray.exceptions.RayError):  # the control store may be restarting
+                ray_private.pin_upload(uri, PIN_SECONDS)

@@ -24,7 +24,7 @@ import ray.exceptions
 
 from raylaunch.core.coordinator.journal import Journal, short_name
 from raylaunch.core.coordinator.phase import Phase
-from raylaunch.core.driver import placement, private_ray
+from raylaunch.core.driver import connection, placement
 from raylaunch.core.driver.caller import Caller
 from raylaunch.core.driver.console import Console
 from raylaunch.core.driver.coordinator_link import CoordinatorLink
@@ -183,7 +183,7 @@ class DriverLoop:
                 self._executor.begin(run.config)
                 self._executor.datasets.begin_run(run.datasets)
                 self._status.begin(run.spec.run_id)
-                ray_start_seconds = private_ray.take_start_seconds()
+                ray_start_seconds = connection.take_start_seconds()
                 self.post(e.RunRequested(at=time.monotonic(), spec=run.spec, ray_start_seconds=ray_start_seconds))
 
     def _post_stop(self, run: RunHandle, reason: str, signal: int = SIGTERM) -> None:

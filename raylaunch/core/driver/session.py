@@ -28,23 +28,23 @@ from raylaunch import ray_private
 from raylaunch.core.coordinator.actor import start_coordinator
 from raylaunch.core.coordinator.journal import Journal
 from raylaunch.core.coordinator.reachability import raylet_addresses
-from raylaunch.core.driver import discovery, placement, private_ray
-from raylaunch.core.driver.admission import admitted
+from raylaunch.core.driver import discovery, placement
 from raylaunch.core.driver.caller import Caller
+from raylaunch.core.driver.connection import admitted, start_private_ray, uploaded, with_paths
 from raylaunch.core.driver.console_logging import announce, flush_messages
-from raylaunch.core.driver.log_folder import prepare_log_folder
+from raylaunch.core.driver.discovery import raylets
 from raylaunch.core.driver.loop import DriverLoop
 from raylaunch.core.driver.run_handle import RunHandle
-from raylaunch.core.driver.serialization import pack, put_datasets
 from raylaunch.core.driver.signals import interrupt_deferred, preemption_noticed, requests_counted, signal_for_ranks
-from raylaunch.core.driver.uploads import uploaded, with_paths
 from raylaunch.core.pickling.pickled_call import PickledCall
+from raylaunch.core.pickling.serialization import pack, put_datasets
 from raylaunch.core.protocol.command import Entry, Logs, RankCommand
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.driver_settings import DriverSettings, program_arguments, working_directory
 from raylaunch.core.protocol.log_settings import LogSettings
+from raylaunch.core.system import shared_folders
 from raylaunch.core.system.env import without_values
-from raylaunch.core.system.paths import log_root, session_folder
+from raylaunch.core.system.paths import log_root, make_as_rays_user, no_logs, session_folder
 from raylaunch.core.system.user_env import copied_env, machine_env
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, RunOptions, RunSpec, plain
@@ -382,7 +382,7 @@ def connect() -> None:
         if not address and (advice := discovery.other_users_clusters()):
             logger.warning("%s: starting one for this program. %s", discovery.NO_CLUSTER, advice)
     if address in ("", "local"):
-        private_ray.start()
+        start_private_ray()
     else:
         with admitted(address):
             ray.init(address=address)
@@ -415,3 +415,37 @@ def _code_path() -> tuple[str, ...]:
     return tuple(
         p for p in paths if os.path.isdir(p) and not any(p == i or p.startswith(f"{i}{os.sep}") for i in installed)
     )
+
+
+def prepare_log_folder(session: str, root: str, run_id: str) -> str:
+    """Create the run's folder below `root`, and return its path. From now on, the files of Ray's user are trusted.
+
+    On the driver's node, Ray may belong to another user than the driver.
+
+    Raises `ConfigError` if another user may have planted the folder, or a link on the way to it. Other errors are left
+    to the journal and the ranks, because the run may need no files on this node.
+    """
+    folder = os.path.join(root, run_id)
+    shared_folders.trust(_rays_user(session))
+    try:
+        with contextlib.suppress(FileNotFoundError), shared_folders.own_folder(folder):
+            return folder
+        make_as_rays_user(session, folder, private=True)
+        shared_folders.make_log_folder(folder)
+    except shared_folders.UntrustedPathError as error:
+        raise ConfigError(no_logs(root, error)) from None
+    except OSError:
+        pass
+    return folder
+
+
+def _rays_user(session: str) -> int:
+    """Return the user whose Ray has this session folder.
+
+    Ray lets all users rename that folder. Another owner therefore doesn't count if this user's raylet uses the folder.
+    """
+    owner = os.stat(session).st_uid
+    if shared_folders.is_trusted(owner):
+        return owner
+    is_own_ray = any(raylet.is_own and raylet.session == session for raylet in raylets())
+    return os.geteuid() if is_own_ray else owner

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from raylaunch.core.driver.waiting import raise_if_cancelled
+from raylaunch.core.driver.run_handle import raise_if_cancelled
 from raylaunch.plugins.reports.messages import MAX_WAITING, MAX_WAITING_BYTES, Backlog, Report, ReportBatch
 
 logger = logging.getLogger("raylaunch")

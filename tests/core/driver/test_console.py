@@ -13,8 +13,7 @@ from dataclasses import replace
 import pytest
 
 from raylaunch.core.driver import console_logging
-from raylaunch.core.driver.consequences import Consequences
-from raylaunch.core.driver.console import Console
+from raylaunch.core.driver.console import Consequences, Console
 from raylaunch.core.node.rank_output import Source
 from raylaunch.core.protocol.command import Logs, Streams
 from raylaunch.core.protocol.costs import Costs

@@ -31,7 +31,7 @@ sys.stdout.buffer.write(error or dumps(value))
 
 
 def pack(function, *args):
-    from raylaunch.core.driver import serialization
+    from raylaunch.core.pickling import serialization
     from raylaunch.options import RunOptions
 
     return serialization.pack(RunOptions(function, args=args), "process")

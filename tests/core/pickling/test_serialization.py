@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from raylaunch.core.driver.serialization import pack
 from raylaunch.core.pickling.pickled_call import load
+from raylaunch.core.pickling.serialization import pack
 from raylaunch.options import RunOptions
 
 pytestmark = pytest.mark.matrix
@@ -47,7 +47,7 @@ def test_small_arrays_are_shared_if_they_are_large_together(count, shared):
 def test_rays_option_for_tensors_works_before_ray_is_started():
     program = """
 import torch
-from raylaunch.core.driver.serialization import pack
+from raylaunch.core.pickling.serialization import pack
 from raylaunch.options import RunOptions
 assert len(pack(RunOptions(print, args=(torch.ones(2**20),)), "actor").data) < 2**20
 """

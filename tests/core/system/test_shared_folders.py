@@ -22,7 +22,7 @@ from specs import make_status
 
 from raylaunch import cli
 from raylaunch.core.coordinator.journal import Journal, encode
-from raylaunch.core.driver.log_folder import prepare_log_folder
+from raylaunch.core.driver.session import prepare_log_folder
 from raylaunch.core.node.reaper import end_earlier_agents
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.linux import start_time
