@@ -13,7 +13,7 @@ import sys
 import time
 
 from raylaunch.core.coordinator.machine import Coordinator
-from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as do
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import Ending, EndKind

@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raylaunch.core.coordinator.machine import TABLE
-from raylaunch.core.coordinator.phase import LIVE_PHASES, Phase
+from raylaunch.core.coordinator.state import LIVE_PHASES, Phase
 from raylaunch.core.protocol.events import EVENTS, Event
 
 PAGE = Path(__file__).with_name("state-machine.md")

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from raylaunch.core.coordinator import journal
 from raylaunch.core.coordinator.generation import Shortage
 from raylaunch.core.coordinator.machine import Coordinator, Decision
-from raylaunch.core.coordinator.phase import Phase
 from raylaunch.core.coordinator.root_cause import Incident
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Finish, Promote
 from raylaunch.core.protocol.costs import Costs, Recovery, Saved

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from raylaunch.core.coordinator.cluster_state import MEMBER_STATES, BundleState, ClusterState, Slot, WorkerState
 from raylaunch.core.coordinator.machine import Coordinator
-from raylaunch.core.coordinator.phase import LIVE_PHASES, Phase
+from raylaunch.core.coordinator.state import LIVE_PHASES, Phase
 
 _SPARE_STATES = frozenset({WorkerState.STARTING, WorkerState.WARMING, WorkerState.READY, WorkerState.SILENT})
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from raylaunch.core.coordinator.journal import Journal
 from raylaunch.core.coordinator.machine import Coordinator
-from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import Ending
 from raylaunch.options import RunSpec

@@ -21,7 +21,7 @@ from unittest import mock
 from raylaunch.core.coordinator import exclusion, spares
 from raylaunch.core.coordinator.cluster_state import BundleState
 from raylaunch.core.coordinator.machine import Coordinator, Decision
-from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Command, Finish, Outcome, Promote, WakeAt
 from raylaunch.plugins.hangs.events import RankIdle

@@ -28,9 +28,8 @@ from ray.util.placement_group import placement_group_table, remove_placement_gro
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch.core.coordinator.cluster_state import WorkerState
-from raylaunch.core.coordinator.heartbeats import HeartbeatMonitor
+from raylaunch.core.coordinator.liveness import HeartbeatMonitor, Reachability
 from raylaunch.core.coordinator.machine import Coordinator, Decision
-from raylaunch.core.coordinator.reachability import Reachability
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.events import Event
 from raylaunch.core.system.linux import open_pidfd

@@ -83,7 +83,7 @@ class Worker:
     runs_health_check: bool = False  # whether it runs the health check before it is ready
     early_ready: WorkerReady | None = None  # a WorkerReady that arrived before WorkerStarted
     promotion: Promote | None = None
-    imported_as: Assignment | None = None  # of the rank whose imports it repeats (`early_imports.py`)
+    imported_as: Assignment | None = None  # of the rank whose imports it repeats (`spares.py`)
     pinned: tuple[str, ...] = ()  # see `WorkerReady.pinned`
 
     def failure(self, ending: Ending, state: WorkerState, at: float) -> Failure:

@@ -5,7 +5,7 @@ growth avoids it. Its bundles of the minimum group stay reserved, and the run re
 can't be met without the node, it is readmitted immediately.
 
 Nodes with mismatched versions, with a failed health check, or in `exclude_nodes` are unhealthy permanently: see
-`starts.spare_failed`.
+`startup_failures.spare_failed`.
 """
 
 from __future__ import annotations
@@ -15,9 +15,8 @@ import math
 from raylaunch.core.coordinator import spares
 from raylaunch.core.coordinator.cluster_state import Bundle, BundleState, Node
 from raylaunch.core.coordinator.generation import Shortage
-from raylaunch.core.coordinator.phase import Phase
 from raylaunch.core.coordinator.root_cause import Incident
-from raylaunch.core.coordinator.state import State
+from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import short_id
 

@@ -10,8 +10,7 @@ from dataclasses import replace
 
 from raylaunch.core.coordinator import exclusion, formation, root_cause
 from raylaunch.core.coordinator.cluster_state import MEMBER_STATES, Worker, WorkerState
-from raylaunch.core.coordinator.phase import Phase
-from raylaunch.core.coordinator.state import State
+from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
 from raylaunch.errors import SIGTERM, UNHEALTHY, Ending, EndKind, Failure
 

@@ -7,7 +7,7 @@
 - Less than the minimum is ready: log the reason, and wait for at most `timeouts.placement` (too few bundles) or
   `timeouts.start` (enough bundles, but their workers aren't ready).
 
-With `world_sizes`, the generation has the largest listed size that is ready, and `selection.py` selects its bundles.
+With `world_sizes`, the generation has the largest listed size that is ready, and `ranks.py` selects its bundles.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ import math
 import zlib
 from dataclasses import dataclass
 
-from raylaunch.core.coordinator import early_imports, exclusion, selection
+from raylaunch.core.coordinator import exclusion, spares
 from raylaunch.core.coordinator.cluster_state import Bundle, BundleState, Node, WorkerState
 from raylaunch.core.coordinator.generation import Reminder, Shortage
-from raylaunch.core.coordinator.ranks import promotions
+from raylaunch.core.coordinator.ranks import promotions, select
 from raylaunch.core.coordinator.state import State
 from raylaunch.core.protocol.commands import Level, Outcome
 from raylaunch.core.protocol.events import Growth
@@ -116,7 +116,7 @@ def predict_ranks(state: State) -> None:
 def _order_ranks(state: State, bundles: list[Bundle]) -> list[list[Bundle]]:
     """Return the bundles of the largest generation that these bundles allow, grouped by node and in rank order."""
     count = state.spec.bounds.fitting_units(len(bundles))
-    selected = selection.select(bundles, count, last=state.rank_order.last, domains=state.rank_order.domains)
+    selected = select(bundles, count, last=state.rank_order.last, domains=state.rank_order.domains)
     return state.rank_order.order(selected, state.cluster.nodes)
 
 
@@ -291,7 +291,7 @@ def form(state: State) -> None:
         restart_count=state.run.restarts.total,
         gpus_per_worker=state.spec.gpus_per_worker,
     )
-    if early_imports.replace_mismatched(state, commands):
+    if spares.replace_mismatched(state, commands):
         state.rendezvous.expect(len(usable))
         state.output.wake_at(state.now)
         return

@@ -126,7 +126,7 @@ class PlannedChange:
 
 @dataclass(slots=True, eq=False)
 class Leaving:
-    """A request that the ranks save and exit. Owned by `leaving.py`."""
+    """A request that the ranks save and exit. Owned by `graceful_exit.py`."""
 
     reason: str
     #: The seconds between SIGTERM and SIGKILL if the program ignores notices.

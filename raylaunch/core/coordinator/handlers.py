@@ -9,19 +9,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from raylaunch.core.coordinator import (
-    early_imports,
     exclusion,
     failures,
     formation,
-    leaving,
+    graceful_exit,
     recovery,
     scaling,
     spares,
-    starts,
+    startup_failures,
 )
 from raylaunch.core.coordinator.cluster_state import MEMBER_STATES, Bundle, Worker, WorkerState
-from raylaunch.core.coordinator.phase import Phase
-from raylaunch.core.coordinator.state import State
+from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import CollectResult, Level, Outcome, Process
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
@@ -114,7 +112,7 @@ def worker_started(state: State, event: e.WorkerStarted) -> None:
             message=f"node {short_id(event.node)} has {mismatch}",
             fatal=True,
         )
-        starts.spare_failed(state, worker, ending)
+        startup_failures.spare_failed(state, worker, ending)
     elif worker.early_ready is not None:
         worker_ready(state, worker.early_ready)
 
@@ -133,8 +131,8 @@ def worker_ready(state: State, event: e.WorkerReady) -> None:
     worker.slot.failed = None
     state.cluster.suspect(worker.node, suspect=False)
     state.cluster.set_state(worker, WorkerState.READY)
-    if early_imports.is_due(state, worker):
-        early_imports.begin(state, worker)
+    if spares.import_is_due(state, worker):
+        spares.begin_import(state, worker)
 
 
 def worker_answered(state: State, event: e.WorkerAnswered) -> None:
@@ -159,7 +157,7 @@ def worker_joined(state: State, event: e.WorkerJoined) -> None:
         worker.slot.failed_starts = 0
         state.generation.record_joined()
         if state.phase is Phase.STOPPING:
-            leaving.joined_late(state, worker)
+            graceful_exit.joined_late(state, worker)
 
 
 def worker_returned(state: State, event: e.WorkerReturned) -> None:
@@ -170,7 +168,7 @@ def worker_returned(state: State, event: e.WorkerReturned) -> None:
     if worker is not None:
         state.cluster.set_state(worker, WorkerState.RETURNED)
         if event.left or state.generation.exiting:  # or it returned because of SIGTERM
-            leaving.left(state)
+            graceful_exit.left(state)
         elif state.phase is not Phase.FORMING:  # a collected rank leaves its group: joining ranks would fail
             state.output.add(CollectResult(worker.id, state.generation.number))
         state.generation.record_returned()
@@ -190,7 +188,7 @@ def worker_failed(state: State, event: e.WorkerFailed) -> None:
     if worker.state in MEMBER_STATES and event.generation == state.generation.number:
         return failures.member_ended(state, worker, event.ending)
     if worker.state in (WorkerState.STARTING, WorkerState.WARMING):
-        return starts.spare_failed(state, worker, event.ending)
+        return startup_failures.spare_failed(state, worker, event.ending)
     if worker.state is WorkerState.DYING and event.generation == worker.generation:
         return failures.record_late_failure(state, worker.id, event.ending)
     return state.output.ignore("the worker's generation is over")
@@ -211,7 +209,7 @@ def worker_lost(state: State, event: e.WorkerLost) -> None:
     elif worker.state in MEMBER_STATES:
         failures.member_ended(state, worker, event.ending)
     else:
-        starts.spare_failed(state, worker, event.ending)
+        startup_failures.spare_failed(state, worker, event.ending)
     # A process that may still be alive has been killed. It stays among its slot's predecessors.
     if worker is not None and worker.state is not WorkerState.GONE and event.certain:
         state.cluster.set_state(worker, WorkerState.GONE)
@@ -262,7 +260,7 @@ def node_unreachable(state: State, event: e.NodeUnreachable) -> None:
     slots = [slot for bundle in node.bundles.values() for slot in bundle.slots]
     for slot in slots:
         if slot.spare is not None and slot.spare.process is not None:
-            starts.spare_failed(state, slot.spare, Ending(EndKind.NODE_LOST))
+            startup_failures.spare_failed(state, slot.spare, Ending(EndKind.NODE_LOST))
     state.cluster.suspect(node.id, suspect=True)
     why = "its raylet has ended" if event.refused else f"unreachable for {event.seconds:.0f} s"
     for slot in slots:
@@ -279,7 +277,7 @@ def forget_bundles(state: State, bundles: list[Bundle]) -> None:
         if bundle.group.minimum:
             state.cluster.lose(bundle)
             for slot in bundle.slots:
-                state.cluster.set_due(slot, state.now + starts.RETRY_SECONDS[0])
+                state.cluster.set_due(slot, state.now + startup_failures.RETRY_SECONDS[0])
     state.release_groups(list(growth.values()))
 
 
@@ -301,7 +299,7 @@ def preemption_announced(state: State, event: e.PreemptionAnnounced) -> None:
         return state.output.ignore("the run is about to end")
     state.log(f"{event.reason}: requesting a checkpoint", Level.WARNING)
     state.run.request_save(event.reason)
-    return leaving.deliver_save_request(state) if state.phase is Phase.RUNNING else None
+    return graceful_exit.deliver_save_request(state) if state.phase is Phase.RUNNING else None
 
 
 def notice_ignored(state: State, event: e.NoticeIgnored) -> None:
@@ -310,7 +308,7 @@ def notice_ignored(state: State, event: e.NoticeIgnored) -> None:
     first = state.generation.record_ignored_notice()
     if state.generation.leaving is not None:
         # The answer to an earlier notice may arrive late, when the program has begun to poll.
-        return leaving.ignored(state) if event.leaves else None
+        return graceful_exit.ignored(state) if event.leaves else None
     if first:
         state.log("the ranks save when they call `between_steps`, which they haven't done so far", Level.WARNING)
     return None
@@ -346,7 +344,7 @@ def heartbeat_missed(state: State, event: e.HeartbeatMissed) -> None:
             )
     elif event.silent >= (spec.lease if worker.state is WorkerState.READY else spec.unresponsive):
         # Imports may hold the GIL for a long time, so a warming spare gets the longer timeout.
-        starts.spare_failed(state, worker, Ending(EndKind.UNRESPONSIVE))
+        startup_failures.spare_failed(state, worker, Ending(EndKind.UNRESPONSIVE))
     return None
 
 
@@ -376,7 +374,7 @@ def stop_requested(state: State, event: e.StopRequested) -> None:
         assert state.run.incidents.newest is not None
         return state.run.incidents.newest.close_window(state.now)
     if state.phase not in (Phase.FORMING, Phase.RUNNING):
-        leaving.warn_about_unsaved_steps(state)
+        graceful_exit.warn_about_unsaved_steps(state)
         return failures.finish(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {event.reason}")
     if state.phase is Phase.FORMING:
         failures.collect_returned(state)
@@ -386,7 +384,9 @@ def stop_requested(state: State, event: e.StopRequested) -> None:
         failures.kill_spares(state)
     state.log(f"stopping: {event.reason}; the workers have {state.spec.timeouts.stop:g} s", Level.WARNING)
     if not state.generation.exiting:  # otherwise they would get a second SIGTERM while they save
-        leaving.begin(state, f"the run is stopped: {event.reason}", graceful=True, seconds=state.spec.timeouts.stop)
+        graceful_exit.begin(
+            state, f"the run is stopped: {event.reason}", graceful=True, seconds=state.spec.timeouts.stop
+        )
     return None
 
 

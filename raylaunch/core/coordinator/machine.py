@@ -26,9 +26,7 @@ from itertools import pairwise
 from typing import Any
 
 from raylaunch.core.coordinator import handlers, recovery, transitions
-from raylaunch.core.coordinator.output import Output
-from raylaunch.core.coordinator.phase import Phase
-from raylaunch.core.coordinator.state import State
+from raylaunch.core.coordinator.state import Output, Phase, State
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Command, WakeAt
 from raylaunch.errors import InternalError

@@ -1,7 +1,7 @@
 """Planned changes of a running group: requesting growth, using it, and leaving draining nodes.
 
 A planned change starts a spare in every slot that will stay (unless `spares=0`), and ends the generation once the
-spares are ready and the ranks have left (`leaving.py`). So it takes no longer than a recovery, and isn't charged to
+spares are ready and the ranks have left (`graceful_exit.py`). So it takes no longer than a recovery, and isn't charged to
 `max_restarts`. `grow=False` and `timeouts.min_generation_age` limit how often that happens.
 
 With `world_sizes`, bundles that don't yet add up to the next size stay reserved and unused. Growth is requested a few
@@ -10,11 +10,10 @@ bundles at a time, so the run could otherwise never collect enough of them, and 
 
 from __future__ import annotations
 
-from raylaunch.core.coordinator import exclusion, failures, formation, leaving, spares
+from raylaunch.core.coordinator import exclusion, failures, formation, graceful_exit, spares
 from raylaunch.core.coordinator.cluster_state import Bundle, BundleState, WorkerState
 from raylaunch.core.coordinator.generation import PlannedChange
-from raylaunch.core.coordinator.phase import Phase
-from raylaunch.core.coordinator.state import NodeConstraints, State
+from raylaunch.core.coordinator.state import NodeConstraints, Phase, State
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import short_id
 
@@ -170,7 +169,7 @@ def decide(state: State) -> None:
         return _save_before_losses(state)
     late = state.now >= plan.deadline
     if (late or _batch_is_complete(state, plan)) and (_spares_ready(state, plan) or (late and draining)):
-        leaving.begin(state, plan.reason, graceful=bool(draining), seconds=_until_drained(state))
+        graceful_exit.begin(state, plan.reason, graceful=bool(draining), seconds=_until_drained(state))
     elif late:  # spares hang: without them the group would not grow
         state.kill([state.cluster.workers[worker] for worker in sorted(plan.awaited & _starting_spares(state))])
         generation.plan_change(None)
@@ -306,11 +305,11 @@ def _save_before_losses(state: State) -> None:
             state.output.wake_at(last)
         elif node.ends_at is not None:
             if state.generation.ignores_notices and not state.generation.collected:
-                return leaving.begin(state, reason, graceful=True, seconds=_until_drained(state))
+                return graceful_exit.begin(state, reason, graceful=True, seconds=_until_drained(state))
             saves = 2
         if node.saves < saves:
             node.saves = saves
-            leaving.announce(state, reason, leaves=False, seconds=_until_drained(state))
+            graceful_exit.announce(state, reason, leaves=False, seconds=_until_drained(state))
     return None
 
 

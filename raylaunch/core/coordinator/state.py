@@ -7,7 +7,7 @@
       run                 one run: progress, restarts, incidents, outcome       run.py
       rendezvous          the wait for one generation                           generation.py
       generation          one process group: members, planned changes           generation.py
-      output              one event: commands, reasons, timer                   output.py
+      output              one event: commands, reasons, timer                   this module
 
 Two rules keep it consistent:
 
@@ -20,17 +20,17 @@ These objects record facts. The decisions are in `handlers.py`, `transitions.py`
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from raylaunch.core.coordinator.cluster_state import ClusterState, Group, Slot, Worker, WorkerState
 from raylaunch.core.coordinator.generation import FIRST_REMINDER_SECONDS, Generation, Reminder, Rendezvous
-from raylaunch.core.coordinator.output import Output
-from raylaunch.core.coordinator.phase import LIVE_PHASES, Phase
 from raylaunch.core.coordinator.ranks import RankOrder
 from raylaunch.core.coordinator.run import Run
 from raylaunch.core.protocol.commands import (
+    Command,
     KillWorkers,
     Level,
     Log,
@@ -49,6 +49,62 @@ PING_SECONDS_PER_NODE = 0.001
 
 #: The nodes that a bundle must avoid, and the only nodes that it may use (empty: any).
 NodeConstraints = tuple[tuple[str, ...], tuple[str, ...]]
+
+
+class Phase(str, enum.Enum):
+    """The phase of a run, or of a launcher. `machine.TABLE` defines which phase may follow which."""
+
+    NEW = "new"
+    HELD = "held"  # a launcher between two runs: it keeps its groups and a warm spare in every slot
+    RENDEZVOUS = "rendezvous"  # waiting until enough slots are ready
+    PINGING = "pinging"  # checking which spares still answer
+    FORMING = "forming"  # promoted workers load train_fn and join the process group
+    RUNNING = "running"  # every rank is in train_fn or has returned
+    SETTLING = "settling"  # the run has failed, and waits until the root cause is known
+    STOPPING = "stopping"  # a stop was requested; the workers have `timeouts.stop` to end
+    DONE = "done"
+
+
+#: Phases with a live generation, which may commit checkpoints.
+LIVE_PHASES = frozenset({Phase.FORMING, Phase.RUNNING, Phase.STOPPING})
+
+
+class Output:
+    """The commands, reasons, phase changes and timer that one event produces. They become a `Decision`."""
+
+    __slots__ = ("commands", "phases", "reasons", "skips_transitions", "timer")
+
+    def __init__(self) -> None:
+        self.commands: list[Command] = []
+        self.reasons: list[str] = []
+        #: The phases that the event has led to, in order.
+        self.phases: list[Phase] = []
+        #: The earliest time at which a `Tick` is needed, if any.
+        self.timer: float | None = None
+        #: Whether the event can't affect the decisions in `transitions.py`.
+        self.skips_transitions = False
+
+    def add(self, command: Command) -> None:
+        """Add a command."""
+        self.commands.append(command)
+
+    def explain(self, reason: str) -> None:
+        """Add a sentence to the decision's reason, which appears only in the journal."""
+        self.reasons.append(reason)
+
+    def ignore(self, why: str) -> None:
+        """Record why the event is late and has no effect."""
+        self.explain(f"late: {why}")
+        self.skip_transitions()
+
+    def skip_transitions(self, skip: bool = True) -> None:
+        """Set whether the phase's transition function is skipped for this event."""
+        self.skips_transitions = skip
+
+    def wake_at(self, at: float) -> None:
+        """Request a `Tick` no later than `at`."""
+        if self.timer is None or at < self.timer:
+            self.timer = at
 
 
 @dataclass(slots=True, eq=False)

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
-from raylaunch.core.coordinator import failures, formation, leaving, recovery, root_cause, scaling, spares, starts
+from raylaunch.core.coordinator import (
+    failures,
+    formation,
+    graceful_exit,
+    recovery,
+    root_cause,
+    scaling,
+    spares,
+    startup_failures,
+)
 from raylaunch.core.coordinator.cluster_state import BundleState, WorkerState
-from raylaunch.core.coordinator.phase import Phase
-from raylaunch.core.coordinator.state import State
+from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol.commands import Level, Outcome
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.latest_checkpoint import coordinator as latest
@@ -42,7 +50,7 @@ def rendezvous(state: State) -> None:
             state.run.incidents.recovering[-1] if state.run.incidents.recovering else None,
         )
     elif timeout is not None:
-        starts.starts_timed_out(state, timeout.reason)
+        startup_failures.starts_timed_out(state, timeout.reason)
         if state.phase is Phase.RENDEZVOUS:
             scaling.request_growth(state)  # replaces a node that was just excluded
 
@@ -99,7 +107,7 @@ def formed(state: State) -> None:
     state.enter(Phase.RUNNING)
     latest.request_matches(state)
     failures.collect_returned(state)
-    leaving.deliver_save_request(state)
+    graceful_exit.deliver_save_request(state)
     scaling.log_blocked_growth(state)
 
 
@@ -114,7 +122,7 @@ def running(state: State) -> None:
     spares.prepare_gradually(state)
     if state.generation.leaving is None:
         scaling.decide(state)
-    elif leaving.have_left(state):
+    elif graceful_exit.have_left(state):
         return scaling.restart(state)
     return None
 
@@ -151,11 +159,13 @@ def start_due_workers(state: State) -> None:
         if slot.spare is None:
             state.start_worker(slot)
         elif slot.spare.imported_as is not None:
-            starts.spare_failed(
+            startup_failures.spare_failed(
                 state, slot.spare, Ending(EndKind.TIMED_OUT, message=f"not done after {limit / 2:.0f} s")
             )
         elif times_out and slot.bundle.state is BundleState.STARTING:
-            starts.spare_failed(state, slot.spare, Ending(EndKind.TIMED_OUT, message=f"not ready after {limit:.0f} s"))
+            startup_failures.spare_failed(
+                state, slot.spare, Ending(EndKind.TIMED_OUT, message=f"not ready after {limit:.0f} s")
+            )
         else:
             state.cluster.set_due(slot, state.now + limit)
     due = state.cluster.next_due()
@@ -171,5 +181,5 @@ def replace_silent(state: State) -> None:
     if state.now < oldest + SILENT_SECONDS:
         return state.output.wake_at(oldest + SILENT_SECONDS)
     for worker in [w for w in state.cluster.silent.values() if w.silent_since + SILENT_SECONDS <= state.now]:
-        starts.spare_failed(state, worker, Ending(EndKind.NODE_LOST))  # its whole node may be gone
+        startup_failures.spare_failed(state, worker, Ending(EndKind.NODE_LOST))  # its whole node may be gone
     return start_due_workers(state)

@@ -19,8 +19,8 @@ import ray
 import ray.exceptions
 
 from raylaunch.core.coordinator.actor import Behind
+from raylaunch.core.coordinator.liveness import connect
 from raylaunch.core.coordinator.machine import Decision
-from raylaunch.core.coordinator.reachability import connect
 from raylaunch.core.node.ray_errors import ending_from
 from raylaunch.core.protocol.events import Event
 from raylaunch.errors import ConfigError, EndKind

@@ -23,7 +23,7 @@ import ray
 import ray.exceptions
 
 from raylaunch.core.coordinator.journal import Journal, short_name
-from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.driver import connection, placement
 from raylaunch.core.driver.caller import Caller
 from raylaunch.core.driver.console import Console

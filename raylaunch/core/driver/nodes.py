@@ -21,7 +21,7 @@ import ray.exceptions
 from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch.core.coordinator.reachability import Address, connect, raylet_addresses
+from raylaunch.core.coordinator.liveness import Address, connect, raylet_addresses
 from raylaunch.core.driver.console import Console
 from raylaunch.core.node.agent import NodeAgent
 from raylaunch.core.node.ray_errors import AGENT_LOST, RefusedError, ending_of_agent

@@ -19,7 +19,7 @@ from ray.util.placement_group import PlacementGroup, placement_group, placement_
 
 from raylaunch import ray_private
 from raylaunch.core.coordinator.actor import actor_name, group_name
-from raylaunch.core.coordinator.reachability import connect
+from raylaunch.core.coordinator.liveness import connect
 from raylaunch.core.driver import discovery
 from raylaunch.core.protocol.commands import RequestBundles
 from raylaunch.core.protocol.events import Growth

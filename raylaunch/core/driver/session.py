@@ -27,7 +27,7 @@ from ray.util.placement_group import validate_placement_group
 from raylaunch import ray_private
 from raylaunch.core.coordinator.actor import start_coordinator
 from raylaunch.core.coordinator.journal import Journal
-from raylaunch.core.coordinator.reachability import raylet_addresses
+from raylaunch.core.coordinator.liveness import raylet_addresses
 from raylaunch.core.driver import discovery, placement
 from raylaunch.core.driver.caller import Caller
 from raylaunch.core.driver.connection import admitted, start_private_ray, uploaded, with_paths

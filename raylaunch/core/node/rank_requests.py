@@ -19,8 +19,7 @@ from typing import Any
 import ray.exceptions
 
 from raylaunch.core.coordinator.actor import HeartbeatReply
-from raylaunch.core.coordinator.heartbeats import MIN_INTERVAL
-from raylaunch.core.coordinator.reachability import CONNECT_ATTEMPTS, Address, connect
+from raylaunch.core.coordinator.liveness import CONNECT_ATTEMPTS, MIN_INTERVAL, Address, connect
 from raylaunch.core.protocol.agent_socket import (
     AGENT_SOCKET,
     DROP_SNAPSHOTS,

@@ -19,9 +19,8 @@ from collections import defaultdict
 
 from raylaunch.core.coordinator import failures
 from raylaunch.core.coordinator.cluster_state import Worker, WorkerState
-from raylaunch.core.coordinator.phase import Phase
 from raylaunch.core.coordinator.root_cause import ranges
-from raylaunch.core.coordinator.state import State
+from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.hangs.commands import KeepStacks

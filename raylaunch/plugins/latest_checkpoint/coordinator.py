@@ -9,8 +9,7 @@ changes. The match before it is never skipped for the same reason: the cause is 
 
 from __future__ import annotations
 
-from raylaunch.core.coordinator.phase import Phase
-from raylaunch.core.coordinator.state import State
+from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import EndKind
 from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest

@@ -12,9 +12,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raylaunch.core.coordinator.generation import Shortage
-from raylaunch.core.coordinator.phase import Phase
 from raylaunch.core.coordinator.recovery import is_setting_up
-from raylaunch.core.coordinator.state import State
+from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol.costs import Costs, Saved
 
 

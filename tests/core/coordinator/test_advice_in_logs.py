@@ -8,7 +8,7 @@ import pytest
 from advice import keyword_in
 from story_driver import Story
 
-from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import Ending, EndKind

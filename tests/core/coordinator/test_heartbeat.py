@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raylaunch.core.coordinator.cluster_state import Bundle, Group, Slot, Worker, WorkerState
-from raylaunch.core.coordinator.heartbeats import HeartbeatMonitor
+from raylaunch.core.coordinator.liveness import HeartbeatMonitor
 from raylaunch.options import Timeouts
 
 

@@ -8,7 +8,7 @@ import pytest
 from facts import facts
 from story_driver import CLOSED, FATAL, KILLED, NODE_LOST, RAISED, SIGKILL, Story
 
-from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Outcome

@@ -17,7 +17,7 @@ from simulator.witness import Witness
 from story_driver import CLOSED, FATAL, KILLED, NODE_LOST, OUT_OF_MEMORY, RAISED, SIGKILL
 
 from raylaunch.core.coordinator.machine import Coordinator, Decision
-from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import UNHEALTHY, Ending, EndKind

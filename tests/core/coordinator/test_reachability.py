@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from raylaunch.core.coordinator import reachability
-from raylaunch.core.coordinator.reachability import Reachability
+from raylaunch.core.coordinator import liveness
+from raylaunch.core.coordinator.liveness import Reachability
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
@@ -16,7 +16,7 @@ def test_only_a_reachable_node_can_be_lost(monkeypatch, host: str):
     with socket.create_server((host, 0), family=family) as raylet, socket.socket(family) as firewall:
         firewall.bind((host, 0))  # no process listens there
         addresses = {"a": raylet.getsockname()[:2], "b": firewall.getsockname()[:2]}
-        monkeypatch.setattr(reachability, "raylet_addresses", lambda: addresses)
+        monkeypatch.setattr(liveness, "raylet_addresses", lambda: addresses)
         nodes = Reachability()
         assert nodes.check(["a", "b"], ["a", "b"]) == []
         assert nodes.check(["a", "b"], []) == []
@@ -29,7 +29,7 @@ def test_only_a_reachable_node_can_be_lost(monkeypatch, host: str):
 def test_a_node_unreachable_at_first_is_known_later(monkeypatch):
     with socket.socket() as raylet:
         raylet.bind(("127.0.0.1", 0))
-        monkeypatch.setattr(reachability, "raylet_addresses", lambda: {"a": raylet.getsockname()})
+        monkeypatch.setattr(liveness, "raylet_addresses", lambda: {"a": raylet.getsockname()})
         nodes = Reachability()
         assert nodes.check(["a"], []) == []
         raylet.listen()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from story_driver import CLOSED, RAISED, SIGABRT, SIGKILL, Story
 
-from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Outcome

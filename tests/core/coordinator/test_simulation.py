@@ -16,7 +16,7 @@ from simulator.simulation import SimulationFailed, simulate
 
 from raylaunch.core.coordinator import exclusion
 from raylaunch.core.coordinator.machine import Coordinator, Decision
-from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 from raylaunch.options import RunSpec

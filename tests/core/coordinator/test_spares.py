@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from story_driver import Story
 
-from raylaunch.core.coordinator.phase import Phase
 from raylaunch.core.coordinator.spares import CHECK_SECONDS, SECONDS_AFTER_FIRST_STEP, SECONDS_WITHOUT_STEPS
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 

@@ -19,7 +19,7 @@ from story_driver import (
     in_phase,
 )
 
-from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Outcome

@@ -10,7 +10,7 @@ from specs import make_spec
 from story_driver import KILLED, RAISED, Story, in_phase
 
 from raylaunch.core.coordinator.machine import HANDLERS, TABLE, Coordinator
-from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import InternalError
 from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle

@@ -10,7 +10,7 @@ import pytest
 from story_driver import Story
 
 from raylaunch.core.coordinator.journal import decode, encode
-from raylaunch.core.coordinator.selection import snapshot_holders
+from raylaunch.core.coordinator.ranks import snapshot_holders
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 from raylaunch.options import RunSpec

@@ -7,7 +7,7 @@ import errno
 import re
 import socket
 
-from raylaunch.core.coordinator.reachability import connect
+from raylaunch.core.coordinator.liveness import connect
 from raylaunch.core.node import rank_requests as heartbeat_relay
 from raylaunch.core.node.rank_requests import HeartbeatRelay
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from story_driver import CLOSED, SIGKILL, Story
 
-from raylaunch.core.coordinator.phase import Phase
+from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.hangs.commands import KeepStacks

@@ -10,10 +10,9 @@ restart.
 
 from __future__ import annotations
 
-from raylaunch.core.coordinator import early_imports, exclusion, failures
+from raylaunch.core.coordinator import exclusion, failures, spares
 from raylaunch.core.coordinator.cluster_state import MAX_FAILED_STARTS, BundleState, Node, Worker, WorkerState
-from raylaunch.core.coordinator.phase import Phase
-from raylaunch.core.coordinator.state import State
+from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, Failure, short_id
 
@@ -55,7 +54,7 @@ def starts_timed_out(state: State, reason: str) -> None:
 def spare_failed(state: State, worker: Worker, ending: Ending) -> None:
     """Kill a failed spare, and schedule its replacement with backoff."""
     slot, failure = worker.slot, failures.failure_of(state, worker, ending)
-    early_imports.spare_failed(state, worker, ending)
+    spares.record_failed_import(state, worker, ending)
     state.kill([worker])
     awaited = state.phase in (Phase.RENDEZVOUS, Phase.PINGING)
     if ending.fatal and not state.generation.number:
