@@ -18,8 +18,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from raylaunch.testing.cluster import LocalCluster
-    from raylaunch.testing.keeper import ClusterKeeper
+    from raylaunch.testing.cluster import ClusterKeeper, LocalCluster
 
 #: The size of the cluster that `raylaunch_cluster` returns.
 NODES, CPUS = 2, 2
@@ -27,7 +26,7 @@ NODES, CPUS = 2, 2
 
 @pytest.fixture(scope="session")
 def _raylaunch_keeper() -> Iterator[ClusterKeeper]:
-    from raylaunch.testing.keeper import ClusterKeeper
+    from raylaunch.testing.cluster import ClusterKeeper
 
     keeper = ClusterKeeper()
     yield keeper

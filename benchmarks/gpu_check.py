@@ -190,7 +190,7 @@ class Stage:
 
     def add_node(self, gpus: slice, **options: Any) -> Any:
         """Add a node with some of the machine's GPUs. The first node has them too."""
-        from raylaunch.testing.surroundings import environment
+        from raylaunch.testing.cluster import environment
 
         visible = os.environ.get("CUDA_VISIBLE_DEVICES") or ",".join(map(str, range(self.gpus)))
         chosen = visible.split(",")[gpus]

@@ -54,7 +54,7 @@ def _cluster_order(item: pytest.Item) -> int:
 @pytest.fixture(scope="session")
 def clusters() -> Iterator[Any]:
     """Keep a module's cluster for the next module, if it fits and is unchanged: a start takes 4 s or more."""
-    from raylaunch.testing.keeper import ClusterKeeper
+    from raylaunch.testing.cluster import ClusterKeeper
 
     keeper = ClusterKeeper()
     yield keeper

@@ -15,8 +15,7 @@ from raylaunch.cli.doctor import compare
 from raylaunch.cli.node_probe import NodeInfo
 from raylaunch.elastic import rank_launch
 from raylaunch.torchrun.parser import parse
-from raylaunch.torchrun.plan import plan
-from raylaunch.torchrun.sizing import size_for
+from raylaunch.torchrun.plan import plan, size_for
 
 NODES = [{"CPU": 8, "GPU": 2}]
 

@@ -115,7 +115,7 @@ def _add_stop(commands: Any) -> None:
 
 
 def _stop(args: argparse.Namespace) -> int:
-    from raylaunch.cli.stop import stop
+    from raylaunch.cli.runs import stop
 
     ended = stop(args.run, at_once=args.now, log=_print_stderr if args.json else _print)
     state = ended.state.value
@@ -241,8 +241,7 @@ def _add_replay(commands: Any) -> None:
 
 
 def _replay(args: argparse.Namespace) -> int:
-    from raylaunch.cli.journals import journal_of
-    from raylaunch.cli.replay import replay
+    from raylaunch.cli.journals import journal_of, replay
 
     with journal_of(args.run) as path:
         return replay(path)

@@ -1,14 +1,27 @@
-"""This process's place in torch's process group. Without a group it is rank 0 of 1."""
+"""This process's place in torch's process group, and its device. Without a group it is rank 0 of 1.
+
+The device is stored in an environment variable, which child processes inherit.
+"""
 
 from __future__ import annotations
 
+import logging
+import os
 from typing import TypeAlias
 
+import torch
 import torch.distributed as dist
+
+from raylaunch.context import get_context
 
 #: The ranks that take part in a collective; None: all. The default isn't dist.group.WORLD, which would be evaluated
 #: when this module is imported: before the group is formed, or while an earlier one exists.
 Group: TypeAlias = "dist.ProcessGroup | None"
+
+logger = logging.getLogger("raylaunch")
+
+#: The environment variable that holds the assigned device. Existing scripts use this spelling.
+CURRENT_DEVICE_STR = "CURRRENT_DEVICE"
 
 
 def initialized() -> bool:
@@ -51,3 +64,47 @@ def size_of(group: Group) -> int:
     if size < 1:
         raise ValueError(f"rank {get_rank()} does not belong to this group: only its members may take part")
     return size
+
+
+# -- this rank's device ------------------------------------------------------------------------------------------------
+
+
+def assign_device_for_local_rank(cpu: bool, local_rank: int) -> None:
+    """Assign the CPU or the GPU `cuda:<local_rank>` to this rank. The GPU becomes torch's current device.
+
+    Raises:
+        RuntimeError: there is no such GPU.
+    """
+    if cpu:
+        os.environ[CURRENT_DEVICE_STR] = "cpu"
+        return
+    count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    if not 0 <= local_rank < count:
+        raise RuntimeError(
+            f"cpu=False and local_rank={local_rank}, but this process sees {count} GPUs "
+            f"(CUDA_VISIBLE_DEVICES={os.environ.get('CUDA_VISIBLE_DEVICES')!r})"
+        )
+    torch.cuda.set_device(local_rank)
+    os.environ[CURRENT_DEVICE_STR] = f"cuda:{local_rank}"
+
+
+def get_device_for_local_rank() -> str:
+    """Return this rank's device, such as `cuda:1` or `cpu`.
+
+    This is the assigned device, or else the one that raylaunch has given this worker. Without either, it is torch's
+    current GPU, or the CPU if there is none, and a warning is logged.
+
+    Raises:
+        ValueError: the variable CURRENT_DEVICE_STR doesn't contain a device.
+    """
+    assigned = os.environ.get(CURRENT_DEVICE_STR)
+    if assigned is not None:
+        if assigned.partition(":")[0] not in ("cpu", "cuda"):
+            raise ValueError(f"{CURRENT_DEVICE_STR}={assigned!r} in the environment: must be cpu, cuda or cuda:N")
+        return assigned
+    context = get_context()
+    if context.run_id:
+        return context.device
+    device = f"cuda:{torch.cuda.current_device()}" if torch.cuda.is_available() else "cpu"
+    logger.warning("no device has been assigned by setup or assign_device_for_local_rank: using %s", device)
+    return device

@@ -6,7 +6,7 @@
 Importing this package imports neither Ray nor torch.
 """
 
-from raylaunch.elastic.batch import split_batch
 from raylaunch.elastic.elastic_launcher import ElasticLauncher, get_current_launcher
+from raylaunch.elastic.rank_info import split_batch
 
 __all__ = ["ElasticLauncher", "get_current_launcher", "split_batch"]

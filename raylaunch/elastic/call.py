@@ -3,13 +3,32 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from raylaunch.context import Context, get_context
-from raylaunch.elastic.current import entered
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
+
+_current: RankInfo | None = None
+
+
+def current() -> RankInfo | None:
+    """Return the current launcher of this process; None outside a launch."""
+    return _current
+
+
+@contextmanager
+def entered(launcher: RankInfo) -> Iterator[None]:
+    """Make `launcher` this process's current launcher during the block."""
+    global _current  # noqa: PLW0603 - the process is the rank
+    previous = _current
+    _current = launcher
+    try:
+        yield
+    finally:
+        _current = previous
 
 
 class DevicesTakenError(ConfigError):

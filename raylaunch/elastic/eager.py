@@ -11,7 +11,7 @@ from raylaunch.context import Context, enter_context, get_context
 from raylaunch.core.protocol.commands import Assignment
 from raylaunch.core.rank import process_group
 from raylaunch.core.system.env import rank_env
-from raylaunch.elastic.current import entered
+from raylaunch.elastic.call import entered
 from raylaunch.elastic.device_strings import Devices, NodeDevices, resolve
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError

@@ -9,7 +9,7 @@ from dataclasses import FrozenInstanceError, replace
 from typing import TYPE_CHECKING, Any
 
 from raylaunch.context import get_context
-from raylaunch.elastic.current import current
+from raylaunch.elastic.call import current
 from raylaunch.elastic.device_strings import NodeDevices, parse_devices, resolve
 from raylaunch.elastic.params import IN_RUN_OPTIONS, NAMES, Params, unknown_parameter
 from raylaunch.elastic.rank_info import RankInfo

@@ -23,7 +23,7 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Any
 
@@ -45,7 +45,6 @@ from raylaunch.errors import ConfigError
 from raylaunch.testing import cluster_reaper
 from raylaunch.testing.background_run import BackgroundRun
 from raylaunch.testing.cluster_reaper import KILL_SECONDS, MARK, processes
-from raylaunch.testing.surroundings import environment, set_environment, sigterm_untouched
 
 #: Shorter than Ray's defaults (5 s, 3 s, 10 s, 5 times): Ray declares a dead node dead after about 2 s instead of 15.
 #: Tests with `fast_health_checks=False` use the defaults.
@@ -396,3 +395,84 @@ def _rank_of(worker: Process) -> int:
                 if name in held or token.endswith(f"-{worker.pid}-{worker.started}"):
                     return int(process.pid)
     return worker.pid
+
+
+class ClusterKeeper:
+    """Keeps a test's cluster for the next test, if that needs the same arguments and nothing has changed in it."""
+
+    def __init__(self) -> None:
+        self._cluster: LocalCluster | None = None
+        self._arguments: dict[str, Any] = {}
+
+    def take(self, arguments: dict[str, Any]) -> LocalCluster:
+        """Return an unused cluster with these arguments. This process is its driver."""
+        if self._cluster is None or arguments != self._arguments or not self._reconnect(self._cluster):
+            self.close()
+            self._cluster, self._arguments = LocalCluster(**arguments), arguments
+        return self._cluster
+
+    def give_back(self) -> None:
+        """Disconnect from the cluster, which ends the test's runs. Shut it down if the test has changed it."""
+        if self._cluster is None:
+            return
+        try:
+            self._cluster.disconnect()
+        except BaseException:
+            self.close()
+            raise
+        if not self._cluster.as_new():
+            self.close()
+
+    def close(self) -> None:
+        """Shut the cluster down."""
+        cluster, self._cluster = self._cluster, None
+        if cluster is not None:
+            cluster.shutdown()
+
+    @staticmethod
+    def _reconnect(cluster: LocalCluster) -> bool:
+        if not cluster.as_new():  # it was shut down or has died since the last test
+            return False
+        try:
+            cluster.connect()
+        except (OSError, RuntimeError):  # it runs, but doesn't answer
+            return False
+        return cluster.as_new()
+
+
+# -- keeping Ray 2.60 from changing this process's signal handler and environment --------------------------------------
+
+
+@contextlib.contextmanager
+def sigterm_untouched() -> Iterator[None]:
+    """Restore the SIGTERM handler at the end of the block.
+
+    Ray 2.60 sets its own handler, which ends the cluster and raises SystemExit. pytest then reports a failed test. The
+    handler isn't needed: the kernel ends a cluster's processes with the process that started them (PR_SET_PDEATHSIG).
+    """
+    before = signal.getsignal(signal.SIGTERM)
+    try:
+        yield
+    finally:
+        if before is not None and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, before)
+
+
+@contextlib.contextmanager
+def environment(variables: dict[str, str | None]) -> Iterator[None]:
+    """Change environment variables of this process for the block. None removes a variable."""
+    before = {name: os.environ.get(name) for name in variables}
+    set_environment(variables)
+    try:
+        yield
+    finally:
+        set_environment(before)
+
+
+def set_environment(variables: dict[str, str | None]) -> None:
+    """Set environment variables of this process. None removes a variable."""
+    for name, value in variables.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value

@@ -5,7 +5,7 @@
     results = elastic_launch(LaunchConfig(min_nodes=1, max_nodes=4, nproc_per_node=8), train)("s3://...")
 
 `options` defines the options and `parser` parses them. `plan` turns them into a plan, with the help of `entry`,
-`rendezvous_options` and `values`. `sizing` adds what depends on the cluster, and `execution` runs the plan.
+`rendezvous_options` and `values`. `execution` adds what depends on the cluster, and runs the plan.
 `run_command` is the command, `launcher_api` the API. The API needs torch and the command doesn't, so the API's names
 are imported on first use.
 """

@@ -10,8 +10,7 @@ import traceback
 from typing import TYPE_CHECKING, Any
 
 from raylaunch.errors import ConfigError, RunFailedError
-from raylaunch.torchrun.error_file import error_data
-from raylaunch.torchrun.failure import process_exit_code
+from raylaunch.torchrun.failure import error_data, process_exit_code
 
 if TYPE_CHECKING:
     from raylaunch.result import RunResult

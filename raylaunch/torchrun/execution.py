@@ -1,27 +1,81 @@
-"""Runs a plan, for the command and the API: connects to Ray, determines the run's size, and launches it."""
+"""Runs a plan, for the command and the API: connects to Ray, determines the run's size, and launches it.
+
+Meanwhile, each signal that ends a launcher raises an exception, which stops the run before the process ends.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
+import signal
+import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from types import FrameType
 from typing import Any
 
 from raylaunch.core.driver.console_logging import announce
-from raylaunch.errors import ConfigError, RunFailedError, RunInUseError
+from raylaunch.core.driver.signals import forwarded, one_request
+from raylaunch.errors import ConfigError, RunFailedError, RunInUseError, signal_name
 from raylaunch.options import Options, RunOptions, random_id
 from raylaunch.plugins import PLUGINS
 from raylaunch.result import RunResult
 from raylaunch.torchrun.failure import exit_code
-from raylaunch.torchrun.plan import Plan
-from raylaunch.torchrun.signal_handlers import interrupt, raise_on_signals
-from raylaunch.torchrun.sizing import settled, size_for
+from raylaunch.torchrun.plan import Plan, settled, size_for
 
 #: When this launcher was started, on this machine's monotonic clock.
 _STARTED = time.monotonic()
+
+
+class Stopped(SystemExit):
+    """Raised when a signal ends the launcher. The exit code is 128 + the signal's number."""
+
+    def __init__(self, number: int) -> None:
+        super().__init__(128 + number)
+        self.name = signal_name(number)
+
+
+def interrupt(number: int) -> BaseException:
+    """Return the command's exception for a signal: KeyboardInterrupt for Ctrl-C, `Stopped` for any other."""
+    return KeyboardInterrupt() if number == signal.SIGINT else Stopped(number)
+
+
+@contextlib.contextmanager
+def raise_on_signals(
+    numbers: Sequence[signal.Signals], exception_for: Callable[[int], BaseException] = interrupt
+) -> Iterator[Callable[[], None]]:
+    """Within the block, make these signals raise what `exception_for` returns. Only works on the main thread.
+
+    The ranks of a run that this stops get the same signal, as under torchrun.
+    A SIGHUP that is ignored, as under `nohup`, stays ignored, so that the run survives the end of its terminal.
+
+    Yields a function that installs the handlers again. It is needed after ray.init (2.60), which installs its own
+    SIGTERM handler; that one aborts the process three seconds after the signal.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield lambda: None
+        return
+
+    @one_request
+    def handle(number: int, _frame: FrameType | None) -> None:
+        raise forwarded(exception_for(number), number)
+
+    def install() -> None:
+        for number in before:
+            signal.signal(number, handle)
+
+    before = {number: signal.getsignal(number) for number in numbers}
+    if before.get(signal.SIGHUP) is signal.SIG_IGN:
+        del before[signal.SIGHUP]
+    install()
+    try:
+        yield install
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, signal.SIG_DFL if handler is None else handler)
 
 
 class Followed(SystemExit):

@@ -1,14 +1,19 @@
-"""Reports a failed run: the launcher's exit code, and the table of failures."""
+"""Reports a failed run: the launcher's exit code, the table of failures, and torch's error files."""
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
+import json
 import logging
 import os
 import signal
 import time
+from typing import Any
 
+from raylaunch.core.system import shared_folders
 from raylaunch.errors import (
+    UNHEALTHY,
     ConfigError,
     EndKind,
     Failure,
@@ -25,6 +30,13 @@ NO_PROGRESS = 94
 TEXT_LINES = 40
 #: How many failures the table shows besides the root cause, which may have caused thousands of others.
 MAX_OTHER_FAILURES = 16
+
+logger = logging.getLogger("raylaunch")
+
+#: If it is set, this launcher was started by another launcher, which expects the root cause in that file.
+ERROR_FILE_VARIABLE = "TORCHELASTIC_ERROR_FILE"
+#: The name of the error file in a rank's folder.
+ERROR_FILE_NAME = "error.json"
 
 
 def exit_code(error: BaseException) -> int:
@@ -135,3 +147,52 @@ def _when(failure: Failure) -> str:
         return ""
     moment = dt.datetime.fromtimestamp(wall_clock(failure.at)).astimezone().replace(tzinfo=None)
     return moment.isoformat(sep=" ", timespec="milliseconds") + " "
+
+
+# -- torch's error files, as `@record` writes them for a rank (torch 2.13) ---------------------------------------------
+
+
+def error_data(error: RunFailedError, failure: Failure) -> dict[str, Any]:
+    """Return the content of a failed rank's error file; if it can't be read, the same structure made from `failure`."""
+    with contextlib.suppress(OSError, ValueError):
+        found = json.loads(shared_folders.read_bytes(rank_file(error, failure, ERROR_FILE_NAME)))
+        if isinstance(found, dict) and "message" in found:
+            return found
+    ending = failure.ending
+    kind = f"{ending.error_type}: "
+    message = (
+        kind + ending.message.removeprefix(kind) if ending.error_type not in ("", UNHEALTHY) else failure.describe()
+    )
+    extra = {"py_callstack": ending.traceback or message, "timestamp": str(int(wall_clock(failure.at)))}
+    return {"message": {"message": message, "extraInfo": extra}}
+
+
+def write_error_file(error: RunFailedError, failure: Failure) -> str:
+    """Write the failure's error file if this machine has none. Returns its path, or "" if that is impossible."""
+    path = rank_file(error, failure, ERROR_FILE_NAME)
+    if path and not os.path.isfile(path):
+        try:
+            shared_folders.make_log_folder(os.path.dirname(error.journal))
+            shared_folders.make_folder(os.path.dirname(path), mode=0o777)
+            shared_folders.write_text(path, json.dumps(error_data(error, failure)))
+        except OSError:
+            return ""
+    return path
+
+
+def propagate_error_file(error: RunFailedError) -> None:
+    """Write the root cause to this process's own error file, if it has one, as torchrun does."""
+    path, cause = os.environ.get(ERROR_FILE_VARIABLE), error.root_cause
+    if not path or cause is None:
+        return
+    data = error_data(error, cause)
+    if isinstance(data["message"], dict):
+        data["message"]["errorCode"] = process_exit_code(cause)
+    try:
+        shared_folders.write_text(path, json.dumps(data), named_by_user=True)
+    except shared_folders.UntrustedPathError as refusal:
+        logger.warning(
+            "the error file wasn't written: %s. Set %s to a file in your own folder", refusal, ERROR_FILE_VARIABLE
+        )
+    except OSError:  # the console has the error too
+        pass

@@ -22,14 +22,12 @@ from raylaunch.errors import ConfigError, Failure, PlacementTimeout, RunFailedEr
 from raylaunch.options import Options, Timeouts
 from raylaunch.result import RunResult
 from raylaunch.torchrun.entry import Entrypoint, command_for
-from raylaunch.torchrun.error_file import error_data, write_error_file
 from raylaunch.torchrun.event_records import Reporter
 from raylaunch.torchrun.execution import Followed, launch, launch_or_follow, run_command, run_function
-from raylaunch.torchrun.failure import process_exit_code, wall_clock
+from raylaunch.torchrun.failure import error_data, process_exit_code, wall_clock, write_error_file
 from raylaunch.torchrun.logs_specs import log_dir_of, logs_of, notes_on
-from raylaunch.torchrun.plan import Plan, shutdown_seconds, signals_for
+from raylaunch.torchrun.plan import Plan, SizeRequest, shutdown_seconds, signals_for
 from raylaunch.torchrun.rendezvous_options import run_id_for, timeouts_of
-from raylaunch.torchrun.sizing import SizeRequest
 
 __all__ = [
     "ChildFailedError",

@@ -12,13 +12,11 @@ from collections.abc import Callable, Sequence
 from raylaunch.core.driver.console_logging import show_messages
 from raylaunch.errors import ConfigError, RunFailedError, printable
 from raylaunch.torchrun import event_records
-from raylaunch.torchrun.error_file import propagate_error_file
-from raylaunch.torchrun.execution import Followed, cli_connection, launch, launch_or_follow, run_command
-from raylaunch.torchrun.failure import exit_code, failure_table, needs_table
+from raylaunch.torchrun.execution import Followed, Stopped, cli_connection, launch, launch_or_follow, run_command
+from raylaunch.torchrun.failure import exit_code, failure_table, needs_table, propagate_error_file
 from raylaunch.torchrun.logs_specs import with_logs_specs
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import Plan, plan
-from raylaunch.torchrun.signal_handlers import Stopped
 
 #: Timeout for the remaining threads at exit, after which the process exits without them.
 THREAD_JOIN_TIMEOUT = 5.0

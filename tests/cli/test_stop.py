@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from specs import make_status
 
-from raylaunch.cli import stop
+from raylaunch.cli import runs
 from raylaunch.cli.clusters import FoundCluster
 from raylaunch.cli.runs import FoundRun, Runs
 from raylaunch.errors import ConfigError
@@ -19,7 +19,7 @@ MINE = FoundRun(make_status("mine", driver_pid=4711, driver_host="10.0.0.7"), HE
 
 def test_without_an_id_only_the_users_only_run_is_stopped():
     old = FoundRun(make_status("old", Activity.FAILED), FoundCluster())
-    assert stop.only_run([old, MINE], []) is MINE
+    assert runs.only_run([old, MINE], []) is MINE
     for known, unanswered, said in [
         ([old], [], "no run"),
         ([MINE, FoundRun(make_status("other", Activity.WAITING), FoundCluster("10.0.0.7:1"))], [], "mine, other"),
@@ -28,7 +28,7 @@ def test_without_an_id_only_the_users_only_run_is_stopped():
         ([old, FoundRun(replace(MINE.status, driver_user="a colleague"), HERE)], [], "a colleague.*stop mine"),
     ]:
         with pytest.raises(ConfigError, match=said):
-            stop.only_run(known, unanswered)
+            runs.only_run(known, unanswered)
 
 
 def test_a_driver_that_does_not_answer_is_named(monkeypatch):
@@ -36,6 +36,6 @@ def test_a_driver_that_does_not_answer_is_named(monkeypatch):
     monkeypatch.setattr(Runs, "known", lambda self: [MINE])
     monkeypatch.setattr(Runs, "refresh", lambda self, run: run.status)
     monkeypatch.setattr(Runs, "ask_coordinator", lambda *_, **arguments: None)
-    monkeypatch.setattr(stop, "COORDINATOR_TIMEOUT", 0.0)
+    monkeypatch.setattr(runs, "COORDINATOR_TIMEOUT", 0.0)
     with pytest.raises(ConfigError, match=r"4711.*10\.0\.0\.7"):
-        stop.stop("mine", at_once=False, log=lambda text: None)
+        runs.stop("mine", at_once=False, log=lambda text: None)

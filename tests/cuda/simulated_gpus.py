@@ -14,7 +14,7 @@ from pathlib import Path
 
 from raylaunch.core.system.env import FAKE_GPUS
 from raylaunch.testing import LocalCluster
-from raylaunch.testing.surroundings import environment
+from raylaunch.testing.cluster import environment
 
 SOURCES = Path(__file__).with_name("libraries")
 #: The headers of CUDA and NCCL, from the packages that torch's CUDA build installs.

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylaunch import ConfigError
-from raylaunch.elastic.batch import split_batch
+from raylaunch.elastic.rank_info import split_batch
 
 
 @given(st.lists(st.integers()), st.integers(1, 9))

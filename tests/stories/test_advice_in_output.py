@@ -15,7 +15,7 @@ from command_lines import CommandLine
 from harness import LONGEST, eventually, nothing_is_left
 
 from raylaunch import ConfigError
-from raylaunch.cli import stop
+from raylaunch.cli import runs
 from raylaunch.plugins.status.driver import published
 
 SCRIPT = """
@@ -52,10 +52,10 @@ def training(command, shell, run: str) -> CommandLine:
 def suspended(line: CommandLine, run: str, monkeypatch) -> dict[str, str]:
     """Suspend a run's driver, and try to stop it. Return the advised commands by their signal."""
     line.signal(signal.SIGSTOP)
-    monkeypatch.setattr(stop, "COORDINATOR_TIMEOUT", 0.0)
-    monkeypatch.setattr(stop.Runs, "connect", lambda *_: None)  # this process is connected
+    monkeypatch.setattr(runs, "COORDINATOR_TIMEOUT", 0.0)
+    monkeypatch.setattr(runs.Runs, "connect", lambda *_: None)  # this process is connected
     with pytest.raises(ConfigError) as raised:
-        stop.stop(run, at_once=False, log=print)
+        runs.stop(run, at_once=False, log=print)
     return {name: advised for advised, name in re.findall(r"`(kill -(\w+) \d+)`", str(raised.value))}
 
 

@@ -14,8 +14,7 @@ from specs import make_spec
 from steps import step_until, wait_for_more_steps
 
 from raylaunch.core.driver import placement
-from raylaunch.testing.cluster import LocalCluster
-from raylaunch.testing.surroundings import sigterm_untouched
+from raylaunch.testing.cluster import LocalCluster, sigterm_untouched
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ import pytest
 from command_lines import SEES, said
 
 import raylaunch
-from raylaunch.testing.surroundings import environment
+from raylaunch.testing.cluster import environment
 
 
 @pytest.fixture(scope="module")

@@ -18,9 +18,8 @@ from raylaunch.errors import (
     RunFailedError,
     RunStoppedError,
 )
-from raylaunch.torchrun.error_file import propagate_error_file
-from raylaunch.torchrun.failure import exit_code, failure_table
-from raylaunch.torchrun.signal_handlers import Stopped
+from raylaunch.torchrun.execution import Stopped
+from raylaunch.torchrun.failure import exit_code, failure_table, propagate_error_file
 
 
 def failed(*failures: Failure, journal: str = "") -> RunFailedError:

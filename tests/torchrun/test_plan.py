@@ -13,8 +13,7 @@ from raylaunch.core.protocol.command import Entry, RankCommand, Streams
 from raylaunch.errors import ConfigError
 from raylaunch.torchrun.options import WITHOUT_EFFECT
 from raylaunch.torchrun.parser import parse
-from raylaunch.torchrun.plan import Plan, plan
-from raylaunch.torchrun.sizing import Size, settled
+from raylaunch.torchrun.plan import Plan, Size, plan, settled
 
 
 def planned(line: str, *, launch_style: bool = False, cwd: str = "/home/me", **environ: str) -> Plan:

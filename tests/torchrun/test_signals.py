@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from raylaunch.core.driver import signals
-from raylaunch.torchrun.signal_handlers import Stopped, raise_on_signals
+from raylaunch.torchrun.execution import Stopped, raise_on_signals
 
 
 @pytest.mark.usefixtures("without_nohup")

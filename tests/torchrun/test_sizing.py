@@ -7,7 +7,7 @@ import re
 import pytest
 
 from raylaunch.errors import ConfigError
-from raylaunch.torchrun.sizing import Size, SizeRequest, size_for
+from raylaunch.torchrun.plan import Size, SizeRequest, size_for
 
 GPU_NODES = [{"CPU": 16, "GPU": 8}, {"CPU": 16, "GPU": 8}, {"CPU": 16, "GPU": 4}, {"CPU": 4}]
 CPU_NODES = [{"CPU": 4}, {"CPU": 2}]
