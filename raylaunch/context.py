@@ -167,7 +167,7 @@ class Context:
         Raises:
             ConfigError: a name or a value is invalid. The message says which.
         """
-        from raylaunch.plugins.reports.rank import append_report, encode_report  # keeps `import raylaunch` fast
+        from raylaunch.plugins.reports.rank_metrics import append_report, encode_report  # keeps `import raylaunch` fast
 
         loop = self._loop
         step = loop.page.reached - 1 if loop is not None and loop.page.reached else None

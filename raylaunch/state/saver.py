@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from raylaunch.core.rank.waiting import wait_until
+from raylaunch.core.rank.progress import wait_until
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state.candidates import Checkpoint, Snapshot
 from raylaunch.state.checksums import UnreadableError

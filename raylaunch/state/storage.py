@@ -25,7 +25,7 @@ from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, Metadata
 from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, WriteItem, WriteItemType
 from torch.distributed.checkpoint.storage import WriteResult
 
-from raylaunch.core.rank.waiting import wait_until
+from raylaunch.core.rank.progress import wait_until
 from raylaunch.errors import CheckpointError, StateError, StateUsageError
 from raylaunch.state.candidates import Checkpoint
 from raylaunch.state.capture import rank_key

@@ -23,7 +23,7 @@ from raylaunch.options import Timeouts
 from raylaunch.plugins.reports.curves import MAX_CURVES, Summary, encode_summary, summary_path
 from raylaunch.plugins.reports.driver_curves import CurveRecorder
 from raylaunch.plugins.reports.messages import Report, ReportBatch
-from raylaunch.plugins.reports.rank import encode_report
+from raylaunch.plugins.reports.rank_metrics import encode_report
 
 RUN_ID = "story"
 

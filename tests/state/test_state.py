@@ -22,7 +22,7 @@ import raylaunch
 from raylaunch import ConfigError, StateError
 from raylaunch.context import step_loop
 from raylaunch.core.protocol.control_page import read_steps
-from raylaunch.core.rank.step_counter import StepCounter
+from raylaunch.core.rank.progress import StepCounter
 from raylaunch.state import memory, parts, storage
 from raylaunch.state.contents import Contents
 from raylaunch.state.messages import Messages

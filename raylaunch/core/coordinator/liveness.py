@@ -1,7 +1,7 @@
 """Detects silent workers and unreachable nodes. This state lives in the coordinator's actor and isn't journaled.
 
-A worker sends its heartbeat to its node's agent (`rank/heartbeat.py`). The agent sends one heartbeat for all of its
-workers (`node/rank_requests.py`).
+A worker sends its heartbeat to its node's agent (`rank/worker_process.py`). The agent sends one heartbeat for
+all of its workers (`node/rank_requests.py`).
 
 Nodes are probed with TCP connections to their raylet's port, which Ray requires to be open to all nodes.
 An overdue heartbeat isn't enough evidence: it uses Ray's existing connections, on which TCP backs off exponentially.

@@ -41,7 +41,7 @@ from raylaunch.core.pickling.serialization import pack, put_datasets
 from raylaunch.core.protocol.command import Entry, Logs, RankCommand
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.driver_settings import DriverSettings, program_arguments, working_directory
-from raylaunch.core.protocol.log_settings import LogSettings
+from raylaunch.core.rank.log_settings import current_log_settings
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.env import without_values
 from raylaunch.core.system.paths import log_root, make_as_rays_user, no_logs, session_folder
@@ -204,7 +204,7 @@ class Session:
                 "the driver's working directory has been deleted, so relative paths in the ranks refer to the folder in"
                 " which Ray was started. Call os.chdir before the run, or use absolute paths"
             )
-        return DriverSettings(argv=program_arguments(), cwd=cwd, logs=LogSettings.of_this_process())
+        return DriverSettings(argv=program_arguments(), cwd=cwd, logs=current_log_settings())
 
     def result(self, run: RunHandle) -> RunResult:
         """Wait for a run's result. On Ctrl-C or SIGTERM (which Ray turns into SystemExit), stop the run first.

@@ -46,8 +46,7 @@ from raylaunch.core.protocol.messages import AgentReport, CommandBatch, UserMess
 from raylaunch.core.protocol.worker_calls import own_process
 from raylaunch.core.system import cuda_driver, shared_folders
 from raylaunch.core.system.background import Background
-from raylaunch.core.system.env import FAKE_GPUS
-from raylaunch.core.system.gpu_masks import device_order, rocm_conflict
+from raylaunch.core.system.env import FAKE_GPUS, device_order, rocm_conflict
 from raylaunch.core.system.linux import start_time, usable_cpus
 from raylaunch.core.system.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id

@@ -14,10 +14,9 @@ import ray.actor
 import ray.cloudpickle
 import ray.util
 
-from raylaunch.core.pickling.call import dump
 from raylaunch.core.pickling.definitions import Collecting
 from raylaunch.core.pickling.main_module import dump_with_script
-from raylaunch.core.pickling.pickled_call import PickledCall
+from raylaunch.core.pickling.pickled_call import PickledCall, dump
 from raylaunch.errors import ConfigError
 from raylaunch.options import RunOptions, plain
 

@@ -2,11 +2,36 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from dataclasses import dataclass
 
-from raylaunch.core.protocol.log_settings import LogSettings
+
+@dataclass(frozen=True)
+class LogOutput:
+    """How the driver shows a logger's records. The defaults describe Python's behavior without any handler."""
+
+    level: int = logging.WARNING
+    #: A pickled `logging.Formatter`, or None to show only the message.
+    formatter: bytes | None = None
+    uses_stdout: bool = False
+
+
+@dataclass(frozen=True)
+class LogSettings:
+    """The logging configuration of the driver. The name of the root logger is ""."""
+
+    #: The levels that have been set, by the name of the logger.
+    levels: dict[str, int]
+    #: The loggers whose class isn't `logging.Logger`. Libraries such as astropy fail if their logger exists already.
+    custom_loggers: frozenset[str]
+    #: The argument of `logging.disable`.
+    disabled_level: int
+    #: The outputs of the loggers that have handlers or don't propagate. Other loggers use their nearest ancestor's.
+    outputs: dict[str, LogOutput]
+    #: The driver's values of variables such as TORCH_LOGS, by package. See `rank/log_settings.py`.
+    variables: dict[str, str | None]
 
 
 @dataclass(frozen=True)

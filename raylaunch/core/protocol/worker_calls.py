@@ -40,6 +40,8 @@ class ForkRequest:
     #: What `ps` shows for the process. "": no change. A program keeps its own command line.
     title: str = ""
     stdin: str = os.devnull
+    #: The run's plugins, whose hooks a script's rank calls. A `WorkerProcess` takes them from its config instead.
+    plugins: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

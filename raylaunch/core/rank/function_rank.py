@@ -5,7 +5,8 @@ The node's agent calls the methods of `FunctionRank` one after the other:
     prepare -> (import_early, answer) -> join -> run -> collect -> finish
 
 They run on the main thread, so signal handlers and asyncio.run work in train_fn. The process is a Ray actor
-(`worker_actor.py`) or, with `isolation="process"`, a fork that gets the calls over a socket (`ForkedRank`).
+(`worker_actor.py`) or, with `isolation="process"`, a fork that gets the calls over a socket
+(`plugins/scripts/rank_function.py`).
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import functools
 import json
 import multiprocessing
 import os
+import signal
 import socket
 import sys
 import threading
@@ -23,35 +25,27 @@ import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from types import ModuleType
-from typing import IO, Any
-
-import cloudpickle
+from types import FrameType, ModuleType
+from typing import IO, Any, NoReturn
 
 from raylaunch.context import context_in, enter_context
-from raylaunch.core.pickling import cpu_pickler
-from raylaunch.core.pickling.pickled_call import NoRetry, function_name, load
-from raylaunch.core.protocol.agent_socket import NOTICE, NOTICE_ONCE, ask_agent
+from raylaunch.core.pickling.pickled_call import Dumps, NoRetry, PayloadError, load
+from raylaunch.core.protocol.agent_socket import NOTICE, ask_agent
 from raylaunch.core.protocol.config import WorkerConfig
-from raylaunch.core.protocol.driver_settings import can_enter
 from raylaunch.core.protocol.worker_calls import RankSettings, cannot_send, unhealthy
-from raylaunch.core.rank import process_group
+from raylaunch.core.rank import cpu_pickler, log_settings, process_group, rank_setup
 from raylaunch.core.rank.collateral import is_collateral
+from raylaunch.core.rank.hooks import ShardGetter, load_rank_hooks
 from raylaunch.core.rank.preload import add_code_path, cannot_import, gc_paused, import_without_rank
-from raylaunch.core.rank.progress import after_each_step, publish_progress
-from raylaunch.core.rank.train_function import ending_before_call, run_function
+from raylaunch.core.rank.process_group import CannotJoinError, DeviceError
+from raylaunch.core.rank.progress import after_each_step
 from raylaunch.core.rank.worker_process import WorkerProcess
-from raylaunch.core.system import env as worker_env
-from raylaunch.core.system import shared_folders
-from raylaunch.core.system.linux import open_memory_file, set_title
 from raylaunch.core.system.paths import no_logs
-from raylaunch.errors import Ending, EndKind, ending_of
-from raylaunch.plugins.early_imports.rank import EarlyImports
+from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
+from raylaunch.exception_pickling import pickle_exception
 
 #: Warn the user if train_fn's threads are still running this many seconds after it has returned.
 NOTICE_SECONDS = 10.0
-#: How long the agent may take to accept a message for the user, in seconds.
-DELIVERY_TIMEOUT = 10.0
 
 
 class FunctionRank(WorkerProcess):
@@ -63,6 +57,7 @@ class FunctionRank(WorkerProcess):
     def __init__(self, number: int, config: WorkerConfig, pickler: ModuleType) -> None:
         super().__init__(number, config)
         self._pickler = pickler
+        self._hooks = load_rank_hooks(config.spec.plugins)
         add_code_path(config.code_path)
         if sys.version_info >= (3, 14):
             # A DataLoader's workers come from multiprocessing's forkserver, which gets torch by importing the script.
@@ -73,8 +68,7 @@ class FunctionRank(WorkerProcess):
         self._no_retry: NoRetry = ()
         self._value: Any = None
         #: See `Context.dataset_shard`. Only an actor has shards.
-        self._shards: Callable[[str, int], Any] | None = None
-        self._early = EarlyImports()
+        self._shards: ShardGetter | None = None
         self._training = False
         #: The default process group, if train_fn has made a step.
         self._group: Any = None
@@ -82,7 +76,7 @@ class FunctionRank(WorkerProcess):
     def prepare(self) -> int | Ending:
         """Import `preload`, and open a store for the group. Returns its port. Does not use a GPU."""
         sys.argv = list(self._config.argv)
-        with contextlib.suppress(OSError):  # `_enter_directory` tells the user.
+        with contextlib.suppress(OSError):  # `enter_driver_directory` tells the user.
             os.chdir(self._config.cwd)
         try:
             with gc_paused():
@@ -94,7 +88,7 @@ class FunctionRank(WorkerProcess):
             message = f"preload: {', '.join(spoilt)}, so each rank imports it itself. Remove it from preload"
             return Ending(EndKind.CANNOT_WORK, message=message)
         port = self._open_store()  # imports torch, if `preload` doesn't
-        publish_progress(self._exit_record.path)
+        rank_setup.publish_progress(self._exit_record.path, self._hooks)
         after_each_step(self._keep_group)
         return port
 
@@ -107,8 +101,15 @@ class FunctionRank(WorkerProcess):
         return f"{name} reads {variable}"
 
     def import_early(self, record: Path) -> tuple[str, ...] | Ending:
-        """See `EarlyImports.replay`."""
-        return self._early.replay(record)
+        """Import what a rank has recorded. Returns `WorkerReady.pinned`, or why this process can't become a rank."""
+        pinned: set[str] = set()
+        for plugin in self._hooks:
+            if plugin.import_early is not None:
+                outcome = plugin.import_early(record)
+                if isinstance(outcome, Ending):
+                    return outcome
+                pinned.update(outcome)
+        return tuple(sorted(pinned))
 
     def _join(
         self, rank: RankSettings, pickled: IO[bytes], references: Sequence[Any] = (), buffers: Sequence[Any] = ()
@@ -121,20 +122,21 @@ class FunctionRank(WorkerProcess):
         except OSError as error:
             return unhealthy(config.host, no_logs(config.log_dir, error))
         self._exit_record.record_stderr()
-        if rank.cpus:
-            os.sched_setaffinity(0, rank.cpus)
+        rank_setup.bind_to_cpus(rank.cpus)
         driver = rank.driver
         assert driver is not None, "the run calls a function"
         sys.argv = list(driver.argv)
-        self._enter_directory(driver.cwd, fallback=rank.ray_cwd)
-        driver.logs.set_levels()
-        driver.logs.install_handler()
+        rank_setup.enter_driver_directory(config, driver.cwd, fallback=rank.ray_cwd)
+        log_settings.set_levels(driver.logs)
+        log_settings.install_handler(driver.logs)
         enter_context(replace(context_in(os.environ), _shards=self._shards))
-        after_each_step(self._early.start_program(config.directory).stop)
+        for plugin in self._hooks:
+            if plugin.before_function_loads is not None:
+                plugin.before_function_loads(config.directory)
         try:
             call, self._no_retry = load(pickled, references, buffers)
             # Loading has imported modules that set their levels. In the driver, the script had the last word.
-            driver.logs.set_levels()
+            log_settings.set_levels(driver.logs)
             process_group.join(
                 assignment,
                 backend=config.spec.backend,
@@ -146,24 +148,6 @@ class FunctionRank(WorkerProcess):
             return ending_before_call(error)
         self._call = call  # set last: `run` is called even if joining has failed
         return None
-
-    def _enter_directory(self, directory: str, *, fallback: str) -> None:
-        """Enter the driver's working directory. Enter `fallback` if `directory` is "", or can't be entered here."""
-        if not can_enter(fallback):  # Ray may have been started in another user's folder.
-            fallback = os.sep
-        try:
-            os.chdir(directory or fallback)
-        except OSError as error:
-            os.chdir(fallback)
-            text = (
-                f"the ranks on {socket.gethostname()} ({self._config.host}) can't enter the driver's working directory"
-                f" {directory} ({error.strerror}), so their relative paths refer to {fallback}. The same may apply to"
-                " other nodes. Use absolute paths on shared storage, or send the folder with"
-                " runtime_env={'working_dir': '.'}"
-            )
-            message = {"topic": f"working directory {directory}", "text": text}
-            ask_agent(self._config.directory, f"{NOTICE_ONCE} {json.dumps(message)}", DELIVERY_TIMEOUT)
-        os.environ["PWD"] = os.getcwd()
 
     def run(self) -> tuple[Ending, bytes | None]:
         """Run train_fn. Returns how it ended, and its pickled exception, if there is one that can be pickled."""
@@ -206,11 +190,9 @@ class FunctionRank(WorkerProcess):
 
     def _redirect(self, stdout: str, stderr: str) -> None:
         """Redirect stdout and stderr of this process to files, also for its C libraries."""
-        for stream, path in ((sys.stdout, stdout), (sys.stderr, stderr)):
-            stream.flush()
-            opened = shared_folders.opener(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-            os.dup2(opened, stream.fileno())
-            os.close(opened)
+        sys.stdout.flush()
+        sys.stderr.flush()
+        rank_setup.redirect_output(stdout, stderr)
 
     def _keep_group(self) -> None:
         """Hold a reference to the process group until train_fn has ended.
@@ -236,27 +218,6 @@ class FunctionRank(WorkerProcess):
         return ending_of(error, fatal=isinstance(error, self._no_retry))
 
 
-class ForkedRank(FunctionRank):
-    """A `FunctionRank` in a fork of the forkserver. The call and the value are in files."""
-
-    def __init__(self, number: int, config: WorkerConfig) -> None:
-        super().__init__(number, config, cloudpickle)
-
-    def join(self, rank: RankSettings, path: str) -> Ending | None:
-        """Become a rank that calls the function in this file. Returns why that failed, or None."""
-        with open(path, "rb", opener=shared_folders.opener) as file:
-            failed = self._join(rank, file)
-        if failed is None:
-            set_title(worker_env.rank_title(function_name(self._call), os.environ))
-        return failed
-
-    def collect(self) -> str | Ending:
-        """Return the path of a memfd with train_fn's pickled value. It stays open until this process ends."""
-        memfd = open_memory_file("raylaunch-value")
-        with open(memfd, "wb", closefd=False) as file:
-            return self._dump_value(file) or f"/proc/{os.getpid()}/fd/{memfd}"
-
-
 def _print(text: str) -> None:
     """Write to the rank's own log. The disk may be full, and train_fn may have closed or replaced sys.stderr."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
@@ -270,3 +231,47 @@ def _name_threads(directory: str) -> None:
     where = f"rank {os.environ['RANK']} on {socket.gethostname()}"
     text = f"{where}: train_fn has returned, but the run waits for its threads: {', '.join(names)}"
     ask_agent(directory, f"{NOTICE} {json.dumps(text)}", 0)
+
+
+class Terminated(SystemExit):
+    """Raised in train_fn by SIGTERM. Like sys.exit, it ends the function."""
+
+
+def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dumps) -> tuple[Ending, Any, bytes | None]:
+    """Make the call. Returns how it ended, its value, and its pickled exception if that can be sent. Never raises.
+
+    SIGTERM raises `Terminated` in it, so that it can clean up.
+    """
+    terminated = False
+
+    def terminate(number: int, _: FrameType | None) -> NoReturn:
+        nonlocal terminated
+        terminated = True
+        raise Terminated(128 + number)
+
+    before = signal.signal(signal.SIGTERM, terminate)
+    try:
+        return Ending(EndKind.RETURNED), call(), None
+    except BaseException as raised:  # also SystemExit and KeyboardInterrupt
+        error, own_frames = raised, 1
+        if isinstance(raised, Terminated) and raised.__context__ is not None:
+            # SIGTERM came while another exception propagated: report that one. It was raised below this frame.
+            error, own_frames = raised.__context__, 0
+        collateral = is_collateral(error)
+        # gloo's errors about a lost peer are RuntimeErrors, but not those that the user means by `no_retry`.
+        fatal = isinstance(error, no_retry) and not collateral
+        ending = ending_of(error, collateral=collateral, fatal=fatal, skip_frames=own_frames)
+        if terminated and ending.kind is EndKind.EXITED:
+            ending = Ending(EndKind.SIGNALED, signal=signal.SIGTERM)
+        return ending, None, None if ending.kind is EndKind.RETURNED else pickle_exception(error, dumps)
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL if before is None else before)
+
+
+def ending_before_call(error: BaseException) -> Ending:
+    """Return the `Ending` of a rank that could not load its function or join the process group."""
+    ending = ending_of(error, collateral=is_collateral(error))
+    if not isinstance(error, (PayloadError, CannotJoinError, DeviceError)):
+        return ending
+    fatal = not isinstance(error, DeviceError)
+    return Ending(EndKind.CANNOT_WORK, None, None, UNHEALTHY, ending.message, ending.traceback, fatal=fatal)

@@ -3,41 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import enum
-import os
-import site
 import sys
-import sysconfig
 from collections.abc import Callable, Iterator, Sequence
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader, SourcelessFileLoader
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 Around = Callable[[], contextlib.AbstractContextManager[Any]]
-
-_LIBRARY_FOLDERS = tuple(f"{folder}{os.sep}" for folder in (*site.getsitepackages(), Path(__file__).parents[2]))
-_STANDARD_FOLDERS = tuple(f"{sysconfig.get_path(name)}{os.sep}" for name in ("stdlib", "platstdlib"))
-
-
-class Owner(enum.Enum):
-    """Whose code a module is."""
-
-    PYTHON = enum.auto()  # the standard library, or a module without a file, such as a namespace package
-    LIBRARY = enum.auto()  # an installed package, or raylaunch
-    USER = enum.auto()  # everything else: also editable installs, `working_dir` and `py_modules`
-
-
-def owner_of(spec: ModuleSpec) -> Owner:
-    """Return whose code a module is."""
-    return owner_of_file(spec.origin) if spec.has_location and spec.origin else Owner.PYTHON
-
-
-def owner_of_file(path: str) -> Owner:
-    """Return whose code a file is."""
-    if path.startswith(_LIBRARY_FOLDERS) or {"site-packages", "dist-packages"} & {*path.split(os.sep)}:
-        return Owner.LIBRARY
-    return Owner.PYTHON if path.startswith((*_STANDARD_FOLDERS, "<")) else Owner.USER
 
 
 class Observer:

@@ -24,10 +24,10 @@ from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.exit_record import record_session
 from raylaunch.core.protocol.worker_calls import RankSettings, own_process
 from raylaunch.core.rank.function_rank import FunctionRank
+from raylaunch.core.rank.rank_setup import replace_environ
 from raylaunch.core.system.env import set_by_ray
 from raylaunch.core.system.linux import start_time
 from raylaunch.errors import Ending
-from raylaunch.plugins.ray_data.rank import DatasetShards
 
 
 class WorkerActor(FunctionRank):
@@ -38,10 +38,7 @@ class WorkerActor(FunctionRank):
         self._redirect(log, log)
         _unbuffer_output()
         cluster = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}  # for programs that train_fn starts
-        environ = {**set_by_ray(os.environ), **cluster, **config.worker_env()}
-        for name in os.environ.keys() - environ.keys():
-            del os.environ[name]
-        os.environ.update(environ)
+        replace_environ({**set_by_ray(os.environ), **cluster, **config.worker_env()})
         # Ray 2.60 blocks SIGINT, and its handler of SIGTERM aborts the process after 3 s, perhaps during a checkpoint.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -56,7 +53,9 @@ class WorkerActor(FunctionRank):
 
     def join(self, rank: RankSettings, call: PickledCall, shards: list[Any]) -> Ending | None:
         """Become a rank. Returns why that failed, or None. `shards` has one item: `RunConfig.shards`."""
-        self._shards = None if shards[0] is None else DatasetShards(shards[0])
+        for plugin in self._hooks:
+            if plugin.open_shards is not None and shards[0] is not None:
+                self._shards = plugin.open_shards(shards[0])
         return self._join(rank, io.BytesIO(call.data), call.references, call.buffers)
 
     def collect(self) -> tuple[Ending | None, tuple[PickledValue] | None]:

@@ -1,4 +1,4 @@
-"""The base class of all worker processes, and a fork's side of its socket to the agent (`node/worker.py`).
+"""The base class of all worker processes, and their heartbeat. The agent's side is `node/worker.py`.
 
 The subclasses are in `function_rank.py` and `plugins/scripts/rank_store.py`.
 """
@@ -7,18 +7,19 @@ from __future__ import annotations
 
 import contextlib
 import os
-import pickle
-import socket
+import sys
+import threading
+import time
 from typing import Any
 
+from raylaunch.core.protocol.agent_socket import HEARTBEAT, agent_connection
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.exit_record import ExitRecord, token_of
-from raylaunch.core.protocol.worker_calls import SIZE_BYTES, RankSettings, frame, own_process
-from raylaunch.core.rank import process_group
-from raylaunch.core.rank.heartbeat import start_heartbeat
+from raylaunch.core.protocol.worker_calls import RankSettings, own_process
+from raylaunch.core.rank import process_group, rank_setup
 from raylaunch.core.rank.network_interface import gloo_interface
-from raylaunch.core.system import env, shared_folders
-from raylaunch.core.system.paths import RankFiles, make_rank_folder
+from raylaunch.core.system import shared_folders
+from raylaunch.core.system.paths import RankFiles
 
 
 class WorkerProcess:
@@ -46,47 +47,36 @@ class WorkerProcess:
 
     def _set_up(self, rank: RankSettings) -> RankFiles:
         """Create the rank's log files, and set its variables in this process. Raises OSError."""
-        config, assignment = self._config, rank.assignment
-        files = make_rank_folder(config.log_dir, rank.run_id, assignment.generation, assignment.rank)
-        if rank.note:
-            with contextlib.suppress(OSError):  # the disk is full
-                shared_folders.write_text(files.stderr, f"{rank.note}\n")
-        os.environ.update(
-            env.rank_env(
-                assignment,
-                run_id=rank.run_id,
-                max_restarts=rank.max_restarts,
-                error_file=files.error,
-                virtual_local_rank=config.spec.virtual_local_rank,
-                use_gpu=config.use_gpu,
-                role=config.command.role,
-                agent_store=not config.calls_function,
-            )
-        )
-        os.environ.update(env.tracker_env(os.environ, rank.run_id, assignment.rank))
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", self._interfaces[assignment.num_nodes > 1])
+        files = rank_setup.create_log_files(self._config, rank)
+        interface = self._interfaces[rank.assignment.num_nodes > 1]
+        rank_setup.set_rank_variables(self._config, rank, error_file=files.error, gloo_interface=interface)
         return files
 
 
-def send(connection: socket.socket, message: Any) -> None:
-    """Send a message to the agent. Exit if the connection has ended."""
-    try:
-        connection.sendall(frame(message))
-    except OSError:
-        os._exit(0)
+# The worker and the coordinator use heartbeats to check that the other process is alive.
+#
+# The worker sends a request to its node's agent, and the next one after each answer. The agent sends one heartbeat for
+# all workers of the node. A worker that gets no reply before its lease expires exits.
+
+#: The delay before reconnecting, in seconds.
+RECONNECT_DELAY = 0.5
 
 
-def receive(connection: socket.socket) -> Any:
-    """Return the agent's next message. Exit if the connection has ended."""
-    size = int.from_bytes(_read(connection, SIZE_BYTES), "big")
-    return pickle.loads(_read(connection, size))  # noqa: S301 - by the node's agent
+def start_heartbeat(worker: int, directory: str, lease: float, exit_record: ExitRecord) -> None:
+    """Start the heartbeat thread. It exits the process when the lease expires."""
 
+    def beat() -> None:
+        answered_at = time.monotonic()
+        while True:
+            expired = time.monotonic() - answered_at > lease
+            with contextlib.suppress(OSError), agent_connection(directory, lease / 2) as ask:
+                while ask(f"{HEARTBEAT} {worker}"):
+                    answered_at, expired = time.monotonic(), False
+            if expired:  # after one more try: the process may have been stopped meanwhile
+                reason = f"its lease of {lease:g} s without contact to the coordinator is over"
+                with contextlib.suppress(OSError, ValueError):  # the disk is full, or stderr is closed
+                    print(f"raylaunch: this worker ends itself: {reason}", file=sys.stderr, flush=True)  # noqa: T201
+                exit_record.exit(1, reason)
+            time.sleep(min(RECONNECT_DELAY, lease / 4))
 
-def _read(connection: socket.socket, size: int) -> bytes:
-    data = b""
-    with contextlib.suppress(OSError):
-        while len(data) < size and (more := connection.recv(size - len(data))):
-            data += more
-    if len(data) < size:
-        os._exit(0)
-    return data
+    threading.Thread(target=beat, name="raylaunch-heartbeat", daemon=True).start()

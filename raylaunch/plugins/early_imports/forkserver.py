@@ -17,12 +17,13 @@ from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
 from raylaunch.core.protocol.command import Entry, RankCommand
-from raylaunch.core.rank.import_hooks import Observer, Owner, load_within, owner_of
+from raylaunch.core.rank.import_hooks import Observer, load_within
+from raylaunch.core.rank.preload import watch_environ
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch.plugins.early_imports.rank import EarlyImports
 from raylaunch.plugins.early_imports.rank_advice import Cutoff
 from raylaunch.plugins.early_imports.rank_assignments import constants_of, parse
-from raylaunch.plugins.early_imports.rank_effects import Changes, changed_parts, process_state, watch_environ
+from raylaunch.plugins.early_imports.rank_effects import Changes, Owner, changed_parts, owner_of, process_state
 
 _IMPORTS = (ast.Import, ast.ImportFrom)
 _NO_SCRIPT = Cutoff(
@@ -193,7 +194,7 @@ def _packages_in(statement: ast.Import | ast.ImportFrom) -> list[str]:
 
 
 def _is_users(spec: ModuleSpec) -> bool:
-    """Return whether a top-level module is the user's. That includes folders without `rank/imports/__init__.py`."""
+    """Return whether a top-level module is the user's. That includes folders without `__init__.py`."""
     if spec.has_location or spec.submodule_search_locations is None:
         return owner_of(spec) is Owner.USER
     return not any("-packages" in folder for folder in spec.submodule_search_locations)

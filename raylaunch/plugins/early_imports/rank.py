@@ -10,7 +10,9 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from raylaunch.core.rank.hooks import RankHooks
 from raylaunch.core.rank.preload import gc_paused
+from raylaunch.core.rank.progress import after_each_step
 from raylaunch.core.system import cuda_driver
 from raylaunch.core.system.env import RANK_VARIABLES
 from raylaunch.core.system.linux import open_memory_file
@@ -19,6 +21,17 @@ from raylaunch.plugins.early_imports import rank_effects as effects
 from raylaunch.plugins.early_imports.rank_advice import Cutoff
 from raylaunch.plugins.early_imports.rank_effects import Changes
 from raylaunch.plugins.early_imports.rank_record import Import, Recorder, modified_at, read_record
+
+
+def hooks() -> RankHooks:
+    """Return the hooks for a function's worker. A script's fork uses the forkserver's `EarlyImports` directly."""
+    early = EarlyImports()
+
+    def record_until_first_step(directory: str) -> None:
+        recorder = early.start_program(directory)
+        after_each_step(recorder.stop)
+
+    return RankHooks(import_early=early.replay, before_function_loads=record_until_first_step)
 
 
 class EarlyImports:

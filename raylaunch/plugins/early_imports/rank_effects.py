@@ -1,53 +1,50 @@
-"""What an import depends on, and what it changes in its process."""
+"""Finds out whose code a module is, what its import depends on, and what the import changes in its process."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import enum
 import os
 import pickle
 import random
 import signal
+import site
 import sys
-from collections import Counter
+import sysconfig
 from collections.abc import Mapping
 from importlib.machinery import ModuleSpec
+from pathlib import Path
 from types import ModuleType
 from typing import Any
-
-from raylaunch.core.rank.import_hooks import Owner, owner_of
 
 #: Changes of environment variables. None: the variable is removed.
 Changes = dict[str, str | None]
 
 #: The parts of `process_state` that are random generators.
 GENERATORS = frozenset({"random", "numpy.random", "torch.random"})
-#: No library asks for this variable, which every worker has. So each read of it is a copy of the whole environment.
-_CANARY = "RAYLAUNCH_RUN_ID"
-#: A program may replace `os.environ`, as `mock.patch` does.
-_ENVIRON = os.environ
+_LIBRARY_FOLDERS = tuple(f"{folder}{os.sep}" for folder in (*site.getsitepackages(), Path(__file__).parents[2]))
+_STANDARD_FOLDERS = tuple(f"{sysconfig.get_path(name)}{os.sep}" for name in ("stdlib", "platstdlib"))
 
 
-class _WatchedEnviron(type(os.environ)):  # type: ignore[misc]
-    """The class of `os.environ` while its reads are counted (ADR 22). `get`, `in` and `os.getenv` also end here."""
+class Owner(enum.Enum):
+    """Whose code a module is."""
 
-    reads: Counter[str]
-
-    def __getitem__(self, name: str) -> str:
-        self.reads[name] += 1
-        value: str = super().__getitem__(name)
-        return value
+    PYTHON = enum.auto()  # the standard library, or a module without a file, such as a namespace package
+    LIBRARY = enum.auto()  # an installed package, or raylaunch
+    USER = enum.auto()  # everything else: also editable installs, `working_dir` and `py_modules`
 
 
-def watch_environ(watch: bool) -> set[str]:
-    """Start or stop counting the reads of `os.environ`. Returns the variables that were read since the last call.
+def owner_of(spec: ModuleSpec) -> Owner:
+    """Return whose code a module is."""
+    return owner_of_file(spec.origin) if spec.has_location and spec.origin else Owner.PYTHON
 
-    A copy of the whole environment is no read of a variable: `datasets` 4 makes one, and doesn't use the rank.
-    """
-    reads, vars(_ENVIRON)["reads"] = vars(_ENVIRON).get("reads", Counter()), Counter()
-    _ENVIRON.__class__ = _WatchedEnviron if watch else _WatchedEnviron.__base__
-    counts = [(name, count) for name, count in list(reads.items()) if isinstance(name, str)]
-    return {name for name, count in counts if count > reads[_CANARY] or os.fsencode(name) not in os.environb}
+
+def owner_of_file(path: str) -> Owner:
+    """Return whose code a file is."""
+    if path.startswith(_LIBRARY_FOLDERS) or {"site-packages", "dist-packages"} & {*path.split(os.sep)}:
+        return Owner.LIBRARY
+    return Owner.PYTHON if path.startswith((*_STANDARD_FOLDERS, "<")) else Owner.USER
 
 
 def environ() -> dict[str, str]:

@@ -23,13 +23,14 @@ from dataclasses import dataclass
 from importlib.machinery import ExtensionFileLoader, ModuleSpec
 from pathlib import Path
 
-from raylaunch.core.rank.import_hooks import Observer, Owner, load_within, owner_of, owner_of_file
+from raylaunch.core.rank.import_hooks import Observer, load_within
+from raylaunch.core.rank.preload import watch_environ
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch.core.system.shared_folders import opener
 from raylaunch.plugins.early_imports import rank_effects as effects
 from raylaunch.plugins.early_imports.rank_advice import Cutoff, ImportAdvisor
 from raylaunch.plugins.early_imports.rank_assignments import assignments_in
-from raylaunch.plugins.early_imports.rank_effects import Changes
+from raylaunch.plugins.early_imports.rank_effects import Changes, Owner, owner_of, owner_of_file
 
 #: The families of variables that the C code of torch and its companions reads when it is loaded.
 _READ_BY_C = (
@@ -177,7 +178,7 @@ class Recorder:
             self._advance(recording, spec)
         finally:
             self._nested = None
-            effects.watch_environ(False)
+            watch_environ(False)
         self._advisor.add(
             spec.name,
             time.monotonic() - started,
@@ -207,9 +208,9 @@ class Recorder:
         changed, place = effects.difference(self._environ, before), (os.getcwd(), tuple(sys.path), tuple(sys.argv))
         self._unused -= effects.changed_parts(self._state, state)
         self._patched = self._patched or effects.rebound(self._bindings, effects.bindings())
-        effects.watch_environ(True)
+        watch_environ(True)
         yield
-        read, nested = effects.watch_environ(False), self._nested or []
+        read, nested = watch_environ(False), self._nested or []
         by_library = effects.difference(before, effects.environ())
         # An extension module may read any variable with getenv, which is not counted.
         native = any(isinstance(one.loader, ExtensionFileLoader) and owner_of(one) is Owner.LIBRARY for one in nested)

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping
 
 from raylaunch.core.protocol.events import WorkerStarted
-from raylaunch.core.system.gpu_masks import violated_mask
+from raylaunch.core.system.env import violated_mask
 from raylaunch.errors import short_id
 
 logger = logging.getLogger("raylaunch")

@@ -24,8 +24,10 @@ from pathlib import Path
 from traceback import walk_stack
 from typing import NamedTuple
 
+from raylaunch.core.protocol.control_page import inspector_path
 from raylaunch.core.rank.collateral import is_collateral
-from raylaunch.core.rank.waiting import wait_until
+from raylaunch.core.rank.hooks import RankHooks
+from raylaunch.core.rank.progress import wait_until
 from raylaunch.core.system.linux import high_descriptor, short_path
 from raylaunch.plugins.hangs.messages import ANSWER_TIMEOUT, Inspection
 from raylaunch.plugins.hangs.rank_flight_recorder import FlightRecorder, longest_timeout
@@ -44,6 +46,16 @@ class Frame(NamedTuple):
     line: int
     function: str
     module: str
+
+
+def hooks() -> RankHooks:
+    """Return the hook that starts the inspector thread."""
+    return RankHooks(progress_published=_try_to_start_inspector)
+
+
+def _try_to_start_inspector(exit_record: Path) -> None:
+    with contextlib.suppress(OSError):  # a rank can train without it, on a full disk for example
+        start_inspector(inspector_path(exit_record))
 
 
 def start_inspector(path: Path) -> None:

@@ -6,9 +6,13 @@ import importlib
 import os
 from typing import Any
 
-import ray
-
+from raylaunch.core.rank.hooks import RankHooks
 from raylaunch.errors import ConfigError
+
+
+def hooks() -> RankHooks:
+    """Return the hook that gives an actor's rank its shards."""
+    return RankHooks(open_shards=DatasetShards)
 
 
 class DatasetShards:
@@ -27,6 +31,8 @@ class DatasetShards:
                 " DataLoader num_workers=0"
             )
         if self._shards is None:
+            import ray  # Forks load this module too, and they must not import Ray.
+
             importlib.import_module("ray.data")  # while the splitter imports it too, instead of afterwards
             self._shards = ray.get(self._reference)
         if name not in self._shards:

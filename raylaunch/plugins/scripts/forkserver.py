@@ -16,6 +16,7 @@ import atexit
 import contextlib
 import ctypes
 import faulthandler
+import importlib
 import json
 import os
 import selectors
@@ -34,7 +35,8 @@ from raylaunch.core.node.helper_process import detach, report_started
 from raylaunch.core.node.processes import Watch, register_process
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.worker_calls import frame
-from raylaunch.core.rank.preload import add_code_path, cannot_import, gc_paused, import_ddp_module, import_without_rank
+from raylaunch.core.rank.hooks import import_rank_modules
+from raylaunch.core.rank.preload import add_code_path, cannot_import, gc_paused, import_without_rank
 from raylaunch.core.system import cuda_driver, shared_folders
 from raylaunch.core.system.linux import is_own_user, start_time
 from raylaunch.plugins.early_imports.forkserver import Head, UnshareableError
@@ -50,6 +52,8 @@ from raylaunch.plugins.scripts.agent_forkserver import (
 from raylaunch.plugins.scripts.agent_sessions import RankSessions
 from raylaunch.plugins.scripts.rank_fork import become
 
+#: The module that the first DDP model or optimizer of a process imports (torch 2.15).
+DDP_MODULE = "torch._dynamo"
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
 
@@ -119,7 +123,7 @@ class Forkserver:
                 for name in self._config.preload:
                     self._preload_module(name)
                 if self._config.calls_function:
-                    import_ddp_module()
+                    _import_ddp_module()
             self._failed = ""
         except BaseException as error:  # a module may raise anything, also SystemExit
             traceback.print_exc()
@@ -268,6 +272,13 @@ def _send(connection: socket.socket, answer: Any) -> None:
         connection.sendall(frame(answer))
 
 
+def _import_ddp_module() -> None:
+    """Import what DDP and optimizers need, if torch is imported (ADR 15). Ignore errors."""
+    if "torch" in sys.modules:
+        with contextlib.suppress(BaseException):
+            importlib.import_module(DDP_MODULE)
+
+
 def _problem_in_forks() -> str:
     """Return why forks of this process can't use what it has imported, or ''."""
     if cuda_driver.device_count() or ("torch" in sys.modules and sys.modules["torch"].cuda.is_initialized()):
@@ -287,6 +298,7 @@ def main() -> None:
     register_process(config.directory)  # so that the reaper finds this process
     listener = _listen(config.directory, f"{settings.name}.sock")
     report_started()
+    import_rank_modules(config.spec.plugins)  # before the head, so that no rank has to import them
     forkserver = Forkserver(settings, listener)
     forkserver.run_head()
     forkserver.preload()

@@ -31,19 +31,19 @@ from typing import Any, NoReturn
 
 from raylaunch.core.protocol.command import Entry
 from raylaunch.core.protocol.exit_record import record_session
-from raylaunch.core.protocol.worker_calls import ForkRequest, ImportRequest, own_process
-from raylaunch.core.rank.function_rank import ForkedRank
+from raylaunch.core.protocol.worker_calls import SIZE_BYTES, ForkRequest, ImportRequest, frame, own_process
+from raylaunch.core.rank import rank_setup
+from raylaunch.core.rank.function_rank import ending_before_call
+from raylaunch.core.rank.hooks import load_rank_hooks
 from raylaunch.core.rank.import_hooks import when_imported
-from raylaunch.core.rank.progress import after_each_step, publish_progress
-from raylaunch.core.rank.train_function import ending_before_call
-from raylaunch.core.rank.worker_process import receive, send
+from raylaunch.core.rank.progress import after_each_step
 from raylaunch.core.system.linux import high_descriptor, open_memory_file, set_title
-from raylaunch.core.system.shared_folders import opener
 from raylaunch.plugins.early_imports.forkserver import Head, script_folder, shadowed_modules
 from raylaunch.plugins.early_imports.rank import EarlyImports
 from raylaunch.plugins.early_imports.rank_advice import send_advice
 from raylaunch.plugins.early_imports.rank_effects import apply
 from raylaunch.plugins.scripts.failure_report import record
+from raylaunch.plugins.scripts.rank_function import ForkedRank
 from raylaunch.plugins.scripts.rank_store import CommandStore
 
 #: A shell's exit codes for a program that doesn't exist, and for one that can't be executed.
@@ -61,7 +61,7 @@ def become(connection: socket.socket, early: EarlyImports, head: Head) -> None:
     send(connection, own_process())
     _reseed(head)
     while isinstance(request := receive(connection), ImportRequest):
-        _set_environ(request.env)
+        rank_setup.replace_environ(request.env)
         apply(early.variables)
         send(connection, () if head.is_outdated() else early.replay(request.record))
     serves = request.entry is Entry.FUNCTION
@@ -69,11 +69,11 @@ def become(connection: socket.socket, early: EarlyImports, head: Head) -> None:
         connection.close()
     if request.exit_record:
         record_session(request.exit_record, own_process())
-    if request.cpus:
-        _set_affinity(request.cpus)
-    _redirect(request)
+    rank_setup.bind_to_cpus(request.cpus)
+    rank_setup.redirect(0, request.stdin, os.O_RDWR)
+    rank_setup.redirect_output(request.stdout, request.stderr)  # the forkserver runs with -u, so nothing is buffered
     _default_signals()
-    _set_environ(request.env)
+    rank_setup.replace_environ(request.env)
     os.chdir(request.cwd)
     if request.entry is Entry.PROGRAM:
         _execute([request.target, *request.args])
@@ -124,7 +124,8 @@ def _run(request: ForkRequest, early: EarlyImports, connection: socket.socket | 
             apply(early.variables)
             serve(connection)
         _hold(request.exit_record)
-        publish_progress(Path(request.exit_record))  # first: it imports modules that the user's files could shadow
+        # This comes first, because it imports modules that the user's files could shadow.
+        rank_setup.publish_progress(Path(request.exit_record), load_rank_hooks(request.plugins))
         _set_import_path(request)
         _record_imports(request, early)
         _RUN[request.entry](request.target, main)
@@ -161,18 +162,6 @@ def _set_import_path(request: ForkRequest) -> None:
             del sys.modules[name]
 
 
-def _set_environ(env: dict[str, str]) -> None:
-    os.environ.clear()
-    os.environ.update(env)
-
-
-def _set_affinity(cpus: tuple[int, ...]) -> None:
-    """Bind all threads, also those that a spare's libraries have started."""
-    for thread in os.listdir("/proc/self/task"):
-        with contextlib.suppress(ProcessLookupError):
-            os.sched_setaffinity(int(thread), cpus)
-
-
 def serve(connection: socket.socket) -> NoReturn:
     """Carry out the agent's calls to a `WorkerProcess`. Exit when the connection ends."""
     set_title("raylaunch spare")
@@ -188,15 +177,28 @@ def serve(connection: socket.socket) -> NoReturn:
         send(connection, answer)
 
 
-def _redirect(request: ForkRequest) -> None:
-    for path, flags, number in (
-        (request.stdin, os.O_RDWR, 0),
-        (request.stdout, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 1),
-        (request.stderr, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 2),
-    ):
-        opened = opener(path, flags | os.O_NOCTTY)  # as under torchrun, a rank has no controlling terminal
-        os.dup2(opened, number)  # the forkserver runs with -u, so sys.stdout and sys.stderr have no buffers
-        os.close(opened)
+def send(connection: socket.socket, message: Any) -> None:
+    """Send a message to the agent. Exit if the connection has ended."""
+    try:
+        connection.sendall(frame(message))
+    except OSError:
+        os._exit(0)
+
+
+def receive(connection: socket.socket) -> Any:
+    """Return the agent's next message. Exit if the connection has ended."""
+    size = int.from_bytes(_read(connection, SIZE_BYTES), "big")
+    return pickle.loads(_read(connection, size))  # noqa: S301 - by the node's agent
+
+
+def _read(connection: socket.socket, size: int) -> bytes:
+    data = b""
+    with contextlib.suppress(OSError):
+        while len(data) < size and (more := connection.recv(size - len(data))):
+            data += more
+    if len(data) < size:
+        os._exit(0)
+    return data
 
 
 def _default_signals() -> None:

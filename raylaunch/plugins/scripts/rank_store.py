@@ -60,6 +60,7 @@ class CommandStore(WorkerProcess):
             exit_record=str(self._exit_record.path),
             cpus=rank.cpus,
             title=rank_title(os.path.basename(command.target), env),
+            plugins=config.spec.plugins,
         )
 
     def find_latest(self, cwd: str) -> tuple[tuple[Match, ...], ...] | Ending:

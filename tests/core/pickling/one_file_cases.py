@@ -19,12 +19,12 @@ SPAWN = multiprocessing.get_context("spawn")
 RANK = """
 import sys, cloudpickle
 from raylaunch.core.pickling import main_module, pickled_call
-from raylaunch.core.pickling import cpu_pickler
-from raylaunch.core.rank import train_function
+from raylaunch.core.rank import cpu_pickler
+from raylaunch.core.rank import function_rank
 main_module.SPAWN_LIMIT = 100_000
 call, _ = pickled_call.load(sys.stdin.buffer)
 dumps = lambda value: cpu_pickler.dumps(cloudpickle, value)
-ending, value, error = train_function.run_function(call, dumps=dumps)
+ending, value, error = function_rank.run_function(call, dumps=dumps)
 print(ending.traceback, file=sys.stderr)
 sys.stdout.buffer.write(error or dumps(value))
 """

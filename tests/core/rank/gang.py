@@ -27,8 +27,8 @@ import torch.distributed as dist
 from raylaunch.context import Context
 from raylaunch.core.protocol.commands import Assignment
 from raylaunch.core.rank.collateral import JoinError, is_collateral
+from raylaunch.core.rank.function_rank import run_function
 from raylaunch.core.rank.process_group import join, leave, open_store
-from raylaunch.core.rank.train_function import run_function
 from raylaunch.core.system.env import rank_env
 
 HOST = "127.0.0.1"

@@ -9,19 +9,20 @@ import pytest
 
 DRIVER = """
 import logging, pickle, sys
-from raylaunch.core.protocol.log_settings import LogSettings
+from raylaunch.core.rank.log_settings import current_log_settings
 log = logging.getLogger("project.train")
 {}
 with open("settings", "wb") as file:
-    pickle.dump(LogSettings.of_this_process(), file)
+    pickle.dump(current_log_settings(), file)
 """
 RANK = """
 import logging, os, pickle
 {before}
+from raylaunch.core.rank.log_settings import install_handler, set_levels
 with open("settings", "rb") as file:
     settings = pickle.load(file)
-settings.set_levels()
-settings.install_handler()
+set_levels(settings)
+install_handler(settings)
 log = logging.getLogger("project.train")
 {function}
 log.debug("debug")
@@ -111,5 +112,5 @@ def test_a_library_can_still_create_its_logger_with_its_own_class(tmp_path):
         "log.set_defaults()\n"
     )
     driver = INFO + "import library; library.log.setLevel('DEBUG')"
-    rank = run_both(tmp_path, driver, "import library; settings.set_levels(); library.log.debug('of the library')")
+    rank = run_both(tmp_path, driver, "import library; set_levels(settings); library.log.debug('of the library')")
     assert rank.stderr.splitlines() == ["driver of the library", *SHOWN]

@@ -9,7 +9,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raylaunch.core.protocol.control_page import ControlPage
-from raylaunch.core.rank.step_counter import SUCCESSION_STEPS, StepCounter
+from raylaunch.core.rank.progress import SUCCESSION_STEPS, StepCounter
 from raylaunch.torch_private import hidden_from_dynamo
 
 pytestmark = pytest.mark.matrix

@@ -18,7 +18,7 @@ import torch
 from raylaunch.context import Context, Notice, get_context
 from raylaunch.core.protocol.commands import Notify
 from raylaunch.core.protocol.control_page import read_steps, write_notice
-from raylaunch.core.rank.progress import _count_steps
+from raylaunch.core.rank.progress import count_steps
 from raylaunch.errors import ConfigError
 
 
@@ -96,7 +96,7 @@ def test_torchrun_ranks_know_their_place(monkeypatch: pytest.MonkeyPatch):
 
 def test_steps_of_an_optimizer_are_counted(rank: Context, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(sys.modules["torch.optim.optimizer"], "_global_optimizer_post_hooks", OrderedDict())
-    _count_steps(rank.rank_file)
+    count_steps(rank.rank_file)
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1)
     for _ in range(3):
         optimizer.step()

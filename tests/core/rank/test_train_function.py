@@ -14,9 +14,8 @@ import pytest
 import ray.cloudpickle
 from facts import facts
 
-from raylaunch.core.pickling.call import dump
-from raylaunch.core.pickling.pickled_call import PayloadError, load
-from raylaunch.core.rank.train_function import run_function
+from raylaunch.core.pickling.pickled_call import PayloadError, dump, load
+from raylaunch.core.rank.function_rank import run_function
 from raylaunch.errors import ConfigError, EndKind
 from raylaunch.exception_pickling import EXCEPTION_LIMIT
 from raylaunch.options import RunOptions

@@ -25,6 +25,7 @@ from raylaunch.core.protocol.commands import Assignment
 from raylaunch.core.protocol.worker_calls import ForkRequest, ImportRequest
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES, rank_env
 from raylaunch.errors import Ending
+from raylaunch.plugins import PLUGINS
 from raylaunch.plugins.early_imports.rank_advice import NOTABLE_SECONDS
 from raylaunch.plugins.early_imports.rank_record import record_path
 from raylaunch.plugins.scripts.agent_forkserver import FOR_SCRIPTS, ForkserverSettings, ForkserverSupervisor, Imports
@@ -109,7 +110,16 @@ class Project:
             env, cwd = {**self.env, **variables(rank, generation)}, str(self.folder)
             client.send(
                 ForkRequest(
-                    Entry.SCRIPT, "train.py", ("--lr=1",), cwd, env, str(out), str(err), False, str(exit_record)
+                    entry=Entry.SCRIPT,
+                    target="train.py",
+                    args=("--lr=1",),
+                    cwd=cwd,
+                    env=env,
+                    stdout=str(out),
+                    stderr=str(err),
+                    fresh_interpreter=False,
+                    exit_record=str(exit_record),
+                    plugins=PLUGINS,
                 )
             )
             await client.ended

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raylaunch.core.protocol.events import WorkerStarted
-from raylaunch.core.system.gpu_masks import CUDA, HIP, ROCR, rocm_conflict
+from raylaunch.core.system.env import CUDA, HIP, ROCR, rocm_conflict
 from raylaunch.plugins.gpu_mask_warning.driver import MaskWarning
 
 

@@ -164,8 +164,9 @@ PROGRAMS = {
 }
 START = """
 import ctypes, hashlib, os, pathlib, pdb, socket, subprocess, sys, time
-from raylaunch.core.rank.progress import publish_progress
-publish_progress(pathlib.Path(sys.argv[1]))
+from raylaunch.core.rank.hooks import load_rank_hooks
+from raylaunch.core.rank.rank_setup import publish_progress
+publish_progress(pathlib.Path(sys.argv[1]), load_rank_hooks(("hangs",)))
 def peer(kind):
     connection = socket.socket()
     connection.connect(("127.0.0.1", int(sys.argv[2])))

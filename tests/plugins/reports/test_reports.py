@@ -29,7 +29,7 @@ from raylaunch.plugins.reports.messages import (
     Backlog,
     ReportBatch,
 )
-from raylaunch.plugins.reports.rank import encode_report
+from raylaunch.plugins.reports.rank_metrics import encode_report
 
 RETURNED = WorkerReturned(0.0, 1, 2)
 CYCLE: dict = {}

@@ -27,10 +27,10 @@ from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.exit_record import exit_record_path
 from raylaunch.core.protocol.worker_calls import ForkRequest
-from raylaunch.core.rank.preload import DDP_MODULE
 from raylaunch.core.system.linux import start_time
 from raylaunch.errors import Ending, EndKind
 from raylaunch.options import Timeouts
+from raylaunch.plugins import PLUGINS
 from raylaunch.plugins.scripts.agent_command_worker import CommandWorker
 from raylaunch.plugins.scripts.agent_forkserver import (
     ForkserverSettings,
@@ -40,6 +40,7 @@ from raylaunch.plugins.scripts.agent_forkserver import (
 )
 from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient, WorkerGoneError
 from raylaunch.plugins.scripts.agent_sessions import RankSessions
+from raylaunch.plugins.scripts.forkserver import DDP_MODULE
 
 SECONDS = 100.0
 
@@ -149,6 +150,7 @@ class Node:
             stderr=str(err),
             fresh_interpreter=fresh,
             exit_record=str(self.exit_record),
+            plugins=PLUGINS,
         )
 
     def run(self, text, *args, **options):

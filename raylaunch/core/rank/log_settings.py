@@ -16,7 +16,8 @@ import os
 import pickle
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+
+from raylaunch.core.protocol.driver_settings import LogOutput, LogSettings
 
 #: Libraries that take their levels from a variable. If a rank has another value than the driver, the variable decides.
 _LEVEL_VARIABLES = {
@@ -30,88 +31,62 @@ _LEVEL_VARIABLES = {
 _DRIVER_PACKAGES = ("ray", "raylaunch")
 
 
-@dataclass(frozen=True)
-class LogOutput:
-    """How the driver shows a logger's records. The defaults describe Python's behavior without any handler."""
+def current_log_settings() -> LogSettings:
+    """Return the logging configuration of this process, which is the driver."""
+    levels = {}
+    custom_loggers = set()
+    outputs = {}
+    for name, logger in {**logging.root.manager.loggerDict, "": logging.root}.items():
+        if not isinstance(logger, logging.Logger):  # This is a placeholder for a parent that doesn't exist yet.
+            continue
+        if name.partition(".")[0] in _DRIVER_PACKAGES and logger.level < logging.WARNING:
+            continue
+        default_level = logging.NOTSET if name else logging.WARNING
+        is_configured_root = not name and bool(logger.handlers)
+        if logger.level != default_level or is_configured_root:
+            levels[str(name)] = int(logger.level)
+        if name and type(logger) is not logging.Logger:
+            custom_loggers.add(str(name))
+        if logger.handlers or not logger.propagate:
+            outputs[str(name)] = _output_of(logger)
+    return LogSettings(
+        levels=levels,
+        custom_loggers=frozenset(custom_loggers),
+        disabled_level=int(logging.root.manager.disable),
+        outputs=outputs,
+        variables={package: os.environ.get(variable) for package, variable in _LEVEL_VARIABLES.items()},
+    )
 
-    level: int = logging.WARNING
-    #: A pickled `logging.Formatter`, or None to show only the message.
-    formatter: bytes | None = None
-    uses_stdout: bool = False
+
+def set_levels(settings: LogSettings) -> None:
+    """Give the loggers of this process the driver's levels."""
+    overridden = {
+        package
+        for package, variable in _LEVEL_VARIABLES.items()
+        if os.environ.get(variable) != settings.variables[package]
+    }
+    for name, level in settings.levels.items():
+        exists = isinstance(logging.root.manager.loggerDict.get(name), logging.Logger)
+        if name in settings.custom_loggers and not exists:
+            continue
+        logger = logging.getLogger(name)
+        # Each call of `setLevel` visits all loggers, and torch has hundreds.
+        if logger.level != level and name.partition(".")[0] not in overridden:
+            logger.setLevel(level)
+    if settings.disabled_level:
+        logging.disable(settings.disabled_level)
 
 
-@dataclass(frozen=True)
-class LogSettings:
-    """The logging configuration of the driver. The name of the root logger is ""."""
-
-    #: The levels that have been set, by the name of the logger.
-    levels: dict[str, int]
-    #: The loggers whose class isn't `logging.Logger`. Libraries such as astropy fail if their logger exists already.
-    custom_loggers: frozenset[str]
-    #: The argument of `logging.disable`.
-    disabled_level: int
-    #: The outputs of the loggers that have handlers or don't propagate. Other loggers use their nearest ancestor's.
-    outputs: dict[str, LogOutput]
-    #: The driver's values of `_LEVEL_VARIABLES`, by package.
-    variables: dict[str, str | None]
-
-    @classmethod
-    def of_this_process(cls) -> LogSettings:
-        """Return the current configuration."""
-        levels = {}
-        custom_loggers = set()
-        outputs = {}
-        for name, logger in {**logging.root.manager.loggerDict, "": logging.root}.items():
-            if not isinstance(logger, logging.Logger):  # This is a placeholder for a parent that doesn't exist yet.
-                continue
-            if name.partition(".")[0] in _DRIVER_PACKAGES and logger.level < logging.WARNING:
-                continue
-            if name:
-                has_level = logger.level != logging.NOTSET
-            else:
-                has_level = logger.level != logging.WARNING or bool(logger.handlers)
-            if has_level:
-                levels[str(name)] = int(logger.level)
-            if name and type(logger) is not logging.Logger:
-                custom_loggers.add(str(name))
-            if logger.handlers or not logger.propagate:
-                outputs[str(name)] = _output_of(logger)
-        return cls(
-            levels=levels,
-            custom_loggers=frozenset(custom_loggers),
-            disabled_level=int(logging.root.manager.disable),
-            outputs=outputs,
-            variables={package: os.environ.get(variable) for package, variable in _LEVEL_VARIABLES.items()},
-        )
-
-    def set_levels(self) -> None:
-        """Give the loggers of this process the driver's levels."""
-        overridden = {
-            package
-            for package, variable in _LEVEL_VARIABLES.items()
-            if os.environ.get(variable) != self.variables[package]
-        }
-        for name, level in self.levels.items():
-            exists = isinstance(logging.root.manager.loggerDict.get(name), logging.Logger)
-            if name in self.custom_loggers and not exists:
-                continue
-            logger = logging.getLogger(name)
-            # Each call of `setLevel` visits all loggers, and torch has hundreds.
-            if logger.level != level and name.partition(".")[0] not in overridden:
-                logger.setLevel(level)
-        if self.disabled_level:
-            logging.disable(self.disabled_level)
-
-    def install_handler(self) -> None:
-        """Show the records of this process as the driver's handlers would."""
-        handler = _DriverHandler(self.outputs)
-        if "" in self.outputs:
-            # Python uses `lastResort` only if a record meets no handler at all, not even a library's `NullHandler`.
-            # A handler above the root logger gets the same records as a handler of the root logger (ADR 22).
-            above_root = logging.RootLogger(logging.NOTSET)
-            above_root.addHandler(handler)
-            logging.root.parent = above_root
-        logging.lastResort = handler
+def install_handler(settings: LogSettings) -> None:
+    """Show the records of this process as the driver's handlers would."""
+    handler = _DriverHandler(settings.outputs)
+    if "" in settings.outputs:
+        # Python uses `lastResort` only if a record meets no handler at all, not even a library's `NullHandler`.
+        # A handler above the root logger gets the same records as a handler of the root logger (ADR 22).
+        above_root = logging.RootLogger(logging.NOTSET)
+        above_root.addHandler(handler)
+        logging.root.parent = above_root
+    logging.lastResort = handler
 
 
 class _DriverHandler(logging.Handler):

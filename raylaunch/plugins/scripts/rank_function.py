@@ -1,0 +1,37 @@
+"""A function's rank in a fork of the forkserver (`isolation="process"`). `agent_function_worker.py` calls it."""
+
+from __future__ import annotations
+
+import os
+
+import cloudpickle
+
+from raylaunch.core.pickling.pickled_call import function_name
+from raylaunch.core.protocol.config import WorkerConfig
+from raylaunch.core.protocol.worker_calls import RankSettings
+from raylaunch.core.rank.function_rank import FunctionRank
+from raylaunch.core.system import shared_folders
+from raylaunch.core.system.env import rank_title
+from raylaunch.core.system.linux import open_memory_file, set_title
+from raylaunch.errors import Ending
+
+
+class ForkedRank(FunctionRank):
+    """A `FunctionRank` in a fork of the forkserver. The call and the value are in files."""
+
+    def __init__(self, number: int, config: WorkerConfig) -> None:
+        super().__init__(number, config, cloudpickle)
+
+    def join(self, rank: RankSettings, path: str) -> Ending | None:
+        """Become a rank that calls the function in this file. Returns why that failed, or None."""
+        with open(path, "rb", opener=shared_folders.opener) as file:
+            failed = self._join(rank, file)
+        if failed is None:
+            set_title(rank_title(function_name(self._call), os.environ))
+        return failed
+
+    def collect(self) -> str | Ending:
+        """Return the path of a memfd with train_fn's pickled value. It stays open until this process ends."""
+        memfd = open_memory_file("raylaunch-value")
+        with open(memfd, "wb", closefd=False) as file:
+            return self._dump_value(file) or f"/proc/{os.getpid()}/fd/{memfd}"
