@@ -1,7 +1,8 @@
 """The options of `run` and `Launcher`, each declared once with type, default, check and description.
 
 To add an option, add a field to the class that says who may see it. The signatures and docstrings of `run` and
-`Launcher` are generated from the fields (`api.py`).
+`Launcher` are generated from the fields (`api.py`), and ElasticLauncher's `run_options` accept them. A flag for
+`raylaunch run` is one entry with `passed_on=True` in `torchrun/options.py`.
 
     SharedOptions   plain data: the coordinator, the journal and every node get it, as `spec.<name>`
     Options         adds what may hold secrets or code, and stays with the driver unless `WorkerConfig` passes it on

@@ -61,9 +61,8 @@ class ElasticLauncher(RankInfo):
             when the launch is stopped. 'stop' gives them `timeouts.stop` for that.
         save_timeout: with 'save_then_stop', `timeouts.stop` is raised to this number of seconds.
         eager_mode: call the function in this process, as rank 0 of 1, without Ray. For debugging.
-        run_options: further arguments of `raylaunch.run`, by name: resources_per_worker, label_selector,
-            world_sizes, topology_label, exclude_nodes, no_progress, health_check, grow, spares, timeouts, preload, env,
-            copy_env, runtime_env, no_retry.
+        run_options: further arguments of `raylaunch.run`, by name, such as timeouts, env or no_retry. Not allowed are
+            datasets, on_report, and the arguments that the launcher sets itself, such as num_workers.
     """
 
     _params: Params

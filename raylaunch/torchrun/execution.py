@@ -140,7 +140,7 @@ def launch(
             size = size_for(asked.size_request, list(total_resources().values()))
         if size.note:
             log(size.note)
-        return work(asked.options(size), run_id)
+        return work(asked.options_for(size), run_id)
 
 
 def cli_connection(asked: Plan, log: Callable[[str], None]) -> AbstractContextManager[None]:
@@ -150,10 +150,10 @@ def cli_connection(asked: Plan, log: Callable[[str], None]) -> AbstractContextMa
 
     def check_here() -> None:
         missing = asked.command.missing(asked.command.cwd, os.environ)
-        if missing and "working_dir" not in (asked.runtime_env or {}):
+        if missing and "working_dir" not in (asked.options.runtime_env or {}):
             raise ConfigError(missing)
 
-    check_with_ray(asked.provisional_options())
+    check_with_ray(asked.options)
     per_node = asked.size_request.per_node
     if per_node is None:
         nodes, workers = 1, asked.bounds[1]
@@ -164,7 +164,7 @@ def cli_connection(asked: Plan, log: Callable[[str], None]) -> AbstractContextMa
         standalone=asked.standalone,
         cpus=math.ceil(workers * asked.size_request.resources.get("CPU", 1.0)),
         min_nodes=nodes,
-        runtime_env=asked.runtime_env,
+        runtime_env=asked.options.runtime_env,
         before_start=check_here,
         log=log,
     )

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import logging
 import os
 import signal
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from torch.distributed.elastic import metrics
@@ -26,7 +27,7 @@ from raylaunch.torchrun.event_records import Reporter
 from raylaunch.torchrun.execution import Followed, launch, launch_or_follow, run_command, run_function
 from raylaunch.torchrun.failure import error_data, process_exit_code, wall_clock, write_error_file
 from raylaunch.torchrun.logs_specs import log_dir_of, logs_of, notes_on
-from raylaunch.torchrun.plan import Plan, SizeRequest, shutdown_seconds, signals_for
+from raylaunch.torchrun.plan import Plan, SizeRequest, provisional_options, shutdown_seconds, signals_for
 from raylaunch.torchrun.rendezvous_options import run_id_for, timeouts_of
 
 __all__ = [
@@ -77,6 +78,15 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
     spares: int | str = "auto"
     preload: Sequence[str] | None = None
     topology_label: str | None = None
+
+
+#: The fields of `LaunchConfig` that go unchanged into the fields of `Options` with the same names.
+_PASSED_ON = tuple(
+    item.name
+    for item in fields(Options)
+    if item.name in inspect.get_annotations(LaunchConfig)
+    and item.name not in ("use_gpu", "resources_per_worker", "preload")  # `plan_of` converts these
+)
 
 
 class elastic_launch:  # noqa: N801 - torch's name
@@ -180,29 +190,30 @@ def plan_of(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
     if (preload := option("preload")) is None:
         preload = ("torch",) if callable(entrypoint) else ()
     cwd = "" if callable(entrypoint) else os.getcwd()  # The session chooses the directory of a function.
-    plan = Plan(
-        bounds=(low, high),
-        size_request=SizeRequest(per_node, use_gpu, resources, low),
-        command=replace(command_for(entrypoint, args), cwd=cwd, role=config.role, numa_binding=mode),
-        logs=logs_of(config.logs_specs, logs),
-        run_id=run_id_for(config.run_id),
-        max_restarts=config.max_restarts,
+    command = replace(command_for(entrypoint, args), cwd=cwd, role=config.role, numa_binding=mode)
+    request = SizeRequest(per_node, use_gpu, resources, low)
+    options = provisional_options(
+        (low, high),
+        request,
         timeouts=Timeouts(
             stop=shutdown_seconds(option("shutdown_timeout"), os.environ), **timeouts_of(rendezvous, "rdzv_configs ")
         ),
-        virtual_local_rank=option("virtual_local_rank"),
-        label_selector=option("label_selector"),
-        topology_label=option("topology_label"),
-        spares=option("spares"),
         preload=tuple(preload),
-        runtime_env=option("runtime_env"),
         log_dir=log_dir_of(config.logs_specs),
+        **{name: option(name) for name in _PASSED_ON},
+    )
+    return Plan(
+        bounds=(low, high),
+        size_request=request,
+        options=options,
+        command=command,
+        logs=logs_of(config.logs_specs, logs),
+        run_id=run_id_for(config.run_id),
+        max_restarts=config.max_restarts,
         signals=signals_for(option("signals_to_handle")),
         event_log_handler=config.event_log_handler,
         notes=tuple(notes_on(config.logs_specs, "logs_specs")),
     )
-    plan.provisional_options()
-    return plan
 
 
 def child_failed_error(name: str, error: RunFailedError) -> ChildFailedError | None:

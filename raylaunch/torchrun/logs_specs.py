@@ -39,7 +39,7 @@ def with_logs_specs(asked: Plan) -> Plan:
     chosen = asked.logs.local_ranks_filter
     try:
         specs = found[0].load()(
-            log_dir=asked.log_dir,
+            log_dir=asked.options.log_dir,
             redirects=as_std(asked.logs.redirects),
             tee=as_std(asked.logs.tee),
             local_ranks_filter=None if chosen is None else set(chosen),
@@ -48,7 +48,7 @@ def with_logs_specs(asked: Plan) -> Plan:
     except Exception as error:  # the class is the user's code
         raise ConfigError(f"--logs-specs={asked.logs_specs}: {type(error).__name__}: {error}") from error
     notes = (*asked.notes, *notes_on(specs, f"--logs-specs={asked.logs_specs}"))
-    return replace(asked, logs=logs, log_dir=log_dir, notes=notes)
+    return replace(asked, logs=logs, options=replace(asked.options, log_dir=log_dir), notes=notes)
 
 
 def logs_of(specs: Any, logs: Logs) -> Logs:

@@ -48,6 +48,9 @@ class Option:
     repeatable: bool = False
     #: The argparse attribute, if it isn't named after the option.
     stored_as: str = ""
+    #: Whether its value goes unchanged into the field of `raylaunch.options.Options` that is named like `dest`. None
+    #: leaves that field's default. An option that isn't passed on must be read in `plan.py`.
+    passed_on: bool = False
 
     @property
     def name(self) -> str:
@@ -142,7 +145,13 @@ PROGRAM = (
         "default",
         metavar="NAME",
     ),
-    _flag("--virtual-local-rank", "each worker sees only its own GPU, and its LOCAL_RANK is 0"),
+    Option(
+        ("--virtual-local-rank",),
+        "each worker sees only its own GPU, and its LOCAL_RANK is 0",
+        default=False,
+        parse=None,
+        passed_on=True,
+    ),
     Option(
         ("--numa-binding",),
         "bind each worker to the CPUs near its GPU",
@@ -259,6 +268,7 @@ RAY = (
         "with --num-workers: Ray's strategy for placing the minimum number of workers",
         None,
         choices=("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD"),
+        passed_on=True,
     ),
     Option(("--label-selector",), "use only nodes with these labels: LABEL=VALUE,... or JSON", None, metavar="LABELS"),
     Option(
@@ -266,6 +276,7 @@ RAY = (
         "a node label, such as ray.io/gpu-domain: nodes with the same value get neighbouring ranks",
         None,
         metavar="LABEL",
+        passed_on=True,
     ),
     Option(
         ("--exclude-node",),

@@ -108,25 +108,13 @@ class Plan:
     #: The smallest and the largest number of nodes, or of workers if `size_request.per_node` is None.
     bounds: tuple[int, int]
     size_request: SizeRequest
+    #: The run's options, from `provisional_options`. `options_for` adds what depends on the cluster.
+    options: Options
     command: RankCommand
     logs: Logs = field(default_factory=Logs)
     world_sizes: tuple[int, ...] | None = None
     run_id: str | None = None
     max_restarts: int = 0
-    timeouts: Timeouts = field(default_factory=Timeouts)
-    virtual_local_rank: bool = False
-    placement_strategy: str = "PACK"
-    label_selector: Mapping[str, str] | None = None
-    topology_label: str | None = None
-    exclude_nodes: tuple[str, ...] = ()
-    no_progress: int | None = 5
-    health_check: tuple[str, ...] | None = None
-    spares: int | str = "auto"
-    preload: tuple[str, ...] = ()
-    runtime_env: Mapping[str, Any] | None = None
-    #: Machine-specific environment variables that are nevertheless copied to all nodes.
-    env: tuple[str, ...] = ()
-    log_dir: str | None = None
     logs_specs: str | None = None
     address: str | None = None
     standalone: bool = False
@@ -135,43 +123,60 @@ class Plan:
     #: Messages for the user, one line each.
     notes: tuple[str, ...] = ()
 
-    def options(self, size: Size) -> Options:
-        """Return the run's options for this size. Raises `ConfigError`."""
+    def __post_init__(self) -> None:
         check_max_restarts("max_restarts", self.max_restarts)
-        unit = size.per_node or 1
-        resources = {
-            name: amount for name, amount in self.size_request.resources.items() if name != "GPU" or size.use_gpu
-        }
-        return Options(
-            num_workers=(self.bounds[0] * unit, self.bounds[1] * unit),
-            world_sizes=self.world_sizes,
-            workers_per_node=size.per_node,
-            use_gpu=size.use_gpu,
-            resources_per_worker=resources,
-            placement_strategy=self.placement_strategy,
-            label_selector=self.label_selector,
-            topology_label=self.topology_label,
-            exclude_nodes=self.exclude_nodes,
-            no_progress=self.no_progress,
-            health_check=self.health_check,
-            backend=None,
-            spares=self.spares,
-            timeouts=self.timeouts,
-            virtual_local_rank=self.virtual_local_rank,
-            preload=self.preload,
-            runtime_env=self.runtime_env,
-            log_dir=self.log_dir,
-            # As under torchrun, ranks inherit the launcher's environment, and aren't connected to Ray.
-            copy_env=("*", *self.env),
-            isolation="process",
-        )
 
-    def provisional_options(self) -> Options:
-        """Return the options with placeholders for what depends on the cluster. Raises `ConfigError`."""
-        request = self.size_request
-        if isinstance(request.per_node, str):  # The world sizes can be checked only against the real number.
-            return replace(self, world_sizes=None).options(Size(1, bool(request.use_gpu)))
-        return self.options(Size(request.per_node, bool(request.use_gpu)))
+    def options_for(self, size: Size) -> Options:
+        """Return the run's options for this size. Raises `ConfigError`."""
+        size_options = _size_options(self.bounds, self.size_request, size)
+        return replace(self.options, world_sizes=self.world_sizes, **size_options)
+
+
+def provisional_options(
+    bounds: tuple[int, int],
+    request: SizeRequest,
+    *,
+    world_sizes: tuple[int, ...] | None = None,
+    variables: Sequence[str] = (),
+    **others: Any,
+) -> Options:
+    """Return the options of a plan, with placeholders for what depends on the cluster.
+
+    Args:
+        bounds: as in `Plan`.
+        request: the requested size.
+        world_sizes: the only world sizes that are allowed.
+        variables: machine-specific environment variables that are nevertheless copied to all nodes.
+        **others: further fields of `Options`.
+
+    Raises:
+        ConfigError: the options are invalid.
+    """
+    per_node = request.per_node
+    if isinstance(per_node, str):
+        per_node = 1
+        world_sizes = None  # They can be checked only against the real number of workers on a node.
+    return Options(
+        world_sizes=world_sizes,
+        backend=None,
+        # As under torchrun, ranks inherit the launcher's environment, and aren't connected to Ray.
+        copy_env=("*", *variables),
+        isolation="process",
+        **_size_options(bounds, request, Size(per_node, bool(request.use_gpu))),
+        **others,
+    )
+
+
+def _size_options(bounds: tuple[int, int], request: SizeRequest, size: Size) -> dict[str, Any]:
+    """Return the fields of `Options` that depend on the size."""
+    unit = size.per_node or 1
+    resources = {name: amount for name, amount in request.resources.items() if name != "GPU" or size.use_gpu}
+    return {
+        "num_workers": (bounds[0] * unit, bounds[1] * unit),
+        "workers_per_node": size.per_node,
+        "use_gpu": size.use_gpu,
+        "resources_per_worker": resources,
+    }
 
 
 def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan:
@@ -216,27 +221,33 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan
         )
     world_sizes = values.world_sizes("--world-sizes", args.world_sizes)
     bounds, per_node = _bounds(args, world_sizes, notes)
-    result = Plan(
-        bounds=bounds,
+    request = SizeRequest(per_node, _gpu_of(per_node, use_gpu), resources, bounds[0])
+    logs = _logs(args, environ)
+    options = provisional_options(
+        bounds,
+        request,
         world_sizes=world_sizes,
-        size_request=SizeRequest(per_node, _gpu_of(per_node, use_gpu), resources, bounds[0]),
-        command=command,
-        logs=_logs(args, environ),
-        run_id=run_id,
-        max_restarts=args.max_restarts,
         timeouts=_timeouts(args, environ),
-        virtual_local_rank=args.virtual_local_rank,
-        placement_strategy=args.placement_strategy or "PACK",
         label_selector=values.labels("--label-selector", args.label_selector),
-        topology_label=args.topology_label,
         exclude_nodes=tuple(args.exclude_node),
         no_progress=args.no_progress or None,
         health_check=values.words("--health-check", args.health_check),
         spares=_spares(args.spares),
         preload=_preload(args),
         runtime_env=values.runtime_env(args.runtime_env),
-        env=values.variables("--env", args.env, environ),
+        variables=values.variables("--env", args.env, environ),
         log_dir=_log_dir(args.log_dir, cwd, notes),
+        **_passed_on(args),
+    )
+    return Plan(
+        bounds=bounds,
+        size_request=request,
+        options=options,
+        command=command,
+        logs=logs,
+        world_sizes=world_sizes,
+        run_id=run_id,
+        max_restarts=args.max_restarts,
         logs_specs=args.logs_specs,
         address=args.address,
         standalone=args.standalone,
@@ -244,8 +255,12 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan
         event_log_handler=args.event_log_handler,
         notes=tuple(notes),
     )
-    result.provisional_options()
-    return result
+
+
+def _passed_on(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the values that go unchanged into `Options`, by the names of its fields."""
+    parsed = {option.dest: getattr(args, option.dest) for option in OPTIONS if option.passed_on}
+    return {name: value for name, value in parsed.items() if value is not None}
 
 
 def _given(args: argparse.Namespace, dest: str) -> bool:

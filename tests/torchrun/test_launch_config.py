@@ -19,6 +19,7 @@ from raylaunch.core.protocol.command import Entry, RankCommand, Streams
 from raylaunch.errors import ConfigError, Ending, EndKind, Failure, RunFailedError
 from raylaunch.torchrun import LaunchConfig
 from raylaunch.torchrun.launcher_api import child_failed_error, plan_of
+from raylaunch.torchrun.plan import Size
 
 pytestmark = pytest.mark.matrix
 
@@ -51,9 +52,9 @@ def test_torchs_own_config_asks_for_the_same():
     assert (asked.bounds, asked.size_request.per_node, asked.size_request.use_gpu) == ((2, 4), 8, None)
     assert asked.run_id == "job"
     assert asked.max_restarts == 3  # LaunchConfig's default, not the command's
-    assert asked.timeouts.placement is None  # the timeout in rdzv_configs is torch's own
-    assert asked.timeouts.stop == 30
-    assert asked.log_dir is None  # torch makes its own folder where none is named; that one is not used
+    assert asked.options.timeouts.placement is None  # the timeout in rdzv_configs is torch's own
+    assert asked.options.timeouts.stop == 30
+    assert asked.options.log_dir is None  # torch makes its own folder where none is named; that one is not used
     assert asked.signals == (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
 
@@ -83,13 +84,28 @@ def test_the_fields_mean_what_they_mean_to_torch(tmp_path):
     assert asked.logs.local_ranks_filter == {0, 1}
     assert asked.logs.prefix == "${rank}|"
     assert asked.logs.duplicate_stdout_filters == ("a",)
-    assert asked.log_dir == str(tmp_path)
+    assert asked.options.log_dir == str(tmp_path)
     assert asked.command == RankCommand(Entry.PROGRAM, "prog", ("x",), cwd=os.getcwd(), role="trainer")
-    assert (asked.timeouts.placement, asked.timeouts.last_call, asked.timeouts.stop) == (60, 2, 3)
+    assert (asked.options.timeouts.placement, asked.options.timeouts.last_call, asked.options.timeouts.stop) == (
+        60,
+        2,
+        3,
+    )
     assert asked.signals == (signal.SIGTERM,)
     assert asked.size_request.resources == {"CPU": 2}
-    assert asked.virtual_local_rank
-    assert (asked.spares, asked.max_restarts) == (0, 1)
+    assert asked.options.virtual_local_rank
+    assert (asked.options.spares, asked.max_restarts) == (0, 1)
+
+
+def test_rays_fields_reach_the_run():
+    given = {
+        "label_selector": {"zone": "a"},
+        "topology_label": "rack",
+        "runtime_env": {"env_vars": {"A": "1"}},
+        "preload": ("json",),
+    }
+    options = plan_of(config(**given), train, ()).options_for(Size(4, use_gpu=False))
+    assert {name: getattr(options, name) for name in given} == given
 
 
 @pytest.mark.parametrize(

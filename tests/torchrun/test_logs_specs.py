@@ -35,6 +35,6 @@ def test_an_installed_logs_specs_is_used(tmp_path, monkeypatch):
     asked = with_logs_specs(plan(chosen, {}, str(tmp_path)))
     assert asked.logs.redirects == {0: Streams.OUT}
     assert asked.logs.tee == {1: Streams.OUT}
-    assert asked.log_dir == str(tmp_path / "runs-mine")
+    assert asked.options.log_dir == str(tmp_path / "runs-mine")
     (note,) = asked.notes
     assert "--logs-specs=mine" in note

@@ -24,7 +24,7 @@ def spec(line: str):
     asked = planned(line)
     size = settled(asked.size_request)
     assert size is not None
-    return asked.options(size).spec(asked.run_id or "random", asked.max_restarts)
+    return asked.options_for(size).spec(asked.run_id or "random", asked.max_restarts)
 
 
 # -- how many ---------------------------------------------------------------------------------------------------------
@@ -35,9 +35,9 @@ def test_the_defaults_are_torchruns():
     assert asked.bounds == (1, 1)
     assert asked.size_request.per_node == 1
     assert asked.max_restarts == 0
-    assert asked.timeouts.stop == 30
+    assert asked.options.timeouts.stop == 30
     assert asked.run_id is None
-    assert asked.preload == ()
+    assert asked.options.preload == ()
     assert asked.notes == ()
 
 
@@ -61,8 +61,7 @@ def test_the_limit_for_hangs(line, limit):
 
 def test_a_health_check_is_a_command():
     asked = plan(parse(["--no-use-gpu", "--health-check=python 'my check.py'", "t.py"]), {}, "/home/me")
-    assert asked.health_check == ("python", "my check.py")
-    assert asked.provisional_options().health_check
+    assert asked.options.health_check == ("python", "my check.py")
 
 
 @pytest.mark.parametrize(
@@ -84,9 +83,9 @@ def test_world_sizes_imply_the_bounds(line, per_node):
 @pytest.mark.parametrize("nodes", ["", "--nnodes 1:4"])
 def test_world_sizes_are_checked_when_the_gpus_are_counted(nodes):
     asked = planned(f"--world-sizes 8,32 --nproc-per-node gpu {nodes} train.py")
-    assert asked.options(Size(8, use_gpu=True)).spec("run").num_workers == (8, 32)
+    assert asked.options_for(Size(8, use_gpu=True)).spec("run").num_workers == (8, 32)
     with pytest.raises(ConfigError, match="--nproc-per-node"):
-        asked.options(Size(6, use_gpu=True))
+        asked.options_for(Size(6, use_gpu=True))
 
 
 def test_nnodes_means_different_ray_nodes():
@@ -181,19 +180,19 @@ def test_another_interpreter_runs_the_script():
 
 
 def test_rendezvous_times_are_placement_and_last_call():
-    timeouts = planned("--rdzv-conf timeout=900,join_timeout=60,last_call_timeout=5 train.py").timeouts
+    timeouts = planned("--rdzv-conf timeout=900,join_timeout=60,last_call_timeout=5 train.py").options.timeouts
     assert (timeouts.placement, timeouts.last_call) == (60, 5)
-    assert planned("--rdzv-conf timeout=900 train.py").timeouts.placement == 900
+    assert planned("--rdzv-conf timeout=900 train.py").options.timeouts.placement == 900
     quoted = planned(
         "--rdzv-conf='join_timeout=5,last_call_timeout=1,timeout=5' train.py"
-    ).timeouts  # no shell was there
+    ).options.timeouts  # no shell was there
     assert (quoted.placement, quoted.last_call) == (5, 1)
 
 
 def test_the_grace_period_has_three_sources():
     variable = {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "7"}
-    assert planned("--shutdown-timeout=3 train.py", **variable).timeouts.stop == 3
-    assert planned("train.py", **variable).timeouts.stop == 7
+    assert planned("--shutdown-timeout=3 train.py", **variable).options.timeouts.stop == 3
+    assert planned("train.py", **variable).options.timeouts.stop == 7
 
 
 def test_log_options_are_read():
@@ -208,7 +207,7 @@ def test_log_options_are_read():
     assert logs.duplicate_stdout_filters == ("a,b", "c")
     assert logs.duplicate_stderr_filters == ()
     assert logs.prefix == "${rank}|"
-    assert asked.log_dir == "/home/me/logs"
+    assert asked.options.log_dir == "/home/me/logs"
 
 
 def test_the_prefix_option_precedes_its_variable():
@@ -232,20 +231,20 @@ def test_ray_options_are_read(tmp_path):
         HOME="/home/me",
     )
     assert asked.address == "10.0.0.1:6379"
-    assert asked.label_selector == {"zone": "a", "gpu": "h100"}
-    assert asked.provisional_options().topology_label == "rack"
-    assert asked.spares == 2
-    assert asked.preload == ("torch", "transformers")
-    assert asked.runtime_env == {"env_vars": {"A": "1"}}
-    assert asked.env == ("PATH", "HOME")
+    assert asked.options.label_selector == {"zone": "a", "gpu": "h100"}
+    assert asked.options.topology_label == "rack"
+    assert asked.options.spares == 2
+    assert asked.options.preload == ("torch", "transformers")
+    assert asked.options.runtime_env == {"env_vars": {"A": "1"}}
+    assert asked.options.copy_env == ("*", "PATH", "HOME")
     assert asked.run_id == "job-7"
     assert asked.max_restarts == 3
-    assert asked.virtual_local_rank
+    assert asked.options.virtual_local_rank
 
 
 def test_mappings_may_be_json():
     chosen = parse(["--label-selector", json.dumps({"zone": "in(a,b)"}), "train.py"])
-    assert plan(chosen, {}, "/").label_selector == {"zone": "in(a,b)"}
+    assert plan(chosen, {}, "/").options.label_selector == {"zone": "in(a,b)"}
     chosen = parse(["--resources-per-worker", json.dumps({"CPU": 2, "disk": 1}), "train.py"])
     assert plan(chosen, {}, "/").size_request.resources == {"CPU": 2, "disk": 1}
 

@@ -43,7 +43,7 @@ def test_an_expired_timeout_can_be_raised_on_the_command_line(name, waits):
     assert story.phase is Phase.DONE
     flag = re.findall(rf"timeouts\.{name}\b.*?(--[a-z-]+(?: \w+_timeout)?)", story.logged())[0]
     asked = plan(parse([*f"{flag}=1000".split(), "train.py"]), {}, "/")
-    waits(story := Story(1, max_restarts=0, timeouts={name: getattr(asked.timeouts, name)}))
+    waits(story := Story(1, max_restarts=0, timeouts={name: getattr(asked.options.timeouts, name)}))
     assert story.phase is not Phase.DONE
 
 
@@ -58,4 +58,4 @@ def test_a_node_that_starts_nothing_can_be_excluded_by_the_name_in_the_message()
     reason = story.all(c.Finish)[0].reason
     assert keyword_in(reason, "exclude_nodes") == {"exclude_nodes": [node[:8]]}
     words = re.findall(r"--exclude-node \w+", reason)[0].split()
-    assert plan(parse([*words, "train.py"]), {}, "/").exclude_nodes == (node[:8],)
+    assert plan(parse([*words, "train.py"]), {}, "/").options.exclude_nodes == (node[:8],)

@@ -1,0 +1,68 @@
+"""A new option is one field in options.py, and its flag is one more entry. No front end has to name the option."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import raylaunch
+
+FIELD = '    nice: int = option(0, _integer(0, "0"), "the niceness of the ranks.")\n'
+FLAG = '    Option(("--nice",), "the niceness of the ranks", parse=int, passed_on=True),\n'
+
+PROGRAM = """
+import inspect
+import json
+
+import raylaunch
+from raylaunch.elastic.device_strings import parse_devices, resolve
+from raylaunch.elastic.rank_launch import options_of
+from raylaunch.torchrun.parser import parse
+from raylaunch.torchrun.plan import Size, plan
+
+
+def from_command(*words):
+    asked = plan(parse([*words, "train.py"]), {}, "/")
+    return asked.options_for(Size(1, use_gpu=False)).spec("run").nice
+
+
+launcher = raylaunch.ElasticLauncher("cpu", run_options={"nice": 5}).freeze()
+devices = resolve(parse_devices("cpu"), (), 1)
+found = {
+    "run": "nice" in inspect.signature(raylaunch.run).parameters,
+    "Launcher": raylaunch.Launcher(nice=5)._options.spec("run").nice,
+    "ElasticLauncher": options_of(launcher.config, devices, "gloo").spec("run").nice,
+    "with the flag": from_command("--nice=5"),
+    "without the flag": from_command(),
+}
+print(json.dumps(found))
+"""
+
+
+def insert(path: Path, line: str, *, before: str) -> None:
+    text = path.read_text(encoding="utf-8")
+    assert text.count(before) == 1
+    path.write_text(text.replace(before, line + before), encoding="utf-8")
+
+
+def test_a_new_option_reaches_the_run_from_the_front_ends(tmp_path):
+    package = tmp_path / "raylaunch"
+    shutil.copytree(Path(raylaunch.__file__).parent, package, ignore=shutil.ignore_patterns("__pycache__"))
+    insert(package / "options.py", FIELD, before="    isolation: str = option(")
+    insert(package / "torchrun" / "options.py", FLAG, before='    Option(("--preload",)')
+    program = tmp_path / "program.py"  # Its folder comes first in sys.path, so it imports the copy.
+    program.write_text(PROGRAM)
+
+    done = subprocess.run([sys.executable, program], capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == {
+        "run": True,
+        "Launcher": 5,
+        "ElasticLauncher": 5,
+        "with the flag": 5,
+        "without the flag": 0,
+    }
