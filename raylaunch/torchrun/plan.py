@@ -47,7 +47,7 @@ class SizeRequest:
 
 @dataclass(frozen=True)
 class Size:
-    """The result. `note`: a message for the user, or ""."""
+    """The workers on each node, and their use of GPUs. `note`: a message for the user, or ""."""
 
     per_node: int | None
     use_gpu: bool
