@@ -72,12 +72,3 @@ class Report:
     rank: int
     generation: int
     step: int | None
-
-
-@dataclass(frozen=True)
-class ReportBatch:
-    """Reports of a node's ranks, oldest first. Too frequent for the journal, so not an event."""
-
-    lines: tuple[bytes, ...]
-    #: Whether the agent has dropped older ones.
-    dropped: bool

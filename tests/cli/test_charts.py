@@ -22,8 +22,9 @@ from raylaunch.core.coordinator.journal import read_header
 from raylaunch.options import Timeouts
 from raylaunch.plugins.reports.curves import MAX_CURVES, Summary, encode_summary, summary_path
 from raylaunch.plugins.reports.driver_curves import CurveRecorder
-from raylaunch.plugins.reports.messages import Report, ReportBatch
+from raylaunch.plugins.reports.messages import ReportBatch
 from raylaunch.plugins.reports.rank_metrics import encode_report
+from raylaunch.result import Report
 
 RUN_ID = "story"
 

@@ -11,7 +11,8 @@ from concurrent.futures import Future
 from typing import Any
 
 from raylaunch.core.driver.run_handle import raise_if_cancelled
-from raylaunch.plugins.reports.messages import MAX_WAITING, MAX_WAITING_BYTES, Backlog, Report, ReportBatch
+from raylaunch.plugins.reports.messages import MAX_WAITING, MAX_WAITING_BYTES, Backlog, ReportBatch
+from raylaunch.result import Report
 
 logger = logging.getLogger("raylaunch")
 

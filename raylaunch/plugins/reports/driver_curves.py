@@ -11,7 +11,8 @@ import time
 from raylaunch.core.coordinator.journal import CLOSE_TIMEOUT, Header
 from raylaunch.core.system import shared_folders
 from raylaunch.plugins.reports.curves import Summary, encode_summary, summary_path
-from raylaunch.plugins.reports.messages import Backlog, Report, ReportBatch
+from raylaunch.plugins.reports.messages import Backlog, ReportBatch
+from raylaunch.result import Report
 
 logger = logging.getLogger("raylaunch")
 

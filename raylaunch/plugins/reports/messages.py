@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 #: The file to which a node's ranks append their reports, in the folder RAYLAUNCH_AGENT.
 REPORTS_FILE = "reports.jsonl"
@@ -17,6 +18,15 @@ REPORTS_FILE = "reports.jsonl"
 MAX_REPORT_BYTES = 1 << 20
 #: The most that may wait in an agent or in the driver, in reports and in bytes. Chosen.
 MAX_WAITING, MAX_WAITING_BYTES = 10_000, 64 << 20
+
+
+@dataclass(frozen=True)
+class ReportBatch:
+    """Reports of a node's ranks, oldest first. Too frequent for the journal, so not an event."""
+
+    lines: tuple[bytes, ...]
+    #: Whether the agent has dropped older ones.
+    dropped: bool
 
 
 class Backlog:
