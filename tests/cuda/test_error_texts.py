@@ -11,11 +11,10 @@ import torch
 
 from raylaunch.core.coordinator import root_cause
 from raylaunch.core.rank import collateral, process_group
-from raylaunch.plugins.scripts import failure_report
 
 #: The texts that raylaunch knows for each kind of error. Each release of torch must have one of them.
 KINDS = {
-    "NCCL's watchdog": tuple(failure_report._WATCHDOG),
+    "NCCL's watchdog": tuple(collateral._WATCHDOG),
     "NCCL's timeout": root_cause._NCCL_TIMED_OUT,
     "gloo's source files": ("/gloo/",),
     "gloo's lost peer": collateral._GLOO_COLLATERAL,

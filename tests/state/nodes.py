@@ -31,7 +31,7 @@ from raylaunch.core.protocol.agent_socket import (
 )
 from raylaunch.core.protocol.commands import Assignment
 from raylaunch.core.system.env import rank_env
-from raylaunch.plugins.snapshots.agent import Snapshots
+from raylaunch.plugins.snapshots.agent import SnapshotHolder
 
 PRELOAD = [
     "torch._dynamo",
@@ -49,7 +49,7 @@ class Node(socketserver.ThreadingUnixStreamServer):
 
     def __init__(self, cluster: Cluster) -> None:
         self.folder = tempfile.TemporaryDirectory(prefix="node-")  # short, for the socket
-        self.snapshots, self.cluster, self.lock = Snapshots(self.folder.name), cluster, threading.Lock()
+        self.snapshots, self.cluster, self.lock = SnapshotHolder(self.folder.name), cluster, threading.Lock()
         super().__init__(f"{self.folder.name}/{AGENT_SOCKET}", Requests)
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 

@@ -54,9 +54,10 @@ def test_hanging_ranks_are_found_and_named(one_node, start, tmp_path, hangs, iso
 SHORT_LIMITS = """
 import sys
 if any("default_worker" in word for word in sys.orig_argv):
+    from raylaunch.core.node import steps
     from raylaunch.plugins.hangs import agent as hang_watch
     hang_watch.AUTO_SECONDS = hang_watch.EARLY_SECONDS = 3.0
-    hang_watch.POLL_INTERVAL = 0.4
+    steps.POLL_INTERVAL = hang_watch.POLL_INTERVAL = 0.4
 """
 
 

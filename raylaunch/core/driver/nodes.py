@@ -30,10 +30,11 @@ from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
 from raylaunch.core.system.background import Background
 from raylaunch.errors import Ending, EndKind, short_id
-from raylaunch.plugins.scripts.agent_sessions import NOTICE_SECONDS
 
 logger = logging.getLogger("raylaunch")
 
+#: Tell the user if the processes on a node have not ended after this many seconds.
+SLOW_END_SECONDS = 3.0
 #: Ask an agent which batch it has applied if one stays unacknowledged for this many seconds.
 ACK_SECONDS = 5.0
 #: Timeout for its reply, in seconds. After a 10 s network partition, TCP takes another 3 s to retransmit.
@@ -194,8 +195,8 @@ class Nodes:
         self._background.cancel()
 
     async def _log_slow_end(self, links: list[NodeLink]) -> None:
-        await asyncio.sleep(NOTICE_SECONDS)
-        left = self._config.spec.timeouts.stop - NOTICE_SECONDS
+        await asyncio.sleep(SLOW_END_SECONDS)
+        left = self._config.spec.timeouts.stop - SLOW_END_SECONDS
         if left > 0 and (nodes := [short_id(link.node) for link in links if not link.ended]):
             logger.warning(
                 "waiting for the processes on %s to end after SIGTERM; they get SIGKILL within %.0f s. To wait less,"

@@ -20,7 +20,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from raylaunch.core.node.helper_process import log_path, printed
 from raylaunch.core.node.processes import Watch
 from raylaunch.core.node.ray_errors import ending_from, is_loss
-from raylaunch.core.node.worker import NodeWorker
+from raylaunch.core.node.worker import NodeWorker, WorkerGoneError
 from raylaunch.core.protocol.commands import Assignment, Process, StartWorker
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.worker_calls import cannot_send
@@ -28,7 +28,6 @@ from raylaunch.core.rank.worker_actor import WorkerActor
 from raylaunch.core.system.env import startup_env
 from raylaunch.errors import Ending, EndKind
 from raylaunch.options import RunSpec
-from raylaunch.plugins.scripts.agent_forkserver_client import WorkerGoneError
 
 
 class ActorWorker(NodeWorker):

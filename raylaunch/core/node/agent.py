@@ -3,21 +3,19 @@
 The driver sends it command batches, and the agent reports events (`driver_link.py`). It makes no decisions about ranks
 or generations, and imports neither torch nor the user's code.
 
-Its workers don't outlive it: the forkserver kills its forks, and the reaper kills actors and stray processes.
+Its workers don't outlive it: the reaper kills actors and stray processes. Plugins add to its work through `hooks.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import functools
 import os
 import shutil
 import socket
 import threading
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -31,18 +29,21 @@ from raylaunch.core.node.actor_worker import ActorWorker
 from raylaunch.core.node.deaths import Deaths
 from raylaunch.core.node.driver_link import DriverLink, OutputReader
 from raylaunch.core.node.gpu_probe import DeviceProbes
+from raylaunch.core.node.hooks import AgentHooks, AgentServices, JoinedRank
 from raylaunch.core.node.processes import Watch, ended_within
-from raylaunch.core.node.rank_output import Output, sources
+from raylaunch.core.node.rank_output import Output, Source, sources
 from raylaunch.core.node.rank_requests import HeartbeatRelay, RankRequests
 from raylaunch.core.node.ray_errors import ending_from
 from raylaunch.core.node.reaper import claim_folder, end_earlier_agents, start_reaper
-from raylaunch.core.node.worker import NodeWorker
+from raylaunch.core.node.steps import StepWatch
+from raylaunch.core.node.worker import NodeWorker, WorkerGoneError
+from raylaunch.core.plugin_loader import plugin_modules
 from raylaunch.core.protocol import commands as do
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
-from raylaunch.core.protocol.control_page import control_page_path, write_notice
-from raylaunch.core.protocol.exit_record import REPLACED, token_of
-from raylaunch.core.protocol.messages import AgentReport, CommandBatch, UserMessage
+from raylaunch.core.protocol.control_page import RankSteps, control_page_path, write_notice
+from raylaunch.core.protocol.exit_record import REPLACED
+from raylaunch.core.protocol.messages import AgentEvent, AgentReport, CommandBatch, UserMessage
 from raylaunch.core.protocol.worker_calls import own_process
 from raylaunch.core.system import cuda_driver, shared_folders
 from raylaunch.core.system.background import Background
@@ -51,19 +52,6 @@ from raylaunch.core.system.linux import start_time, usable_cpus
 from raylaunch.core.system.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.options import excluded_as
-from raylaunch.plugins.early_imports.rank_record import record_path
-from raylaunch.plugins.hangs.agent import HangWatch, Watched
-from raylaunch.plugins.health_check.agent import run_check
-from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest
-from raylaunch.plugins.latest_checkpoint.events import LatestFound
-from raylaunch.plugins.reports.agent import ReportRelay
-from raylaunch.plugins.scripts.agent_command_worker import CommandWorker
-from raylaunch.plugins.scripts.agent_forkserver import start_forkservers
-from raylaunch.plugins.scripts.agent_forkserver_client import WorkerGoneError
-from raylaunch.plugins.scripts.agent_function_worker import FunctionFile, FunctionWorker
-from raylaunch.plugins.scripts.agent_sessions import RankSessions
-from raylaunch.plugins.terminals.agent import Terminals
-from raylaunch.plugins.terminals.messages import Keys, Resize
 from raylaunch.version import versions
 
 #: Warn the user after a rank has waited this many seconds for its slot's previous process to exit.
@@ -80,56 +68,69 @@ class NodeAgent:
         # Each incarnation has its own folder and token, so that it can't mistake another's processes for its own.
         tokens = [f"{config.token}.{number}" for number in range(1, incarnation)]
         self._earlier_folders = [run_folder_path(config.spec.run_id, token) for token in tokens]
-        self._health_check = config.plugin_settings.get("health_check")
         actor, own = config.coordinator, own_process()
         self._config = config = _for_this_node(config, node, f"{config.token}.{incarnation}")
         self._directory, raylet, timeouts = config.directory, config.raylet, config.spec.timeouts
         claim_folder(self._directory, own)
         self._driver = DriverLink(self._execute)
-        self._reports = ReportRelay(self._directory, self._driver)
-        self._emit = self._reports.emit
+        self._output = OutputReader()
+        self._workers: dict[int, NodeWorker] = {}
         self._node, self._host = node, config.host
-        with ThreadPoolExecutor(1) as executor:  # each start takes 0.1 s of CPU time, and ranks wait for the forkserver
+        with ThreadPoolExecutor(1) as executor:  # each start takes 0.1 s of CPU time, and ranks wait for both
             reaper = executor.submit(start_reaper, config, own)
             try:
-                self._forkservers = start_forkservers(config, lambda: os._exit(1))  # the next agent reports the reason
-                self._requests = RankRequests(actor, config, self._emit, heartbeat=self._heartbeat)
+                self._plugins = self._start_plugins()
+                requests = {name: handler for plugin in self._plugins for name, handler in plugin.requests.items()}
+                self._requests = RankRequests(
+                    actor, config, self._emit, heartbeat=self._heartbeat, plugin_handlers=requests
+                )
                 reaper.result()
             finally:
                 if reaper.exception() is not None:
                     shutil.rmtree(self._directory, ignore_errors=True)  # nothing else would remove it
-        self._sessions = RankSessions(timeouts.stop, config.slot_seconds)
-        main = self._forkservers[0] if self._forkservers else None
-        self._deaths = Deaths(config.token, self._directory, main, self._sessions, self._lost, exiting=self._exiting)
+        self._deaths = Deaths(config.token, self._directory, self._plugins, self._lost, exiting=self._exiting)
         self._relay = HeartbeatRelay(actor, config.coordinator_node, timeouts.unreachable, self._deaths.end_all)
         self._devices = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))
         self._initial_env = _initial_env()
         self._earlier: asyncio.Task[None] | None = None
         self._cuda_probe: asyncio.Future[int] | None = None
-        self._workers: dict[int, NodeWorker] = {}
         #: The generation and the pickled exception of each worker whose rank has failed.
         self._failed: dict[int, tuple[int, bytes | None]] = {}
         self._run: RunConfig | None = None
-        self._function_file = FunctionFile(self._directory)
-        self._output = OutputReader()
-        self._terminals = Terminals(config.plugin_settings["terminals"], self._directory, self._emit)
-        self._hangs = HangWatch(timeouts.hang, self._emit)
+        after_poll = [plugin.steps_polled for plugin in self._plugins if plugin.steps_polled is not None]
+        self._steps = StepWatch(timeouts.hang, self._emit, after_poll)
         self._background = Background()
         self._handlers: dict[type[do.Command], Callable[[Any, CommandBatch], None]] = {
             do.StartWorker: self._start,
             do.ImportEarly: self._import_early,
             do.PingWorkers: self._ping,
             do.Promote: self._promote,
-            FindLatest: lambda command, _: self._background.start(self._find_latest(command)),
-            UseLatest: self._use_latest,
             do.Notify: self._notify,
             do.StopWorkers: self._stop,
             do.KillWorkers: self._kill,
-            Keys: self._terminals.write_keys,
-            Resize: self._terminals.resize,
         }
-        self._versions = versions()  # while the forkserver imports
+        self._plugin_handlers = {kind: handler for plugin in self._plugins for kind, handler in plugin.commands.items()}
+        self._versions = versions()  # while the plugins' helper processes import
         threading.Thread(target=_end_with, args=(raylet,), name="raylaunch-raylet", daemon=True).start()
+
+    def _start_plugins(self) -> list[AgentHooks]:
+        services = AgentServices(
+            config=self._config,
+            node=self._node,
+            workers=self._workers,
+            driver=self._driver,
+            output=self._output,
+            emit=self._emit,
+            call_failed=self._call_failed,
+            report_exiting=self._exiting,
+            free_slot=self._free_slot,
+        )
+        modules = plugin_modules(self._config.spec.plugins, "agent")
+        plugins: list[AgentHooks] = [module.hooks(services) for module in modules]
+        for plugin in plugins:
+            if plugin.start is not None:
+                plugin.start()
+        return plugins
 
     # -- called by the driver ----------------------------------------------------------------------------------------
 
@@ -175,9 +176,7 @@ class NodeAgent:
         for worker in self._workers.values():
             worker.close()
         left = await self._deaths.end_workers(seconds)
-        with contextlib.suppress(asyncio.TimeoutError):  # `end_others` kills them
-            await asyncio.wait_for(self._sessions.end_older(), 0.0 if at_once else self._config.spec.timeouts.stop)
-        await asyncio.gather(*(loop.run_in_executor(None, one.end, at_once) for one in self._forkservers))
+        await asyncio.gather(*(plugin.close(at_once) for plugin in self._plugins if plugin.close is not None))
         left += await self._deaths.end_others(seconds)
         shutil.rmtree(self._directory, ignore_errors=True)
         self._output.end()
@@ -190,11 +189,16 @@ class NodeAgent:
     def _execute(self, batch: CommandBatch, run: RunConfig | None) -> None:
         if run is not None and run.function is None and self._run is not None:
             self._run.function = None  # the run has ended, but tracebacks of failed calls still refer to this object
-            self._requests.snapshots.drop_all()
+            for plugin in self._plugins:
+                if plugin.run_ended is not None:
+                    plugin.run_ended()
         self._run = run or self._run
         for command in batch.commands:
             try:
-                self._handlers[type(command)](command, batch)
+                if type(command) in self._handlers:
+                    self._handlers[type(command)](command, batch)
+                else:
+                    self._plugin_handlers[type(command)](command)
             except Exception:  # the batch counts as applied, and a later command may have to kill ranks
                 failed = f"the agent on {socket.gethostname()} can't carry out {type(command).__name__}"
                 self._emit(UserMessage(f"{failed}:\n{traceback.format_exc()}"))
@@ -202,14 +206,11 @@ class NodeAgent:
     def _start(self, command: do.StartWorker, batch: CommandBatch) -> None:
         worker: NodeWorker
         group = batch.groups[command.group]
-        for forkserver in self._forkservers:
-            forkserver.needed.set()
         if self._config.actors:
             worker = ActorWorker(command, group, self._config)
-        elif self._config.calls_function:
-            worker = FunctionWorker(command.worker, self._config, self._forkservers[0], self._function_file)
         else:
-            worker = CommandWorker(command.worker, self._config, self._sessions, self._exiting)
+            (create_worker,) = [plugin.create_worker for plugin in self._plugins if plugin.create_worker is not None]
+            worker = create_worker(command)
         self._workers[command.worker] = worker
         self._background.start(self._prepare(command, worker, group))
 
@@ -227,10 +228,9 @@ class NodeAgent:
             if isinstance(process, Ending):
                 return self._lost(number, process)
             self._deaths.watch(number, process)
-            for forkserver in self._forkservers:
-                while forkserver.warnings:
-                    warning = forkserver.warnings.pop(0)
-                    self._emit(UserMessage(f"on {socket.gethostname()}: {warning}", topic=warning))
+            for plugin in self._plugins:
+                if plugin.worker_started is not None:
+                    plugin.worker_started()
             started = e.WorkerStarted(
                 at=0.0,
                 worker=number,
@@ -257,12 +257,14 @@ class NodeAgent:
 
     def _import_early(self, command: do.ImportEarly, _: CommandBatch) -> None:
         if command.worker in self._workers:  # otherwise its exit has already been reported
-            record = record_path(self._directory, command.rank, command.generation)
+            records = [plugin.import_record(command) for plugin in self._plugins if plugin.import_record is not None]
+            record = records[0] if records else None
             self._background.start(self._import(command.worker, self._workers[command.worker], record))
 
-    async def _import(self, number: int, worker: NodeWorker, record: Path) -> None:
+    async def _import(self, number: int, worker: NodeWorker, record: Path | None) -> None:
+        """Have a spare import the libraries in a record. The coordinator needs an answer even if there is no record."""
         try:
-            pinned = await worker.import_early(record)
+            pinned = () if record is None else await worker.import_early(record)
         except Exception as error:
             return self._call_failed(number, error)
         if isinstance(pinned, Ending):
@@ -272,7 +274,7 @@ class NodeAgent:
     async def _why_unhealthy(
         self, command: do.StartWorker, process: do.Process, devices: tuple[str, ...]
     ) -> Ending | None:
-        """Return why this node must not be used: `exclude_nodes`, its GPU masks, CUDA, or its health check."""
+        """Return why this node must not be used: `exclude_nodes`, its GPU masks, CUDA, or a plugin's check."""
         config, where = self._config, f"node {short_id(self._node)} ({self._host})"
         name = excluded_as(config.spec.exclude_nodes, self._node, self._host, socket.gethostname())
         if name:  # it has joined after the run began
@@ -282,21 +284,10 @@ class NodeAgent:
         if error := await self._cuda_error(devices):
             message = f"on {where}, {cuda_driver.describe(error)}; {cuda_driver.remedy(error)}"
             return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message)
-        if not command.check or self._health_check is None:
-            return None
-        stuck = await self._free_slot(command.predecessors, f"the health check on {socket.gethostname()}")
-        if stuck is not None:
-            return stuck
-        environ = {**config.process_env(), "RAYLAUNCH_TOKEN": token_of(config.token, process)}
-        environ["CUDA_VISIBLE_DEVICES"] = ",".join(devices)
-        call = functools.partial(run_check, self._health_check, environ, config.code_path, config.command.cwd)
-        try:
-            bad = await asyncio.get_running_loop().run_in_executor(None, call)
-        except OSError as error:
-            self._emit(UserMessage(f"no result from the health check on {where}, so the node is used: {error}"))
-            return None
-        message = f"{where} has failed its health check: {bad}"
-        return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message) if bad else None
+        for plugin in self._plugins:
+            if plugin.check_node is not None and (ending := await plugin.check_node(command, process, devices)):
+                return ending
+        return None
 
     async def _cuda_error(self, devices: tuple[str, ...]) -> int:
         """Return the error of `cuInit` on this node, or 0. It is probed once, so that no recovery waits for it."""
@@ -323,12 +314,13 @@ class NodeAgent:
         assert self._run is not None, "a run is going on"
         config, generation, run = self._config, command.first.generation, self._run
         self._failed = {number: one for number, one in self._failed.items() if one[0] >= generation - 1}
-        self._requests.snapshots.begin_run(run.run_id)
+        for plugin in self._plugins:
+            if plugin.generation_begins is not None:
+                plugin.generation_begins(generation, run)
         root = config.log_dir
         for number, assignment in command.assignments():
             if number in self._workers:  # otherwise its exit has already been reported
                 self._background.start(self._run_rank(number, self._workers[number], assignment, run))
-        self._background.start(self._sessions.report_older(generation, self._emit))
         self._background.start(asyncio.to_thread(remove_old_logs, root, run.run_id, generation, config.log_generations))
 
     async def _run_rank(self, number: int, worker: NodeWorker, assignment: do.Assignment, run: RunConfig) -> None:
@@ -339,14 +331,12 @@ class NodeAgent:
             if failed is None:
                 self._emit(e.WorkerJoined(0.0, number, generation))
                 self._follow(number, worker, assignment, run)
-                self._watch_progress(number, assignment, run)
-                self._reports.follow(assignment.num_nodes)
                 ending = await worker.run()
             else:
                 ending = failed
         except Exception as error:
             return self._call_failed(number, error)
-        steps = self._hangs.forget(number)
+        steps = self._forget_rank(number)
         if ending.kind is EndKind.RETURNED:
             return self._emit(e.WorkerReturned(0.0, number, generation, left=steps.left))
         self._failed[number] = generation, worker.exception
@@ -372,23 +362,6 @@ class NodeAgent:
                     return Ending(EndKind.CANNOT_WORK, message=message)
         return None
 
-    async def _find_latest(self, command: FindLatest) -> None:
-        (number,), generation = command.workers, command.generation
-        if isinstance(worker := self._workers.get(number), CommandWorker):
-            try:
-                found = await worker.find_latest()
-            except Exception as error:
-                return self._call_failed(number, error)
-            if isinstance(found, Ending):
-                return self._emit(e.WorkerFailed(0.0, number, generation, found))
-            self._emit(LatestFound(0.0, generation, found))
-        return None
-
-    def _use_latest(self, command: UseLatest, _: CommandBatch) -> None:
-        for worker in map(self._workers.get, command.workers):
-            if isinstance(worker, CommandWorker):
-                worker.use_latest(command.paths)
-
     def _notify(self, command: do.Notify, _: CommandBatch) -> None:
         files = [self._deaths.exit_record(number) for number in command.workers]
         delivered = [write_notice(control_page_path(file), command) for file in files if file is not None]
@@ -401,17 +374,20 @@ class NodeAgent:
                 self._workers[number].stop(command.seconds, command.signal)
 
     def _kill(self, command: do.KillWorkers, _: CommandBatch) -> None:
-        errors, at_once = command.collect_errors, []
+        hooks = [plugin.before_kill for plugin in self._plugins if plugin.before_kill is not None]
+        at_once = []
         for number in command.workers:
-            if self._hangs.needs_inspection(number, peer_failed=errors):
-                self._background.start(self._inspect_and_kill(number, collect_errors=errors))
+            pending = [work for hook in hooks if (work := hook(number, command.collect_errors)) is not None]
+            if pending:
+                self._background.start(self._kill_after(pending, number, collect_errors=command.collect_errors))
             else:
                 at_once.append(number)
-        self._kill_now(at_once, collect_errors=errors)
+        self._kill_now(at_once, collect_errors=command.collect_errors)
 
-    async def _inspect_and_kill(self, number: int, *, collect_errors: bool) -> None:
+    async def _kill_after(self, pending: Sequence[Awaitable[None]], number: int, *, collect_errors: bool) -> None:
         try:
-            await self._hangs.inspect_before_kill(number, peer_failed=collect_errors)
+            for work in pending:
+                await work
         finally:
             self._kill_now([number], collect_errors=collect_errors)
 
@@ -434,9 +410,17 @@ class NodeAgent:
 
     # -- events ------------------------------------------------------------------------------------------------------
 
+    def _emit(self, event: AgentEvent) -> None:
+        """Queue an event for the driver. The end of a rank may end the run, so the plugins' messages come before it."""
+        if isinstance(event, (e.WorkerReturned, e.WorkerFailed, e.WorkerLost)):
+            for plugin in self._plugins:
+                if plugin.flush is not None:
+                    plugin.flush()
+        self._driver.emit(event)
+
     def _lost(self, number: int, ending: Ending, killed: bool | None = None) -> None:
         """Report that a worker's process has ended."""
-        self._hangs.forget(number)
+        self._forget_rank(number)
         if number in self._workers:
             self._workers.pop(number).close()
         self._emit(e.WorkerLost(0.0, number, ending, killed=killed))
@@ -466,28 +450,45 @@ class NodeAgent:
             asyncio.get_running_loop().call_later(LONGEST_WINDOW, self._deaths.end, number, REPLACED)
         return True
 
-    def _watch_progress(self, number: int, assignment: do.Assignment, run: RunConfig) -> None:
-        exit_record = self._deaths.exit_record(number)
-        if exit_record is not None:
-            log = Path(self._rank_folder(assignment, run), "stacks.txt")
-            pid, node_rank = self._workers[number].rank_pid, assignment.node_rank
-            rank = Watched(assignment.generation, pid, exit_record, log, node_rank, run.run_id, assignment.master_port)
-            rank.at_prompt = self._workers[number].terminal.at_prompt
-            self._hangs.watch(number, rank)
-
-    def _rank_folder(self, assignment: do.Assignment, run: RunConfig) -> str:
-        return rank_folder(self._config.log_dir, run.run_id, assignment.generation, assignment.rank)
+    # -- running ranks -----------------------------------------------------------------------------------------------
 
     def _follow(self, number: int, worker: NodeWorker, assignment: do.Assignment, run: RunConfig) -> None:
-        """Follow the output of a rank that the console shows: its terminal, and the files of its other streams."""
-        folder = self._rank_folder(assignment, run)
-        shown = sources(self._config.logs, self._config.command.role, assignment, socket.gethostname())
-        worker.terminal = terminal = self._terminals.open(number, shown, folder)
-        if terminal.output is not None:
-            self._output.add(terminal.sources[0], terminal.output)
+        """Start to follow the output and the steps of a rank that has joined."""
+        rank = JoinedRank(
+            number=number,
+            worker=worker,
+            assignment=assignment,
+            run_id=run.run_id,
+            folder=rank_folder(self._config.log_dir, run.run_id, assignment.generation, assignment.rank),
+            exit_record=self._deaths.exit_record(number),
+        )
+        self._follow_output(rank)
+        if rank.exit_record is not None:
+            self._steps.watch(
+                number, rank.exit_record, generation=assignment.generation, node_rank=assignment.node_rank
+            )
+        for plugin in self._plugins:
+            if plugin.rank_joined is not None:
+                plugin.rank_joined(rank)
+
+    def _follow_output(self, rank: JoinedRank) -> None:
+        """Follow the files of the streams that the console shows, unless a plugin captures them."""
+        shown = sources(self._config.logs, self._config.command.role, rank.assignment, socket.gethostname())
+        captured: list[Source] = []
+        for plugin in self._plugins:
+            if plugin.capture_output is not None:
+                captured += plugin.capture_output(rank, shown)
         for source in shown:
-            if source not in terminal.sources:
-                self._output.follow(source, os.path.join(folder, f"{source.stream}.log"))
+            if source not in captured:
+                self._output.follow(source, os.path.join(rank.folder, f"{source.stream}.log"))
+
+    def _forget_rank(self, number: int) -> RankSteps:
+        """Stop following a rank, and return its steps. Call this before reporting that the rank has ended."""
+        steps = self._steps.forget(number)
+        for plugin in self._plugins:
+            if plugin.rank_ended is not None:
+                plugin.rank_ended(number)
+        return steps
 
 
 def _for_this_node(config: WorkerConfig, node: str, token: str) -> WorkerConfig:
@@ -498,7 +499,7 @@ def _for_this_node(config: WorkerConfig, node: str, token: str) -> WorkerConfig:
         token=token,
         coordinator=None,
         ray_options={},
-        plugin_settings={name: value for name, value in config.plugin_settings.items() if name != "health_check"},
+        plugin_settings=dict(config.plugin_settings),
         copied_env={**config.copied_env, **home_env},
         log_dir=config.log_dir or log_root(),
         directory=run_folder(config.spec.run_id, token),

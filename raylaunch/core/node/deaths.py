@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from raylaunch.core.node.helper_process import printed, worker_log
+from raylaunch.core.node.hooks import AgentHooks
 from raylaunch.core.node.processes import Watch, end_process, ending_from_status, strays
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.control_page import remove_progress_files
@@ -27,11 +28,9 @@ from raylaunch.core.protocol.exit_record import (
     request_exit,
     write_exit_record,
 )
+from raylaunch.core.rank.collateral import watchdog_ending
 from raylaunch.core.system.background import Background
 from raylaunch.errors import Ending, EndKind
-from raylaunch.plugins.scripts.agent_forkserver import ForkserverSupervisor
-from raylaunch.plugins.scripts.agent_sessions import RankSessions
-from raylaunch.plugins.scripts.failure_report import watchdog_ending
 
 #: Timeout for reading a dead process's log, in seconds.
 LOG_READ_TIMEOUT = 1.0
@@ -60,16 +59,14 @@ class Deaths:
         self,
         token: str,
         directory: str,
-        forkserver: ForkserverSupervisor | None,
-        sessions: RankSessions,
+        plugins: Sequence[AgentHooks],
         lost: Callable[[int, Ending, bool], None],
         *,
         exiting: Callable[[int, Ending], None],
     ) -> None:
         self._token = token
         self._directory = directory
-        self._forkserver = forkserver
-        self._sessions = sessions
+        self._plugins = plugins
         self._lost = lost
         self._exiting = exiting
         self._watches: dict[int, Watch] = {}
@@ -130,7 +127,9 @@ class Deaths:
         """Kill all workers and their ranks at once."""
         for worker in self._watches:
             self.end(worker, reason)
-        self._sessions.kill_all()
+        for plugin in self._plugins:
+            if plugin.kill_processes is not None:
+                plugin.kill_processes()
 
     async def end_workers(self, seconds: float) -> list[int]:
         """Kill all workers. Returns the pids of those that have not ended within `seconds`."""
@@ -186,9 +185,9 @@ class Deaths:
             with contextlib.suppress(asyncio.TimeoutError):  # the file system of the logs hangs
                 reading = loop.run_in_executor(self._logs, watchdog_ending, ending, stderr)
                 ending = await asyncio.wait_for(reading, LOG_READ_TIMEOUT) or ending
-        if ending is None and self._forkserver is not None and not self._forkserver.lives():
-            message = "its node's forkserver has ended"
-            ending = Ending(EndKind.KILLED, message=message, traceback=self._forkserver.printed())
+        for plugin in self._plugins:
+            if ending is None and plugin.explain_death is not None:
+                ending = plugin.explain_death()
         if ending is None and status is not None:
             ending = ending_from_status(status)
             if ending.kind is not EndKind.SIGNALED:
@@ -198,6 +197,9 @@ class Deaths:
                 message = f"its process exited unexpectedly with code {code}"
                 ending = Ending(EndKind.KILLED, message=message, traceback=output)
         return ending
+
+    def _belongs_to_plugin(self, process: Process) -> bool:
+        return any(plugin.owns_process(process) for plugin in self._plugins if plugin.owns_process is not None)
 
     async def _clean_up(self) -> None:
         """Kill the stray processes of dead workers. Workers that die together share one scan of /proc."""
@@ -209,7 +211,7 @@ class Deaths:
                 found = await loop.run_in_executor(None, strays, self._token, self._directory)
             except OSError:  # no file descriptors are left
                 continue
-            ours = [process for process, parent in found if parent in dead and process not in self._sessions]
+            ours = [process for process, parent in found if parent in dead and not self._belongs_to_plugin(process)]
             await self._end_processes(ours, KILL_TIMEOUT)
             await asyncio.wait(dead.values())
             for process in dead:

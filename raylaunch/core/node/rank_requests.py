@@ -13,7 +13,7 @@ import json
 import os
 import socket
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import ray.exceptions
@@ -22,11 +22,8 @@ from raylaunch.core.coordinator.actor import HeartbeatReply
 from raylaunch.core.coordinator.liveness import CONNECT_ATTEMPTS, MIN_INTERVAL, Address, connect
 from raylaunch.core.protocol.agent_socket import (
     AGENT_SOCKET,
-    DROP_SNAPSHOTS,
     HEARTBEAT,
-    IMPORT_ADVICE,
     IS_CURRENT,
-    KEEP_SNAPSHOT,
     NOTICE,
     NOTICE_ONCE,
 )
@@ -34,7 +31,6 @@ from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.messages import AgentEvent, UserMessage
 from raylaunch.core.system.background import Background
 from raylaunch.core.system.linux import is_own_user
-from raylaunch.plugins.snapshots.agent import Snapshots
 
 #: Retry interval for calls to a coordinator that is restarting, in seconds.
 RETRY_SECONDS = 0.2
@@ -50,20 +46,17 @@ class RankRequests:
         emit: Callable[[AgentEvent], None],
         *,
         heartbeat: Callable[[int], Awaitable[bool]],
+        plugin_handlers: Mapping[str, Callable[[Any], bool]],
     ) -> None:
         self._coordinator = coordinator
         self._lease = config.spec.timeouts.lease
-        self._config = config
         self._emit = emit
-        self.snapshots = Snapshots(config.directory)
+        self._plugin_handlers = plugin_handlers
         self._handlers: dict[str, Callable[[Any], Awaitable[bool]]] = {
             IS_CURRENT: self._is_current,
             HEARTBEAT: heartbeat,
             NOTICE: lambda text: self._forward(UserMessage(text)),
             NOTICE_ONCE: lambda message: self._forward(UserMessage(text=message["text"], topic=message["topic"])),
-            IMPORT_ADVICE: self._forward_import_advice,
-            KEEP_SNAPSHOT: self._keep_snapshot,
-            DROP_SNAPSHOTS: self._drop_snapshots,
         }
         self._listener = _listen(config.directory)
         self._server: asyncio.Task[asyncio.AbstractServer] | None = None
@@ -83,28 +76,18 @@ class RankRequests:
             if is_own_user(writer.get_extra_info("socket")):
                 while line := (await reader.readline()).decode():
                     kind, _, payload = line.partition(" ")
-                    reply = await self._handlers[kind](json.loads(payload))
+                    reply = await self._handle(kind, json.loads(payload))
                     writer.write(b"yes\n" if reply else b"no\n")
                     await writer.drain()
         writer.close()
 
+    async def _handle(self, kind: str, payload: Any) -> bool:
+        if kind in self._plugin_handlers:
+            return self._plugin_handlers[kind](payload)
+        return await self._handlers[kind](payload)
+
     async def _forward(self, event: AgentEvent) -> bool:
         self._emit(event)
-        return True
-
-    async def _forward_import_advice(self, fields: dict[str, Any]) -> bool:
-        """Pass on a message about early imports, unless the user has turned them off."""
-        has_spares = self._config.spec.spares != 0
-        spares_import = self._config.calls_function or self._config.forks_scripts
-        if has_spares and spares_import:
-            self._emit(UserMessage(**fields))
-        return True
-
-    async def _keep_snapshot(self, name_and_path: list[str]) -> bool:
-        return self.snapshots.keep(*name_and_path)
-
-    async def _drop_snapshots(self, names: list[str]) -> bool:
-        self.snapshots.drop(names)
         return True
 
     async def _is_current(self, generation: int) -> bool:

@@ -11,8 +11,8 @@ from dataclasses import replace
 
 import ray.exceptions as rx
 
+from raylaunch.core.node.worker import WorkerGoneError
 from raylaunch.errors import Ending, EndKind, ending_of
-from raylaunch.plugins.scripts.agent_forkserver_client import WorkerGoneError
 
 # Ray's text for any death lists "the OOM killer" among common causes. Only these words mean an actual kill.
 _OUT_OF_MEMORY = re.compile(r"NODE_OUT_OF_MEMORY|running low on memory|memory monitor")

@@ -1,4 +1,4 @@
-"""The agent's interface to a worker. It is a Ray actor, or a fork that runs a function or a command."""
+"""The agent's interface to a worker. It is a Ray actor (`actor_worker.py`), or a process that a plugin starts."""
 
 from __future__ import annotations
 
@@ -9,20 +9,19 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raylaunch.core.node.helper_process import log_path, printed, worker_log
+from raylaunch.core.node.helper_process import log_path, worker_log
 from raylaunch.core.node.processes import Watch
-from raylaunch.core.protocol.command import Entry
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.driver_settings import working_directory
-from raylaunch.core.protocol.worker_calls import ForkRequest, RankSettings
-from raylaunch.errors import SIGTERM, Ending, EndKind
-from raylaunch.plugins.scripts.agent_forkserver import MAIN, Imports
-from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient, WorkerGoneError
-from raylaunch.plugins.scripts.agent_numa import binding
-from raylaunch.plugins.terminals.agent import RankTerminal
+from raylaunch.core.protocol.worker_calls import RankSettings
+from raylaunch.errors import SIGTERM, Ending
 
 T = TypeVar("T")
+
+
+class WorkerGoneError(Exception):
+    """The worker exited or was closed before a call completed."""
 
 
 class NodeWorker(abc.ABC):
@@ -41,8 +40,6 @@ class NodeWorker(abc.ABC):
         self.own_devices: tuple[str, ...] = ()
         #: The reply to a function's `run` call, which `join` sends: how the rank ended, and its pickled exception.
         self._ended: asyncio.Future[tuple[Ending, bytes | None]] | None = None
-        #: The rank's terminal. The agent sets it between `join` and `run`.
-        self.terminal = RankTerminal()
         #: The port of its store, once it is prepared.
         self.port = 0
         self._closed = False
@@ -78,6 +75,10 @@ class NodeWorker(abc.ABC):
         """Return the pid of the rank's process, or 0 if it hasn't started."""
         return self._process.pid
 
+    def at_prompt(self) -> bool:
+        """Return whether the rank waits for the user's input."""
+        return False
+
     @abc.abstractmethod
     async def result(self) -> Any:
         """Return a reference to a tuple with the function's value, or an `Ending` if the process has failed since."""
@@ -105,8 +106,12 @@ class NodeWorker(abc.ABC):
         if finished.done():
             finished.result()  # raises if a handler has ended the process
 
+    def _cpu_binding(self, assignment: Assignment) -> tuple[tuple[int, ...], str]:  # noqa: ARG002 - forks use it
+        """Return the CPUs to which the rank is bound, or () for all, and a message for the rank's stderr."""
+        return (), ""
+
     def _rank(self, assignment: Assignment, run: RunConfig) -> RankSettings:
-        cpus, note = binding(self._config.command, assignment, use_gpu=self._config.use_gpu)
+        cpus, note = self._cpu_binding(assignment)
         return RankSettings(
             assignment=assignment,
             run_id=run.run_id,
@@ -116,41 +121,3 @@ class NodeWorker(abc.ABC):
             driver=run.driver,
             ray_cwd=working_directory(),
         )
-
-
-class ForkWorker(NodeWorker):
-    """A worker whose process is a fork of the node's forkserver."""
-
-    def __init__(self, worker: int, config: WorkerConfig) -> None:
-        super().__init__(worker, config)
-        self._client = ForkserverClient(config.directory)
-
-    async def prepare(self) -> int | Ending:
-        """See `NodeWorker`."""
-        self._client.send((self._worker, self._config))
-        port: int | Ending = await self._client.call("prepare")
-        return port
-
-    async def answer(self) -> None:
-        """See `NodeWorker`."""
-        await self._client.call("answer")
-
-    def close(self) -> None:
-        """See `NodeWorker`."""
-        self._client.close()
-        super().close()
-
-    async def _fork(self, imports: Imports) -> Process:
-        """Start the worker's process. See `ForkserverClient.fork`."""
-        self._process = await self._client.fork(imports)
-        self._client.send(await self._in_thread(self._request, imports is Imports.NONE))
-        await self._client.next_answer()
-        return self._process
-
-    def _request(self, fresh_interpreter: bool) -> ForkRequest:
-        config, log = self._config, str(log_path(self._directory, self._log))
-        return ForkRequest(Entry.FUNCTION, "", (), config.cwd, config.worker_env(), log, log, fresh_interpreter)
-
-    def _died_at_start(self, forkserver: str = MAIN) -> Ending:
-        output = printed(self._directory, self._log) or printed(self._directory, forkserver)
-        return Ending(EndKind.KILLED, message="its process or its forkserver ended while it started", traceback=output)

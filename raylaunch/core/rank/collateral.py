@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
+from dataclasses import replace
 
-from raylaunch.errors import RaylaunchError
+from raylaunch.core.system import shared_folders
+from raylaunch.errors import Ending, RaylaunchError, signal_name
 
 #: Messages of gloo (torch 2.13) for a lost peer. gloo raises RuntimeErrors that name its source file.
 _GLOO_COLLATERAL = (
@@ -35,6 +38,15 @@ _CHAIN_LIMIT = 32
 
 class JoinError(RaylaunchError):
     """This rank could not join the process group: a peer is missing, or the endpoint can't be reached."""
+
+
+#: The last message of torch's NCCL watchdog: its fixed text, and the pattern of the rest, whose group is the reason.
+_WATCHDOG = {
+    "watchdog thread terminated with exception: ": r"(?s:(.+?))(?=\nException raised from|\n\n|\Z)",  # torch 2.13
+    "Aborting process on rank ": r"\d+ due to (.+(?:\nNCCL Last Error: .*)?)",  # torch 2.16
+}
+#: How much of stderr to search for it, in bytes. The stacks of all signal handlers come after it.
+_WATCHDOG_LIMIT = 200_000
 
 
 def is_collateral(error: BaseException) -> bool:
@@ -91,3 +103,21 @@ def _is_collateral_runtime_error(text: str) -> bool:
 
 def _is_own_fault(text: str) -> bool:
     return any(words in text for texts in _OWN_FAULTS.values() for words in texts)
+
+
+def watchdog_ending(ending: Ending, stderr: str) -> Ending | None:
+    """Return `ending` with the reason of torch's watchdog, which prints it to stderr and raises SIGABRT, or None."""
+    if signal_name(ending.signal) != "SIGABRT":
+        return None
+    try:
+        with open(stderr, "rb", opener=shared_folders.opener) as file:
+            file.seek(max(0, os.fstat(file.fileno()).st_size - _WATCHDOG_LIMIT))
+            text = file.read().decode(errors="replace")
+    except OSError:
+        return None
+    found = [reason for start, rest in _WATCHDOG.items() for reason in re.findall(start + rest, text)]
+    if not found:
+        return None
+    error_type = "torch.distributed.DistBackendError"
+    collateral = is_collateral_text(f"{error_type}: {found[-1]}")
+    return replace(ending, error_type=error_type, message=f"torch's watchdog: {found[-1]}", collateral=collateral)

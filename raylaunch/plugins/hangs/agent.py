@@ -13,14 +13,16 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from raylaunch.core.node.hooks import AgentHooks, AgentServices, JoinedRank
 from raylaunch.core.node.processes import Watch
+from raylaunch.core.node.steps import POLL_INTERVAL
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.control_page import STACKS_SIGNAL, RankSteps, control_page_path, read_steps
-from raylaunch.core.protocol.events import Event, FirstStep, StateReport, StepReached, StepSource
+from raylaunch.core.protocol.events import Event
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.linux import start_time
 from raylaunch.plugins.hangs.agent_activity import Usage, usage_of
@@ -29,10 +31,6 @@ from raylaunch.plugins.hangs.messages import Inspection, inspect_rank
 
 logger = logging.getLogger("raylaunch")
 
-#: The longest interval between two polls, in seconds.
-POLL_INTERVAL = 10.0
-#: Until a generation's first step, control pages are read at this interval in seconds, or this share of the wait.
-FIRST_STEP_POLL_INTERVAL, FIRST_STEP_POLL_SHARE = 0.02, 0.001
 #: With `timeouts.hang="auto"`, the timeout is this multiple of the run's longest step interval on this node.
 PAUSE_FACTOR = 5.0
 #: It exceeds that interval by at most this many seconds, so that one long outage doesn't mask later hangs.
@@ -43,15 +41,40 @@ AUTO_SECONDS = 60.0
 EARLY_SECONDS, AUTO_STEPS = 600.0, 20
 #: An idle process may use this share of a core, and this many bytes per second: Ray's threads and heartbeats do.
 IDLE_CPU, IDLE_BYTES = 0.05, 5_000
-#: All ranks take the same steps, so only the first node reports every new step. The others report after this many
-#: seconds, and when a rank ends. Otherwise a month on 64 nodes would add 2 GB of steps to the journal.
-OTHERS_REPORT_SECONDS = 600.0
 #: The minimum window over which `IDLE_CPU` and `IDLE_BYTES` are measured, in seconds.
 MIN_WINDOW_SECONDS = 1.0
 #: Maximum length of the stack in a report, in characters.
 STACK_LIMIT = 2000
 #: How long a rank may take to raise the error of a collective that has failed, or to write its stacks, in seconds.
 REACTION_SECONDS = 0.1
+
+
+def hooks(agent: AgentServices) -> AgentHooks:
+    """Return the hooks that report idle ranks, and that inspect a rank before it is killed."""
+    hang_watch = HangWatch(agent.config.spec.timeouts.hang, agent.emit)
+
+    def watch(rank: JoinedRank) -> None:
+        if rank.exit_record is None:
+            return
+        watched = Watched(
+            generation=rank.assignment.generation,
+            pid=rank.worker.rank_pid,
+            exit_record=rank.exit_record,
+            log=Path(rank.folder, "stacks.txt"),
+            run_id=rank.run_id,
+            store_port=rank.assignment.master_port,
+            at_prompt=rank.worker.at_prompt,
+        )
+        hang_watch.watch(rank.number, watched)
+
+    def inspect(worker: int, peer_failed: bool) -> Awaitable[None] | None:
+        if not hang_watch.needs_inspection(worker, peer_failed=peer_failed):
+            return None
+        return hang_watch.inspect_before_kill(worker, peer_failed=peer_failed)
+
+    return AgentHooks(
+        rank_joined=watch, steps_polled=hang_watch.poll, rank_ended=hang_watch.forget, before_kill=inspect
+    )
 
 
 @dataclass
@@ -64,7 +87,6 @@ class Watched:
     exit_record: Path
     #: Where to write the stacks of an idle rank.
     log: Path
-    node_rank: int = 0
     run_id: str = ""
     #: The port of the group's store.
     store_port: int = 0
@@ -85,45 +107,23 @@ class HangWatch:
 
     def __init__(self, limit: float | str | None, emit: Callable[[Event], None]) -> None:
         self._limit = limit
-        self._interval = min(POLL_INTERVAL, limit / 8) if isinstance(limit, float) else POLL_INTERVAL
         self._emit = emit
         self._ranks: dict[int, Watched] = {}
         #: The run, and the longest pause between two steps of its ranks.
         self._run_id, self._longest_pause = "", 0.0
-        #: The step of this generation's most advanced rank, and the last one that was sent to the driver.
-        self._step: StepReached | None = None
-        self._reported: StepReached | None = None
-        self._generation = 0
-        self._reported_at = time.monotonic()
-        self._task: asyncio.Task[None] | None = None
-        #: Polls for this generation's first step. None: that has been reported.
-        self._first_step: asyncio.Task[None] | None = None
 
     def watch(self, worker: int, rank: Watched) -> None:
         """Start to monitor a rank."""
         self._ranks[worker] = rank
-        if rank.generation > self._generation:  # a launcher's next run begins at step 0 again
-            self._generation, self._step, self._reported = rank.generation, None, None
-            if self._first_step is not None:
-                self._first_step.cancel()
-            self._first_step = asyncio.get_running_loop().create_task(self._poll_first_step())
         if rank.run_id != self._run_id:
-            self._run_id, self._longest_pause = rank.run_id, 0.0
-        if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._poll_loop())
+            self._run_id = rank.run_id
+            self._longest_pause = 0.0
 
-    def forget(self, worker: int) -> RankSteps:
-        """Stop monitoring a rank, and return its steps. Call this before reporting that the rank has ended."""
-        if worker not in self._ranks:
-            return RankSteps()
-        self._report_first_step()
-        rank = self._ranks.pop(worker)
-        steps = read_steps(control_page_path(rank.exit_record))
-        self._record_step(rank, steps)
-        for one in self._ranks.values():  # another rank may have gone further
-            self._record_step(one, read_steps(control_page_path(one.exit_record)))
-        self._report_step()
-        return steps
+    def forget(self, worker: int) -> None:
+        """Stop monitoring a rank."""
+        rank = self._ranks.pop(worker, None)
+        if rank is not None:
+            self._record_pause(rank, read_steps(control_page_path(rank.exit_record)))
 
     def needs_inspection(self, worker: int, *, peer_failed: bool) -> bool:
         """Return whether `inspect_before_kill` can learn anything about this worker."""
@@ -157,48 +157,19 @@ class HangWatch:
         """Return this rank's hang timeout, in seconds."""
         return hang_timeout(self._limit, read_steps(control_page_path(rank.exit_record)).count, self._longest_pause)
 
-    def _record_step(self, rank: Watched, steps: RankSteps) -> None:
+    async def poll(self) -> None:
+        """Sample the ranks, and report those that are idle or active again."""
+        try:
+            await asyncio.get_running_loop().run_in_executor(None, self._poll, dict(self._ranks))
+        except Exception:  # no file descriptors, for example
+            logger.exception("can't read the progress of this node's ranks; trying again")
+            return
+        for worker, rank in self._ranks.items():
+            self._report(worker, rank)
+
+    def _record_pause(self, rank: Watched, steps: RankSteps) -> None:
         if rank.run_id == self._run_id:
             self._longest_pause = max(self._longest_pause, steps.longest_pause)
-        step = _step_reached(steps, rank.generation)
-        if rank.generation == self._generation and step is not None and not (self._step and self._step.is_beyond(step)):
-            self._step = step
-
-    def _report_step(self) -> None:
-        if self._step is not None and (self._reported is None or self._step.is_beyond(self._reported)):
-            self._reported, self._reported_at = self._step, time.monotonic()
-            self._emit(self._step)
-
-    def _report_first_step(self) -> None:
-        if self._first_step is None:
-            return
-        ranks = [rank for rank in self._ranks.values() if rank.generation == self._generation]
-        if times := [at for rank in ranks if (at := read_steps(control_page_path(rank.exit_record)).first_step_at)]:
-            self._first_step.cancel()
-            self._first_step = None
-            self._emit(FirstStep(0.0, self._generation, time.monotonic() - min(times)))
-
-    async def _poll_first_step(self) -> None:
-        """Poll, so that a rank needs no system call in its optimizer's hook. Cancelled at the first step."""
-        began = time.monotonic()
-        while True:
-            interval = max(FIRST_STEP_POLL_INTERVAL, FIRST_STEP_POLL_SHARE * (time.monotonic() - began))
-            await asyncio.sleep(min(interval, POLL_INTERVAL))
-            self._report_first_step()
-
-    async def _poll_loop(self) -> None:
-        while True:
-            await asyncio.sleep(self._interval)
-            try:
-                await asyncio.get_running_loop().run_in_executor(None, self._poll, dict(self._ranks))
-            except Exception:  # no file descriptors, for example
-                logger.exception("can't read the progress of this node's ranks; trying again")
-                continue
-            first = any(rank.node_rank == 0 for rank in self._ranks.values())
-            if first or time.monotonic() >= self._reported_at + OTHERS_REPORT_SECONDS:
-                self._report_step()
-            for worker, rank in self._ranks.items():
-                self._report(worker, rank)
 
     def _report(self, worker: int, rank: Watched) -> None:
         """Report an idle rank after each hang timeout, and when the timeout of its process group has passed."""
@@ -233,7 +204,7 @@ class HangWatch:
         """Sample the ranks' steps, and the usage and the stacks of those that have made none. Blocks."""
         for rank in ranks.values():
             steps, now = read_steps(control_page_path(rank.exit_record)), time.monotonic()
-            self._record_step(rank, steps)
+            self._record_pause(rank, steps)
             if steps.last_at >= rank.polled_at or self._limit is None or rank.at_prompt():
                 rank.usage, rank.inspection, rank.idle_seconds, rank.polled_at = None, None, 0.0, now
                 continue
@@ -246,19 +217,6 @@ class HangWatch:
             # A longer gap between polls means that the whole node was suspended.
             rank.idle_seconds = rank.idle_seconds + min(seconds, 3 * POLL_INTERVAL) if unchanged else 0.0
             rank.inspection = found
-
-
-def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
-    """Return how far a rank is: by its program's reports, or else by its optimizer. None: it has made no step."""
-    if steps.reached >= 0:
-        report = StepReached(0.0, steps.reached, generation, steps.total, steps.first, steps.seconds, steps.loaded)
-        report.saved = None if steps.saved is None else StateReport(*steps.saved)
-        return report
-    if not steps.made:
-        return None
-    source = StepSource.OPTIMIZER if steps.state_first else StepSource.COUNT
-    loaded, seconds = max(0, steps.state_first - 1), steps.last_at - steps.first_step_at
-    return StepReached(0.0, loaded + steps.made, generation, 0, loaded + 1, seconds, loaded, source)
 
 
 def _inspect_if_idle(rank: Watched, before: Usage, after: Usage, seconds: float) -> Inspection | None:

@@ -5,10 +5,13 @@ The check is a command, or a function as `pack_check` has pickled it.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import functools
 import os
 import pickle
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -16,8 +19,12 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from typing import IO, Any
 
+from raylaunch.core.node.hooks import AgentHooks, AgentServices
+from raylaunch.core.protocol.commands import Process, StartWorker
 from raylaunch.core.protocol.driver_settings import can_enter
-from raylaunch.errors import ConfigError, signal_name
+from raylaunch.core.protocol.exit_record import token_of
+from raylaunch.core.protocol.messages import UserMessage
+from raylaunch.errors import UNHEALTHY, ConfigError, Ending, EndKind, short_id, signal_name
 
 #: How long a health check may take, in seconds.
 CHECK_SECONDS = 60.0
@@ -56,6 +63,37 @@ def pack_check(check: Any, dumps: Callable[[Any], bytes]) -> Check | None:
         return dumps(check)
     except Exception as error:  # a pickler may raise anything
         raise ConfigError(f"health_check={check!r}: can't be sent to the nodes: {error}") from error
+
+
+def hooks(agent: AgentServices) -> AgentHooks:
+    """Return the hook that runs the health check, if the run has one."""
+    check = agent.take_settings("health_check")
+    if check is None:
+        return AgentHooks()
+    return AgentHooks(check_node=functools.partial(check_node, agent, check))
+
+
+async def check_node(
+    agent: AgentServices, check: Check, command: StartWorker, process: Process, devices: tuple[str, ...]
+) -> Ending | None:
+    """Run the check on a new worker's GPUs, if the coordinator has asked for that. Returns why it failed, or None."""
+    if not command.check:
+        return None
+    stuck = await agent.free_slot(command.predecessors, f"the health check on {socket.gethostname()}")
+    if stuck is not None:
+        return stuck
+    config = agent.config
+    where = f"node {short_id(agent.node)} ({config.host})"
+    environ = {**config.process_env(), "RAYLAUNCH_TOKEN": token_of(config.token, process)}
+    environ["CUDA_VISIBLE_DEVICES"] = ",".join(devices)
+    call = functools.partial(run_check, check, environ, config.code_path, config.command.cwd)
+    try:
+        bad = await asyncio.get_running_loop().run_in_executor(None, call)
+    except OSError as error:
+        agent.emit(UserMessage(f"no result from the health check on {where}, so the node is used: {error}"))
+        return None
+    message = f"{where} has failed its health check: {bad}"
+    return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message) if bad else None
 
 
 def run_check(

@@ -8,8 +8,7 @@ import os
 from pathlib import Path
 
 from raylaunch.core.node.driver_link import DriverLink
-from raylaunch.core.protocol.events import WorkerFailed, WorkerLost, WorkerReturned
-from raylaunch.core.protocol.messages import AgentEvent
+from raylaunch.core.node.hooks import AgentHooks, AgentServices
 from raylaunch.core.system.linux import punch_hole
 from raylaunch.plugins.reports.messages import MAX_WAITING_BYTES, REPORTS_FILE, Backlog, ReportBatch
 
@@ -18,6 +17,12 @@ POLL_INTERVAL = 0.1
 NODES_PER_SECOND = 100
 #: The disk space of reports that were read is freed in pieces of at least this many bytes.
 FREE_BYTES = 4 << 20
+
+
+def hooks(agent: AgentServices) -> AgentHooks:
+    """Return the hooks that relay the ranks' reports."""
+    relay = ReportRelay(agent.config.directory, agent.driver)
+    return AgentHooks(rank_joined=lambda rank: relay.follow(rank.assignment.num_nodes), flush=relay.flush)
 
 
 class ReportRelay:
@@ -39,12 +44,10 @@ class ReportRelay:
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._poll_loop())
 
-    def emit(self, event: AgentEvent) -> None:
-        """Queue an event for the driver. The end of a rank, which may end the run, comes after all of its reports."""
-        if isinstance(event, (WorkerReturned, WorkerFailed, WorkerLost)):
-            self._read()
-            self._send()
-        self._driver.emit(event)
+    def flush(self) -> None:
+        """Send all reports now. The end of a rank, which may end the run, must come after all of its reports."""
+        self._read()
+        self._send()
 
     async def _poll_loop(self) -> None:
         while True:

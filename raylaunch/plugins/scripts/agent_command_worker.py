@@ -21,7 +21,7 @@ import ray
 
 from raylaunch.core.node.helper_process import printed
 from raylaunch.core.node.processes import Watch, end_process, ending_from_status
-from raylaunch.core.node.worker import ForkWorker
+from raylaunch.core.node.worker import WorkerGoneError
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.exit_record import token_of
@@ -31,9 +31,10 @@ from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.latest_checkpoint.events import Match
 from raylaunch.plugins.latest_checkpoint.placeholder import fill_in
 from raylaunch.plugins.scripts.agent_forkserver import FOR_SCRIPTS, MAIN, ForkserverError, Imports
-from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient, WorkerGoneError
+from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient, ForkWorker
 from raylaunch.plugins.scripts.agent_sessions import RankSession, RankSessions
 from raylaunch.plugins.scripts.failure_report import explain_ending
+from raylaunch.plugins.terminals.agent_pseudo_terminal import RankTerminal
 
 
 class CommandWorker(ForkWorker):
@@ -54,6 +55,8 @@ class CommandWorker(ForkWorker):
         self._rank_request: ForkRequest
         #: The paths for the command's placeholders, if it has any.
         self._latest: asyncio.Future[tuple[str | None, ...]] = asyncio.get_running_loop().create_future()
+        #: The rank's terminal. The plugin `terminals` sets it between `join` and `run`.
+        self.terminal = RankTerminal()
         self._started = False
         self._reported = False
         self._background = Background()
@@ -141,6 +144,10 @@ class CommandWorker(ForkWorker):
     def rank_pid(self) -> int:
         """See `NodeWorker`."""
         return self._rank_process.pid if self._started else 0
+
+    def at_prompt(self) -> bool:
+        """See `NodeWorker`."""
+        return self.terminal.at_prompt()
 
     async def result(self) -> Any:
         """See `NodeWorker`. A command has no value."""

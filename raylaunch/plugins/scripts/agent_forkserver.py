@@ -76,8 +76,6 @@ def start_forkserver(settings: ForkserverSettings, environ: Mapping[str, str]) -
 
 def start_forkservers(config: WorkerConfig, give_up: Callable[[], None]) -> list[ForkserverSupervisor]:
     """Start the forkservers that a node needs, `MAIN` first. Raises `HelperError`, OSError."""
-    if config.actors:
-        return []
     environ = {**config.process_env(), **import_env(use_gpu=config.use_gpu)}
     config = replace(config, command=replace(config.command, cwd=config.cwd))  # a forkserver has another directory
     for_stores = ("torch.distributed", "raylaunch.core.rank.step_loop", "encodings.idna")

@@ -1,4 +1,7 @@
-"""The agent's connection to one fork of the node's forkserver. `forkserver.py` describes the protocol."""
+"""The agent's connection to one fork of the node's forkserver, and the base class of the workers that are such forks.
+
+`forkserver.py` describes the protocol.
+"""
 
 from __future__ import annotations
 
@@ -10,18 +13,20 @@ import time
 from collections import deque
 from typing import Any
 
-from raylaunch.core.protocol.commands import Process
-from raylaunch.core.protocol.worker_calls import SIZE_BYTES, frame
+from raylaunch.core.node.helper_process import log_path, printed
+from raylaunch.core.node.worker import NodeWorker, WorkerGoneError
+from raylaunch.core.protocol.command import Entry
+from raylaunch.core.protocol.commands import Assignment, Process
+from raylaunch.core.protocol.config import WorkerConfig
+from raylaunch.core.protocol.worker_calls import SIZE_BYTES, ForkRequest, frame
 from raylaunch.core.system import shared_folders
+from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.scripts.agent_forkserver import MAIN, ExitStatus, ForkserverError, Imports
+from raylaunch.plugins.scripts.agent_numa import binding
 
 #: Timeout and poll interval for connecting to a forkserver that is restarting, in seconds.
 CONNECT_SECONDS = 60.0
 POLL_INTERVAL = 0.02
-
-
-class WorkerGoneError(Exception):
-    """The worker exited or was closed before a call completed."""
 
 
 class ForkserverClient:
@@ -129,3 +134,44 @@ class ForkserverClient:
 async def _open(directory: str, forkserver: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     with shared_folders.own_folder(directory) as folder:  # its path is short; a socket's can have at most 107 bytes
         return await asyncio.open_unix_connection(f"{folder}/{forkserver}.sock")
+
+
+class ForkWorker(NodeWorker):
+    """A worker whose process is a fork of the node's forkserver."""
+
+    def __init__(self, worker: int, config: WorkerConfig) -> None:
+        super().__init__(worker, config)
+        self._client = ForkserverClient(config.directory)
+
+    async def prepare(self) -> int | Ending:
+        """See `NodeWorker`."""
+        self._client.send((self._worker, self._config))
+        port: int | Ending = await self._client.call("prepare")
+        return port
+
+    async def answer(self) -> None:
+        """See `NodeWorker`."""
+        await self._client.call("answer")
+
+    def close(self) -> None:
+        """See `NodeWorker`."""
+        self._client.close()
+        super().close()
+
+    async def _fork(self, imports: Imports) -> Process:
+        """Start the worker's process. See `ForkserverClient.fork`."""
+        self._process = await self._client.fork(imports)
+        self._client.send(await self._in_thread(self._request, imports is Imports.NONE))
+        await self._client.next_answer()
+        return self._process
+
+    def _cpu_binding(self, assignment: Assignment) -> tuple[tuple[int, ...], str]:
+        return binding(self._config.command, assignment, use_gpu=self._config.use_gpu)
+
+    def _request(self, fresh_interpreter: bool) -> ForkRequest:
+        config, log = self._config, str(log_path(self._directory, self._log))
+        return ForkRequest(Entry.FUNCTION, "", (), config.cwd, config.worker_env(), log, log, fresh_interpreter)
+
+    def _died_at_start(self, forkserver: str = MAIN) -> Ending:
+        output = printed(self._directory, self._log) or printed(self._directory, forkserver)
+        return Ending(EndKind.KILLED, message="its process or its forkserver ended while it started", traceback=output)

@@ -12,14 +12,14 @@ from typing import Any
 import ray
 
 from raylaunch.core.node.helper_process import log_path
-from raylaunch.core.node.worker import ForkWorker
+from raylaunch.core.node.worker import WorkerGoneError
 from raylaunch.core.pickling.pickled_call import PickledValue
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.worker_calls import cannot_send, unhealthy
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.scripts.agent_forkserver import ForkserverError, ForkserverSupervisor, Imports
-from raylaunch.plugins.scripts.agent_forkserver_client import WorkerGoneError
+from raylaunch.plugins.scripts.agent_forkserver_client import ForkWorker
 
 
 class FunctionFile:

@@ -14,9 +14,9 @@ import signal
 import time
 from dataclasses import replace
 
-from raylaunch.core.rank.collateral import is_collateral, is_collateral_text
+from raylaunch.core.rank.collateral import is_collateral, is_collateral_text, watchdog_ending
 from raylaunch.core.system import shared_folders
-from raylaunch.errors import TRACEBACK_LIMIT, Ending, EndKind, ending_of, signal_name
+from raylaunch.errors import TRACEBACK_LIMIT, Ending, EndKind, ending_of
 
 #: How many lines to show of a stderr without a traceback.
 _LINES = 20
@@ -26,13 +26,6 @@ _PREFIX = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
 #: The first line of an exception group's traceback, and the margin of its lines (Python 3.11).
 _GROUP = re.compile(r"^ *\+ Exception Group Traceback \(most recent call last\):$", re.MULTILINE)
 _GROUP_MARGIN = re.compile(r"^ *[|+] ", re.MULTILINE)
-#: The last message of torch's NCCL watchdog: its fixed text, and the pattern of the rest, whose group is the reason.
-_WATCHDOG = {
-    "watchdog thread terminated with exception: ": r"(?s:(.+?))(?=\nException raised from|\n\n|\Z)",  # torch 2.13
-    "Aborting process on rank ": r"\d+ due to (.+(?:\nNCCL Last Error: .*)?)",  # torch 2.16
-}
-#: How much of stderr to search for it, in bytes. The stacks of all signal handlers come after it.
-_WATCHDOG_LIMIT = 200_000
 #: Tracebacks that don't end the process: in `__del__`, exit handlers, threads, and child processes of multiprocessing.
 _ASIDE = re.compile(
     r"^(Exception ignored |Exception in thread |Process \S+:$).*\nTraceback \(most recent call last\):\n( .*\n)*.*\n?",
@@ -64,24 +57,6 @@ def explain_ending(ending: Ending, error_file: str, stderr: str) -> Ending:
     if ending.kind is not EndKind.EXITED and not by_itself:
         return ending
     return watchdog_ending(ending, stderr) or _recorded(ending, error_file) or _printed(ending, stderr)
-
-
-def watchdog_ending(ending: Ending, stderr: str) -> Ending | None:
-    """Return `ending` with the reason of torch's watchdog, which prints it to stderr and raises SIGABRT, or None."""
-    if signal_name(ending.signal) != "SIGABRT":
-        return None
-    try:
-        with open(stderr, "rb", opener=shared_folders.opener) as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - _WATCHDOG_LIMIT))
-            text = file.read().decode(errors="replace")
-    except OSError:
-        return None
-    found = [reason for start, rest in _WATCHDOG.items() for reason in re.findall(start + rest, text)]
-    if not found:
-        return None
-    error_type = "torch.distributed.DistBackendError"
-    collateral = is_collateral_text(f"{error_type}: {found[-1]}")
-    return replace(ending, error_type=error_type, message=f"torch's watchdog: {found[-1]}", collateral=collateral)
 
 
 def _recorded(ending: Ending, error_file: str) -> Ending | None:

@@ -11,10 +11,29 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from raylaunch.core.protocol.agent_socket import SNAPSHOTS
+from raylaunch.core.node.hooks import AgentHooks, AgentServices
+from raylaunch.core.protocol.agent_socket import DROP_SNAPSHOTS, KEEP_SNAPSHOT, SNAPSHOTS
 
 
-class Snapshots:
+def hooks(agent: AgentServices) -> AgentHooks:
+    """Return the hooks that keep and drop snapshots at the ranks' request, and that free them after a run."""
+    holder = SnapshotHolder(agent.config.directory)
+
+    def keep(name_and_path: list[str]) -> bool:
+        return holder.keep(*name_and_path)
+
+    def drop(names: list[str]) -> bool:
+        holder.drop(names)
+        return True
+
+    return AgentHooks(
+        requests={KEEP_SNAPSHOT: keep, DROP_SNAPSHOTS: drop},
+        generation_begins=lambda _, run: holder.begin_run(run.run_id),
+        run_ended=holder.drop_all,
+    )
+
+
+class SnapshotHolder:
     """The memfds of the current run on this node, by name."""
 
     def __init__(self, directory: str) -> None:

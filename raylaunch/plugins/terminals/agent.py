@@ -6,56 +6,34 @@ import asyncio
 import os
 import socket
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
 
+from raylaunch.core.node.hooks import AgentHooks, AgentServices, JoinedRank
 from raylaunch.core.node.rank_output import STREAM_NAMES, Source
-from raylaunch.core.protocol.messages import AgentEvent, CommandBatch, UserMessage
-from raylaunch.core.protocol.worker_calls import ForkRequest
+from raylaunch.core.protocol.messages import AgentEvent, UserMessage
 from raylaunch.core.system.background import Background
-from raylaunch.plugins.terminals.agent_pseudo_terminal import TerminalInput, TerminalOutput
+from raylaunch.plugins.scripts.agent_command_worker import CommandWorker
+from raylaunch.plugins.terminals.agent_pseudo_terminal import RankTerminal, TerminalInput, TerminalOutput
 from raylaunch.plugins.terminals.messages import Keys, Prompt, Resize, TerminalStreams
 
 #: Poll interval for whether a rank waits for input, in seconds. Linux has no event for that.
 POLL_INTERVAL = 0.05
 
 
-@dataclass(eq=False)
-class RankTerminal:
-    """The pseudo-terminals of one rank."""
+def hooks(agent: AgentServices) -> AgentHooks:
+    """Return the hooks that give a command's ranks their terminals, and that pass on the keys and the size."""
+    streams = agent.config.plugin_settings.get("terminals") or TerminalStreams()
+    terminals = Terminals(streams, agent.config.directory, agent.emit)
 
-    stdin: TerminalInput | None = None
-    output: TerminalOutput | None = None
-    #: The streams that are written to `output`.
-    sources: Sequence[Source] = ()
-    #: The mode in the last `Prompt`, and whether the rank has got a line since.
-    mode: int | None = None
-    answered: bool = False
-    released: bool = False
+    def capture_output(rank: JoinedRank, shown: Sequence[Source]) -> Sequence[Source]:
+        if not isinstance(rank.worker, CommandWorker):
+            return ()
+        terminal = terminals.open(rank.number, shown, rank.folder)
+        rank.worker.terminal = terminal
+        if terminal.output is not None:
+            agent.output.add(terminal.sources[0], terminal.output)
+        return terminal.sources
 
-    @property
-    def parts(self) -> list[TerminalInput | TerminalOutput]:
-        """The pseudo-terminals that are open."""
-        return [] if self.released else [part for part in (self.stdin, self.output) if part is not None]
-
-    def attach(self, request: ForkRequest) -> ForkRequest:
-        """Return a request whose streams are these terminals."""
-        if self.stdin is not None:
-            request = replace(request, stdin=self.stdin.path)
-        for source in self.sources:
-            assert self.output is not None, "it has sources"
-            path = self.output.path
-            request = replace(request, stdout=path) if source.stream == "stdout" else replace(request, stderr=path)
-        return request
-
-    def at_prompt(self) -> bool:
-        """Return whether the rank waits for the user."""
-        return self.mode is not None
-
-    def release(self) -> None:
-        """Close the terminals: the rank's processes have ended."""
-        for part in self.parts:
-            part.release()
-        self.released = True
+    return AgentHooks(commands={Keys: terminals.write_keys, Resize: terminals.resize}, capture_output=capture_output)
 
 
 class Terminals:
@@ -92,14 +70,14 @@ class Terminals:
             self._background.start(self._report_prompts(worker, shown[0].rank, terminal, terminal.stdin))
         return terminal
 
-    def resize(self, command: Resize, _: CommandBatch) -> None:
+    def resize(self, command: Resize) -> None:
         """See `Resize`."""
         self._size = command
         for terminal in self._ranks.values():
             for part in terminal.parts:
                 part.resize(command)
 
-    def write_keys(self, command: Keys, _: CommandBatch) -> None:
+    def write_keys(self, command: Keys) -> None:
         """See `Keys`."""
         terminal = self._ranks.get(command.worker)
         if terminal is not None and terminal.stdin is not None and not terminal.released:

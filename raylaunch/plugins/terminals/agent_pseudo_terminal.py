@@ -12,10 +12,12 @@ import termios
 import threading
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO
 
-from raylaunch.core.node.rank_output import BATCH, CHUNK
+from raylaunch.core.node.rank_output import BATCH, CHUNK, Source
+from raylaunch.core.protocol.worker_calls import ForkRequest
 from raylaunch.core.system import shared_folders
 from raylaunch.plugins.terminals.agent_transcript import Transcript
 from raylaunch.plugins.terminals.messages import Resize
@@ -191,3 +193,42 @@ class TerminalInput(PseudoTerminal):
         """Close the terminal."""
         os.close(self._slave)
         os.close(self.master)
+
+
+@dataclass(eq=False)
+class RankTerminal:
+    """The pseudo-terminals of one rank."""
+
+    stdin: TerminalInput | None = None
+    output: TerminalOutput | None = None
+    #: The streams that are written to `output`.
+    sources: Sequence[Source] = ()
+    #: The mode in the last `Prompt`, and whether the rank has got a line since.
+    mode: int | None = None
+    answered: bool = False
+    released: bool = False
+
+    @property
+    def parts(self) -> list[TerminalInput | TerminalOutput]:
+        """The pseudo-terminals that are open."""
+        return [] if self.released else [part for part in (self.stdin, self.output) if part is not None]
+
+    def attach(self, request: ForkRequest) -> ForkRequest:
+        """Return a request whose streams are these terminals."""
+        if self.stdin is not None:
+            request = replace(request, stdin=self.stdin.path)
+        for source in self.sources:
+            assert self.output is not None, "it has sources"
+            path = self.output.path
+            request = replace(request, stdout=path) if source.stream == "stdout" else replace(request, stderr=path)
+        return request
+
+    def at_prompt(self) -> bool:
+        """Return whether the rank waits for the user."""
+        return self.mode is not None
+
+    def release(self) -> None:
+        """Close the terminals: the rank's processes have ended."""
+        for part in self.parts:
+            part.release()
+        self.released = True

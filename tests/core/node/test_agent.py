@@ -12,14 +12,15 @@ import pytest
 from raylaunch.core.node import agent as module
 from raylaunch.core.node import deaths
 from raylaunch.core.node.agent import NodeAgent
+from raylaunch.core.node.hooks import AgentHooks
 from raylaunch.core.node.processes import end_process
+from raylaunch.core.node.worker import WorkerGoneError
 from raylaunch.core.protocol.commands import Assignment, KillWorkers, Process, Promote, StopWorkers
+from raylaunch.core.protocol.events import WorkerReturned
 from raylaunch.core.protocol.messages import CommandBatch
 from raylaunch.core.system.background import Background
 from raylaunch.core.system.linux import start_time
 from raylaunch.errors import EndKind
-from raylaunch.plugins.scripts.agent_forkserver_client import WorkerGoneError
-from raylaunch.plugins.snapshots.agent import Snapshots
 
 
 class NoDeaths(dict):
@@ -33,6 +34,7 @@ def agent(tmp_path):
     """An agent that has nothing but what these tests need. Its messages are in `emitted`."""
     agent = object.__new__(NodeAgent)
     agent._config = SimpleNamespace(use_gpu=True, slot_seconds=60, log_dir=str(tmp_path), log_generations=3)
+    agent._plugins = []
     agent.emitted = []
     agent._emit = agent.emitted.append
     return agent
@@ -46,8 +48,7 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
 
     async def story() -> None:
         agent._background, agent._run, agent._failed = Background(), SimpleNamespace(run_id="run"), {}
-        agent._deaths, agent._sessions = NoDeaths(), SimpleNamespace(report_older=lambda *_: asyncio.sleep(0))
-        agent._requests = SimpleNamespace(snapshots=Snapshots("/nowhere"))
+        agent._deaths = NoDeaths()
         agent._workers = {7: SimpleNamespace(join=join)}
         promote = Promote((6, 7), Assignment(1, 0, 0, 0, 2, 2, 1, "", 0, 0), ((), ()), ((), ()))
         agent._promote(promote, CommandBatch(1, (promote,), {}))
@@ -68,6 +69,15 @@ def test_a_failed_command_does_not_skip_the_others(agent):
     agent._execute(CommandBatch(1, (StopWorkers((1,), 10.0), kill), {}), None)
     assert killed == [kill]
     assert "Too many open files" in agent.emitted[0].text
+
+
+def test_the_messages_of_plugins_come_before_the_end_of_a_rank(agent):
+    """The end of a rank may end the run, and the driver would then miss the rank's last reports."""
+    agent._driver = SimpleNamespace(emit=agent.emitted.append)
+    agent._plugins = [AgentHooks(flush=lambda: agent.emitted.append("reports"))]
+    returned = WorkerReturned(0.0, 1, 2)
+    NodeAgent._emit(agent, returned)
+    assert agent.emitted == ["reports", returned]
 
 
 def test_a_hung_earlier_process_is_named(agent, monkeypatch):
@@ -92,7 +102,7 @@ def test_a_replaced_worker_can_be_inspected_before_its_heartbeat_ends_it(agent, 
         lost: asyncio.Queue[int] = asyncio.Queue()
         agent._relay = SimpleNamespace(beat=lambda _: asyncio.sleep(0, result=True))
         agent._deaths = deaths.Deaths(
-            "token", str(tmp_path), None, (), lambda worker, *_: lost.put_nowait(worker), exiting=print
+            "token", str(tmp_path), (), lambda worker, *_: lost.put_nowait(worker), exiting=print
         )
         agent._deaths.watch(1, Process(process.pid, start_time(process.pid)))
         await agent._heartbeat(1)
@@ -113,7 +123,6 @@ def test_deaths_at_once_need_one_search(tmp_path, monkeypatch):
         watched = deaths.Deaths(
             "token",
             str(tmp_path),
-            SimpleNamespace(lives=lambda: True),
             (),
             lambda worker, *_: lost.append(worker),
             exiting=print,
@@ -133,9 +142,8 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
     known = Process(process.pid, start_time(process.pid))
 
     async def story() -> None:
-        agent._workers, agent._hangs = {1: SimpleNamespace(close=list)}, SimpleNamespace(forget=str)
-        forkserver = SimpleNamespace(lives=lambda: True)
-        agent._deaths = deaths.Deaths("token", str(tmp_path), forkserver, (), agent._lost, exiting=agent._exiting)
+        agent._workers, agent._steps = {1: SimpleNamespace(close=list)}, SimpleNamespace(forget=str)
+        agent._deaths = deaths.Deaths("token", str(tmp_path), (), agent._lost, exiting=agent._exiting)
         agent._deaths.watch(1, known)
         assert end_process(known, 60)
         agent._deaths._on_exit(1)
@@ -154,9 +162,7 @@ def test_the_death_of_a_reaped_process_has_a_cause(agent, python, tmp_path, monk
     process, endings = python("input()"), []
 
     async def story() -> None:
-        watched = deaths.Deaths(
-            "token", str(tmp_path), None, (), lambda _, ending, __: endings.append(ending), exiting=print
-        )
+        watched = deaths.Deaths("token", str(tmp_path), (), lambda _, ending, __: endings.append(ending), exiting=print)
         watched.watch(1, Process(process.pid, start_time(process.pid)))
         process.kill()
         process.wait()

@@ -8,7 +8,7 @@ import re
 import socket
 
 from raylaunch.core.coordinator.liveness import connect
-from raylaunch.core.node import rank_requests as heartbeat_relay
+from raylaunch.core.node import rank_requests
 from raylaunch.core.node.rank_requests import HeartbeatRelay
 
 
@@ -22,7 +22,7 @@ def test_a_failed_first_connection_is_tried_again(monkeypatch):
         raylet.listen() if len(tries) == 1 else raylet.close()
         return tries[-1]
 
-    monkeypatch.setattr(heartbeat_relay, "connect", try_to_connect)
+    monkeypatch.setattr(rank_requests, "connect", try_to_connect)
 
     async def watch() -> str:
         ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()

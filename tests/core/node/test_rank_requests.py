@@ -14,11 +14,14 @@ from specs import make_spec
 
 from raylaunch.core.node.rank_requests import RankRequests
 from raylaunch.core.protocol.agent_socket import IMPORT_ADVICE, ask_agent
+from raylaunch.plugins.early_imports import agent as early_imports
 
 
 def test_systemd_does_not_delete_the_folder(tmp_path: Path):
     """systemd-tmpfiles skips a folder that it can't lock."""
-    requests = RankRequests(None, SimpleNamespace(spec=make_spec(), directory=str(tmp_path)), None, heartbeat=None)
+    requests = RankRequests(
+        None, SimpleNamespace(spec=make_spec(), directory=str(tmp_path)), None, heartbeat=None, plugin_handlers={}
+    )
     folder = os.open(tmp_path, os.O_RDONLY)
     with pytest.raises(BlockingIOError):
         fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -34,7 +37,8 @@ def test_advice_on_imports_is_dropped_if_the_user_has_turned_them_off(tmp_path: 
     shown = []
 
     async def send() -> None:
-        requests = RankRequests(None, config, shown.append, heartbeat=None)
+        plugin = early_imports.hooks(SimpleNamespace(config=config, emit=shown.append))
+        requests = RankRequests(None, config, None, heartbeat=None, plugin_handlers=plugin.requests)
         await requests.serve()
         request = f"{IMPORT_ADVICE} {json.dumps({'text': 'slow'})}"
         assert await asyncio.to_thread(ask_agent, str(tmp_path), request, None)

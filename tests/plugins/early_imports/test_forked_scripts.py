@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 from test_forkserver import config_for
 
+from raylaunch.core.node.worker import WorkerGoneError
 from raylaunch.core.protocol.agent_socket import AGENT_SOCKET
 from raylaunch.core.protocol.command import Entry, RankCommand
 from raylaunch.core.protocol.commands import Assignment
@@ -29,7 +30,7 @@ from raylaunch.plugins import PLUGINS
 from raylaunch.plugins.early_imports.rank_advice import NOTABLE_SECONDS
 from raylaunch.plugins.early_imports.rank_record import record_path
 from raylaunch.plugins.scripts.agent_forkserver import FOR_SCRIPTS, ForkserverSettings, ForkserverSupervisor, Imports
-from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient, WorkerGoneError
+from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient
 
 #: The end of each library. It notes whether the script had started.
 NOTE = """

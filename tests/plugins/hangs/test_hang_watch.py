@@ -1,4 +1,4 @@
-"""What the agent reports about the progress of its ranks, without Ray."""
+"""What the agent reports about idle ranks, without Ray."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from raylaunch.context import step_loop
-from raylaunch.core.protocol.control_page import control_page_path, read_steps
-from raylaunch.core.protocol.events import Event, FirstStep, StepReached
+from raylaunch.core.node.steps import StepWatch
+from raylaunch.core.protocol.control_page import control_page_path
+from raylaunch.core.protocol.events import Event
 from raylaunch.plugins.hangs.agent import HangWatch, Watched, hang_timeout
 from raylaunch.plugins.hangs.agent_activity import Usage, usage_of
 from raylaunch.plugins.hangs.events import RankIdle
@@ -25,104 +26,11 @@ from raylaunch.plugins.hangs.messages import inspect_rank
 from raylaunch.plugins.hangs.rank import Frame, place_of
 
 
-def only_steps(emit: Callable[[StepReached], None]) -> Callable[[Event], None]:
-    return lambda event: emit(event) if isinstance(event, StepReached) else None
-
-
-def test_a_node_reports_the_first_finished_step_once(tmp_path: Path):
-    async def train() -> None:
-        events: asyncio.Queue[Event] = asyncio.Queue()
-        watch = HangWatch("auto", events.put_nowait)
-        loops = [step_loop(control_page_path(tmp_path / f"{worker}.txt")) for worker in range(3)]
-        for worker, loop in enumerate(loops):
-            watch.watch(worker, Watched(1, lambda: 0, tmp_path / f"{worker}.txt", tmp_path / "stacks"))
-            loop.reached(100, before_step=True)
-        watch.forget(0)
-        assert isinstance(events.get_nowait(), StepReached)
-        for loop in loops[1:]:
-            loop.reached(101, before_step=True)
-        assert isinstance(await events.get(), FirstStep)
-        watch.forget(1)
-        assert isinstance(events.get_nowait(), StepReached)
-        assert events.empty()
-
-    asyncio.run(train())
-
-
-def test_each_generation_reports_its_steps(tmp_path: Path):
-    """A launcher's next run begins with low numbers again. The first step says what is repeated after a restart."""
-    said: list[StepReached] = []
-
-    async def train() -> None:
-        watch = HangWatch("auto", only_steps(said.append))
-        for generation, step in ((1, 1000), (2, 10)):
-            exit_record = tmp_path / f"{generation}.txt"
-            watch.watch(generation, Watched(generation, lambda: 0, exit_record, tmp_path / "stacks"))
-            loop = step_loop(control_page_path(exit_record))
-            loop.reached(step)
-            loop.reached(step + 5)
-            watch.forget(generation)
-
-    asyncio.run(train())
-    assert [(one.generation, one.first, one.step) for one in said] == [(1, 1000, 1005), (2, 10, 15)]
-    assert all(0 < one.seconds < 60 for one in said)
-
-
-@pytest.mark.parametrize("optimizer", [False, True])
-@pytest.mark.parametrize("before_step", [False, True])
-def test_the_loaded_step_is_the_same_for_reports_before_and_after_a_step(tmp_path: Path, optimizer, before_step):
-    loop = step_loop(path := tmp_path / "1.steps")
-    for step in range(80, 83):
-        if before_step:
-            loop.reached(step, before_step=True)
-        loop.page.made += optimizer
-        if not before_step:
-            loop.reached(step + 1)
-    assert (read_steps(path).loaded, read_steps(path).first) == (80, 81)
-
-
-def test_the_loaded_step_of_a_program_that_reports_rarely(tmp_path: Path):
-    loop = step_loop(path := tmp_path / "1.steps")
-    for step in (100, 200):
-        loop.page.made = step - 80
-        loop.reached(step)
-    assert read_steps(path).loaded == 80
-
-
-def test_an_evaluation_keeps_the_total(tmp_path: Path):
-    """It reports the same step again, without a total."""
-    said: list[StepReached] = []
-
-    async def train() -> None:
-        watch = HangWatch("auto", only_steps(said.append))
-        watch.watch(1, Watched(1, lambda: 0, tmp_path / "1.txt", tmp_path / "stacks"))
-        loop = step_loop(control_page_path(tmp_path / "1.txt"))
-        loop.reached(10, 100)
-        loop.reached(10)
-        watch.forget(1)
-
-    asyncio.run(train())
-    assert [(one.step, one.total) for one in said] == [(10, 100)]
-
-
-def test_only_the_first_node_reports_each_step(tmp_path: Path):
-    other: list[StepReached] = []
-
-    async def train() -> None:
-        reports: asyncio.Queue[StepReached] = asyncio.Queue()
-        watches = [HangWatch(0.08, only_steps(reports.put_nowait)), HangWatch(0.08, only_steps(other.append))]
-        for node_rank, watch in enumerate(watches):
-            exit_record = tmp_path / f"{node_rank}.txt"
-            watch.watch(1, Watched(1, lambda: 0, exit_record, tmp_path / "stacks", node_rank))
-        for step in range(1, 4):
-            for node_rank in (1, 0):
-                step_loop(control_page_path(tmp_path / f"{node_rank}.txt")).reached(step)
-            assert (await reports.get()).step == step
-        assert other == []
-        watches[1].forget(1)
-
-    asyncio.run(train())
-    assert [one.step for one in other] == [3]
+def polled_watch(limit: float, emit: Callable[[Event], None], folder: Path) -> HangWatch:
+    """Return a `HangWatch` that is polled as in the agent, where the polls begin with the first rank."""
+    watch = HangWatch(limit, emit)
+    StepWatch(limit, lambda _: None, [watch.poll]).watch(0, folder / "first.txt", generation=0)
+    return watch
 
 
 @pytest.mark.parametrize(
@@ -192,7 +100,7 @@ def test_ranks_that_compute_send_or_receive_are_not_idle(tmp_path: Path, stack: 
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2000)  # so that a sender advances in small steps
         listener.bind(("127.0.0.1", 0))
         events: asyncio.Queue[Event] = asyncio.Queue()
-        watch, programs = HangWatch(2.0, events.put_nowait), list(PROGRAMS)
+        watch, programs = polled_watch(2.0, events.put_nowait, tmp_path), list(PROGRAMS)
         with contextlib.closing(await asyncio.start_server(serve, sock=listener, limit=1000)):
             for number, program in enumerate(programs):
                 path = tmp_path / f"{number}.txt"
@@ -280,7 +188,7 @@ def test_a_rank_that_holds_the_gil_writes_its_stacks_before_it_is_killed(tmp_pat
 
     async def hang() -> RankIdle:
         events: asyncio.Queue[RankIdle] = asyncio.Queue()
-        watch = HangWatch(0.1, events.put_nowait)
+        watch = polled_watch(0.1, events.put_nowait, tmp_path)
         watch.watch(1, Watched(1, lambda: process.pid, tmp_path / "1.txt", tmp_path / "log"))
         report = await events.get()
         await watch.inspect_before_kill(1, peer_failed=False)

@@ -15,10 +15,9 @@ import pytest
 import ray.cloudpickle
 from specs import make_spec
 
-from raylaunch.core.node.agent import NodeAgent
 from raylaunch.core.protocol.commands import Process
 from raylaunch.errors import ConfigError
-from raylaunch.plugins.health_check.agent import pack_check, run_check
+from raylaunch.plugins.health_check.agent import check_node, pack_check, run_check
 
 
 def checked(check: object, seconds: float = 60.0) -> str:
@@ -81,13 +80,11 @@ def test_a_check_that_cannot_run_gives_no_answer(check):
 
 def test_a_node_is_used_without_an_answer():
     said: list[Any] = []
-    config = SimpleNamespace(spec=make_spec(), token="", code_path=())
+    config = SimpleNamespace(spec=make_spec(), token="", code_path=(), host="gpu-12")
     config.process_env, config.command = dict, SimpleNamespace(cwd="")
-    agent: Any = SimpleNamespace(_config=config, _free_slot=AsyncMock(return_value=None), _emit=said.append)
-    agent._health_check, agent._cuda_error = ("no-such-command",), AsyncMock(return_value=0)
-    agent._node, agent._host, agent._initial_env = "a", "gpu-12", {}
+    agent: Any = SimpleNamespace(config=config, node="a", free_slot=AsyncMock(return_value=None), emit=said.append)
     order: Any = SimpleNamespace(check=True, predecessors=())
-    assert asyncio.run(NodeAgent._why_unhealthy(agent, order, Process(1, 1), ())) is None
+    assert asyncio.run(check_node(agent, ("no-such-command",), order, Process(1, 1), ())) is None
     assert "no-such-command" in said[0].text
 
 

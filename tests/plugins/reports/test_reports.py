@@ -44,7 +44,8 @@ def context(tmp_path):
 
 def batch_at_end(folder) -> ReportBatch:
     link = DriverLink(print)
-    ReportRelay(str(folder), link).emit(RETURNED)
+    ReportRelay(str(folder), link).flush()
+    link.emit(RETURNED)
     batch, last = asyncio.run(link.next_report(0)).events
     assert last == RETURNED
     return batch
@@ -180,7 +181,7 @@ def test_an_agent_whose_driver_hangs_bounds_memory_and_disk(context, tmp_path, m
     async def story() -> ReportBatch:
         link = DriverLink(print)
         relay = ReportRelay(str(tmp_path), link)
-        relay.emit(Tick(0.0))
+        link.emit(Tick(0.0))
         relay.follow(nodes=1)
         for numbers in (range(MAX_WAITING), range(MAX_WAITING, MAX_WAITING + 5000)):
             for number in numbers:

@@ -22,6 +22,7 @@ from specs import make_spec
 
 from raylaunch.core.node.helper_process import HelperError, printed
 from raylaunch.core.node.processes import Watch, end_process, ending_from_status, strays
+from raylaunch.core.node.worker import WorkerGoneError
 from raylaunch.core.protocol.command import Entry, RankCommand
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.config import WorkerConfig
@@ -38,7 +39,7 @@ from raylaunch.plugins.scripts.agent_forkserver import (
     Imports,
     start_forkserver,
 )
-from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient, WorkerGoneError
+from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient
 from raylaunch.plugins.scripts.agent_sessions import RankSessions
 from raylaunch.plugins.scripts.forkserver import DDP_MODULE
 

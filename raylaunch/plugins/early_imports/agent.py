@@ -1,0 +1,30 @@
+"""Tells a node's agent where its ranks have recorded their imports, and relays the ranks' advice on imports."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from raylaunch.core.node.hooks import AgentHooks, AgentServices
+from raylaunch.core.protocol.agent_socket import IMPORT_ADVICE
+from raylaunch.core.protocol.commands import ImportEarly
+from raylaunch.core.protocol.messages import UserMessage
+from raylaunch.plugins.early_imports.rank_record import record_path
+
+
+def hooks(agent: AgentServices) -> AgentHooks:
+    """Return the hooks for the path of a record and for the ranks' advice."""
+    config = agent.config
+
+    def import_record(command: ImportEarly) -> Path:
+        return record_path(config.directory, command.rank, command.generation)
+
+    def forward_advice(fields: dict[str, Any]) -> bool:
+        """Pass on a message about early imports, unless the user has turned them off."""
+        has_spares = config.spec.spares != 0
+        spares_import = config.calls_function or config.forks_scripts
+        if has_spares and spares_import:
+            agent.emit(UserMessage(**fields))
+        return True
+
+    return AgentHooks(import_record=import_record, requests={IMPORT_ADVICE: forward_advice})
