@@ -10,14 +10,13 @@ from pathlib import Path
 
 from raylaunch.core.coordinator.machine import TABLE
 from raylaunch.core.coordinator.state import LIVE_PHASES, Phase
-from raylaunch.core.protocol.events import EVENTS, Event
 
 PAGE = Path(__file__).with_name("state-machine.md")
 BEGIN, END = "<!-- begin: drawn by make_state_diagram.py -->\n", "<!-- end -->\n"
 
 
 def diagram() -> str:
-    """Return a mermaid block with the phases that each phase may lead to, and a list of the events that it accepts."""
+    """Return a mermaid block with the phases that each phase may lead to."""
     lines = ["```mermaid", "stateDiagram-v2"]
     lines += [f'    state "{phase.value}" as {_name(phase)}' for phase in Phase if _name(phase) != phase.value]
     lines += [f"    [*] --> {_name(Phase.NEW)}"]
@@ -27,15 +26,7 @@ def diagram() -> str:
         if not following:
             lines += [f"    {_name(phase)} --> [*]"]
     lines += ["    classDef live stroke-width:3px"]
-    lines += [f"    class {','.join(_name(phase) for phase in Phase if phase in LIVE_PHASES)} live", "```", ""]
-    by_events: dict[frozenset[type[Event]], list[str]] = {}
-    for phase in Phase:
-        by_events.setdefault(TABLE[phase].accepts, []).append(phase.value)
-    for accepts, phases in by_events.items():
-        missing = [name for name, event in EVENTS.items() if event not in accepts]
-        taken = [name for name, event in EVENTS.items() if event in accepts]
-        short = f"every event but {_names(missing)}" if len(missing) < len(taken) else _names(taken)
-        lines.append(f"- *{', '.join(phases)}*: {short}")
+    lines += [f"    class {','.join(_name(phase) for phase in Phase if phase in LIVE_PHASES)} live", "```"]
     return "\n".join(lines) + "\n"
 
 
@@ -48,10 +39,6 @@ def page_with(drawn: str, text: str) -> str:
 
 def _name(phase: Phase) -> str:
     return phase.value.replace(" ", "_")
-
-
-def _names(events: list[str]) -> str:
-    return ", ".join(f"`{name}`" for name in events)
 
 
 if __name__ == "__main__":

@@ -16,11 +16,11 @@ import pytest
 ROOT = Path(__file__).parent.parent
 PACKAGE = ROOT / "raylaunch"
 #: All but the actor and its helpers.
-IMPURE_FILES = {PACKAGE / "core" / "coordinator" / name for name in ("actor.py", "journal.py", "reachability.py")}
+IMPURE_FILES = {PACKAGE / "core" / "coordinator" / name for name in ("actor.py", "journal.py", "liveness.py")}
 COORDINATOR = sorted({*PACKAGE.glob("core/coordinator/*.py"), *PACKAGE.glob("plugins/*/coordinator.py")} - IMPURE_FILES)
 #: The modules of raylaunch that the pure modules may import.
 PURE = re.compile(
-    r"raylaunch\.(core\.coordinator|core\.protocol\.(events|commands)|core\.plugin_loader|errors|options"
+    r"raylaunch\.(core\.coordinator|core\.protocol\.(events|commands|costs)|core\.plugin_loader|errors|options"
     r"|plugins\.\w+\.(coordinator|events|commands))\b"
 )
 

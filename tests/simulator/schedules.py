@@ -10,6 +10,7 @@ import random
 from dataclasses import dataclass, field, replace
 
 from raylaunch.options import RunSpec, Timeouts
+from raylaunch.plugins import PLUGINS
 
 #: No fault begins later than this, in virtual seconds; so every run must end. Most begin much earlier.
 FAULTS_END = 60.0
@@ -166,6 +167,7 @@ def _spec(rng: random.Random) -> RunSpec:
     gpus = rng.choice((0.0, 0.0, 1.0, 1.0, 0.5))
     return RunSpec(
         run_id="simulated",
+        plugins=PLUGINS,
         num_workers=(low * unit, high * unit),
         workers_per_node=unit if unit > 1 else None,
         resources_per_worker={"CPU": 1.0, "GPU": gpus} if gpus else {"CPU": 1.0},

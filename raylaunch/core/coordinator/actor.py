@@ -35,7 +35,6 @@ from raylaunch.core.protocol.events import Event
 from raylaunch.core.system.linux import open_pidfd
 from raylaunch.errors import InternalError, RunInUseError
 from raylaunch.options import Timeouts
-from raylaunch.plugins.status.coordinator import RunStatus, status_of
 
 NAMESPACE = "raylaunch"
 #: The garbage collector's threshold for generation 0. With Python 3.10's default of 700, a run with thousands of ranks
@@ -182,10 +181,13 @@ class CoordinatorActor:
         spares = sum(worker.state is WorkerState.READY for worker in workers.values())
         return Status(machine.phase.value, machine.generation.number, members, spares, machine.run.restarts.total)
 
-    async def run_status(self, epoch: float) -> RunStatus:
-        """Return what the driver publishes about the run. See `status_of`."""
+    async def run_status(self, epoch: float) -> object:
+        """Return the status that the driver publishes about the run. See `CoordinatorHooks.run_status`."""
         await self._restored.wait()
-        return status_of(self._machine, epoch)
+        for hooks in self._machine.hooks:
+            if hooks.run_status is not None:
+                return hooks.run_status(self._machine, epoch)
+        raise InternalError("the run's status was requested, but none of its plugins provides a status")
 
     async def request_stop(self, *, run_id: str, at_once: bool) -> None:
         """Ask the driver to stop a run. Called by `raylaunch stop`."""

@@ -34,7 +34,7 @@ def blame(state: State, incident: Incident) -> None:
     node = state.cluster.nodes.get(incident.blamed_node())
     if node is None or node.lost or node.draining or node.unhealthy or not incident.charged:
         return
-    if incident.opened_at < state.run.progress.advanced_at:
+    if incident.opened_at < state.run.restarts.progress_at:
         return
     if state.run.progress.blame(node.id) < MAX_BLAMED or not _can_replace_nodes(state):
         return

@@ -14,9 +14,6 @@ from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
 from raylaunch.errors import SIGTERM, UNHEALTHY, Ending, EndKind, Failure
 
-#: If no steps are known, a generation that has run for this many seconds counts as progress.
-PROGRESS_SECONDS = 30.0
-
 
 def end_generation(state: State, *, collect_errors: bool = False) -> None:
     """Fence the live generation and kill its workers. Events from it are ignored from now on.
@@ -24,9 +21,8 @@ def end_generation(state: State, *, collect_errors: bool = False) -> None:
     Set `collect_errors` if the root cause is unknown: the ranks can then report their errors before they are killed.
     """
     formed_at = state.generation.formed_at
-    trained = state.phase is Phase.RUNNING and formed_at is not None and state.now >= formed_at + PROGRESS_SECONDS
-    if trained and state.run.progress.highest_step < 0:
-        state.run.advance(state.now)
+    if state.phase is Phase.RUNNING and formed_at is not None:
+        state.run.record_running_time(formed_at=formed_at, now=state.now)
     state.end_generation(collect_errors=collect_errors)
 
 
@@ -92,40 +88,17 @@ def incident_for(state: State, worker: Worker, ending: Ending) -> root_cause.Inc
 
 
 def charge(state: State, incident: root_cause.Incident, worker: Worker) -> bool:
-    """Charge an incident to `no_progress` and `max_restarts`, once. At either limit, fail the run and return False."""
+    """Charge an incident to the restart policy, once. If a restart is refused, fail the run and return False."""
     # A drain isn't charged, even if the node's peers report its loss first.
     if incident.charged or (incident.suspects() | {worker.node}) & state.cluster.draining:
         return True
-    progress, allowed = state.run.progress, state.spec.no_progress
-    if worker.generation:
-        progress.count_failure(state.generation.promoted_at)
-    if allowed is not None and progress.highest_step >= 0 and progress.failures_without_progress >= allowed:
-        reason = f"no_progress={allowed} is used up: no step beyond {progress.highest_step} was reached"
-        conclude(state, reason, Outcome.NO_PROGRESS)
-        return False
-    if 0 <= state.spec.max_restarts <= state.run.restarts.used:
-        conclude(state, _max_restarts_reason(state))
+    promoted_at = state.generation.promoted_at if worker.generation else None
+    refusal = state.run.restarts.charge(promoted_at=promoted_at)
+    if refusal is not None:
+        conclude(state, refusal.reason, refusal.outcome)
         return False
     incident.charged = True
-    state.run.restarts.charge()
     return True
-
-
-def may_restart(state: State) -> bool:
-    """Return whether a failure of the live generation would be followed by a restart."""
-    progress, allowed = state.run.progress, state.spec.no_progress
-    failed = progress.failures_without_progress + (progress.advanced_at <= state.generation.promoted_at)
-    stuck = allowed is not None and progress.highest_step >= 0 and failed >= allowed
-    return not stuck and not 0 <= state.spec.max_restarts <= state.run.restarts.used
-
-
-def _max_restarts_reason(state: State) -> str:
-    allowed, progress = state.spec.max_restarts, state.run.progress
-    if allowed == 0:
-        return "max_restarts=0 allows no restart"
-    used = f"all {allowed} restarts are used up" if allowed > 1 else "the one restart is used up"
-    total = f" of {progress.total_steps}" if progress.total_steps else ""
-    return used if progress.highest_step < 0 else f"{used} without progress beyond step {progress.highest_step}{total}"
 
 
 def prepare_next(state: State) -> None:

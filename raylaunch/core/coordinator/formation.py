@@ -13,19 +13,18 @@ With `world_sizes`, the generation has the largest listed size that is ready, an
 from __future__ import annotations
 
 import math
-import zlib
 from dataclasses import dataclass
 
 from raylaunch.core.coordinator import exclusion, spares
 from raylaunch.core.coordinator.cluster_state import Bundle, BundleState, Node, WorkerState
 from raylaunch.core.coordinator.generation import Reminder, Shortage
 from raylaunch.core.coordinator.ranks import promotions, select
+from raylaunch.core.coordinator.restart_policy import jitter
 from raylaunch.core.coordinator.state import State
 from raylaunch.core.protocol.commands import Level, Outcome
 from raylaunch.core.protocol.events import Growth
 from raylaunch.errors import short_id
 from raylaunch.options import describe_resources
-from raylaunch.plugins.latest_checkpoint import coordinator as latest
 
 #: The lower bound of `timeouts.placement`. Ray places a feasible group in about 5 ms.
 PLACEMENT_FLOOR_SECONDS = 1.0
@@ -43,10 +42,6 @@ NODE_END_SECONDS = 30.0
 RENEWAL_PAUSE_SECONDS = (0.5, 2.5)
 #: The maximum number of nodes listed in a message.
 MAX_LISTED_NODES = 8
-#: If the program reports no steps, only generations shorter than this cause a backoff.
-SHORT_GENERATION_SECONDS = 2.0
-#: The backoff after 1, 2, 3, ... consecutive generations have failed without progress.
-BACKOFF_SECONDS = (0.0, 0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,27 +72,16 @@ def _expect_survivors(state: State) -> None:
 
 
 def _backoff(state: State) -> float:
-    """Return the backoff in seconds before the next generation, after consecutive failures without progress.
-
-    A file system or network that the ranks need may be overloaded or restarting. Planned changes have no backoff.
-    """
-    failures = state.run.progress.failures_without_progress
-    trained = (
-        state.run.progress.highest_step < 0 and state.now >= state.generation.promoted_at + SHORT_GENERATION_SECONDS
-    )
-    if not state.run.incidents.recovering or not failures or trained:
+    """Return the delay in seconds before the next generation, and log a long one. Planned changes have no delay."""
+    if not state.run.incidents.recovering:
         return 0.0
-    longest = BACKOFF_SECONDS[min(failures, len(BACKOFF_SECONDS)) - 1]
-    pause = longest * (0.5 + _jitter(f"{state.spec.run_id} {state.generation.number}") / 2)
+    policy = state.run.restarts
+    seed = f"{state.spec.run_id} {state.generation.number}"
+    pause = policy.backoff(promoted_at=state.generation.promoted_at, now=state.now, seed=seed)
     if pause > 1:
-        why = f"{failures} generations in a row have failed without progress"
+        why = f"{policy.failures_without_progress} generations in a row have failed without progress"
         state.log(f"{why}: the next one starts in {pause:.0f} s", Level.WARNING)
     return pause
-
-
-def _jitter(text: str) -> float:
-    """Return a deterministic jitter in [0, 1). The state machine must not use random numbers."""
-    return zlib.crc32(text.encode()) % 1000 / 1000
 
 
 def predict_ranks(state: State) -> None:
@@ -275,7 +259,7 @@ def _renew(state: State, why: str) -> None:
     """Release all groups and request them again. This happens once per shortage of bundles."""
     state.rendezvous.record_renewal(state.now)
     low, high = RENEWAL_PAUSE_SECONDS
-    retry_at = state.now + low + (high - low) * _jitter(state.spec.run_id)
+    retry_at = state.now + low + (high - low) * jitter(state.spec.run_id)
     state.placement.schedule_retry(retry_at)
     state.output.wake_at(retry_at)
     state.release_all()
@@ -295,7 +279,9 @@ def form(state: State) -> None:
         state.rendezvous.expect(len(usable))
         state.output.wake_at(state.now)
         return
-    latest.record_outcome(state)
+    for hooks in state.hooks:
+        if hooks.before_generation is not None:
+            hooks.before_generation(state)
     state.rank_order.commit()
     state.begin_generation(commands)
     low, high = state.spec.bounds.min_workers, state.spec.bounds.max_workers

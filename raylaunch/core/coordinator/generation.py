@@ -6,7 +6,7 @@ import enum
 import math
 from dataclasses import dataclass, field
 
-from raylaunch.plugins.hangs.events import RankIdle
+from raylaunch.core.coordinator.hooks import PluginState
 
 #: A long wait is logged after this many seconds, and then at doubling intervals.
 FIRST_REMINDER_SECONDS = 10.0
@@ -162,10 +162,7 @@ class Generation:
     plan: PlannedChange | None = None
     leaving: Leaving | None = None
     ignores_notices: bool = False
-    #: The newest report of each idle rank, by worker id.
-    idle: dict[int, RankIdle] = field(default_factory=dict)
-    #: Where the ranks are, while a hang is reported; otherwise "".
-    hang: str = ""
+    plugins: PluginState = field(default_factory=PluginState)
     _warnings: set[str] = field(default_factory=set)
 
     @property
@@ -193,24 +190,6 @@ class Generation:
     def record_collected(self) -> None:
         """Count a return value that the driver has received."""
         self.collected += 1
-
-    def record_idle(self, report: RankIdle) -> None:
-        """Record that a rank is idle."""
-        self.idle[report.worker] = report
-
-    def record_active(self, worker: int) -> None:
-        """Record that a rank is no longer idle."""
-        self.idle.pop(worker, None)
-        self.hang = ""
-
-    def record_hang(self, description: str) -> None:
-        """Record that the generation is reported as hung."""
-        self.hang = description
-
-    def record_returned(self) -> None:
-        """Discard the idle reports: the ranks may have been waiting for the one that has returned."""
-        self.idle.clear()
-        self.hang = ""
 
     def record_ignored_notice(self) -> bool:
         """Record that the program ignores notices, and return whether that is new."""

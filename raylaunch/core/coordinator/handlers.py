@@ -1,7 +1,8 @@
-"""One handler per event. A handler records the event in the state, the same way in every phase.
+"""One handler per event. A handler records the event in the state.
 
-`transitions.py` decides what to do next, except that a failure ends its generation immediately. An event about
-something that has already ended is late and changes nothing.
+`transitions.py` decides what to do next, except that a request to start or stop, and a failure, change the phase
+immediately. A handler looks at the phase where the event's meaning depends on it: for example, a rank's exit is no
+failure while the run is stopping. An event about something that has already ended is late and changes nothing.
 """
 
 from __future__ import annotations
@@ -171,7 +172,9 @@ def worker_returned(state: State, event: e.WorkerReturned) -> None:
             graceful_exit.left(state)
         elif state.phase is not Phase.FORMING:  # a collected rank leaves its group: joining ranks would fail
             state.output.add(CollectResult(worker.id, state.generation.number))
-        state.generation.record_returned()
+        for hooks in state.hooks:
+            if hooks.rank_returned is not None:
+                hooks.rank_returned(state)
 
 
 def result_collected(state: State, event: e.ResultCollected) -> None:
@@ -363,7 +366,11 @@ def first_step(state: State, event: e.FirstStep) -> None:
 def step_reached(state: State, event: e.StepReached) -> None:
     if event.generation < state.run.first_generation:
         return state.output.ignore("the launcher's earlier run is over")
-    state.run.record_step(event, current=event.generation == state.generation.number)
+    is_highest = state.run.record_step(event, current=event.generation == state.generation.number)
+    if is_highest:
+        for hooks in state.hooks:
+            if hooks.new_highest_step is not None:
+                hooks.new_highest_step(state, event.generation)
     return recovery.warn_if_begun_again(state)
 
 

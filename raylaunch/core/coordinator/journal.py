@@ -29,8 +29,9 @@ import typing
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, BinaryIO
 
+from raylaunch.core.coordinator.hooks import load_hooks
 from raylaunch.core.coordinator.machine import HANDLERS, Coordinator, Decision
-from raylaunch.core.protocol.events import Event
+from raylaunch.core.protocol.events import Event, HoldRequested, RunRequested
 from raylaunch.core.system.shared_folders import make_log_folder, opener
 from raylaunch.errors import InternalError
 
@@ -248,8 +249,17 @@ def read_header(path: str) -> Header | None:
         raise ValueError(f"{path}: not a journal of this version of raylaunch: {error}") from error
 
 
+def _event_types(plugins: Sequence[str]) -> dict[str, type[Event]]:
+    """Return the types of the events of the core and of these plugins, by name."""
+    event_types = list(HANDLERS)
+    for hooks in load_hooks(plugins):
+        event_types.extend(hooks.handlers)
+    return {event_type.__name__: event_type for event_type in event_types}
+
+
 def read(path: str) -> Iterator[JournalEntry]:
     """Iterate over a journal's entries, without an incomplete last line. Raises ValueError for invalid lines."""
+    event_types = _event_types(plugins=())
     with open(path, "rb") as file:
         for number, line in enumerate(file, 1):
             if not line.endswith(b"\n"):
@@ -260,11 +270,13 @@ def read(path: str) -> Iterator[JournalEntry]:
                     continue
                 seq = data.pop("seq")
                 if "event" in data:
-                    cls = {cls.__name__: cls for cls in HANDLERS}[data.pop("event")]
-                    yield JournalEntry(seq, decode(cls, data), None)
+                    event = decode(event_types[data.pop("event")], data)
+                    if isinstance(event, (HoldRequested, RunRequested)):
+                        event_types = _event_types(plugins=event.spec.plugins)
+                    yield JournalEntry(seq, event, None)
                 else:
                     yield JournalEntry(seq, None, data)
-            except (KeyError, TypeError, ValueError, AttributeError) as error:
+            except (KeyError, TypeError, ValueError, AttributeError, ImportError) as error:
                 raise ValueError(
                     f"{path}, line {number}: not a journal of this version of raylaunch: {error}"
                 ) from error

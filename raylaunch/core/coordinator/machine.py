@@ -2,19 +2,20 @@
 
 It controls one run or, for a launcher, several runs that follow one another on the same placement groups.
 
-`TABLE` at the end of this file defines which events a phase accepts and which phases may follow it.
-`Coordinator.handle` processes an event in three steps:
+`TABLE` at the end of this file has a row for each phase, with the function that decides in this phase and the phases
+that may follow. It has no column for events, because an event is a fact, and facts can occur in every phase. The only
+exceptions are the two requests that begin a launcher or a run. `Coordinator.handle` processes an event in three steps:
 
-1. If `TABLE` doesn't allow the event in this phase, raise `InternalError` and change nothing.
-2. Call the event's function in `handlers.py`, which records it in the state, the same way in every phase.
+1. If the event is impossible, raise `InternalError` and change nothing.
+2. Call the event's function in `handlers.py` or in a plugin (`hooks.py`), which records the event in the state.
 3. Unless the event was late, call the phase's function in `transitions.py`, which may change the phase. Repeat until
    the phase is stable.
 
 The state machine must not use ray, torch, clocks, random numbers, environment variables, threads or async code. So
 tests can simulate ten thousand failure schedules in a minute, and a user's run can be replayed from its journal.
 
-To add a kind of failure, add an `EndKind` and its strength in `root_cause.py`. If it needs a new event, add that to
-`EVENTS` and its handler to `HANDLERS`.
+To add a kind of failure, add an `EndKind` and its strength in `root_cause.py`. If it needs a new event, add the
+event's handler to `HANDLERS`.
 """
 
 from __future__ import annotations
@@ -23,17 +24,13 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Any
 
 from raylaunch.core.coordinator import handlers, recovery, transitions
+from raylaunch.core.coordinator.hooks import Handler
 from raylaunch.core.coordinator.state import Output, Phase, State
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Command, WakeAt
 from raylaunch.errors import InternalError
-from raylaunch.plugins.hangs import coordinator as hangs
-from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
-from raylaunch.plugins.latest_checkpoint import coordinator as latest
-from raylaunch.plugins.latest_checkpoint.events import LatestFound
 
 
 @dataclass
@@ -61,6 +58,7 @@ class Coordinator(State):
 
     def handle(self, event: e.Event) -> Decision:
         """Process one event. An invalid event raises `InternalError` and changes nothing."""
+        handler = self._handler_of(event)
         self._check(event)
         before = self.phase
         self.now = event.at
@@ -68,7 +66,7 @@ class Coordinator(State):
         if before is Phase.DONE:
             output.ignore("the run is over")
         else:
-            HANDLERS[type(event)](self, event)
+            handler(self, event)
         for _ in range(0 if output.skips_transitions else len(Phase)):  # one event leads to each phase at most once
             phase = self.phase
             TABLE[phase].decide(self)
@@ -86,8 +84,25 @@ class Coordinator(State):
         reason = f"InternalError, please report it: {error}"
         return Decision((), reason, self.phase, self.phase, self.generation.number, refused=True)
 
+    def _handler_of(self, event: e.Event) -> Handler:
+        event_type = type(event)
+        if event_type in HANDLERS:
+            return HANDLERS[event_type]
+        for hooks in self.hooks:
+            if event_type in hooks.handlers:
+                return hooks.handlers[event_type]
+        raise InternalError(f"{event_type.__name__} has no handler in the core or in the run's plugins")
+
+    def _accepts(self, event: e.Event) -> bool:
+        """Return whether the event can happen in the current phase."""
+        if isinstance(event, e.HoldRequested):
+            return self.phase is Phase.NEW
+        if isinstance(event, e.RunRequested):
+            return self.phase in (Phase.NEW, Phase.HELD)
+        return self.phase is not Phase.NEW
+
     def _check(self, event: e.Event) -> None:
-        if type(event) not in TABLE[self.phase].accepts:
+        if not self._accepts(event):
             raise InternalError(f"{type(event).__name__} can't happen in phase {self.phase.value!r}")
         if event.at < self.now:
             raise InternalError(f"time runs backwards: {event.at} after {self.now}")
@@ -108,15 +123,14 @@ class Coordinator(State):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """The events that a phase accepts, its function in `transitions.py`, and the phases that may follow it."""
+    """A phase's function in `transitions.py`, and the phases that may follow the phase."""
 
-    accepts: frozenset[type[e.Event]]
     decide: Callable[[State], None]
     leads_to: frozenset[Phase]
 
 
-#: The handler of each event. In `Phase.DONE` none is called: every event is late.
-HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
+#: The handler of each of the core's events. In `Phase.DONE` none is called: every event is late.
+HANDLERS: dict[type[e.Event], Handler] = {
     e.HoldRequested: handlers.hold_requested,
     e.RunRequested: handlers.run_requested,
     e.BundlesPlaced: handlers.bundles_placed,
@@ -125,7 +139,6 @@ HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
     e.WorkerReady: handlers.worker_ready,
     e.WorkerAnswered: handlers.worker_answered,
     e.WorkerJoined: handlers.worker_joined,
-    LatestFound: latest.latest_found,
     e.WorkerReturned: handlers.worker_returned,
     e.ResultCollected: handlers.result_collected,
     e.WorkerFailed: handlers.worker_failed,
@@ -139,9 +152,6 @@ HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
     e.OthersWaiting: handlers.others_waiting,
     e.ClusterMeasured: handlers.cluster_measured,
     e.HeartbeatMissed: handlers.heartbeat_missed,
-    RankIdle: hangs.rank_idle,
-    RankActive: hangs.rank_active,
-    RankAbsent: hangs.rank_absent,
     e.FirstStep: handlers.first_step,
     e.EarlierRanksRemain: recovery.earlier_ranks_remain,
     e.StepReached: handlers.step_reached,
@@ -150,25 +160,20 @@ HANDLERS: dict[type[e.Event], Callable[[State, Any], None]] = {
     e.Tick: handlers.tick,
 }
 
-_FIRST_EVENTS = frozenset({e.HoldRequested, e.RunRequested})
-#: Events other than the first can happen in every phase of a run.
-_LATER_EVENTS = frozenset(HANDLERS) - _FIRST_EVENTS
+
 _ENDS = frozenset({Phase.SETTLING, Phase.HELD, Phase.DONE})
 
 TABLE: dict[Phase, Row] = {
-    Phase.NEW: Row(_FIRST_EVENTS, transitions.nothing, frozenset({Phase.HELD, Phase.RENDEZVOUS})),
-    Phase.HELD: Row(
-        _LATER_EVENTS | {e.RunRequested}, transitions.held, frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.DONE})
-    ),
-    Phase.RENDEZVOUS: Row(_LATER_EVENTS, transitions.rendezvous, _ENDS | {Phase.FORMING}),
-    Phase.PINGING: Row(_LATER_EVENTS, transitions.pinging, _ENDS | {Phase.RENDEZVOUS}),
+    Phase.NEW: Row(transitions.nothing, frozenset({Phase.HELD, Phase.RENDEZVOUS})),
+    Phase.HELD: Row(transitions.held, frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.DONE})),
+    Phase.RENDEZVOUS: Row(transitions.rendezvous, _ENDS | {Phase.FORMING}),
+    Phase.PINGING: Row(transitions.pinging, _ENDS | {Phase.RENDEZVOUS}),
     Phase.FORMING: Row(
-        _LATER_EVENTS,
         transitions.forming,
         _ENDS | {Phase.RUNNING, Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING},
     ),
-    Phase.RUNNING: Row(_LATER_EVENTS, transitions.running, _ENDS | {Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING}),
-    Phase.SETTLING: Row(_LATER_EVENTS, transitions.settling, frozenset({Phase.HELD, Phase.DONE})),
-    Phase.STOPPING: Row(_LATER_EVENTS, transitions.stopping, frozenset({Phase.HELD, Phase.DONE})),
-    Phase.DONE: Row(_LATER_EVENTS, transitions.nothing, frozenset()),
+    Phase.RUNNING: Row(transitions.running, _ENDS | {Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING}),
+    Phase.SETTLING: Row(transitions.settling, frozenset({Phase.HELD, Phase.DONE})),
+    Phase.STOPPING: Row(transitions.stopping, frozenset({Phase.HELD, Phase.DONE})),
+    Phase.DONE: Row(transitions.nothing, frozenset()),
 }

@@ -6,12 +6,13 @@ import math
 from collections import deque
 from dataclasses import dataclass, field, replace
 
+from raylaunch.core.coordinator.hooks import PluginState
+from raylaunch.core.coordinator.restart_policy import RestartPolicy
 from raylaunch.core.coordinator.root_cause import Incidents, Recovered
 from raylaunch.core.protocol.commands import Outcome
 from raylaunch.core.protocol.costs import Costs, Recovery, Saved
 from raylaunch.core.protocol.events import StepReached, StepSource
 from raylaunch.errors import SIGTERM
-from raylaunch.plugins.latest_checkpoint.events import Match
 
 #: A generation that fails within this long of a save request may not have saved, so the next one gets the request too.
 SAVE_SECONDS = 600.0
@@ -99,7 +100,7 @@ class StepCount:
 
 @dataclass(slots=True, eq=False)
 class Progress:
-    """The training's progress, and the failures since it last advanced."""
+    """The training's progress, and the nodes that have failed since it last advanced."""
 
     #: -1: the program has reported no step.
     highest_step: int = -1
@@ -112,10 +113,7 @@ class Progress:
     makes_steps: bool = False
     #: The last generation that has begun at step 0 after a restart; 0: none.
     begun_again_in: int = 0
-    advanced_at: float = -math.inf
-    #: The number of consecutive generations that have failed without progress.
-    failures_without_progress: int = 0
-    #: The node of each root cause since `advanced_at`.
+    #: The node of each root cause since the last progress.
     blamed_nodes: list[str] = field(default_factory=list)
 
     def record(self, report: StepReached, *, current: bool) -> bool:
@@ -135,14 +133,9 @@ class Progress:
         """Record that a generation has begun at step 0 after a restart."""
         self.begun_again_in = generation
 
-    def advance(self, now: float) -> None:
-        """Record progress, which clears the failure counts."""
-        self.advanced_at, self.failures_without_progress, self.blamed_nodes = now, 0, []
-
-    def count_failure(self, promoted_at: float) -> None:
-        """Count a failed generation, unless training has advanced since its ranks were promoted."""
-        if self.advanced_at <= promoted_at:
-            self.failures_without_progress += 1
+    def clear_all_blame(self) -> None:
+        """Reset the counts of all nodes."""
+        self.blamed_nodes = []
 
     def blame(self, node: str) -> int:
         """Count a root cause against a node, and return its count."""
@@ -152,84 +145,6 @@ class Progress:
     def clear_blame(self, node: str) -> None:
         """Reset a node's count."""
         self.blamed_nodes = [other for other in self.blamed_nodes if other != node]
-
-
-@dataclass(slots=True, eq=False)
-class Restarts:
-    """Counts restarts. Only those since the last progress count against `max_restarts`."""
-
-    total: int = 0
-    #: `total` at the start of the generation that reached the highest step.
-    before_progress: int = 0
-    #: `total` at the start of each of the last three generations: a step may be reported after its generation ended.
-    _at_start: dict[int, int] = field(default_factory=dict)
-
-    @property
-    def used(self) -> int:
-        """The number of restarts that count against `max_restarts`."""
-        return self.total - self.before_progress
-
-    def charge(self) -> None:
-        """Count a restart."""
-        self.total += 1
-
-    def begin_generation(self, generation: int) -> None:
-        """Record the count at the start of a generation."""
-        self._at_start[generation] = self.total
-        self._at_start.pop(generation - 3, None)
-
-    def record_progress(self, generation: int) -> None:
-        """Stop counting the restarts before a generation that has reached a new highest step."""
-        self.before_progress = self._at_start.get(generation, self.before_progress)
-
-
-@dataclass(slots=True, eq=False)
-class HangHistory:
-    """The steps at which generations were restarted without proof of a hang, since the last progress."""
-
-    #: See `Hang.positions`.
-    positions: set[str] = field(default_factory=set)
-    _last_generation: int = 0
-
-    def add(self, positions: set[str], generation: int) -> None:
-        """Record that a generation is restarted because it hangs at this position."""
-        self.positions |= positions
-        self._last_generation = generation
-
-    def record_progress(self, generation: int) -> None:
-        """Clear the history if a generation after the last hang has reached a new highest step."""
-        if generation > self._last_generation:
-            self.positions.clear()
-
-
-@dataclass(slots=True, eq=False)
-class Latest:
-    """What has replaced the command's `{latest:GLOB}` placeholders. See `plugins/latest_checkpoint/coordinator.py`."""
-
-    #: The last paths, and the generation that got them.
-    paths: tuple[str | None, ...] = ()
-    generation: int = 0
-    #: The failures with these paths before the first step, and whether the run has gone back because of them.
-    failures: int = 0
-    went_back: bool = False
-    skipped: set[Match] = field(default_factory=set)
-
-    def choose(self, paths: tuple[str | None, ...], generation: int) -> None:
-        """Record a generation's paths."""
-        self.paths, self.generation = paths, generation
-
-    def count_failure(self) -> None:
-        """Count a generation that has failed before its first step."""
-        self.failures += 1
-
-    def clear_failures(self) -> None:
-        """Record that training has continued."""
-        self.failures, self.went_back = 0, False
-
-    def go_back(self, skipped: list[Match]) -> None:
-        """Skip these matches from now on."""
-        self.skipped.update(skipped)
-        self.went_back = True
 
 
 @dataclass(slots=True, eq=False)
@@ -253,10 +168,9 @@ class Run:
     #: The number of its first generation. In a launcher, the numbers continue from run to run.
     first_generation: int = 1
     progress: Progress = field(default_factory=Progress)
-    restarts: Restarts = field(default_factory=Restarts)
+    restarts: RestartPolicy = field(default_factory=RestartPolicy)
     incidents: Incidents = field(default_factory=Incidents)
-    hangs: HangHistory = field(default_factory=HangHistory)
-    latest: Latest = field(default_factory=Latest)
+    plugins: PluginState = field(default_factory=PluginState)
     save_request: SaveRequest | None = None
     #: The newest log messages with their times, for the run's status.
     messages: deque[tuple[float, str]] = field(default_factory=lambda: deque(maxlen=10))
@@ -276,19 +190,24 @@ class Run:
         self._warned.add(topic)
         return is_first
 
-    def record_step(self, report: StepReached, *, current: bool) -> None:
-        """Record a reported step. `current`: the newest generation reported it."""
+    def record_step(self, report: StepReached, *, current: bool) -> bool:
+        """Record a reported step, and return whether it is the highest. `current`: the newest generation sent it."""
         steps = self.progress.steps
         if steps.record(report):
             self.incidents.record_repeated(report.generation, steps.repeated_last if steps.known else None)
-        if report.source is StepSource.PROGRAM and self.progress.record(report, current=current):
-            self.restarts.record_progress(report.generation)
-            self.hangs.record_progress(report.generation)
-            self.advance(report.at)
+        is_highest = report.source is StepSource.PROGRAM and self.progress.record(report, current=current)
+        if is_highest:
+            self.restarts.record_highest_step(report)
+            self._record_progress()
+        return is_highest
 
-    def advance(self, now: float) -> None:
-        """Record that training has made progress."""
-        self.progress.advance(now)
+    def record_running_time(self, *, formed_at: float, now: float) -> None:
+        """Record the end of a generation that has run since `formed_at`, which may count as progress."""
+        if self.restarts.record_running_time(formed_at=formed_at, now=now):
+            self._record_progress()
+
+    def _record_progress(self) -> None:
+        self.progress.clear_all_blame()
         self.outcome = Outcome.FAILED  # a late report refutes NO_PROGRESS, although the run still fails
 
     def request_save(self, reason: str) -> None:

@@ -1,8 +1,8 @@
 """Planned changes of a running group: requesting growth, using it, and leaving draining nodes.
 
 A planned change starts a spare in every slot that will stay (unless `spares=0`), and ends the generation once the
-spares are ready and the ranks have left (`graceful_exit.py`). So it takes no longer than a recovery, and isn't charged to
-`max_restarts`. `grow=False` and `timeouts.min_generation_age` limit how often that happens.
+spares are ready and the ranks have left (`graceful_exit.py`). So it takes no longer than a recovery, and isn't
+charged to `max_restarts`. `grow=False` and `timeouts.min_generation_age` limit how often that happens.
 
 With `world_sizes`, bundles that don't yet add up to the next size stay reserved and unused. Growth is requested a few
 bundles at a time, so the run could otherwise never collect enough of them, and an autoscaler would remove their nodes.

@@ -15,6 +15,8 @@ Two rules keep it consistent:
    or generation. Hence a reference to `state.generation` is stale after any call that may end the generation.
 2. Anyone may read a field, but only the methods of its class change it, unless the class names another owner.
 
+Plugins keep their own state in `run.plugins` and `generation.plugins`, so the first rule applies to them too.
+
 These objects record facts. The decisions are in `handlers.py`, `transitions.py` and the modules that they call.
 """
 
@@ -27,7 +29,9 @@ from dataclasses import dataclass, field
 
 from raylaunch.core.coordinator.cluster_state import ClusterState, Group, Slot, Worker, WorkerState
 from raylaunch.core.coordinator.generation import FIRST_REMINDER_SECONDS, Generation, Reminder, Rendezvous
+from raylaunch.core.coordinator.hooks import CoordinatorHooks, load_hooks
 from raylaunch.core.coordinator.ranks import RankOrder
+from raylaunch.core.coordinator.restart_policy import RestartPolicy
 from raylaunch.core.coordinator.run import Run
 from raylaunch.core.protocol.commands import (
     Command,
@@ -188,6 +192,8 @@ class State:
         self.now = -math.inf
         #: Whether a launcher keeps the placement groups when a run ends.
         self.held = False
+        #: The hooks of the plugins that the first event names.
+        self.hooks: tuple[CoordinatorHooks, ...] = ()
         self.rank_order = RankOrder()
         self.placement = Placement()
         self.pings = Pings()
@@ -212,6 +218,7 @@ class State:
     def reserve(self, spec: RunSpec, *, held: bool) -> None:
         """Request the minimum's group, for a launcher (`held`) or for a single run."""
         self.spec, self.held = spec, held
+        self.hooks = load_hooks(spec.plugins)
         self.cluster = ClusterState(spec.bounds.unit)
         self.rendezvous = Rendezvous(self.now)
         self.request_group(spec.bounds.min_units, minimum=True)
@@ -223,7 +230,11 @@ class State:
     def begin_run(self, spec: RunSpec, *, ray_start_seconds: float) -> None:
         """Begin a run. Of the last generation, only the number remains."""
         self.spec = spec
-        self.run = Run(requested_at=self.now - ray_start_seconds, first_generation=self.generation.number + 1)
+        self.run = Run(
+            requested_at=self.now - ray_start_seconds,
+            first_generation=self.generation.number + 1,
+            restarts=RestartPolicy(max_restarts=spec.max_restarts, no_progress=spec.no_progress),
+        )
         self.generation = Generation(self.generation.number)
 
     def begin_rendezvous(self, *, backoff: float, expected: int) -> None:

@@ -16,7 +16,6 @@ from raylaunch.core.coordinator.cluster_state import BundleState, WorkerState
 from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol.commands import Level, Outcome
 from raylaunch.errors import Ending, EndKind
-from raylaunch.plugins.latest_checkpoint import coordinator as latest
 
 #: A spare that has not answered a ping for this many seconds is replaced.
 SILENT_SECONDS = 5.0
@@ -105,7 +104,9 @@ def formed(state: State) -> None:
     if generation.first_step_at is not None:  # it was reported before another node's ranks had joined
         recovery.end_at_step(state, generation.number, generation.first_step_at)
     state.enter(Phase.RUNNING)
-    latest.request_matches(state)
+    for hooks in state.hooks:
+        if hooks.generation_formed is not None:
+            hooks.generation_formed(state)
     failures.collect_returned(state)
     graceful_exit.deliver_save_request(state)
     scaling.log_blocked_growth(state)

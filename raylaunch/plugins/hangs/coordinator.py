@@ -1,8 +1,7 @@
 """Decides whether a generation hangs, which rank is the cause, and whether to end the generation (ADR 25).
 
 The node agents report idle ranks periodically (`plugins/hangs/agent.py`). An idle rank may be waiting for an active
-one, so
-a generation hangs only if all ranks that haven't returned are idle.
+rank, so a generation hangs only if all ranks that haven't returned are idle.
 
 With `timeouts.hang="auto"` that is only a suspicion: a rank in a client's back-off looks like one that sleeps forever.
 The hang is reported. The generation is ended only if a restart is left, and
@@ -16,9 +15,11 @@ With a number of seconds, the user has asked to end every generation that hangs 
 from __future__ import annotations
 
 from collections import defaultdict
+from dataclasses import dataclass, field
 
 from raylaunch.core.coordinator import failures
 from raylaunch.core.coordinator.cluster_state import Worker, WorkerState
+from raylaunch.core.coordinator.hooks import CoordinatorHooks
 from raylaunch.core.coordinator.root_cause import ranges
 from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol.commands import Level
@@ -30,15 +31,65 @@ from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 MAX_PLACES = 6
 
 
+def hooks() -> CoordinatorHooks:
+    """Return this plugin's hooks for the coordinator."""
+    return CoordinatorHooks(
+        handlers={RankIdle: rank_idle, RankActive: rank_active, RankAbsent: rank_absent},
+        rank_returned=rank_returned,
+        new_highest_step=new_highest_step,
+    )
+
+
+@dataclass(slots=True, eq=False)
+class Idleness:
+    """The idle ranks of the live generation."""
+
+    #: The newest report of each idle rank, by worker id.
+    reports: dict[int, RankIdle] = field(default_factory=dict)
+    #: Where the ranks are, while a hang is reported; otherwise "".
+    hang: str = ""
+
+
+@dataclass(slots=True, eq=False)
+class HangHistory:
+    """The steps at which generations were restarted without proof of a hang, since the last progress."""
+
+    #: See `Hang.positions`.
+    positions: set[str] = field(default_factory=set)
+    _last_generation: int = 0
+
+    def add(self, positions: set[str], generation: int) -> None:
+        """Record that a generation is restarted because it hangs at this position."""
+        self.positions |= positions
+        self._last_generation = generation
+
+    def record_progress(self, generation: int) -> None:
+        """Clear the history if a generation after the last hang has reached a new highest step."""
+        if generation > self._last_generation:
+            self.positions.clear()
+
+
+def rank_returned(state: State) -> None:
+    """Discard the idle reports, because the ranks may have been waiting for the rank that has returned."""
+    idleness = state.generation.plugins.get(Idleness)
+    idleness.reports.clear()
+    idleness.hang = ""
+
+
+def new_highest_step(state: State, generation: int) -> None:
+    """Forget the earlier hangs if the run has got past them."""
+    state.run.plugins.get(HangHistory).record_progress(generation)
+
+
 def rank_idle(state: State, event: RankIdle) -> None:
     """Record an idle rank, and report or end the generation if it hangs."""
     worker = state.cluster.workers.get(event.worker)
     if worker is None or worker.state is not WorkerState.RUNNING or event.generation != state.generation.number:
         return state.output.ignore("it has already ended")
-    state.generation.record_idle(event)
+    idle = state.generation.plugins.get(Idleness).reports
+    idle[event.worker] = event
     if state.phase is not Phase.RUNNING or state.generation.exiting:
         return None
-    idle = state.generation.idle
     running = [member for member in state.members() if member.state is WorkerState.RUNNING]
     if all(member.id in idle for member in running):
         _judge(state, Hang({member: idle[member.id] for member in running}))
@@ -47,11 +98,14 @@ def rank_idle(state: State, event: RankIdle) -> None:
 
 def rank_active(state: State, event: RankActive) -> None:
     """Record that a rank is no longer idle."""
-    if event.generation != state.generation.number or event.worker not in state.generation.idle:
+    idleness = state.generation.plugins.get(Idleness)
+    if event.generation != state.generation.number or event.worker not in idleness.reports:
         return state.output.ignore("it has already ended, or the event is repeated")
-    if state.generation.hang:
+    if idleness.hang:
         state.log("the ranks are active again: the run doesn't hang")
-    return state.generation.record_active(event.worker)
+    del idleness.reports[event.worker]
+    idleness.hang = ""
+    return None
 
 
 def rank_absent(state: State, event: RankAbsent) -> None:
@@ -131,13 +185,14 @@ def _judge(state: State, hang: Hang) -> None:
     if automatic and not hang.trains:
         return
     if automatic and (why := _why_not_ended(state, hang)):
-        if not state.generation.hang:
+        idleness = state.generation.plugins.get(Idleness)
+        if not idleness.hang:
             state.log(f"the run may hang: {hang.describe()}. {why}", Level.WARNING)
             state.output.add(KeepStacks(state.generation.number, hang.stacks()))
-        state.generation.record_hang(hang.describe())
+        idleness.hang = hang.describe()
         return
     if not hang.proof:
-        state.run.hangs.add(hang.positions, state.generation.number)
+        state.run.plugins.get(HangHistory).add(hang.positions, state.generation.number)
     state.output.add(KeepStacks(state.generation.number, hang.stacks()))
     failures.fail(state, hang.cause, hang.ending(hang.cause), ago=hang.seconds)
     # No node is blamed for an incident with primary failures on several nodes.
@@ -147,11 +202,11 @@ def _judge(state: State, hang: Hang) -> None:
 
 def _why_not_ended(state: State, hang: Hang) -> str:
     """Return why a hung generation is only reported, or "" if it is to be ended."""
-    if not failures.may_restart(state):
+    if state.run.restarts.refusal(promoted_at=state.generation.promoted_at) is not None:
         return "It isn't ended, because no restart is left"
     if hang.proof:
         return ""
-    if hang.positions & state.run.hangs.positions:
+    if hang.positions & state.run.plugins.get(HangHistory).positions:
         return "It isn't ended, because the last restart at this step didn't help"
     advice = "To end hangs sooner, set Timeouts(hang=SECONDS) or --hang-timeout"
     if hang.timeout is None:

@@ -9,6 +9,9 @@ changes. The match before it is never skipped for the same reason: the cause is 
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+
+from raylaunch.core.coordinator.hooks import CoordinatorHooks
 from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import EndKind
@@ -19,6 +22,45 @@ from raylaunch.plugins.latest_checkpoint.events import LatestFound, Match
 MAX_FAILURES = 2
 
 
+def hooks() -> CoordinatorHooks:
+    """Return this plugin's hooks for the coordinator."""
+    return CoordinatorHooks(
+        handlers={LatestFound: latest_found},
+        before_generation=record_outcome,
+        generation_formed=request_matches,
+    )
+
+
+@dataclass(slots=True, eq=False)
+class Latest:
+    """The paths that have replaced the `{latest:GLOB}` placeholders in one run, and the failures with these paths."""
+
+    #: The last paths, and the generation that got them.
+    paths: tuple[str | None, ...] = ()
+    generation: int = 0
+    #: The failures with these paths before the first step, and whether the run has gone back because of them.
+    failures: int = 0
+    went_back: bool = False
+    skipped: set[Match] = field(default_factory=set)
+
+    def choose(self, paths: tuple[str | None, ...], generation: int) -> None:
+        """Record a generation's paths."""
+        self.paths, self.generation = paths, generation
+
+    def count_failure(self) -> None:
+        """Count a generation that has failed before its first step."""
+        self.failures += 1
+
+    def clear_failures(self) -> None:
+        """Record that training has continued."""
+        self.failures, self.went_back = 0, False
+
+    def go_back(self, skipped: list[Match]) -> None:
+        """Skip these matches from now on."""
+        self.skipped.update(skipped)
+        self.went_back = True
+
+
 def request_matches(state: State) -> None:
     """Start the lookup for a generation that has formed, if its command has placeholders."""
     if state.spec.latest:
@@ -27,7 +69,8 @@ def request_matches(state: State) -> None:
 
 def record_outcome(state: State) -> None:
     """Record how the last generation fared with its matches. Call this before the next one begins."""
-    latest, incidents = state.run.latest, state.run.incidents.recovering
+    latest = state.run.plugins.get(Latest)
+    incidents = state.run.incidents.recovering
     if latest.generation != state.generation.number or not any(latest.paths):
         return
     if state.generation.first_step_at is not None:
@@ -40,7 +83,7 @@ def latest_found(state: State, event: LatestFound) -> None:
     """Choose a match of each pattern, and start the ranks."""
     if state.phase is not Phase.RUNNING or event.generation != state.generation.number or state.generation.exiting:
         return state.output.ignore("the generation has ended, or is about to")
-    latest = state.run.latest
+    latest = state.run.plugins.get(Latest)
     if _paths(state, event) != latest.paths:  # the program has saved, even if its steps can't be seen
         latest.clear_failures()
     if latest.failures >= MAX_FAILURES and not latest.went_back:
@@ -66,12 +109,12 @@ def _go_back(state: State, event: LatestFound) -> None:
         why = f"{MAX_FAILURES} generations have failed before their first step, so {newest.path} may be half-written"
         state.log(f"{why}: {advice}", Level.WARNING)
         skipped += [newest] if older else []
-    state.run.latest.go_back(skipped)
+    state.run.plugins.get(Latest).go_back(skipped)
 
 
 def _usable(state: State, event: LatestFound) -> list[list[Match]]:
     """Return each pattern's matches without the skipped ones, unless only those are left."""
-    skipped = state.run.latest.skipped
+    skipped = state.run.plugins.get(Latest).skipped
     return [[match for match in matches if match not in skipped] or list(matches) for matches in event.matches]
 
 

@@ -12,9 +12,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raylaunch.core.coordinator.generation import Shortage
+from raylaunch.core.coordinator.hooks import CoordinatorHooks
 from raylaunch.core.coordinator.recovery import is_setting_up
 from raylaunch.core.coordinator.state import Phase, State
 from raylaunch.core.protocol.costs import Costs, Saved
+from raylaunch.plugins.hangs.coordinator import Idleness
 
 
 class Activity(str, enum.Enum):
@@ -136,6 +138,11 @@ class RunStatus:
     driver_user: str = ""
 
 
+def hooks() -> CoordinatorHooks:
+    """Return this plugin's hooks for the coordinator."""
+    return CoordinatorHooks(run_status=status_of)
+
+
 def status_of(state: State, epoch: float) -> RunStatus:
     """Return a run's status. `epoch` is the offset from event times to seconds since the epoch."""
     recoveries = state.run.incidents.recoveries
@@ -164,7 +171,7 @@ def status_of(state: State, epoch: float) -> RunStatus:
         messages=tuple([StatusMessage(at + epoch, text) for at, text in state.run.messages]),
         nodes=_nodes(state),
         started=state.run.requested_at + epoch,
-        hang=state.generation.hang,
+        hang=state.generation.plugins.get(Idleness).hang,
         step_is_relative=state.run.progress.steps.is_relative,
         saved=state.run.progress.steps.saved(),
     )
@@ -195,8 +202,9 @@ def _failed(state: State) -> FailedRank | None:
 def _idle(state: State) -> tuple[IdleRanks, ...]:
     ranks: dict[tuple[str, bool], list[int]] = defaultdict(list)
     seconds: dict[tuple[str, bool], float] = defaultdict(float)
+    reports = state.generation.plugins.get(Idleness).reports
     for rank, number in state.generation.members.items():
-        if (report := state.generation.idle.get(number)) is not None:
+        if (report := reports.get(number)) is not None:
             place = report.place, report.waits
             ranks[place].append(rank)
             seconds[place] = max(seconds[place], report.seconds + state.now - report.at)

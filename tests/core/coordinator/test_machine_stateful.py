@@ -22,6 +22,7 @@ from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import UNHEALTHY, Ending, EndKind
 from raylaunch.options import RunSpec, Timeouts
+from raylaunch.plugins import PLUGINS
 
 BAD_NODE = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message="GPU 3 computes wrong results")
 FAILURES = st.sampled_from([RAISED, CLOSED, CLOSED, FATAL, BAD_NODE, Ending(EndKind.EXITED, exit_code=3)])
@@ -47,6 +48,7 @@ def specs(draw: st.DrawFn) -> RunSpec:
     high = low + draw(st.integers(0, 2))
     return RunSpec(
         run_id="stateful",
+        plugins=PLUGINS,
         num_workers=(low * unit, high * unit),
         workers_per_node=unit if unit > 1 else None,
         resources_per_worker={"CPU": 1.0},

@@ -20,6 +20,7 @@ from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e
 from raylaunch.options import RunSpec
+from raylaunch.plugins.hangs.coordinator import HangHistory
 from raylaunch.state.candidates import SaveResult, parts_to_free
 
 
@@ -375,7 +376,7 @@ class RepeatedHangs(Mutant):
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
         if decision.after is not Phase.NEW:
-            self.run.hangs.positions.clear()
+            self.run.plugins.get(HangHistory).positions.clear()
         return list(decision.commands)
 
 
@@ -384,7 +385,7 @@ class ChargedChanges(Mutant):
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
         if decision.before is Phase.RUNNING and "restarting " in decision.reason:
-            self.run.restarts.charge()
+            self.run.restarts.total += 1
         return list(decision.commands)
 
 

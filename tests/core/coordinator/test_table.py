@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import pickle
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from specs import make_spec
 from story_driver import KILLED, RAISED, Story, in_phase
 
+from raylaunch.core.coordinator.hooks import load_hooks
 from raylaunch.core.coordinator.machine import HANDLERS, TABLE, Coordinator
 from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import events as e
@@ -69,7 +71,12 @@ def state(machine: Coordinator) -> bytes:
 
 
 def test_every_event_has_a_handler():
-    assert set(FIELDS) == set(e.EVENTS.values()) == set(HANDLERS)
+    handled = list(HANDLERS)
+    for hooks in load_hooks(SPEC.plugins):
+        handled.extend(hooks.handlers)
+    defined = {event for event in e.Event.__subclasses__() if event.__module__.startswith("raylaunch.")}
+    assert set(FIELDS) == defined == set(handled)
+    assert len(handled) == len(defined)
     assert set(TABLE) == set(Phase)
 
 
@@ -81,15 +88,20 @@ def test_a_refused_event_changes_nothing(phase: Phase, event: type[e.Event]):
     fact = event(now, *FIELDS[event])
     begins = {Phase.NEW: {e.HoldRequested, e.RunRequested}, Phase.HELD: {e.RunRequested}}.get(phase, set())
     if event in begins or (phase is not Phase.NEW and event not in (e.HoldRequested, e.RunRequested)):
-        assert event in TABLE[phase].accepts
         decision = machine.handle(fact)
         assert decision.before is phase
         assert decision.after in TABLE[phase].leads_to | {phase} | _further(decision.after)
     else:
-        assert event not in TABLE[phase].accepts
         with pytest.raises(InternalError, match=event.__name__):
             machine.handle(fact)
         assert state(machine) == before
+
+
+def test_the_event_of_a_plugin_that_the_run_lacks_is_refused():
+    machine = Coordinator()
+    machine.handle(e.RunRequested(0.0, replace(SPEC, plugins=())))
+    with pytest.raises(InternalError, match="LatestFound"):
+        machine.handle(LatestFound(0.0, *FIELDS[LatestFound]))
 
 
 def _further(phase: Phase) -> frozenset[Phase]:

@@ -1,0 +1,144 @@
+"""Decides whether a run continues after a failure, and after which delay.
+
+All rules depend on progress. A run makes progress when its program reports a new highest step. If the program has
+never reported a step, a generation that has run for `PROGRESS_SECONDS` counts as progress too.
+
+1. `no_progress` limits the number of consecutive generations that fail without progress. This limit applies only to
+   programs that report steps.
+2. `max_restarts` limits the number of restarts since the generation that has reached the highest step. Only a reported
+   step renews this budget, and running time doesn't.
+3. After several consecutive failures without progress, the next generation is delayed. A file system or a network that
+   the ranks need may be overloaded or restarting.
+
+`failures.py` decides which failures are charged at all: a drain is free, and a fatal error ends the run immediately.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from dataclasses import dataclass
+
+from raylaunch.core.protocol.commands import Outcome
+from raylaunch.core.protocol.events import StepReached
+
+#: If the program reports no steps, a generation that has run for this many seconds counts as progress.
+PROGRESS_SECONDS = 30.0
+#: If the program reports no steps, only generations shorter than this cause a backoff.
+SHORT_GENERATION_SECONDS = 2.0
+#: The longest backoff after 1, 2, 3, ... consecutive generations have failed without progress.
+BACKOFF_SECONDS = (0.0, 0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Refusal:
+    """Why no restart follows a failure, and how the run ends."""
+
+    outcome: Outcome
+    reason: str
+
+
+class RestartPolicy:
+    """Counts the failures and restarts of one run, and applies the rules in the module's docstring."""
+
+    def __init__(self, *, max_restarts: int = 0, no_progress: int | None = None) -> None:
+        self._max_restarts = max_restarts
+        self._no_progress = no_progress
+        #: The number of restarts in the whole run.
+        self.total = 0
+        #: `total` at the start of the generation that has reached the highest step.
+        self.before_progress = 0
+        #: The number of consecutive generations that have failed without progress.
+        self.failures_without_progress = 0
+        #: The time of the last progress.
+        self.progress_at = -math.inf
+        #: The report of the highest step. None: the program has reported no step.
+        self._highest: StepReached | None = None
+        #: `total` at the start of each of the last three generations, because a step may be reported late.
+        self._total_at_start: dict[int, int] = {}
+
+    @property
+    def used(self) -> int:
+        """The number of restarts that count against `max_restarts`."""
+        return self.total - self.before_progress
+
+    def begin_generation(self, generation: int) -> None:
+        """Record that a generation begins."""
+        self._total_at_start[generation] = self.total
+        self._total_at_start.pop(generation - 3, None)
+
+    def record_highest_step(self, report: StepReached) -> None:
+        """Record a new highest step. The restarts before its generation no longer count against `max_restarts`."""
+        self._highest = report
+        self.before_progress = self._total_at_start.get(report.generation, self.before_progress)
+        self._record_progress(report.at)
+
+    def record_running_time(self, *, formed_at: float, now: float) -> bool:
+        """Record the end of a generation that has run since `formed_at`. Return whether that counts as progress."""
+        is_progress = self._highest is None and now >= formed_at + PROGRESS_SECONDS
+        if is_progress:
+            self._record_progress(now)
+        return is_progress
+
+    def refusal(self, *, promoted_at: float | None) -> Refusal | None:
+        """Return why a failure would end the run now, or None if a restart would follow. This changes nothing.
+
+        Args:
+            promoted_at: When the ranks of the failing generation were promoted. None if workers have failed to start.
+        """
+        if self._highest is not None and self._no_progress is not None:
+            failures = self._failures_including(promoted_at)
+            if failures >= self._no_progress:
+                reason = f"no_progress={self._no_progress} is used up: no step beyond {self._highest.step} was reached"
+                return Refusal(outcome=Outcome.NO_PROGRESS, reason=reason)
+        is_limited = self._max_restarts >= 0
+        if is_limited and self.used >= self._max_restarts:
+            return Refusal(outcome=Outcome.FAILED, reason=self._describe_used_restarts())
+        return None
+
+    def charge(self, *, promoted_at: float | None) -> Refusal | None:
+        """Count a failure, and return its `refusal`. If there is none, also count the restart that follows."""
+        refusal = self.refusal(promoted_at=promoted_at)
+        self.failures_without_progress = self._failures_including(promoted_at)
+        if refusal is None:
+            self.total += 1
+        return refusal
+
+    def backoff(self, *, promoted_at: float, now: float, seed: str) -> float:
+        """Return the delay in seconds before the next generation.
+
+        Args:
+            promoted_at: When the ranks of the failed generation were promoted.
+            now: The current time.
+            seed: Determines the jitter, which keeps several runs from restarting at the same moment.
+        """
+        may_have_trained = self._highest is None and now >= promoted_at + SHORT_GENERATION_SECONDS
+        if not self.failures_without_progress or may_have_trained:
+            return 0.0
+        longest = BACKOFF_SECONDS[min(self.failures_without_progress, len(BACKOFF_SECONDS)) - 1]
+        return longest * (0.5 + jitter(seed) / 2)
+
+    def _record_progress(self, at: float) -> None:
+        self.progress_at = at
+        self.failures_without_progress = 0
+
+    def _failures_including(self, promoted_at: float | None) -> int:
+        """Return `failures_without_progress` after the failure of the generation that was promoted at this time."""
+        if promoted_at is not None and self.progress_at <= promoted_at:
+            return self.failures_without_progress + 1
+        return self.failures_without_progress
+
+    def _describe_used_restarts(self) -> str:
+        allowed = self._max_restarts
+        if allowed == 0:
+            return "max_restarts=0 allows no restart"
+        used = f"all {allowed} restarts are used up" if allowed > 1 else "the one restart is used up"
+        if self._highest is None:
+            return used
+        total = f" of {self._highest.total}" if self._highest.total else ""
+        return f"{used} without progress beyond step {self._highest.step}{total}"
+
+
+def jitter(seed: str) -> float:
+    """Return a deterministic jitter in [0, 1). The state machine must not use random numbers."""
+    return zlib.crc32(seed.encode()) % 1000 / 1000
