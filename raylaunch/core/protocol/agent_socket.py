@@ -16,8 +16,6 @@ HEARTBEAT = "heartbeat"
 NOTICE = "notice"
 #: Carries the `text` and the `topic` of a message. The user sees only the first message on a topic.
 NOTICE_ONCE = "notice_once"
-#: Carries the fields of a `UserMessage` about early imports (`plugins/early_imports/rank_advice.py`).
-IMPORT_ADVICE = "import_advice"
 #: Carry the name and the path of a memfd that the agent is to hold, and the names of those that it is to release.
 KEEP_SNAPSHOT, DROP_SNAPSHOTS = "keep_snapshot", "drop_snapshots"
 #: The folder with links to those memfds, next to the socket.

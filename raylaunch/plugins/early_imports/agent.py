@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from raylaunch.core.node.hooks import AgentHooks, AgentServices
-from raylaunch.core.protocol.agent_socket import IMPORT_ADVICE
 from raylaunch.core.protocol.commands import ImportEarly
 from raylaunch.core.protocol.messages import UserMessage
+from raylaunch.plugins.early_imports.rank_advice import IMPORT_ADVICE
 from raylaunch.plugins.early_imports.rank_record import record_path
 
 

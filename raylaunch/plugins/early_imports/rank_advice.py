@@ -12,8 +12,10 @@ import os
 from collections import Counter
 from dataclasses import dataclass
 
-from raylaunch.core.protocol.agent_socket import IMPORT_ADVICE, ask_agent
+from raylaunch.core.protocol.agent_socket import ask_agent
 
+#: The request to the node's agent that carries the fields of a `UserMessage` about early imports.
+IMPORT_ADVICE = "import_advice"
 #: Imports that take less time than this in total are not worth a message, in seconds.
 NOTABLE_SECONDS = 0.5
 #: The number of libraries that a message names.

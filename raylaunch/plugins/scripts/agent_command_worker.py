@@ -25,7 +25,6 @@ from raylaunch.core.node.worker import WorkerGoneError
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.exit_record import token_of
-from raylaunch.core.protocol.worker_calls import ForkRequest, ImportRequest
 from raylaunch.core.system.background import Background
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.latest_checkpoint.events import Match
@@ -34,6 +33,7 @@ from raylaunch.plugins.scripts.agent_forkserver import FOR_SCRIPTS, MAIN, Forkse
 from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient, ForkWorker
 from raylaunch.plugins.scripts.agent_sessions import RankSession, RankSessions
 from raylaunch.plugins.scripts.failure_report import explain_ending
+from raylaunch.plugins.scripts.messages import ForkRequest, ImportRequest
 from raylaunch.plugins.terminals.agent_pseudo_terminal import RankTerminal
 
 

@@ -18,11 +18,11 @@ from raylaunch.core.node.worker import NodeWorker, WorkerGoneError
 from raylaunch.core.protocol.command import Entry
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import WorkerConfig
-from raylaunch.core.protocol.worker_calls import SIZE_BYTES, ForkRequest, frame
 from raylaunch.core.system import shared_folders
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.scripts.agent_forkserver import MAIN, ExitStatus, ForkserverError, Imports
 from raylaunch.plugins.scripts.agent_numa import binding
+from raylaunch.plugins.scripts.messages import SIZE_BYTES, ForkRequest, frame
 
 #: Timeout and poll interval for connecting to a forkserver that is restarting, in seconds.
 CONNECT_SECONDS = 60.0

@@ -34,7 +34,6 @@ from typing import Any, NoReturn
 from raylaunch.core.node.helper_process import detach, report_started
 from raylaunch.core.node.processes import Watch, register_process
 from raylaunch.core.protocol.commands import Process
-from raylaunch.core.protocol.worker_calls import frame
 from raylaunch.core.rank.hooks import import_rank_modules
 from raylaunch.core.rank.preload import add_code_path, cannot_import, gc_paused, import_without_rank
 from raylaunch.core.system import cuda_driver, shared_folders
@@ -50,6 +49,7 @@ from raylaunch.plugins.scripts.agent_forkserver import (
     Imports,
 )
 from raylaunch.plugins.scripts.agent_sessions import RankSessions
+from raylaunch.plugins.scripts.messages import frame
 from raylaunch.plugins.scripts.rank_fork import become
 
 #: The module that the first DDP model or optimizer of a process imports (torch 2.15).

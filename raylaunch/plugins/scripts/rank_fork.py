@@ -31,7 +31,7 @@ from typing import Any, NoReturn
 
 from raylaunch.core.protocol.command import Entry
 from raylaunch.core.protocol.exit_record import record_session
-from raylaunch.core.protocol.worker_calls import SIZE_BYTES, ForkRequest, ImportRequest, frame, own_process
+from raylaunch.core.protocol.worker_calls import own_process
 from raylaunch.core.rank import rank_setup
 from raylaunch.core.rank.function_rank import ending_before_call
 from raylaunch.core.rank.hooks import load_rank_hooks
@@ -43,6 +43,7 @@ from raylaunch.plugins.early_imports.rank import EarlyImports
 from raylaunch.plugins.early_imports.rank_advice import send_advice
 from raylaunch.plugins.early_imports.rank_effects import apply
 from raylaunch.plugins.scripts.failure_report import record
+from raylaunch.plugins.scripts.messages import SIZE_BYTES, ForkRequest, ImportRequest, frame
 from raylaunch.plugins.scripts.rank_function import ForkedRank
 from raylaunch.plugins.scripts.rank_store import CommandStore
 

@@ -10,7 +10,7 @@ import os
 import string
 import time
 
-from raylaunch.core.protocol.worker_calls import ForkRequest, RankSettings, unhealthy
+from raylaunch.core.protocol.worker_calls import RankSettings, unhealthy
 from raylaunch.core.rank.worker_process import WorkerProcess
 from raylaunch.core.system.env import rank_title
 from raylaunch.core.system.linux import set_title
@@ -18,6 +18,7 @@ from raylaunch.core.system.paths import no_logs
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.latest_checkpoint.events import Match
 from raylaunch.plugins.latest_checkpoint.placeholder import find_matches
+from raylaunch.plugins.scripts.messages import ForkRequest
 
 #: How long to retry a port that the user has chosen, in seconds: the previous generation's store may still hold it.
 PORT_SECONDS = 3.0

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import IO
 
 from raylaunch.core.node.rank_output import BATCH, CHUNK, Source
-from raylaunch.core.protocol.worker_calls import ForkRequest
 from raylaunch.core.system import shared_folders
+from raylaunch.plugins.scripts.messages import ForkRequest
 from raylaunch.plugins.terminals.agent_transcript import Transcript
 from raylaunch.plugins.terminals.messages import Resize
 

@@ -13,8 +13,9 @@ import pytest
 from specs import make_spec
 
 from raylaunch.core.node.rank_requests import RankRequests
-from raylaunch.core.protocol.agent_socket import IMPORT_ADVICE, ask_agent
+from raylaunch.core.protocol.agent_socket import ask_agent
 from raylaunch.plugins.early_imports import agent as early_imports
+from raylaunch.plugins.early_imports.rank_advice import IMPORT_ADVICE
 
 
 def test_systemd_does_not_delete_the_folder(tmp_path: Path):

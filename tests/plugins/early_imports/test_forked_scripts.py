@@ -23,7 +23,6 @@ from raylaunch.core.node.worker import WorkerGoneError
 from raylaunch.core.protocol.agent_socket import AGENT_SOCKET
 from raylaunch.core.protocol.command import Entry, RankCommand
 from raylaunch.core.protocol.commands import Assignment
-from raylaunch.core.protocol.worker_calls import ForkRequest, ImportRequest
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES, rank_env
 from raylaunch.errors import Ending
 from raylaunch.plugins import PLUGINS
@@ -31,6 +30,7 @@ from raylaunch.plugins.early_imports.rank_advice import NOTABLE_SECONDS
 from raylaunch.plugins.early_imports.rank_record import record_path
 from raylaunch.plugins.scripts.agent_forkserver import FOR_SCRIPTS, ForkserverSettings, ForkserverSupervisor, Imports
 from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient
+from raylaunch.plugins.scripts.messages import ForkRequest, ImportRequest
 
 #: The end of each library. It notes whether the script had started.
 NOTE = """

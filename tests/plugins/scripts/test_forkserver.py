@@ -27,7 +27,6 @@ from raylaunch.core.protocol.command import Entry, RankCommand
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.exit_record import exit_record_path
-from raylaunch.core.protocol.worker_calls import ForkRequest
 from raylaunch.core.system.linux import start_time
 from raylaunch.errors import Ending, EndKind
 from raylaunch.options import Timeouts
@@ -42,6 +41,7 @@ from raylaunch.plugins.scripts.agent_forkserver import (
 from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient
 from raylaunch.plugins.scripts.agent_sessions import RankSessions
 from raylaunch.plugins.scripts.forkserver import DDP_MODULE
+from raylaunch.plugins.scripts.messages import ForkRequest
 
 SECONDS = 100.0
 
