@@ -35,6 +35,7 @@ from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.messages import AgentEvent, AgentReport, CommandBatch
 from raylaunch.errors import Ending, EndKind
 from raylaunch.options import Options, RunOptions, Timeouts
+from raylaunch.plugins import PLUGINS
 from raylaunch.version import versions
 
 RANKS_PER_NODE = 8
@@ -261,7 +262,7 @@ def measure(count: int) -> dict[str, float]:
     simulation.begin()
     ranks = count * RANKS_PER_NODE
     options = Options(num_workers=ranks, workers_per_node=RANKS_PER_NODE, preload=(), timeouts=Timeouts(last_call=0))
-    session = Session(options, "scale", held=False)
+    session = Session(options, "scale", held=False, plugins=PLUGINS)
     coordinator = ray.get_actor("raylaunch:scale:coordinator", namespace="raylaunch")
     ray.get([coordinator.heartbeat.remote([]), *(host.counts.remote() for host in simulation.hosts)])
 

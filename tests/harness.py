@@ -62,7 +62,7 @@ class CommandRun(Run):
         super().__init__(cluster, lambda: command, arguments)
 
     def _run(self, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> Any:
-        from raylaunch.core.driver.session import launch_command
+        from raylaunch.plugins.scripts.driver import launch_command
 
         run_id, max_restarts = arguments.pop("run_id", random_id()), arguments.pop("max_restarts", 3)
         logs = arguments.pop("logs", Logs())

@@ -64,7 +64,7 @@ def launch(
             Call(launcher, function), args=args, kwargs=kwargs, max_restarts=params.max_restarts, no_retry=no_retry
         )
         packed = pack(call, options.isolation, share_arrays=False)  # as with spawn, each rank may change its own
-        check_with_ray(options)
+        check_with_ray(options, plugins=PLUGINS)
         connect()
         if resolved.indices is not None:
             options = stack.enter_context(chosen_gpus(options, run_id, resolved.indices))

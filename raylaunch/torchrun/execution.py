@@ -153,7 +153,7 @@ def cli_connection(asked: Plan, log: Callable[[str], None]) -> AbstractContextMa
         if missing and "working_dir" not in (asked.options.runtime_env or {}):
             raise ConfigError(missing)
 
-    check_with_ray(asked.options)
+    check_with_ray(asked.options, plugins=PLUGINS)
     per_node = asked.size_request.per_node
     if per_node is None:
         nodes, workers = 1, asked.bounds[1]
@@ -206,7 +206,7 @@ def launch_or_follow(
 def run_command(asked: Plan, options: Options, run_id: str) -> RunResult:
     """Run the plan's command on every rank."""
     from raylaunch.core.driver.connection import shipped
-    from raylaunch.core.driver.session import launch_command
+    from raylaunch.plugins.scripts.driver import launch_command
 
     options = replace(options, runtime_env=shipped(options.runtime_env))
     return launch_command(options, run_id, asked.max_restarts, asked.command, asked.logs, plugins=PLUGINS)

@@ -11,7 +11,6 @@ import logging
 import os
 import re
 import sys
-import time
 from collections.abc import Callable
 from concurrent import futures
 from typing import IO
@@ -23,7 +22,6 @@ from raylaunch.core.protocol.commands import Assignment
 from raylaunch.core.rank.collateral import is_collateral_text
 from raylaunch.core.system.shared_folders import opener
 from raylaunch.errors import Ending, EndKind
-from raylaunch.plugins.status.coordinator import Activity, RunStatus
 
 logger = logging.getLogger("raylaunch")
 
@@ -41,14 +39,14 @@ class Console:
 
     def __init__(self, logs: Logs, folder: str) -> None:
         self._thread = futures.ThreadPoolExecutor(1, "raylaunch-console")
-        #: The last call of `_write_activity`.
+        #: The last call of `_show_line` for `show_last_line`.
         self._shown: futures.Future[None] | None = None
         self._logs = logs
         self._folder = folder
         self._world_size = 0
         self._cursor_hidden: dict[str, bool] = {}
-        #: What the run is doing, since when, and the text that the terminal's last line shows about it.
-        self._activity, self._since, self._line = Activity.STARTING, "", ""
+        #: The text in the terminal's last line. See `show_last_line`.
+        self._line = ""
         self._files: dict[str, IO[bytes]] = {}
         self._mergers = {name: Merger(_writer(name)) for name in _STREAMS}
         self._consequences = Consequences(_log_consequence)
@@ -71,14 +69,14 @@ class Console:
         """Write output to the console. Returns when it is written."""
         await asyncio.get_running_loop().run_in_executor(self._thread, self._write, output)
 
-    def show_activity(self, status: RunStatus) -> None:
-        """While the run waits or re-forms, show this in the last line of a terminal.
+    def show_last_line(self, text: str) -> None:
+        """Show a text in the last line of a terminal until something else is written. "" erases that line.
 
-        The status is skipped if the console is blocked.
+        The text is skipped if the console is blocked.
         """
         if self._shown is None or self._shown.done():
             with contextlib.suppress(RuntimeError):  # Python is exiting, and starts no more work in threads
-                self._shown = self._thread.submit(self._write_activity, status)
+                self._shown = self._thread.submit(self._show_line, text)
 
     def close(self) -> None:
         """Write incomplete last lines and close the files. If the console is blocked, the thread does that later."""
@@ -102,13 +100,6 @@ class Console:
                     del self._filters[source.stream]
                     path = self._filter_path(source.stream)
                     logger.warning("%s can't be written: %s; the run goes on without it", path, error)
-
-    def _write_activity(self, status: RunStatus) -> None:
-        if status.state is not self._activity:
-            self._activity, self._since = status.state, time.strftime("%H:%M:%S")
-        # Every run waits at first. A healthy one starts before it has logged any message.
-        waits = status.state in (Activity.WAITING, Activity.RE_FORMING) and bool(status.messages)
-        self._show_line(f"raylaunch: {status.state.value} since {self._since}" if waits else "")
 
     def _show_line(self, text: str) -> None:
         """Show this text in the terminal's last line until something else is written. "": erase it."""

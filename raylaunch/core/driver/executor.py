@@ -8,12 +8,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import ray.exceptions
@@ -23,39 +21,24 @@ from raylaunch import ray_private
 from raylaunch.core.driver import placement
 from raylaunch.core.driver.caller import BorrowedBundles, Caller
 from raylaunch.core.driver.console import Console
+from raylaunch.core.driver.hooks import SessionHooks
 from raylaunch.core.driver.nodes import RETRY_SECONDS, Nodes
 from raylaunch.core.node.ray_errors import RefusedError, ending_from, is_loss
 from raylaunch.core.protocol import commands as do
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.messages import AgentEvent, UserMessage
-from raylaunch.core.system import shared_folders
 from raylaunch.core.system.background import Background
 from raylaunch.core.system.env import without_values
-from raylaunch.core.system.paths import log_root, rank_folder
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
-from raylaunch.plugins.gpu_mask_warning.driver import MaskWarning
-from raylaunch.plugins.hangs.commands import KeepStacks
-from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest
-from raylaunch.plugins.ray_data.driver import Datasets
-from raylaunch.plugins.reports.messages import ReportBatch
-from raylaunch.plugins.starvation.driver import StarvationWarning
-from raylaunch.plugins.terminals.driver import LauncherTerminal
-from raylaunch.plugins.terminals.messages import Keys, Prompt, Resize
 
 logger = logging.getLogger("raylaunch")
 
 #: How long background tasks may take at the end of a run, in seconds.
 FINISH_SECONDS = 5.0
 
-#: How long writing the ranks' stacks may delay the end of a generation that hangs, in seconds.
-STACKS_SECONDS = 1.0
-
 #: How many agents start early after each survey. Each delays the driver's loop by some milliseconds.
 PRESTART_AT_ONCE = 32
-
-#: Commands that are split by the nodes of their workers.
-_FOR_WORKERS = (do.PingWorkers, FindLatest, UseLatest, do.Notify, do.StopWorkers, do.KillWorkers)
 
 
 class Executor:
@@ -67,7 +50,6 @@ class Executor:
         caller: Caller,
         post: Callable[[e.Event], None],
         console: Console,
-        on_reports: Callable[[ReportBatch], None],
     ) -> None:
         self._spec = config.spec
         self._config = config
@@ -76,14 +58,10 @@ class Executor:
         job_env = ray.get_runtime_context().runtime_env
         own_env = config.ray_options.get("runtime_env", {})
         self._variables = {**job_env.get("env_vars", {}), **(own_env.get("env_vars") or {})}
-        self._on_reports = on_reports
-        self._mask_warning = MaskWarning(os.environ, config.home[0])
-        self._starvation = StarvationWarning(config.spec, caller.own_cpus(), lambda: bool(self._placed))
+        #: The plugins' hooks. The loop sets them, because the plugins need this executor first.
+        self.hooks: Sequence[SessionHooks] = ()
         self._nodes = Nodes(config, self._on_event, self._agent_lost, console)
-        self.datasets = Datasets(config)
         self.exception = self._nodes.exception
-        self.terminal = LauncherTerminal(config.plugin_settings["terminals"], self._from_terminal)
-        self._loop: asyncio.AbstractEventLoop
         self._groups: dict[int, asyncio.Future[PlacementGroup]] = {}
         #: If the run uses its caller's bundles, it has no groups of its own.
         self._borrowed = (
@@ -120,10 +98,6 @@ class Executor:
     def start(self) -> None:
         """Start the first agents while the coordinator starts."""
         self._first_survey.start(self._survey_once())
-        if self._config.actors:  # other ranks can't wait for Ray's tasks
-            self._background.start(self._starvation.poll())
-        self._loop = asyncio.get_running_loop()
-        self.terminal.start()
 
     async def _survey_once(self) -> None:
         with contextlib.suppress(Exception):  # the driver loop tries again
@@ -160,9 +134,11 @@ class Executor:
         by_node: dict[str, list[do.Command]] = {}
         releases = [command for command in commands if isinstance(command, do.ReleaseBundles)]
         for command in commands:
-            self.datasets.follow(command)
+            for hooks in self.hooks:
+                if type(command) in hooks.commands:
+                    hooks.commands[type(command)](command)
             if isinstance(command, do.Promote) and command.first.rank == 0:
-                self._split_datasets([one for one in commands if isinstance(one, do.Promote)])
+                self._before_generation([promotion for promotion in commands if isinstance(promotion, do.Promote)])
             if isinstance(command, do.RequestBundles):
                 self._request_bundles(command)
             elif isinstance(command, do.StartWorker):
@@ -174,19 +150,18 @@ class Executor:
                     self._promoted(nodes[0], command)
             elif isinstance(command, do.ImportEarly) and command.worker in self._workers:
                 by_node.setdefault(self._workers[command.worker], []).append(command)
-            elif isinstance(command, KeepStacks):  # before the agents kill the ranks
-                self._keep_stacks(command)
             elif isinstance(command, do.CollectResult):
                 self._background.start(self._collect(command))
-            elif isinstance(command, _FOR_WORKERS):
+            elif isinstance(command, do.WorkersCommand):
                 for node, workers in self._by_node(command.workers).items():
                     by_node.setdefault(node, []).append(replace(command, workers=tuple(workers)))
         for node, for_node in by_node.items():
-            self._send(node, for_node)
+            self.send(node, for_node)
         for release in releases:  # last: the same decision may have started and killed workers in them
             self._release_bundles(release)
 
-    def _send(self, node: str, commands: list[do.Command]) -> None:
+    def send(self, node: str, commands: list[do.Command]) -> None:
+        """Send commands to the agent of a node."""
         groups = {one.group: self._groups[one.group].result() for one in commands if isinstance(one, do.StartWorker)}
         if self._borrowed:
             commands = [self._borrowed.translate(command) for command in commands]
@@ -205,51 +180,43 @@ class Executor:
                 found.setdefault(self._workers[worker], []).append(worker)
         return found
 
-    def _split_datasets(self, promotions: Sequence[do.Promote]) -> None:
-        """Put a new generation's shards into the run's config, which the agents get with the promotions."""
-        assert self.run is not None, "a run is going on"
-        workers = [worker for one in sorted(promotions, key=lambda one: one.first.rank) for worker in one.workers]
-        shards = self.datasets.split(workers, [self._workers.get(worker, "") for worker in workers])
-        if shards is not None:
-            self.run = replace(self.run, shards=shards)
+    def _before_generation(self, promotions: Sequence[do.Promote]) -> None:
+        by_rank = sorted(promotions, key=lambda promotion: promotion.first.rank)
+        workers = [worker for promotion in by_rank for worker in promotion.workers]
+        nodes = [self._workers.get(worker, "") for worker in workers]
+        for hooks in self.hooks:
+            if hooks.before_generation is not None:
+                hooks.before_generation(workers, nodes)
 
     def _promoted(self, node: str, command: do.Promote) -> None:
         if command.first.rank == 0:
             assert self.run is not None, "a run is going on"
             self.values.clear()
             self._console.begin_generation(self.run.run_id, command.first.world_size)
-            self.terminal.begin_generation()
         if any(self._console.shows(rank) for _, rank in command.assignments()):
             self._nodes.show_output(node)
-            if size := self.terminal.size():  # arrives before the promotion
-                self._send(node, [size])
+            for hooks in self.hooks:
+                if hooks.before_output is not None:
+                    hooks.before_output(node)
 
-    def _from_terminal(self, command: Keys | Resize) -> None:
-        """Send keys to their rank's node, or a size to all nodes that are shown. Called in the terminal's thread."""
+    # -- for plugins (see `Workers` in hooks.py) -----------------------------------------------------------------------
 
-        def send() -> None:
-            for node in self._nodes.shown() if ray.is_initialized() else ():
-                if isinstance(command, Resize) or node == self._workers.get(command.worker):
-                    self._send(node, [command])
+    def has_bundles(self) -> bool:
+        """Return whether Ray has placed any bundles of the run."""
+        return bool(self._placed)
 
-        self._loop.call_soon_threadsafe(send)
+    def node_of(self, worker: int) -> str | None:
+        """Return the node of a worker, or None if the worker has ended."""
+        return self._workers.get(worker)
 
-    def _keep_stacks(self, command: KeepStacks) -> None:
-        """Write the ranks' merged stacks next to their logs. Wait only briefly: the file system may hang too."""
+    def shown_nodes(self) -> list[str]:
+        """Return the nodes whose output the console shows."""
+        return self._nodes.shown()
+
+    def set_shards(self, shards: Any) -> None:
+        """Set `RunConfig.shards`, which the agents get with the next promotions."""
         assert self.run is not None, "a run is going on"
-        first = rank_folder(self._config.log_dir or log_root(), self.run.run_id, command.generation, 0)
-        path = Path(first).with_name("stacks.txt")
-
-        def write() -> None:
-            with contextlib.suppress(OSError):
-                shared_folders.make_log_folder(path.parent.parent)
-                shared_folders.make_folder(path.parent, mode=0o777)
-                shared_folders.write_text(path, command.text)
-                logger.warning("the stacks of the ranks are in %s", path)
-
-        thread = threading.Thread(target=write, name="raylaunch-stacks", daemon=True)
-        thread.start()
-        thread.join(STACKS_SECONDS)
+        self.run = replace(self.run, shards=shards)
 
     # -- placement groups --------------------------------------------------------------------------------------------
 
@@ -352,7 +319,7 @@ class Executor:
             return self._post(e.WorkerLost(time.monotonic(), command.worker, ending_from(error)))
         del self._waiting[command.worker]
         self._workers[command.worker] = node
-        return self._send(node, [command])
+        return self.send(node, [command])
 
     # -- events of the agents ----------------------------------------------------------------------------------------
 
@@ -368,19 +335,15 @@ class Executor:
         if isinstance(event, UserMessage):
             self._show(event)
             return
-        if isinstance(event, ReportBatch):
-            self._on_reports(event)
+        handlers = [hooks.messages[type(event)] for hooks in self.hooks if type(event) in hooks.messages]
+        for handler in handlers:
+            handler(event)
+        if not isinstance(event, e.Event):
+            if not handlers:
+                logger.error("no plugin handles an agent's %s; please report it", type(event).__name__)
             return
-        if isinstance(event, Prompt):
-            self.terminal.record(event)
-            return
-        assert isinstance(event, e.Event), "other messages were handled above"
-        if isinstance(event, (e.FirstStep, e.StepReached)):
-            self._starvation.record_step()
-        if isinstance(event, e.WorkerStarted):
-            self._mask_warning.check(event)
-            if self._config.actors:
-                ray_private.hidden_workers().append((event.host, event.pid))
+        if isinstance(event, e.WorkerStarted) and self._config.actors:
+            ray_private.hidden_workers().append((event.host, event.pid))
         if (
             isinstance(event, e.WorkerLost)
             and event.certain
@@ -450,7 +413,9 @@ class Executor:
         await self._nodes.end(at_once=self.at_once)
         for number in list(self._groups):
             self._release(number)
-        await self.datasets.end()
+        for hooks in self.hooks:
+            if hooks.release is not None:
+                await hooks.release()
         self._background.cancel()
         await self._background.finish(FINISH_SECONDS)
         await self._releases.finish(FINISH_SECONDS)

@@ -15,7 +15,7 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -29,6 +29,7 @@ from raylaunch.core.driver.caller import Caller
 from raylaunch.core.driver.console import Console
 from raylaunch.core.driver.coordinator_link import CoordinatorLink
 from raylaunch.core.driver.executor import Executor
+from raylaunch.core.driver.hooks import Driver, DriverHooks
 from raylaunch.core.driver.nodes import EXCEPTION_SECONDS
 from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.protocol import commands as do
@@ -36,9 +37,7 @@ from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.system.background import Background
 from raylaunch.errors import SIGTERM, ConfigError, EndKind, InternalError, LauncherClosedError
-from raylaunch.plugins.reports.driver_curves import CurveRecorder
-from raylaunch.plugins.reports.messages import ReportBatch
-from raylaunch.plugins.status.driver import StatusPublisher
+from raylaunch.options import Options
 
 logger = logging.getLogger("raylaunch")
 
@@ -84,19 +83,26 @@ def abandon_all_runs(timeout: float) -> None:
 class DriverLoop:
     """Carries out one run or, if `held`, the runs of a launcher, one after the other."""
 
-    def __init__(self, config: WorkerConfig, journal: Journal, caller: Caller, *, held: bool) -> None:
+    def __init__(
+        self,
+        config: WorkerConfig,
+        options: Options,
+        journal: Journal,
+        caller: Caller,
+        plugins: Sequence[DriverHooks],
+        *,
+        held: bool,
+    ) -> None:
         self._spec = spec = config.spec
         self._held = held
         self._caller = caller
         self._journal = journal
-        self._curves = CurveRecorder(journal.path, journal.header)
         self._coordinator = coordinator = config.coordinator
         self._console = Console(config.logs, os.path.dirname(journal.path))
-        self._executor = Executor(config, caller, self.post, self._console, self._on_reports)
+        self._executor = Executor(config, caller, self.post, self._console)
         self._link = CoordinatorLink(
             coordinator, config.coordinator_node, spec.timeouts.start, self._executor.without_secrets
         )
-        self._status = StatusPublisher(coordinator, spec.run_id, journal.path, self._console.show_activity)
         #: The commands that don't involve Ray. The executor carries out the others.
         self._own_commands: dict[type[do.Command], Callable[[Any], None]] = {
             do.WakeAt: self._wake_at,
@@ -105,7 +111,6 @@ class DriverLoop:
         }
         self._inbox: list[e.Event] = []
         self._wakeup = asyncio.Event()
-        self._loop = asyncio.new_event_loop()
         self._main_task: asyncio.Task[None]
         self._alarm: asyncio.TimerHandle | None = None
         self._posted_at = 0.0  # the time of the last event
@@ -123,6 +128,20 @@ class DriverLoop:
         self._closing = threading.RLock()
         self._closed = False
         self._done = threading.Event()
+        driver = Driver(
+            options=options,
+            config=config,
+            held=held,
+            caller_cpus=caller.own_cpus(),
+            journal=journal,
+            console=self._console,
+            workers=self._executor,
+            start_task=self._deliveries.start,
+        )
+        #: The plugins' hooks for this session.
+        self.hooks = [plugin.open_session(driver) for plugin in plugins if plugin.open_session is not None]
+        self._executor.hooks = self.hooks
+        self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._work, name=f"raylaunch-{spec.run_id}", daemon=True)
 
     # -- called from the driver's own thread ---------------------------------------------------------------------------
@@ -181,8 +200,9 @@ class DriverLoop:
             if run.future.set_running_or_notify_cancel():
                 self._run = run
                 self._executor.begin(run.config)
-                self._executor.datasets.begin_run(run.datasets)
-                self._status.begin(run.spec.run_id)
+                for hooks in self.hooks:
+                    if hooks.run_began is not None:
+                        hooks.run_began(run)
                 ray_start_seconds = connection.take_start_seconds()
                 self.post(e.RunRequested(at=time.monotonic(), spec=run.spec, ray_start_seconds=ray_start_seconds))
 
@@ -190,11 +210,6 @@ class DriverLoop:
         if run is self._run:  # otherwise it has ended, and the next run must not be stopped
             self._executor.at_once, self._stopping = self._stopping is run, run
             self.post(e.StopRequested(time.monotonic(), reason, signal))
-
-    def _on_reports(self, batch: ReportBatch) -> None:
-        self._curves.put(batch)
-        if self._run is not None and (last := self._run.reports.put(batch)) is not None:
-            self._status.reported(last)
 
     def _post_preemption(self, reason: str) -> None:
         if self._run is not None:
@@ -221,7 +236,9 @@ class DriverLoop:
         if self._held and not self._released:  # otherwise the agents end
             self._executor.release_call(run.config)
         shortage, self._shortage = self._shortage, ""
-        self._deliveries.start(self._status.end(command))
+        for hooks in self.hooks:
+            if hooks.run_ended is not None:
+                hooks.run_ended(command)
         self._deliveries.start(self._deliver(run, command, values, shortage))
         logger.info("`raylaunch report %s` shows more", short_name(self._journal.path))
         self._next_run()
@@ -230,7 +247,9 @@ class DriverLoop:
         exception = None
         if finish.root_cause is not None and finish.root_cause.ending.kind is not EndKind.NODE_LOST:
             exception = await self._executor.exception(finish.root_cause.node, finish.culprit)
-        await self._loop.run_in_executor(None, self._curves.flush)  # A notebook shows the report with the result.
+        for hooks in self.hooks:
+            if hooks.before_result is not None:
+                await self._loop.run_in_executor(None, hooks.before_result)
         # In a separate thread: it unpickles the user's exception, and runs the future's callbacks.
         await self._loop.run_in_executor(None, run.finish, finish, values, exception, shortage)
         self._delivering.discard(run)
@@ -274,11 +293,15 @@ class DriverLoop:
         finally:
             with self._closing:
                 self._closed = True
-            self._executor.terminal.close()
+            for hooks in self.hooks:
+                if hooks.loop_stopped is not None:
+                    hooks.loop_stopped()
             self._console.close()
             self._loop.close()
             self._journal.close()
-            self._curves.close()
+            for hooks in self.hooks:
+                if hooks.close is not None:
+                    hooks.close()
             self._fail_all()
             self._done.set()
             _running_loops.discard(self)
@@ -287,7 +310,9 @@ class DriverLoop:
         try:
             if self._held:  # before anything is awaited: a run or the release may be requested meanwhile
                 self.post(e.HoldRequested(time.monotonic(), self._spec))
-                self._deliveries.start(self._status.show_launcher(self._spec))
+            for hooks in self.hooks:
+                if hooks.loop_started is not None:
+                    hooks.loop_started()
             self._executor.start()
             await self._wakeup.wait()  # until a run is requested, which must be the first event
             await self._link.decide([])  # waits until the coordinator has started
@@ -296,7 +321,9 @@ class DriverLoop:
             self._background.start(self._survey())
             self._background.start(self._listen_for_missed_heartbeats())
             self._background.start(self._listen_for_stops())
-            self._background.start(self._status.publish_changes())
+            for hooks in self.hooks:
+                if hooks.background is not None:
+                    self._background.start(hooks.background())
             while self._phase is not Phase.DONE:
                 with contextlib.suppress(asyncio.TimeoutError):
                     await asyncio.wait_for(self._wakeup.wait(), QUIET_SECONDS)
@@ -307,8 +334,9 @@ class DriverLoop:
                     raise ConfigError(_SHUT_DOWN)
                 await self._handle_inbox()
                 await asyncio.sleep(round(self._executor.node_count() * BATCH_SECONDS_PER_NODE, 3))
-            if self._held:
-                self._deliveries.start(self._status.remove_launcher())
+            for hooks in self.hooks:
+                if hooks.coordinator_done is not None:
+                    hooks.coordinator_done()
             await self._deliveries.finish(2 * EXCEPTION_SECONDS)  # one for the exception, one to unpickle it
         finally:
             self._deliveries.cancel()
@@ -350,7 +378,9 @@ class DriverLoop:
             for command in decision.commands:
                 if type(command) in self._own_commands:
                     self._own_commands[type(command)](command)
-        self._status.changed()
+        for hooks in self.hooks:
+            if hooks.after_decisions is not None:
+                hooks.after_decisions()
         if self._phase not in NO_SNAPSHOTS and not self._inbox:
             await self._link.shorten_history()
 

@@ -37,7 +37,7 @@ def create_group(spec: RunSpec, command: RequestBundles) -> PlacementGroup:
     """Request a placement group from Ray. It may be pending for a long time."""
     labels = dict(spec.label_selector or {})
     names = spec.exclude_nodes
-    excluded = [node["NodeID"] for node in _ask(ray.nodes) if _excluded(names, node)] if names else []
+    excluded = [node["NodeID"] for node in ask_ray(ray.nodes) if _excluded(names, node)] if names else []
     condition = node_condition(labels.get(NODE_LABEL), command.only_nodes, (*command.avoid_nodes, *excluded))
     if condition is not None:
         labels[NODE_LABEL] = condition
@@ -61,7 +61,7 @@ def _remove_abandoned(table: Iterable[Mapping[str, Any]]) -> None:
         for info in table
         if info["state"] != "REMOVED" and (found := _GROUP.fullmatch(info["name"]))
     ]
-    coordinators = {actor["name"] for actor in _ask(ray.util.list_named_actors, True)}
+    coordinators = {actor["name"] for actor in ask_ray(ray.util.list_named_actors, True)}
     for run_id, group in groups:
         if actor_name(run_id) not in coordinators:
             remove_placement_group(PlacementGroup(ray.PlacementGroupID(bytes.fromhex(group))))
@@ -73,7 +73,7 @@ def _excluded(names: Sequence[str], node: Mapping[str, Any]) -> str:
 
 def unknown_names(names: Sequence[str]) -> list[str]:
     """Return the names in `exclude_nodes` that match no node of the cluster."""
-    nodes = _ask(ray.nodes) if names else []
+    nodes = ask_ray(ray.nodes) if names else []
     return [name for name in names if not any(_excluded([name], node) for node in nodes)]
 
 
@@ -81,7 +81,7 @@ def check_topology_label(spec: RunSpec) -> None:
     """Raise `ConfigError` if no node has `topology_label`, unless the run's nodes have yet to join the cluster."""
     if spec.topology_label is None:
         return
-    nodes = [node for node in _ask(ray.nodes) if node["Alive"]]
+    nodes = [node for node in ask_ray(ray.nodes) if node["Alive"]]
     names = sorted({name for node in nodes for name in node["Labels"]})
     too_small = sum(_room(spec, nodes).values()) < spec.bounds.min_units
     if spec.topology_label in names or (too_small and _growth_of(nodes) is not Growth.NONE):
@@ -96,7 +96,7 @@ def check_topology_label(spec: RunSpec) -> None:
 
 def label_values(label: str) -> dict[str, str]:
     """Return the value of a label on each node, or "" where it is missing."""
-    return {node["NodeID"]: node["Labels"].get(label, "") for node in _ask(ray.nodes)}
+    return {node["NodeID"]: node["Labels"].get(label, "") for node in ask_ray(ray.nodes)}
 
 
 def node_condition(own: str | None, only: Sequence[str], avoid: Sequence[str]) -> str | None:
@@ -146,7 +146,9 @@ def _room(spec: RunSpec, nodes: Sequence[Mapping[str, Any]]) -> dict[str, int]:
 
 def suitable_nodes(spec: RunSpec) -> set[str]:
     """Return the living nodes that the run's options allow."""
-    return set(_room(spec, [one for one in _ask(ray.nodes) if one["Alive"] and not _excluded(spec.exclude_nodes, one)]))
+    return set(
+        _room(spec, [one for one in ask_ray(ray.nodes) if one["Alive"] and not _excluded(spec.exclude_nodes, one)])
+    )
 
 
 def _matches(label: str | None, condition: str) -> bool:
@@ -158,7 +160,7 @@ def _matches(label: str | None, condition: str) -> bool:
 def nodes_of_run(run_id: str) -> set[str]:
     """Return the nodes that have bundles of a run."""
     names = tuple(group_name(run_id, 0, minimum=minimum)[:-1] for minimum in (True, False))
-    groups = [info for info in _ask(placement_group_table).values() if info["name"].startswith(names)]
+    groups = [info for info in ask_ray(placement_group_table).values() if info["name"].startswith(names)]
     return {node for info in groups for node in info["bundles_to_node_id"].values() if node}
 
 
@@ -181,10 +183,10 @@ class Survey:
 
 def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
     """Read the state of the cluster. Blocks for some milliseconds, or until Ray's GCS answers."""
-    nodes = _ask(ray.nodes)
+    nodes = ask_ray(ray.nodes)
     living = [node for node in nodes if node["Alive"]]
     usable = [node for node in living if node["NodeID"] not in unhealthy and not _excluded(spec.exclude_nodes, node)]
-    groups = _ask(placement_group_table).values()
+    groups = ask_ray(placement_group_table).values()
     pending = [info for info in groups if info["state"] in ("PENDING", "RESCHEDULING")]
     own, minimum = f"raylaunch:{spec.run_id}:", group_name(spec.run_id, 0, minimum=True)[:-1]
     if any(info["name"].startswith(minimum) for info in pending):
@@ -192,7 +194,7 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
     # For PACK and SPREAD, Ray only checks that each bundle fits somewhere. `fits` counts how many fit together.
     infeasible = [info for info in pending if info["stats"]["scheduling_state"] == "INFEASIBLE"]
     fits = sum(count_fitting(spec.bundle_resources, node["Resources"]) for node in usable)
-    draining = _ask(ray_private.draining_nodes)
+    draining = ask_ray(ray_private.draining_nodes)
     return Survey(
         dead=frozenset(node["NodeID"] for node in nodes if not node["Alive"]),
         draining={node: max(0.0, ends / 1000 - time.time()) if ends else None for node, ends in draining.items()},
@@ -211,47 +213,10 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
 
 def cpus_and_capacity(spec: RunSpec) -> tuple[float, int]:
     """Return the cluster's CPUs, and how many of the run's bundles the cluster could hold if it were idle."""
-    living = [node for node in _ask(ray.nodes) if node["Alive"]]
+    living = [node for node in ask_ray(ray.nodes) if node["Alive"]]
     usable = [node for node in living if not _excluded(spec.exclude_nodes, node)]
     cpus = sum(node["Resources"].get("CPU", 0.0) for node in living)
     return cpus, sum(_room(spec, usable).values())
-
-
-def starved_requests(spec: RunSpec, caller_cpus: float) -> set[str]:
-    """Describe the waiting tasks and actors that need the run's kinds of resources, and can't start when tasks end.
-
-    Ray itself reports those for which no node is large enough. `caller_cpus`: see `Caller.own_cpus`.
-    """
-    requests = [one for one in _ask(ray_private.pending_requests) if any(map(one.get, spec.bundle_resources))]
-    if not requests:
-        return set()
-    living, draining = [node for node in _ask(ray.nodes) if node["Alive"]], _ask(ray_private.draining_nodes)
-    groups = _ask(placement_group_table).values()
-    caller = (ray.get_runtime_context().get_node_id(), {"CPU": caller_cpus})
-    actors = [caller, *_ask(ray_private.actors_outside_of_groups)]
-    left = _unreserved([node for node in living if node["NodeID"] not in draining], groups, actors)
-    return {
-        describe_resources(one)
-        for one in requests
-        if any(count_fitting(one, node["Resources"]) for node in living)
-        and not any(count_fitting(one, node) > 0 for node in left)
-    }
-
-
-def _unreserved(
-    nodes: Iterable[Mapping[str, Any]],
-    groups: Iterable[Mapping[str, Any]],
-    actors: Iterable[tuple[str, Mapping[str, float]]],
-) -> list[dict[str, float]]:
-    """Return the resources of each node that these placement groups and actors don't hold."""
-    left = {node["NodeID"]: dict(node["Resources"]) for node in nodes}
-    held = list(actors)
-    for info in [info for info in groups if info["state"] != "REMOVED"]:
-        held += [(node, info["bundles"][index]) for index, node in info["bundles_to_node_id"].items()]
-    for node, resources in held:
-        for name in resources.keys() & left.get(node, {}).keys():
-            left[node][name] -= resources[name]
-    return list(left.values())
 
 
 def _fits(group: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> bool:
@@ -296,22 +261,22 @@ def shortage(spec: RunSpec, groups: list[PlacementGroup], holder: Callable[[RunS
     `holder` returns a line about what the run's caller holds, from the cluster's free resources.
     """
     wanted = spec.bundle_resources
-    available, draining = free_resources(), _ask(ray_private.draining_nodes)
+    available, draining = free_resources(), ask_ray(ray_private.draining_nodes)
     lines = [f"wanted: {spec.bounds.min_units} x {describe_resources(wanted)}, strategy {spec.placement_strategy}"]
     if spec.label_selector:
         lines[0] += f", labels {spec.label_selector}"
-    if held := holder(spec, _ask(ray.available_resources)):
+    if held := holder(spec, ask_ray(ray.available_resources)):
         lines.append(held)
-    if _ask(ray_private.has_private_ray) and (address := discovery.cluster_to_join(below=None)):
+    if ask_ray(ray_private.has_private_ray) and (address := discovery.cluster_to_join(below=None)):
         lines.append(
             "this program has started its own Ray; to use the cluster that already runs on this machine, set"
             f" RAY_ADDRESS={address}, and leave out --standalone or ray.init's address"
         )
     for group in groups:
-        info = _ask(placement_group_table, group)
+        info = ask_ray(placement_group_table, group)
         if info and info["state"] not in ("CREATED", "REMOVED"):
             lines.append(f"Ray: group {info['name']} is {info['state']} ({info['stats']['scheduling_state']})")
-    nodes = sorted((node for node in _ask(ray.nodes) if node["Alive"]), key=lambda node: str(node["NodeID"]))
+    nodes = sorted((node for node in ask_ray(ray.nodes) if node["Alive"]), key=lambda node: str(node["NodeID"]))
     errors = connect([(node["NodeManagerAddress"], node["NodeManagerPort"]) for node in nodes])
     for node, error in zip(nodes, errors, strict=True):
         free, total = available.get(node["NodeID"], {}), node["Resources"]
@@ -328,16 +293,16 @@ def shortage(spec: RunSpec, groups: list[PlacementGroup], holder: Callable[[RunS
 
 def free_resources() -> dict[str, dict[str, float]]:
     """Return the free resources of each node, by node id and Ray's resource names."""
-    free: dict[str, dict[str, float]] = _ask(ray_private.free_resources)
+    free: dict[str, dict[str, float]] = ask_ray(ray_private.free_resources)
     return free
 
 
 def total_resources() -> dict[str, dict[str, float]]:
     """Return the total resources of each living node, by node id and Ray's resource names."""
-    return {node["NodeID"]: node["Resources"] for node in _ask(ray.nodes) if node["Alive"]}
+    return {node["NodeID"]: node["Resources"] for node in ask_ray(ray.nodes) if node["Alive"]}
 
 
-def _ask(function: Callable[..., Any], *arguments: Any) -> Any:
+def ask_ray(function: Callable[..., Any], *arguments: Any) -> Any:
     """Call a function of Ray if this process is connected; otherwise raise ConnectionError.
 
     The session may end while a thread makes several calls. Without a session, Ray 2.60 would start a new one or connect

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-import weakref
 from collections.abc import Collection, Sequence
 from concurrent import futures
 from concurrent.futures import Future, InvalidStateError
@@ -25,7 +24,6 @@ from raylaunch.core.protocol.commands import Finish, Outcome
 from raylaunch.core.protocol.config import RunConfig
 from raylaunch.errors import NoProgressError, PlacementTimeout, RunFailedError, RunStoppedError, run_failed
 from raylaunch.options import RunSpec
-from raylaunch.plugins.reports.driver import ReportQueue
 from raylaunch.result import RunResult
 
 #: How long a wait may last before the thread checks whether it was cancelled, in seconds.
@@ -75,19 +73,14 @@ class RunHandle:
     config: RunConfig
     #: The journal's path.
     journal: str
-    reports: ReportQueue
-    #: A reference to `datasets`, or None.
-    datasets: Any = None
     future: Future[RunResult] = field(default_factory=InterruptibleFuture)
 
     def __post_init__(self) -> None:
-        config, handle = self.config, weakref.ref(self)
+        config = self.config
 
         def release(_: object) -> None:
-            """Let Ray free the arguments and the datasets: the user may keep the future."""
+            """Let Ray free the arguments: the user may keep the future."""
             config.function = None
-            if (run := handle()) is not None:
-                object.__setattr__(run, "datasets", None)
 
         self.future.add_done_callback(release)
 

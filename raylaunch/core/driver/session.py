@@ -20,7 +20,6 @@ from types import TracebackType
 from typing import Any
 
 import ray
-import ray.cloudpickle
 from ray.runtime_env import RuntimeEnv
 from ray.util.placement_group import validate_placement_group
 
@@ -33,11 +32,12 @@ from raylaunch.core.driver.caller import Caller
 from raylaunch.core.driver.connection import admitted, start_private_ray, uploaded, with_paths
 from raylaunch.core.driver.console_logging import announce, flush_messages
 from raylaunch.core.driver.discovery import raylets
+from raylaunch.core.driver.hooks import RunArguments, load_hooks
 from raylaunch.core.driver.loop import DriverLoop
 from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.driver.signals import interrupt_deferred, preemption_noticed, requests_counted, signal_for_ranks
 from raylaunch.core.pickling.pickled_call import PickledCall
-from raylaunch.core.pickling.serialization import pack, put_datasets
+from raylaunch.core.pickling.serialization import pack
 from raylaunch.core.protocol.command import Entry, Logs, RankCommand
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.driver_settings import DriverSettings, program_arguments, working_directory
@@ -48,12 +48,6 @@ from raylaunch.core.system.paths import log_root, make_as_rays_user, no_logs, se
 from raylaunch.core.system.user_env import copied_env, machine_env
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, RunOptions, RunSpec, plain
-from raylaunch.plugins.health_check.agent import pack_check
-from raylaunch.plugins.latest_checkpoint.placeholder import patterns_in
-from raylaunch.plugins.reports.driver import ReportQueue
-from raylaunch.plugins.starvation.driver import warn_if_no_cpu_remains
-from raylaunch.plugins.terminals.driver import terminal_streams
-from raylaunch.plugins.terminals.messages import TerminalStreams
 from raylaunch.result import Report, RunResult
 from raylaunch.version import versions
 
@@ -91,36 +85,6 @@ def launch(
         )
 
 
-def launch_command(
-    options: Options, run_id: str, max_restarts: int, command: RankCommand, logs: Logs, *, plugins: tuple[str, ...]
-) -> RunResult:
-    """Carry out a single run of a command. Each rank's value is None. It raises what `raylaunch.run` raises.
-
-    Commands get the driver's environment without the variables that only apply to the driver's process. On other nodes,
-    variables that describe the driver's machine are left out too, unless `copy_env` names them. `runtime_env`
-    overrides these variables, and `env` overrides both. Commands form their process group themselves.
-    """
-    runtime_env = dict(options.runtime_env or {})
-    env = {**(runtime_env.get("env_vars") or {}), **(options.env or {})}
-    if "working_dir" in runtime_env:  # the commands run in that folder
-        command = replace(command, cwd="")
-    options = replace(options, backend=None, env=env, copy_env=("*", *options.copy_env))
-    with Session(options, run_id, held=False, plugins=plugins, command=command, logs=logs) as session:
-        _explain_slow_restarts(options, max_restarts, command)
-        return session.result(session.request(None, run_id, max_restarts))
-
-
-def _explain_slow_restarts(options: Options, max_restarts: int, command: RankCommand) -> None:
-    """Tell the user that a program gets no early imports, if the run may restart and expects them."""
-    expects_early_imports = options.spares != 0 and not command.fresh_interpreter
-    if command.entry is Entry.PROGRAM and max_restarts != 0 and expects_early_imports:
-        logger.info(
-            "spares can't import libraries in advance, because %s is executed as a program. If it runs a Python script,"
-            " restarts are faster if you launch that script directly, without a wrapper, --no-python or PYTHON_EXEC",
-            command.target,
-        )
-
-
 class Session:
     """A driver loop and its coordinator, which carry out one run or, if `held`, the runs of a launcher.
 
@@ -138,12 +102,11 @@ class Session:
         command: RankCommand | None = None,
         logs: Logs | None = None,
     ) -> None:
-        check_with_ray(options)
+        check_with_ray(options, plugins=plugins)
         warn_of_misspelt_keys(options.runtime_env or {})
         connect()
         self._has_working_dir = _has_working_dir(options)
-        latest = patterns_in(command.args if command else ())
-        spec = replace(options.spec(name), versions=versions(), latest=latest, plugins=plugins)
+        spec = replace(options.spec(name), versions=versions(), plugins=plugins)
         placement.check_topology_label(spec)
         for node in placement.unknown_names(spec.exclude_nodes):
             logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
@@ -154,20 +117,22 @@ class Session:
                 coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
                 on_error.callback(ray.kill, coordinator)
             caller = Caller.current()
-            self._caller_cpus = caller.own_cpus()
-            self._spec = spec = caller.borrow(spec)
+            spec = caller.borrow(spec)
             if spec.borrowed:
                 self._cleanup.callback(caller.delete_claims, spec.run_id)
             config = _worker_config(spec, options, coordinator, command, logs or Logs())
+            plugin_hooks = load_hooks(plugins)
+            for hooks in plugin_hooks:
+                if hooks.configure is not None:
+                    config = hooks.configure(config, options)
+            self._spec = config.spec
             folder = prepare_log_folder(session_folder(), config.log_dir or log_root(), spec.run_id)
             journal = Journal(folder, spec.run_id, config.command.target)
             kind, cluster = "launcher" if held else "run", ray.get_runtime_context().gcs_address
             where = f"uses the Ray cluster at {cluster}; journal {journal.path}"
             logger.info("%s %s: see `raylaunch status %s`; %s", kind, spec.run_id, spec.run_id, where)
             self._journal = journal.path
-            if not config.actors and (reason := _why_fresh_interpreter(options, config.command)):
-                journal.note(f"each worker starts a new interpreter: {reason}")
-            self._loop = DriverLoop(config, journal, caller, held=held)
+            self._loop = DriverLoop(config, options, journal, caller, plugin_hooks, held=held)
             self._loop.start()
             on_error.push(self)
             on_error.pop_all()
@@ -188,9 +153,11 @@ class Session:
         function = None if packed is None else ray.put(replace(packed, definitions={}))
         driver = None if packed is None else self._driver_settings()
         config = RunConfig(spec.run_id, function, spec.max_restarts, driver=driver)
-        reports = ReportQueue(spec.run_id, on_report)
-        run = RunHandle(spec, config, self._journal, reports, put_datasets(datasets))
-        warn_if_no_cpu_remains(spec, datasets or {}, self._caller_cpus)
+        run = RunHandle(spec, config, self._journal)
+        arguments = RunArguments(on_report=on_report, datasets=datasets or {})
+        for hooks in self._loop.hooks:
+            if hooks.run_requested is not None:
+                hooks.run_requested(run, arguments)
         kept = [packed and packed.definitions]  # the ranks' values may refer to them, until the run has ended
         run.future.add_done_callback(lambda _: kept.clear())
         self._loop.request(run)
@@ -209,11 +176,13 @@ class Session:
     def result(self, run: RunHandle) -> RunResult:
         """Wait for a run's result. On Ctrl-C or SIGTERM (which Ray turns into SystemExit), stop the run first.
 
-        Meanwhile this thread calls `on_report`, whose exceptions also stop the run.
+        Meanwhile plugins may use this thread, for example to call `on_report`. Their exceptions also stop the run.
         """
         with requests_counted(), preemption_noticed(self._loop.announce_preemption):
             try:
-                run.reports.deliver_until(run.future)
+                for hooks in self._loop.hooks:
+                    if hooks.while_waiting is not None:
+                        hooks.while_waiting(run)
                 return run.future.result()
             except BaseException as interrupt:
                 if not run.future.done():
@@ -287,12 +256,8 @@ def _worker_config(
         log_dir="" if options.log_dir is None else os.path.abspath(os.path.expanduser(options.log_dir)),
         log_generations=_log_generations(),
         logs=logs,
-        command=replace(command, fresh_interpreter=bool(_why_fresh_interpreter(options, command))),
+        command=command,
         actors=options.isolation == "actor" and command.entry is Entry.FUNCTION,
-        plugin_settings={
-            "health_check": pack_check(options.health_check, ray.cloudpickle.dumps),
-            "terminals": TerminalStreams() if command.entry is Entry.FUNCTION else terminal_streams(),
-        },
         argv=program_arguments(),
     )
 
@@ -303,26 +268,16 @@ def _has_working_dir(options: Options) -> bool:
     return any(runtime_env.get("working_dir") for runtime_env in runtime_envs)
 
 
-def _why_fresh_interpreter(options: Options, command: RankCommand) -> str:
-    """Return why each rank needs a new interpreter, or ''."""
-    if command.entry is not Entry.FUNCTION:
-        return "--no-preload is set" if command.fresh_interpreter else ""
-    if not options.preload:
-        return "preload is empty"
-    for runtime_env in (options.runtime_env or {}, ray.get_runtime_context().runtime_env):
-        if "nsight" in runtime_env or "_nsight" in runtime_env:  # it follows only new programs
-            return "runtime_env has nsight"
-    return ""
-
-
 def _ends(run: RunHandle, seconds: float) -> bool:
     """Wait up to `seconds` for a run's end, and return whether it has ended."""
     return bool(futures.wait([run.future], seconds).done)
 
 
-def check_with_ray(options: Options) -> None:
+def check_with_ray(options: Options, *, plugins: tuple[str, ...]) -> None:
     """Raise `ConfigError` for arguments that Ray would refuse only later. Needs no connection."""
-    pack_check(options.health_check, ray.cloudpickle.dumps)
+    for hooks in load_hooks(plugins):
+        if hooks.check_options is not None:
+            hooks.check_options(options)
     _log_generations()
     spec = options.spec("")
     labels = [dict(spec.label_selector)] if spec.label_selector else None

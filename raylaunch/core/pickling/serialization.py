@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import os
 import pickle
-from collections.abc import Mapping
 from typing import Any
 
 import cloudpickle
@@ -18,7 +17,7 @@ from raylaunch.core.pickling.definitions import Collecting
 from raylaunch.core.pickling.main_module import dump_with_script
 from raylaunch.core.pickling.pickled_call import PickledCall, dump
 from raylaunch.errors import ConfigError
-from raylaunch.options import RunOptions, plain
+from raylaunch.options import RunOptions
 
 #: Arrays of at least this many bytes are shared by the actors of a node, and so are read-only. Others are copied.
 SHARED_BYTES = 2**20
@@ -74,14 +73,6 @@ def _shared_or_copied(buffers: list[memoryview]) -> tuple[Any, ...]:
     """Return the buffers for `PickledCall`. Ray shares a `PickleBuffer`, and gives each rank a copy of a bytearray."""
     many = sum(one.nbytes for one in buffers if one.nbytes < SHARED_BYTES) >= SMALL_TOTAL
     return tuple(pickle.PickleBuffer(one) if many or one.nbytes >= SHARED_BYTES else bytearray(one) for one in buffers)
-
-
-def put_datasets(datasets: Mapping[str, Any] | None) -> Any:
-    """Return a reference to the datasets, or None if there are none. Raises `ConfigError` if they can't be pickled."""
-    try:
-        return ray.put({plain(name): dataset for name, dataset in datasets.items()}) if datasets else None
-    except (TypeError, pickle.PicklingError) as error:
-        raise ConfigError(f"datasets: can't be pickled, with the functions that transform them: {error}") from error
 
 
 class _Collecting(Collecting):

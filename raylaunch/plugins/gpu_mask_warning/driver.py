@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Mapping
 
+from raylaunch.core.driver.hooks import Driver, DriverHooks, SessionHooks
 from raylaunch.core.protocol.events import WorkerStarted
 from raylaunch.core.system.env import violated_mask
 from raylaunch.errors import short_id
@@ -37,3 +39,13 @@ class MaskWarning:
                 ",".join(worker.devices),
                 short_id(worker.node),
             )
+
+
+def hooks() -> DriverHooks:
+    """Return this plugin's hooks for the driver."""
+    return DriverHooks(open_session=_open_session)
+
+
+def _open_session(driver: Driver) -> SessionHooks:
+    warning = MaskWarning(os.environ, driver.config.home[0])
+    return SessionHooks(messages={WorkerStarted: warning.check})

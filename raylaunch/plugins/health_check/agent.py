@@ -1,6 +1,6 @@
 """Runs the user's health check on a node, in a process of its own: it may hang, and must leave no GPU memory in use.
 
-The check is a command, or a function as `pack_check` has pickled it.
+The check is a command, or a function as `pack_check` in `driver.py` has pickled it.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ import subprocess
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from typing import IO, Any
+from collections.abc import Mapping, Sequence
+from typing import IO
 
 from raylaunch.core.node.hooks import AgentHooks, AgentServices
 from raylaunch.core.protocol.commands import Process, StartWorker
 from raylaunch.core.protocol.driver_settings import can_enter
 from raylaunch.core.protocol.exit_record import token_of
 from raylaunch.core.protocol.messages import UserMessage
-from raylaunch.errors import UNHEALTHY, ConfigError, Ending, EndKind, short_id, signal_name
+from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id, signal_name
 
 #: How long a health check may take, in seconds.
 CHECK_SECONDS = 60.0
@@ -53,16 +53,6 @@ if answer is not None and not answer:
 """
 
 Check = tuple[str, ...] | bytes
-
-
-def pack_check(check: Any, dumps: Callable[[Any], bytes]) -> Check | None:
-    """Return the user's health check in the form in which it is sent to the nodes. Raises `ConfigError`."""
-    if check is None or not callable(check):
-        return None if check is None else tuple(check)
-    try:
-        return dumps(check)
-    except Exception as error:  # a pickler may raise anything
-        raise ConfigError(f"health_check={check!r}: can't be sent to the nodes: {error}") from error
 
 
 def hooks(agent: AgentServices) -> AgentHooks:

@@ -6,11 +6,15 @@ import contextlib
 import json
 import logging
 import threading
+import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from raylaunch.core.driver.run_handle import raise_if_cancelled
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunArguments, SessionHooks
+from raylaunch.core.driver.run_handle import RunHandle, raise_if_cancelled
+from raylaunch.core.protocol.commands import Finish
+from raylaunch.plugins.reports.driver_curves import CurveRecorder
 from raylaunch.plugins.reports.messages import MAX_WAITING, MAX_WAITING_BYTES, Backlog, ReportBatch
 from raylaunch.result import Report
 
@@ -25,14 +29,14 @@ class ReportQueue:
 
     def __init__(self, run_id: str, callback: Callable[[Report], object] | None) -> None:
         self._run_id = run_id
-        self._prefix = f"[{json.dumps(run_id)},".encode()
+        self._prefix = _prefix_of(run_id)
         self._callback = callback
         self._backlog = Backlog()
         self._lock = threading.Lock()
         self._warned = False
 
-    def put(self, batch: ReportBatch) -> Report | None:
-        """Add the run's reports, and return the last one for its status. Called by the driver loop; never waits."""
+    def put(self, batch: ReportBatch) -> None:
+        """Add the run's reports. Called by the driver loop; never waits."""
         lines = [line for line in batch.lines if line.startswith(self._prefix)]  # not of a launcher's previous run
         if self._callback is not None:
             with self._lock:
@@ -46,7 +50,6 @@ class ReportQueue:
                     f"{MAX_WAITING:,}",
                     MAX_WAITING_BYTES >> 20,
                 )
-        return _decode(lines[-1], constant=str) if lines else None  # strict JSON has no NaN
 
     def deliver_until(self, future: Future[Any]) -> None:
         """Call the callback with each report, until the future is done and none is left. Raises what it raises."""
@@ -68,9 +71,73 @@ class ReportQueue:
             self._callback = None  # the ranks may go on reporting while the run is stopped
 
 
+def last_report(run_id: str, batch: ReportBatch) -> Report | None:
+    """Return the last report of a run in a batch, for the run's status."""
+    prefix = _prefix_of(run_id)
+    for line in reversed(batch.lines):
+        if line.startswith(prefix):
+            return _decode(line, constant=str)  # Strict JSON has no NaN.
+    return None
+
+
+def _prefix_of(run_id: str) -> bytes:
+    """Return the bytes with which each report of a run begins."""
+    return f"[{json.dumps(run_id)},".encode()
+
+
 def _decode(line: bytes, constant: Callable[[str], Any] = float) -> Report | None:
     """Return a line's report, or None if its write was cut short. `constant` converts NaN and the infinities."""
     with contextlib.suppress(ValueError):
         _, rank, generation, step, metrics = json.loads(line, parse_constant=constant)
         return Report(metrics, rank, generation, step)
     return None
+
+
+class SessionReports:
+    """Passes the agents' reports to the curves, and to the queue of the current run."""
+
+    def __init__(self, curves: CurveRecorder) -> None:
+        self._curves = curves
+        self._queues: weakref.WeakKeyDictionary[RunHandle, ReportQueue] = weakref.WeakKeyDictionary()
+        self._current: ReportQueue | None = None
+
+    def add_run(self, run: RunHandle, arguments: RunArguments) -> None:
+        """Create the queue of a run."""
+        self._queues[run] = ReportQueue(run.spec.run_id, arguments.on_report)
+
+    def deliver(self, run: RunHandle) -> None:
+        """Call the run's `on_report` in this thread until the run has ended."""
+        self._queues[run].deliver_until(run.future)
+
+    def begin_run(self, run: RunHandle) -> None:
+        """Queue reports for this run from now on."""
+        self._current = self._queues[run]
+
+    def end_run(self, _: Finish) -> None:
+        """Queue no further reports for the current run."""
+        self._current = None
+
+    def put(self, batch: ReportBatch) -> None:
+        """Add an agent's reports."""
+        self._curves.put(batch)
+        if self._current is not None:
+            self._current.put(batch)
+
+
+def hooks() -> DriverHooks:
+    """Return this plugin's hooks for the driver."""
+    return DriverHooks(open_session=_open_session)
+
+
+def _open_session(driver: Driver) -> SessionHooks:
+    curves = CurveRecorder(driver.journal.path, driver.journal.header)
+    reports = SessionReports(curves)
+    return SessionHooks(
+        run_requested=reports.add_run,
+        while_waiting=reports.deliver,
+        run_began=reports.begin_run,
+        messages={ReportBatch: reports.put},
+        run_ended=reports.end_run,
+        before_result=curves.flush,  # A notebook shows the report with the result.
+        close=curves.close,
+    )

@@ -9,11 +9,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+import ray
+from ray.util.placement_group import placement_group_table
+
+from raylaunch import ray_private
 from raylaunch.core.driver import placement
-from raylaunch.options import RunSpec, count_fitting
+from raylaunch.core.driver.hooks import Driver, DriverHooks, RunArguments, SessionHooks
+from raylaunch.core.driver.placement import ask_ray
+from raylaunch.core.driver.run_handle import RunHandle
+from raylaunch.core.protocol.events import FirstStep, StepReached
+from raylaunch.options import RunSpec, count_fitting, describe_resources
 
 logger = logging.getLogger("raylaunch")
 
@@ -95,7 +103,66 @@ class StarvationWarning:
         if time.monotonic() < self._quiet_until or not self._has_bundles():
             return set()
         try:
-            return await asyncio.to_thread(placement.starved_requests, self._spec, self._caller_cpus)
+            return await asyncio.to_thread(starved_requests, self._spec, self._caller_cpus)
         except Exception as error:  # Ray's GCS is being restarted
             logger.debug("can't read Ray's pending requests: %r", error)
             return set()
+
+
+def starved_requests(spec: RunSpec, caller_cpus: float) -> set[str]:
+    """Describe the waiting tasks and actors that need the run's kinds of resources, and can't start when tasks end.
+
+    Ray itself reports those for which no node is large enough. `caller_cpus`: see `Caller.own_cpus`.
+    """
+    requests = [one for one in ask_ray(ray_private.pending_requests) if any(map(one.get, spec.bundle_resources))]
+    if not requests:
+        return set()
+    living, draining = [node for node in ask_ray(ray.nodes) if node["Alive"]], ask_ray(ray_private.draining_nodes)
+    groups = ask_ray(placement_group_table).values()
+    caller = (ray.get_runtime_context().get_node_id(), {"CPU": caller_cpus})
+    actors = [caller, *ask_ray(ray_private.actors_outside_of_groups)]
+    left = _unreserved([node for node in living if node["NodeID"] not in draining], groups, actors)
+    return {
+        describe_resources(one)
+        for one in requests
+        if any(count_fitting(one, node["Resources"]) for node in living)
+        and not any(count_fitting(one, node) > 0 for node in left)
+    }
+
+
+def _unreserved(
+    nodes: Iterable[Mapping[str, Any]],
+    groups: Iterable[Mapping[str, Any]],
+    actors: Iterable[tuple[str, Mapping[str, float]]],
+) -> list[dict[str, float]]:
+    """Return the resources of each node that these placement groups and actors don't hold."""
+    left = {node["NodeID"]: dict(node["Resources"]) for node in nodes}
+    held = list(actors)
+    for info in [info for info in groups if info["state"] != "REMOVED"]:
+        held += [(node, info["bundles"][index]) for index, node in info["bundles_to_node_id"].items()]
+    for node, resources in held:
+        for name in resources.keys() & left.get(node, {}).keys():
+            left[node][name] -= resources[name]
+    return list(left.values())
+
+
+def hooks() -> DriverHooks:
+    """Return this plugin's hooks for the driver."""
+    return DriverHooks(open_session=_open_session)
+
+
+def _open_session(driver: Driver) -> SessionHooks:
+    warning = StarvationWarning(driver.config.spec, driver.caller_cpus, driver.workers.has_bundles)
+
+    def check_datasets(run: RunHandle, arguments: RunArguments) -> None:
+        warn_if_no_cpu_remains(run.spec, arguments.datasets, driver.caller_cpus)
+
+    def record_step(_: FirstStep | StepReached) -> None:
+        warning.record_step()
+
+    return SessionHooks(
+        run_requested=check_datasets,
+        # Only actors can wait for Ray's tasks.
+        background=warning.poll if driver.config.actors else None,
+        messages={FirstStep: record_step, StepReached: record_step},
+    )

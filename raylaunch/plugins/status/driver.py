@@ -22,10 +22,13 @@ from raylaunch import ray_private
 from raylaunch.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch.core.coordinator.journal import decode, encode, user_name
 from raylaunch.core.coordinator.machine import Coordinator
+from raylaunch.core.driver.hooks import Driver, DriverHooks, SessionHooks
 from raylaunch.core.protocol.commands import Finish, Outcome
 from raylaunch.core.protocol.events import HoldRequested
 from raylaunch.core.system.paths import session_folder
 from raylaunch.options import RunSpec
+from raylaunch.plugins.reports.driver import last_report
+from raylaunch.plugins.reports.messages import ReportBatch
 from raylaunch.plugins.status import driver_files as status_files
 from raylaunch.plugins.status.coordinator import ENDED, Activity, RunStatus, status_of
 from raylaunch.plugins.status.driver_metrics import set_gauges
@@ -43,6 +46,24 @@ KEPT_RUNS = 100
 
 _PREFIX = b"status:"
 _ENDS = {Outcome.SUCCEEDED: Activity.FINISHED, Outcome.STOPPED: Activity.STOPPED}
+
+
+class ActivityLine:
+    """While the run waits or re-forms, shows this in the last line of a terminal."""
+
+    def __init__(self, show_line: Callable[[str], None]) -> None:
+        self._show_line = show_line
+        self._activity = Activity.STARTING
+        self._since = ""
+
+    def show(self, status: RunStatus) -> None:
+        """Update the line."""
+        if status.state is not self._activity:
+            self._activity = status.state
+            self._since = time.strftime("%H:%M:%S")
+        # Every run waits at first. A healthy one starts before it has logged any message.
+        waits = status.state in (Activity.WAITING, Activity.RE_FORMING) and bool(status.messages)
+        self._show_line(f"raylaunch: {status.state.value} since {self._since}" if waits else "")
 
 
 class StatusPublisher:
@@ -96,10 +117,11 @@ class StatusPublisher:
         """Publish the status of this run from now on."""
         self._run, self._report = run, None
 
-    def reported(self, report: Report) -> None:
-        """Publish the current run's status with these metrics soon."""
-        self._report = report
-        self.changed()
+    def reported(self, batch: ReportBatch) -> None:
+        """Publish the current run's status with its last metrics in this batch soon."""
+        if self._run and (report := last_report(self._run, batch)) is not None:
+            self._report = report
+            self.changed()
 
     def changed(self) -> None:
         """Publish the current run's status soon."""
@@ -211,3 +233,33 @@ def end_key(run: str) -> bytes:
 def outcome_key(run: str) -> bytes:
     """Return the key of a run's result or error. See `torchrun/attach.py`."""
     return f"raylaunch:{run}:outcome".encode()
+
+
+def hooks() -> DriverHooks:
+    """Return this plugin's hooks for the driver."""
+    return DriverHooks(open_session=_open_session)
+
+
+def _open_session(driver: Driver) -> SessionHooks:
+    spec = driver.config.spec
+    line = ActivityLine(driver.console.show_last_line)
+    publisher = StatusPublisher(driver.config.coordinator, spec.run_id, driver.journal.path, line.show)
+
+    def show_launcher() -> None:
+        driver.start_task(publisher.show_launcher(spec))
+
+    def publish_end(finish: Finish) -> None:
+        driver.start_task(publisher.end(finish))
+
+    def remove_launcher() -> None:
+        driver.start_task(publisher.remove_launcher())
+
+    return SessionHooks(
+        loop_started=show_launcher if driver.held else None,
+        background=publisher.publish_changes,
+        run_began=lambda run: publisher.begin(run.spec.run_id),
+        messages={ReportBatch: publisher.reported},
+        after_decisions=publisher.changed,
+        run_ended=publish_end,
+        coordinator_done=remove_launcher if driver.held else None,
+    )

@@ -6,6 +6,7 @@ left for the shell or for a pager.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import os
@@ -15,9 +16,15 @@ import sys
 import termios
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
+import ray
+
+from raylaunch.core.driver.hooks import Driver, DriverHooks, SessionHooks, Workers
 from raylaunch.core.protocol.command import Streams
+from raylaunch.core.protocol.config import WorkerConfig
+from raylaunch.options import Options
 from raylaunch.plugins.terminals.messages import EOF, Keys, Prompt, Resize, TerminalStreams
 
 logger = logging.getLogger("raylaunch")
@@ -159,3 +166,53 @@ def _read_keys() -> bytes:
     while not keys.endswith((b"\n", EOF)) and select.select([0], [], [], 0)[0]:
         keys += os.read(0, 1) or EOF
     return keys
+
+
+class TerminalRelay:
+    """Sends the terminal's size and keys to the agents. Runs on the driver's loop."""
+
+    def __init__(self, streams: TerminalStreams, workers: Workers) -> None:
+        self.terminal = LauncherTerminal(streams, self._from_terminal)
+        self._workers = workers
+        self._loop: asyncio.AbstractEventLoop
+
+    def start(self) -> None:
+        """Start to watch the terminal, if there is one."""
+        self._loop = asyncio.get_running_loop()
+        self.terminal.start()
+
+    def send_size(self, node: str) -> None:
+        """Send the terminal's size to a node, where it must arrive before the promotion."""
+        if size := self.terminal.size():
+            self._workers.send(node, [size])
+
+    def _from_terminal(self, command: Keys | Resize) -> None:
+        """Send keys to their rank's node, or a size to all nodes that are shown. Called in the terminal's thread."""
+
+        def send() -> None:
+            for node in self._workers.shown_nodes() if ray.is_initialized() else ():
+                if isinstance(command, Resize) or node == self._workers.node_of(command.worker):
+                    self._workers.send(node, [command])
+
+        self._loop.call_soon_threadsafe(send)
+
+
+def hooks() -> DriverHooks:
+    """Return this plugin's hooks for the driver."""
+    return DriverHooks(configure=_configure, open_session=_open_session)
+
+
+def _configure(config: WorkerConfig, _: Options) -> WorkerConfig:
+    streams = TerminalStreams() if config.calls_function else terminal_streams()
+    return replace(config, plugin_settings={**config.plugin_settings, "terminals": streams})
+
+
+def _open_session(driver: Driver) -> SessionHooks:
+    relay = TerminalRelay(driver.config.plugin_settings["terminals"], driver.workers)
+    return SessionHooks(
+        loop_started=relay.start,
+        messages={Prompt: relay.terminal.record},
+        before_generation=lambda _workers, _nodes: relay.terminal.begin_generation(),
+        before_output=relay.send_size,
+        loop_stopped=relay.terminal.close,
+    )

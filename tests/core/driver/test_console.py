@@ -18,6 +18,7 @@ from raylaunch.core.node.rank_output import Source
 from raylaunch.core.protocol.command import Logs, Streams
 from raylaunch.core.protocol.costs import Costs
 from raylaunch.plugins.status.coordinator import Activity, RunStatus, StatusMessage
+from raylaunch.plugins.status.driver import ActivityLine
 
 OUT = Source(1, 0, "stderr")
 GLOO = "RuntimeError: [/gloo/transport/tcp/pair.cc:553] Connection closed by peer [10.0.0.1]:1. This is typical."
@@ -97,9 +98,10 @@ def test_a_terminal_shows_that_the_run_waits(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "stdout", terminal)
     monkeypatch.setenv("TERM", "xterm")
     console = Console(Logs(), str(tmp_path))
+    line = ActivityLine(console.show_last_line)
 
     def show_activity(state: Activity, *told: StatusMessage) -> None:
-        console.show_activity(replace(STATUS, state=state, messages=told))
+        line.show(replace(STATUS, state=state, messages=told))
         console._shown.result()
 
     for state in (Activity.WAITING, Activity.STARTING, Activity.TRAINING):  # a healthy start

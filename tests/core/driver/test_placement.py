@@ -98,7 +98,7 @@ def test_a_group_may_need_an_excluded_node(monkeypatch):
         placement_group_table: {"theirs": group},
         ray_private.draining_nodes: {},
     }
-    monkeypatch.setattr(placement, "_ask", answers.get)
+    monkeypatch.setattr(placement, "ask_ray", answers.get)
     monkeypatch.setattr(placement, "_growth_of", lambda _: Growth.BY_HAND)  # it would start Ray
     seen = survey(make_spec(num_workers=2, run_id="ours", exclude_nodes=("gpu-12",)))
     assert (seen.others_waiting, seen.nodes) == (("theirs",), 0)
@@ -143,7 +143,7 @@ def test_a_topology_label_that_no_node_has_is_refused(monkeypatch, gpus, labels,
         {"NodeID": "dead", "Alive": False, "Resources": {}, "Labels": {"rack": "1"}},
         {"NodeID": "a", "Alive": True, "Resources": {"CPU": 8, "GPU": gpus}, "Labels": labels},
     ]
-    monkeypatch.setattr(placement, "_ask", lambda _: nodes)
+    monkeypatch.setattr(placement, "ask_ray", lambda _: nodes)
     monkeypatch.setattr(placement, "_growth_of", lambda _: growth)
     with pytest.raises(ConfigError, match="topology_label='rack'") if refused else contextlib.nullcontext():
         placement.check_topology_label(make_spec(num_workers=8, use_gpu=True, topology_label="rack"))
@@ -170,7 +170,7 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
     executor._spec, executor.run, executor._post = make_spec(), None, events.append
     executor._background, executor._groups, executor._placed, executor._workers = Background(), {}, {}, {}
     executor._ever_used, executor._awaited, executor._borrowed = set(), set(), None
-    executor.datasets = SimpleNamespace(follow=lambda _: None)
+    executor.hooks = ()
     executor._nodes = SimpleNamespace(send=lambda *order: orders.append(order))
 
     async def story() -> None:

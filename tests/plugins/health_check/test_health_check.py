@@ -17,7 +17,8 @@ from specs import make_spec
 
 from raylaunch.core.protocol.commands import Process
 from raylaunch.errors import ConfigError
-from raylaunch.plugins.health_check.agent import check_node, pack_check, run_check
+from raylaunch.plugins.health_check.agent import check_node, run_check
+from raylaunch.plugins.health_check.driver import pack_check
 
 
 def checked(check: object, seconds: float = 60.0) -> str:

@@ -20,7 +20,7 @@ from raylaunch.core.node.driver_link import DriverLink
 from raylaunch.core.protocol.events import Tick, WorkerReturned
 from raylaunch.plugins.reports import agent as relay_module
 from raylaunch.plugins.reports.agent import ReportRelay
-from raylaunch.plugins.reports.driver import ReportQueue
+from raylaunch.plugins.reports.driver import ReportQueue, last_report
 from raylaunch.plugins.reports.messages import (
     MAX_REPORT_BYTES,
     MAX_WAITING,
@@ -77,7 +77,7 @@ def test_values_arrive_as_plain_python(context, tmp_path):
     assert repr(first) == repr(Report({**plain, "more": {"é\n": None, "low": -math.inf}}, 3, 2, None))
     assert second.step == 0
     assert math.isnan(second.metrics["loss"])
-    for_status = ReportQueue("run", None).put(batch)
+    for_status = last_report("run", batch)
     assert json.dumps(for_status.metrics, allow_nan=False) == '{"loss": "NaN"}'
 
 

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 import ray
 
-from raylaunch.core.driver.session import _explain_slow_restarts, _why_fresh_interpreter
 from raylaunch.core.protocol.command import Entry, RankCommand
 from raylaunch.options import Options
+from raylaunch.plugins.scripts.driver import _explain_slow_restarts, _why_fresh_interpreter
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,123 @@
+"""The points at which the driver calls plugins, and the parts of the driver that plugins may use.
+
+The file `driver.py` of a plugin has a function `hooks()`, which returns `DriverHooks`. Those hooks prepare a session,
+that is, one run or the runs of a launcher. When the session's settings are complete, `open_session` returns the
+`SessionHooks`, which follow the session until its end. No hook may depend on the order of the plugins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+from raylaunch.core.coordinator.journal import Journal
+from raylaunch.core.driver.console import Console
+from raylaunch.core.driver.run_handle import RunHandle
+from raylaunch.core.plugin_loader import plugin_modules
+from raylaunch.core.protocol.commands import Command, Finish
+from raylaunch.core.protocol.config import WorkerConfig
+from raylaunch.options import Options
+from raylaunch.result import Report
+
+
+class Workers(Protocol):
+    """The methods of the `Executor` that plugins may call, on the driver's loop."""
+
+    def has_bundles(self) -> bool:
+        """Return whether Ray has placed any bundles of the run."""
+
+    def node_of(self, worker: int) -> str | None:
+        """Return the node of a worker, or None if the worker has ended."""
+
+    def shown_nodes(self) -> list[str]:
+        """Return the nodes whose output the console shows."""
+
+    def send(self, node: str, commands: list[Command]) -> None:
+        """Send commands to the agent of a node."""
+
+    def set_shards(self, shards: Any) -> None:
+        """Set `RunConfig.shards`, which the agents get with the next promotions."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Driver:
+    """The parts of a session that plugins may use."""
+
+    options: Options
+    config: WorkerConfig
+    #: Whether the session belongs to a launcher.
+    held: bool
+    #: The CPUs of the task or actor that has started the session. See `Caller.own_cpus`.
+    caller_cpus: float
+    journal: Journal
+    console: Console
+    workers: Workers
+    #: Starts a task on the driver's loop. The regular end of the session waits for such tasks, with a timeout.
+    start_task: Callable[[Coroutine[Any, Any, None]], object]
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunArguments:
+    """The arguments of a run that only plugins use."""
+
+    on_report: Callable[[Report], object] | None
+    datasets: Mapping[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class SessionHooks:
+    """The hooks of a plugin for one session. They run on the driver's loop, unless their comment says otherwise."""
+
+    #: Called when the loop has started, before the coordinator gets any event.
+    loop_started: Callable[[], None] | None = None
+    #: Runs from the time when the coordinator has started until the end of the session cancels it.
+    background: Callable[[], Coroutine[Any, Any, None]] | None = None
+
+    #: Called in the caller's thread before a run is queued. It may raise `ConfigError`.
+    run_requested: Callable[[RunHandle, RunArguments], None] | None = None
+    #: Called in the thread that waits for a run's result. It may block until the run ends. An exception stops the run.
+    while_waiting: Callable[[RunHandle], None] | None = None
+    #: Called when a run leaves the queue, before the coordinator learns of the run.
+    run_began: Callable[[RunHandle], None] | None = None
+
+    #: By the type of a coordinator's command. Called before any command of the same decision is sent to an agent.
+    commands: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
+    #: By the type of an agent's message. If the message is an `Event`, the coordinator gets it afterwards.
+    messages: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
+    #: Called with a new generation's workers and their nodes, by rank, before the promotions are sent.
+    before_generation: Callable[[Sequence[int], list[str]], None] | None = None
+    #: Called with a node before its promotion is sent, if the console shows any of the node's ranks.
+    before_output: Callable[[str], None] | None = None
+    #: Called when the decisions about a batch of events have been carried out.
+    after_decisions: Callable[[], None] | None = None
+
+    #: Called when the coordinator has ended a run, before the run has its result and before the next run begins.
+    run_ended: Callable[[Finish], None] | None = None
+    #: Called in a separate thread. The run gets its result when this hook has returned.
+    before_result: Callable[[], None] | None = None
+    #: Called when the coordinator has made its last decision. It isn't called if the session is abandoned.
+    coordinator_done: Callable[[], None] | None = None
+    #: Awaited when the agents have ended, if Ray is still connected. It releases the plugin's resources in the cluster.
+    release: Callable[[], Coroutine[Any, Any, None]] | None = None
+    #: Always called when the loop has stopped, before the console writes its last lines.
+    loop_stopped: Callable[[], None] | None = None
+    #: Always called last, after the journal has been closed.
+    close: Callable[[], None] | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class DriverHooks:
+    """The hooks of a plugin that prepare a session. They run in the caller's thread."""
+
+    #: Called before the driver connects to Ray. It raises `ConfigError` for options that can't work.
+    check_options: Callable[[Options], None] | None = None
+    #: Returns the settings of the agents and workers, with the plugin's own settings filled in.
+    configure: Callable[[WorkerConfig, Options], WorkerConfig] | None = None
+    #: Called when the journal exists, before the driver's loop starts.
+    open_session: Callable[[Driver], SessionHooks] | None = None
+
+
+def load_hooks(plugins: Sequence[str]) -> list[DriverHooks]:
+    """Return the hooks of these plugins."""
+    return [module.hooks() for module in plugin_modules(plugins, "driver")]

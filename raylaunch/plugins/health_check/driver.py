@@ -1,0 +1,39 @@
+"""Packs the user's health check for the agents."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import ray.cloudpickle
+
+from raylaunch.core.driver.hooks import DriverHooks
+from raylaunch.core.protocol.config import WorkerConfig
+from raylaunch.errors import ConfigError
+from raylaunch.options import Options
+from raylaunch.plugins.health_check.agent import Check
+
+
+def pack_check(check: Any, dumps: Callable[[Any], bytes]) -> Check | None:
+    """Return the user's health check in the form in which it is sent to the nodes. Raises `ConfigError`."""
+    if check is None or not callable(check):
+        return None if check is None else tuple(check)
+    try:
+        return dumps(check)
+    except Exception as error:  # a pickler may raise anything
+        raise ConfigError(f"health_check={check!r}: can't be sent to the nodes: {error}") from error
+
+
+def hooks() -> DriverHooks:
+    """Return this plugin's hooks for the driver."""
+    return DriverHooks(check_options=_check_options, configure=_configure)
+
+
+def _check_options(options: Options) -> None:
+    pack_check(options.health_check, ray.cloudpickle.dumps)
+
+
+def _configure(config: WorkerConfig, options: Options) -> WorkerConfig:
+    check = pack_check(options.health_check, ray.cloudpickle.dumps)
+    return replace(config, plugin_settings={**config.plugin_settings, "health_check": check})

@@ -1,0 +1,19 @@
+"""Tells the coordinator which patterns a command's placeholders have."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from raylaunch.core.driver.hooks import DriverHooks
+from raylaunch.core.protocol.config import WorkerConfig
+from raylaunch.options import Options
+from raylaunch.plugins.latest_checkpoint.placeholder import patterns_in
+
+
+def hooks() -> DriverHooks:
+    """Return this plugin's hooks for the driver."""
+    return DriverHooks(configure=_configure)
+
+
+def _configure(config: WorkerConfig, _: Options) -> WorkerConfig:
+    return replace(config, spec=replace(config.spec, latest=patterns_in(config.command.args)))
