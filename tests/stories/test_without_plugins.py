@@ -1,0 +1,28 @@
+"""The core alone fulfils the specification: it runs from a copy of the package in which no plugin exists."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import raylaunch
+
+DRIVER = Path(__file__).with_name("without_plugins.py")
+
+
+def test_the_core_trains_survives_a_killed_rank_and_a_lost_node_and_grows(tmp_path):
+    package = tmp_path / "raylaunch"
+    shutil.copytree(Path(raylaunch.__file__).parent, package)
+    shutil.rmtree(package / "plugins")
+    (package / "plugins.py").write_text("PLUGINS = ()\n")
+
+    # All processes of the cluster inherit this path, so an import of a plugin would fail in any of them.
+    environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
+    driver = subprocess.run(
+        [sys.executable, DRIVER], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
+    )
+
+    assert driver.returncode == 0, driver.stdout + driver.stderr
