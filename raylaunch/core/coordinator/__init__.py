@@ -1,1 +1,1 @@
-"""The pure state machine: events in, commands out. Imports the standard library, `spec` and `errors` only."""
+"""The coordinator: a pure state machine with events as input and commands as output. Begin with `machine.py`."""

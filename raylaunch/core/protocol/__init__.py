@@ -1,1 +1,1 @@
-"""What two kinds of processes share: messages, the control page, paths and environment variables."""
+"""The messages between the processes of a run, and the files and sockets that carry them."""
