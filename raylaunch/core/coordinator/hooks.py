@@ -9,40 +9,39 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 from raylaunch.core.plugin_loader import plugin_modules
 from raylaunch.core.protocol.events import Event
 
-if TYPE_CHECKING:
-    from raylaunch.core.coordinator.state import State
-
+#: The coordinator's `State`. It is a parameter here, because `state.py` imports this module.
+StateT = TypeVar("StateT")
 #: A function that records one type of event in the state.
-Handler = Callable[["State", Any], None]
+Handler = Callable[[StateT, Any], None]
 
 _T = TypeVar("_T")
 
 
 @dataclass(frozen=True, kw_only=True)
-class CoordinatorHooks:
+class CoordinatorHooks(Generic[StateT]):
     """The functions of one plugin that the coordinator calls."""
 
     #: The handlers of the plugin's own events. The journal also finds the types of these events here.
-    handlers: Mapping[type[Event], Handler] = field(default_factory=dict)
+    handlers: Mapping[type[Event], Handler[StateT]] = field(default_factory=dict)
     #: Called just before spares are promoted, while `state.generation` is still the previous generation.
-    before_generation: Callable[[State], None] | None = None
+    before_generation: Callable[[StateT], None] | None = None
     #: Called when all ranks of a generation have joined, and the phase has become `RUNNING`.
-    generation_formed: Callable[[State], None] | None = None
+    generation_formed: Callable[[StateT], None] | None = None
     #: Called when a rank of the live generation has returned.
-    rank_returned: Callable[[State], None] | None = None
+    rank_returned: Callable[[StateT], None] | None = None
     #: Called when the program has reported a new highest step, with the generation that has reached this step.
-    new_highest_step: Callable[[State, int], None] | None = None
+    new_highest_step: Callable[[StateT, int], None] | None = None
     #: Called by the actor's `run_status`, with the offset from event times to seconds since the epoch. The result goes
     #: to the driver. Only one plugin may have this hook.
-    run_status: Callable[[State, float], object] | None = None
+    run_status: Callable[[StateT, float], object] | None = None
 
 
-def load_hooks(plugins: Sequence[str]) -> tuple[CoordinatorHooks, ...]:
+def load_hooks(plugins: Sequence[str]) -> tuple[CoordinatorHooks[Any], ...]:
     """Return the coordinator's hooks of these plugins."""
     return tuple(module.hooks() for module in plugin_modules(plugins, "coordinator"))
 

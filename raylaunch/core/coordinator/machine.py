@@ -84,7 +84,7 @@ class Coordinator(State):
         reason = f"InternalError, please report it: {error}"
         return Decision((), reason, self.phase, self.phase, self.generation.number, refused=True)
 
-    def _handler_of(self, event: e.Event) -> Handler:
+    def _handler_of(self, event: e.Event) -> Handler[State]:
         event_type = type(event)
         if event_type in HANDLERS:
             return HANDLERS[event_type]
@@ -130,7 +130,7 @@ class Row:
 
 
 #: The handler of each of the core's events. In `Phase.DONE` none is called: every event is late.
-HANDLERS: dict[type[e.Event], Handler] = {
+HANDLERS: dict[type[e.Event], Handler[State]] = {
     e.HoldRequested: handlers.hold_requested,
     e.RunRequested: handlers.run_requested,
     e.BundlesPlaced: handlers.bundles_placed,

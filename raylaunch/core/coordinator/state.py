@@ -193,7 +193,7 @@ class State:
         #: Whether a launcher keeps the placement groups when a run ends.
         self.held = False
         #: The hooks of the plugins that the first event names.
-        self.hooks: tuple[CoordinatorHooks, ...] = ()
+        self.hooks: tuple[CoordinatorHooks[State], ...] = ()
         self.rank_order = RankOrder()
         self.placement = Placement()
         self.pings = Pings()

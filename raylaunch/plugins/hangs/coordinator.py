@@ -31,7 +31,7 @@ from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 MAX_PLACES = 6
 
 
-def hooks() -> CoordinatorHooks:
+def hooks() -> CoordinatorHooks[State]:
     """Return this plugin's hooks for the coordinator."""
     return CoordinatorHooks(
         handlers={RankIdle: rank_idle, RankActive: rank_active, RankAbsent: rank_absent},

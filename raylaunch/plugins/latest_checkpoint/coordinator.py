@@ -22,7 +22,7 @@ from raylaunch.plugins.latest_checkpoint.events import LatestFound, Match
 MAX_FAILURES = 2
 
 
-def hooks() -> CoordinatorHooks:
+def hooks() -> CoordinatorHooks[State]:
     """Return this plugin's hooks for the coordinator."""
     return CoordinatorHooks(
         handlers={LatestFound: latest_found},

@@ -138,7 +138,7 @@ class RunStatus:
     driver_user: str = ""
 
 
-def hooks() -> CoordinatorHooks:
+def hooks() -> CoordinatorHooks[State]:
     """Return this plugin's hooks for the coordinator."""
     return CoordinatorHooks(run_status=status_of)
 
