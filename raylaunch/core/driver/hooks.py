@@ -58,7 +58,7 @@ class Driver:
 
 
 @dataclass(frozen=True, kw_only=True)
-class RunArguments:
+class PluginArguments:
     """The arguments of a run that only plugins use."""
 
     on_report: Callable[[Report], object] | None
@@ -75,7 +75,7 @@ class SessionHooks:
     background: Callable[[], Coroutine[Any, Any, None]] | None = None
 
     #: Called in the caller's thread before a run is queued. It may raise `ConfigError`.
-    run_requested: Callable[[RunHandle, RunArguments], None] | None = None
+    run_requested: Callable[[RunHandle, PluginArguments], None] | None = None
     #: Called in the thread that waits for a run's result. It may block until the run ends. An exception stops the run.
     while_waiting: Callable[[RunHandle], None] | None = None
     #: Called when a run leaves the queue, before the coordinator learns of the run.

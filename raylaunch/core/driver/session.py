@@ -32,7 +32,7 @@ from raylaunch.core.driver.caller import Caller
 from raylaunch.core.driver.connection import admitted, start_private_ray, uploaded, with_paths
 from raylaunch.core.driver.console_logging import announce, flush_messages
 from raylaunch.core.driver.discovery import raylets
-from raylaunch.core.driver.hooks import RunArguments, load_hooks
+from raylaunch.core.driver.hooks import PluginArguments, load_hooks
 from raylaunch.core.driver.loop import DriverLoop
 from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.driver.signals import interrupt_deferred, preemption_noticed, requests_counted, signal_for_ranks
@@ -154,7 +154,7 @@ class Session:
         driver = None if packed is None else self._driver_settings()
         config = RunConfig(spec.run_id, function, spec.max_restarts, driver=driver)
         run = RunHandle(spec, config, self._journal)
-        arguments = RunArguments(on_report=on_report, datasets=datasets or {})
+        arguments = PluginArguments(on_report=on_report, datasets=datasets or {})
         for hooks in self._loop.hooks:
             if hooks.run_requested is not None:
                 hooks.run_requested(run, arguments)

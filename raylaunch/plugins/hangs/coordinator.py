@@ -1,7 +1,7 @@
 """Decides whether a generation hangs, which rank is the cause, and whether to end the generation (ADR 25).
 
-The node agents report idle ranks periodically (`plugins/hangs/agent.py`). An idle rank may be waiting for an active
-rank, so a generation hangs only if all ranks that haven't returned are idle.
+The node agents report idle ranks periodically (`agent.py`). An idle rank may be waiting for an active rank, so a
+generation hangs only if all ranks that haven't returned are idle.
 
 With `timeouts.hang="auto"` that is only a suspicion: a rank in a client's back-off looks like one that sleeps forever.
 The hang is reported. The generation is ended only if a restart is left, and

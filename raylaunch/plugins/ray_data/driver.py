@@ -21,7 +21,7 @@ import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunArguments, SessionHooks
+from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, SessionHooks
 from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.protocol import commands as do
 from raylaunch.core.protocol.config import WorkerConfig
@@ -76,7 +76,7 @@ class Datasets:
         self._stops = Background()
         self._closed = asyncio.Event()
 
-    def add_run(self, run: RunHandle, arguments: RunArguments) -> None:
+    def add_run(self, run: RunHandle, arguments: PluginArguments) -> None:
         """Put a run's datasets into Ray's object store until the run ends. Called in the caller's thread."""
         # The user may keep the future, so its callback must not refer to this object and the session's actors.
         requested = self._requested

@@ -1,7 +1,6 @@
 """A summary of bounded size of the metrics from `Context.report`, and its file beside the journal (ADR 33).
 
-The driver adds each report to the summary (`plugins/reports/driver_curves.py`), and `raylaunch report` draws the
-summary
+The driver adds each report to the summary (`driver_curves.py`), and `raylaunch report` draws the summary
 (`cli/charts.py`). Each numeric metric has a curve. A *position* on a curve is the report's step. If the report has no
 step, the position is the number of times that the rank has reported the metric.
 

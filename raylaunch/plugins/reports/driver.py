@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunArguments, SessionHooks
+from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, SessionHooks
 from raylaunch.core.driver.run_handle import RunHandle, raise_if_cancelled
 from raylaunch.core.protocol.commands import Finish
 from raylaunch.plugins.reports.driver_curves import CurveRecorder
@@ -101,7 +101,7 @@ class SessionReports:
         self._queues: weakref.WeakKeyDictionary[RunHandle, ReportQueue] = weakref.WeakKeyDictionary()
         self._current: ReportQueue | None = None
 
-    def add_run(self, run: RunHandle, arguments: RunArguments) -> None:
+    def add_run(self, run: RunHandle, arguments: PluginArguments) -> None:
         """Create the queue of a run."""
         self._queues[run] = ReportQueue(run.spec.run_id, arguments.on_report)
 

@@ -1,7 +1,6 @@
 """What the processes on the path of `Context.report` share (ADR 33).
 
-    plugins/reports/rank_metrics.py  ->  the node's file  ->  plugins/reports/agent.py  ->  `ReportBatch`  ->
-    plugins/reports/driver.py
+    rank_metrics.py  ->  the node's file  ->  agent.py  ->  `ReportBatch`  ->  driver.py
 
 A report is one line of JSON: `[run_id, rank, generation, step, metrics]`. Only the driver parses it.
 """

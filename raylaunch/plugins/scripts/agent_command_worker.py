@@ -1,8 +1,7 @@
 """A worker whose rank runs a command: a script, a module or a program.
 
-It has two forks. The worker's own process holds the store (`plugins/scripts/rank_store.py`). The other fork becomes the
-rank.
-For a script it comes from a forkserver of its own, which has imported nothing that the script wouldn't (ADR 28).
+It has two forks. The worker's own process holds the store (`rank_store.py`). The other fork becomes the rank. For a
+script it comes from a forkserver of its own, which has imported nothing that the script wouldn't (ADR 28).
 """
 
 from __future__ import annotations

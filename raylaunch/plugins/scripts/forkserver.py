@@ -1,9 +1,8 @@
 """The forkserver: a plain process on each node that imports libraries once and forks the node's workers or ranks.
 
-It uses neither CUDA nor Python threads. The agent starts it (`agent_forkserver.py`), and opens one connection to
-its socket for each fork (`agent_forkserver_client.py`). The first byte says what the fork needs (`Imports`). The fork
-takes
-over the connection (`plugins/scripts/rank_fork.py`). When it has ended, the forkserver sends its `ExitStatus`.
+It uses neither CUDA nor Python threads. The agent starts it (`agent_forkserver.py`), and opens one connection to its
+socket for each fork (`agent_forkserver_client.py`). The first byte says what the fork needs (`Imports`). The fork takes
+over the connection (`rank_fork.py`). When it has ended, the forkserver sends its `ExitStatus`.
 
 A fork stays a zombie until the agent closes the connection. Until then /proc has its exit status, and no other process
 can get its pid. The forkserver exits when the agent or the raylet has ended, and its forks end with it.

@@ -17,7 +17,7 @@ from ray.util.placement_group import placement_group_table
 
 from raylaunch import ray_private
 from raylaunch.core.driver import placement
-from raylaunch.core.driver.hooks import Driver, DriverHooks, RunArguments, SessionHooks
+from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, SessionHooks
 from raylaunch.core.driver.placement import ask_ray
 from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.protocol.events import FirstStep, StepReached
@@ -154,7 +154,7 @@ def hooks() -> DriverHooks:
 def _open_session(driver: Driver) -> SessionHooks:
     warning = StarvationWarning(driver.config.spec, driver.caller_cpus, driver.workers.has_bundles)
 
-    def check_datasets(run: RunHandle, arguments: RunArguments) -> None:
+    def check_datasets(run: RunHandle, arguments: PluginArguments) -> None:
         warn_if_no_cpu_remains(run.spec, arguments.datasets, driver.caller_cpus)
 
     def record_step(_: FirstStep | StepReached) -> None:
