@@ -11,6 +11,7 @@ import pickle
 import statistics
 import sys
 import time
+from dataclasses import replace
 
 from raylaunch.core.coordinator.machine import Coordinator
 from raylaunch.core.coordinator.state import Phase
@@ -18,6 +19,7 @@ from raylaunch.core.protocol import commands as do
 from raylaunch.core.protocol import events as e
 from raylaunch.errors import Ending, EndKind
 from raylaunch.options import Options
+from raylaunch.plugins import PLUGINS
 
 PER_NODE = 8
 
@@ -25,6 +27,7 @@ PER_NODE = 8
 def main(slots: int) -> None:
     coordinator, now = Coordinator(), 0.0
     spec = Options(num_workers=slots, spares=PER_NODE).spec("cost", max_restarts=-1)
+    spec = replace(spec, plugins=PLUGINS)
 
     def handle(event: e.Event) -> tuple[float, tuple[do.Command, ...]]:
         started = time.process_time()

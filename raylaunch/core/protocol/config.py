@@ -18,7 +18,7 @@ from raylaunch.options import RunSpec
 class WorkerConfig:
     """The settings of a session's agents, forkservers and workers. A launcher's session can have several runs.
 
-    Each agent makes a copy for its node, without Ray's objects and the health check (`node/agent.py`).
+    Each agent makes a copy for its node, without Ray's objects (`node/agent.py`). Plugins take their settings out.
     """
 
     #: For a launcher, `run_id` is its name. `RunConfig` has what differs between its runs.

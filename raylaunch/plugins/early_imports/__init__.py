@@ -6,7 +6,7 @@ stop at the first library whose import depends on anything that may change.
 In the first generation, a forkserver runs the leading imports of a script. Each rank records which libraries its
 program imports until the first step, and the spare in the rank's slot replays that record. The core decides when a
 spare does so (`coordinator/spares.py`), because the imports may tie the spare to one rank. The files for the ranks
-import only the standard library.
+import no third-party library.
 
     forkserver.py         runs the leading imports of a script
     rank.py               replays a record in a spare, and starts the recording in a rank

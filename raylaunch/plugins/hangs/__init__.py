@@ -1,9 +1,9 @@
 """Detects a generation that makes no progress, names the rank that causes the hang, and may end it (ADR 25).
 
 The agent judges whether each of its ranks is idle, and reports that as an event. An idle rank may only be waiting for a
-peer, so the coordinator decides from the reports of all ranks. A hang is always reported first. The generation is ended
-only with proof, or after a timeout. The same inspection serves `raylaunch stacks`, and the search for the root cause of
-a failure.
+peer, so the coordinator decides from the reports of all ranks. By default, a hang is only reported. The generation is
+ended if there is proof, or after a timeout. The same inspection serves `raylaunch stacks`, and the search for the root
+cause of a failure.
 
     agent.py                              decides whether a rank is idle, and inspects ranks before they are killed
     agent_activity.py                     measures the CPU time and the I/O of a rank and its children

@@ -3,7 +3,8 @@
 A script expects to be the main program of its process, which a Ray actor can't offer. So each agent starts a
 forkserver, which imports libraries once and forks the node's workers. The forks aren't connected to Ray. A worker for a
 command has two forks: one holds torch's store, and the other runs the command as `python -u script.py` would. Scripts
-have a second forkserver, which has imported only what the script itself imports first.
+have a second forkserver, which has imported only what the script itself imports first. The workers call the plugins
+`early_imports`, `latest_checkpoint` and `terminals` directly.
 
     driver.py                    starts a run of a command, and decides whether its ranks need new interpreters
     agent.py                     starts the forkservers, and creates the workers

@@ -1,7 +1,7 @@
 """Publishes the status of each run, for `raylaunch status` and the other commands, and for Prometheus.
 
 The coordinator computes the status from its state whenever the driver asks for it. The console's line on the run's
-activity comes from the same status.
+activity comes from the same status. It includes the findings of the plugins `hangs` and `reports`.
 
     coordinator.py      the fields of a status, and their computation
     driver.py           publishes the status, and reads those of other runs
