@@ -24,6 +24,8 @@ from raylaunch.plugins.status.driver import published
 
 #: Timeout for a call to a coordinator.
 COORDINATOR_TIMEOUT = 30.0
+#: How long a run's driver may take to acknowledge a stop, in seconds.
+DRIVER_TIMEOUT = 30.0
 
 #: Poll interval while waiting for the run to end. Ray's key-value store has no notifications.
 POLL_INTERVAL = 0.2
@@ -168,7 +170,7 @@ def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunSt
         status = found.status
         runs.ask_coordinator(found, "request_stop", run_id=status.run, at_once=at_once)
         log(f"run {status.run} is being stopped{'' if at_once else '; its ranks may save a checkpoint'}")
-        deadline = time.monotonic() + COORDINATOR_TIMEOUT
+        deadline = time.monotonic() + DRIVER_TIMEOUT
         while (now := runs.refresh(found)).state not in ENDED:
             if now.written == status.written and time.monotonic() > deadline:
                 pid = now.driver_pid  # SIGTERM has no effect on a suspended process

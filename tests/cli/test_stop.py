@@ -36,6 +36,6 @@ def test_a_driver_that_does_not_answer_is_named(monkeypatch):
     monkeypatch.setattr(Runs, "known", lambda self: [MINE])
     monkeypatch.setattr(Runs, "refresh", lambda self, run: run.status)
     monkeypatch.setattr(Runs, "ask_coordinator", lambda *_, **arguments: None)
-    monkeypatch.setattr(runs, "COORDINATOR_TIMEOUT", 0.0)
+    monkeypatch.setattr(runs, "DRIVER_TIMEOUT", 0.0)
     with pytest.raises(ConfigError, match=r"4711.*10\.0\.0\.7"):
         runs.stop("mine", at_once=False, log=lambda text: None)

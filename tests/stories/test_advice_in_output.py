@@ -52,7 +52,7 @@ def training(command, shell, run: str) -> CommandLine:
 def suspended(line: CommandLine, run: str, monkeypatch) -> dict[str, str]:
     """Suspend a run's driver, and try to stop it. Return the advised commands by their signal."""
     line.signal(signal.SIGSTOP)
-    monkeypatch.setattr(runs, "COORDINATOR_TIMEOUT", 0.0)
+    monkeypatch.setattr(runs, "DRIVER_TIMEOUT", 0.0)
     monkeypatch.setattr(runs.Runs, "connect", lambda *_: None)  # this process is connected
     with pytest.raises(ConfigError) as raised:
         runs.stop(run, at_once=False, log=print)
