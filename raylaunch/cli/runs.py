@@ -172,7 +172,9 @@ def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunSt
         log(f"run {status.run} is being stopped{'' if at_once else '; its ranks may save a checkpoint'}")
         deadline = time.monotonic() + DRIVER_TIMEOUT
         while (now := runs.refresh(found)).state not in ENDED:
-            if now.written == status.written and time.monotonic() > deadline:
+            # Any newer status wouldn't do: it may have been on its way when the driver was suspended.
+            is_acknowledged = now.state is Activity.STOPPING and now.written != status.written
+            if not is_acknowledged and time.monotonic() > deadline:
                 pid = now.driver_pid  # SIGTERM has no effect on a suspended process
                 raise ConfigError(
                     f"run {now.run}: its driver, process {pid} on {now.driver_host}, doesn't answer. If it is"
