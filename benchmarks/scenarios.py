@@ -151,7 +151,7 @@ def lose_work(
         try:
             group = session.wait_for_group("the start of training", PROGRAM_RANKS, START_SECONDS)
             for count in range(kills):
-                if task.endswith(".py"):  # As in `train_and_kill`, nobody asks whether a script's spares are ready.
+                if task.endswith(".py"):  # The kill doesn't wait for a script's spares, as in `train_and_kill`.
                     time.sleep(TRAINING_SECONDS)
                 armed = session.wait_until_armed(group, ARMED_SECONDS)
                 # A round's kills are spread evenly over the interval, in the same way for all peers.

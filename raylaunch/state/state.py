@@ -67,7 +67,7 @@ class State:
             another world size.
         skip_frozen: The names of the entries whose frozen parameters aren't saved, such as `["model"]` for LoRA. The
             program must load these parameters before it creates the State. Their checksums are verified at each load
-            and at each checkpoint. A dotted name, such as "model.backbone", stands for a submodule.
+            and at each checkpoint. A dotted name, such as "model.backbone", selects a submodule.
         save_every: The time between two checkpoints, in seconds. They are written in the background.
         keep: The number of checkpoints to keep.
         overhead: The share of the training time for which snapshots may block training, from 0 to 1. With 1, a

@@ -264,7 +264,7 @@ def loads(data: bytes, known: Definitions) -> Structure:
 
 
 class Placeholder:
-    """Stands for a class or a function that can't be found by its name, and for each instance of such a class."""
+    """Replaces a class or a function that can't be found by its name, and each instance of such a class."""
 
     def __init__(self, *_: Any) -> None:
         pass

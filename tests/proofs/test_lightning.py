@@ -1,4 +1,4 @@
-"""`Snapshots` in one plain process. An exception stands for a kill, and a checkpoint is written at every step."""
+"""`Snapshots` in one plain process. An exception simulates a kill, and a checkpoint is written at every step."""
 
 from __future__ import annotations
 

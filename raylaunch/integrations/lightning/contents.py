@@ -120,7 +120,7 @@ def save_extras(trainer: Any) -> dict[str, Any]:
 
     for key in recomputed:
         checkpoint.pop(key, None)
-    # A hook may have replaced weights, for example by their average. None stands for the module's own tensor.
+    # A hook may have replaced weights, for example by their average. Unchanged weights are saved as None.
     checkpoint["state_dict"] = {
         name: None if value is weights.get(name) else value for name, value in checkpoint.get("state_dict", {}).items()
     }

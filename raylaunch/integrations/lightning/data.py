@@ -78,7 +78,7 @@ def with_batches(loader: Any, batches: Batches) -> Any:
 
 
 def _chooser(sampler: Any) -> Any:
-    """Return the sampler that chooses the samples before they are divided. None stands for the whole data set."""
+    """Return the sampler that chooses the samples before they are divided, or None if all samples are used."""
     if type(sampler).__name__ == "DistributedSamplerWrapper":
         return getattr(sampler.dataset, WRAPPED_SAMPLER, sampler)
     return None if type(sampler) is DistributedSampler else sampler

@@ -15,7 +15,7 @@ from raylaunch.integrations.transformers.fallback import train_with_checkpoints,
 from raylaunch.integrations.transformers.resume import UnsupportedError, train_with_state
 from raylaunch.integrations.transformers.support import has_adapters
 
-#: The default of `path`. It stands for a folder in Trainer's `output_dir`.
+#: The default of `path`, which selects a folder in Trainer's `output_dir`.
 IN_OUTPUT_DIR = "<in output_dir>"
 #: The name of that folder. `push_to_hub` leaves out names that begin with an underscore.
 _FOLDER = "_raylaunch"

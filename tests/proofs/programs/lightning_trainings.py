@@ -24,7 +24,7 @@ Point = Callable[[str, int], None]
 
 
 class CrashError(Exception):
-    """Stands for the death of the process."""
+    """Simulates the death of the process."""
 
 
 class Samples(Dataset):
