@@ -182,7 +182,8 @@ def write_error_file(error: RunFailedError, failure: Failure) -> str:
 
 def propagate_error_file(error: RunFailedError) -> None:
     """Write the root cause to this process's own error file, if it has one, as torchrun does."""
-    path, cause = os.environ.get(ERROR_FILE_VARIABLE), error.root_cause
+    path = os.environ.get(ERROR_FILE_VARIABLE)
+    cause = error.root_cause
     if not path or cause is None:
         return
     data = error_data(error, cause)

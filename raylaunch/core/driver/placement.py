@@ -261,7 +261,8 @@ def shortage(spec: RunSpec, groups: list[PlacementGroup], holder: Callable[[RunS
     `holder` returns a line about what the run's caller holds, from the cluster's free resources.
     """
     wanted = spec.bundle_resources
-    available, draining = free_resources(), ask_ray(ray_private.draining_nodes)
+    available = free_resources()
+    draining = ask_ray(ray_private.draining_nodes)
     lines = [f"wanted: {spec.bounds.min_units} x {describe_resources(wanted)}, strategy {spec.placement_strategy}"]
     if spec.label_selector:
         lines[0] += f", labels {spec.label_selector}"

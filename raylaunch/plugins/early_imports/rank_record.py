@@ -210,7 +210,8 @@ class Recorder:
         self._patched = self._patched or effects.rebound(self._bindings, effects.bindings())
         watch_environ(True)
         yield
-        read, nested = watch_environ(False), self._nested or []
+        read = watch_environ(False)
+        nested = self._nested or []
         by_library = effects.difference(before, effects.environ())
         # An extension module may read any variable with getenv, which is not counted.
         native = any(isinstance(one.loader, ExtensionFileLoader) and owner_of(one) is Owner.LIBRARY for one in nested)

@@ -1,4 +1,4 @@
-"""Gives a node's agent the workers that are forks: those of a command, and of a function with `isolation="process"`."""
+"""Gives a node's agent the forked workers, for commands and for functions with `isolation="process"`."""
 
 from __future__ import annotations
 

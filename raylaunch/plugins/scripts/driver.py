@@ -1,4 +1,4 @@
-"""Launches a command, and decides whether its ranks or those of a function need a fresh interpreter."""
+"""Launches a command, and decides whether the ranks of a command or a function need a fresh interpreter."""
 
 from __future__ import annotations
 

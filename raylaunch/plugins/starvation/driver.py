@@ -117,7 +117,8 @@ def starved_requests(spec: RunSpec, caller_cpus: float) -> set[str]:
     requests = [one for one in ask_ray(ray_private.pending_requests) if any(map(one.get, spec.bundle_resources))]
     if not requests:
         return set()
-    living, draining = [node for node in ask_ray(ray.nodes) if node["Alive"]], ask_ray(ray_private.draining_nodes)
+    living = [node for node in ask_ray(ray.nodes) if node["Alive"]]
+    draining = ask_ray(ray_private.draining_nodes)
     groups = ask_ray(placement_group_table).values()
     caller = (ray.get_runtime_context().get_node_id(), {"CPU": caller_cpus})
     actors = [caller, *ask_ray(ray_private.actors_outside_of_groups)]
