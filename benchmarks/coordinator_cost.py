@@ -41,8 +41,18 @@ def main(slots: int) -> None:
         for command in commands:
             if isinstance(command, do.StartWorker):
                 node = f"{command.bundle // PER_NODE:040x}"
-                started.append(e.WorkerStarted(now, command.worker, node, "10.0.0.1", command.worker + 100, 1, {}))
-        ready = [e.WorkerReady(now, event.worker, 1234) for event in started]
+                started.append(
+                    e.WorkerStarted(
+                        at=now,
+                        worker=command.worker,
+                        node=node,
+                        host="10.0.0.1",
+                        pid=command.worker + 100,
+                        pid_started=1,
+                        versions={},
+                    )
+                )
+        ready = [e.WorkerReady(at=now, worker=event.worker, port=1234) for event in started]
         costs: list[float] = []
         last: tuple[do.Command, ...] = ()
         for event in (*started, *ready):
@@ -50,26 +60,26 @@ def main(slots: int) -> None:
             costs.append(cost)
         return sum(costs), costs, last
 
-    total, commands = handle(e.RunRequested(now, spec))
+    total, commands = handle(e.RunRequested(at=now, spec=spec))
     group = next(command for command in commands if isinstance(command, do.RequestBundles))
     nodes = tuple(f"{index // PER_NODE:040x}" for index in range(slots))
-    cost, commands = handle(e.BundlesPlaced(now, group.group, nodes))
+    cost, commands = handle(e.BundlesPlaced(at=now, group=group.group, nodes=nodes))
     total += cost
     cost, routine, commands = warm_up(commands)
     promoted = [worker for command in commands if isinstance(command, do.Promote) for worker in command.workers]
     total += cost
     assert len(promoted) == slots
     assert coordinator.generation.number == 1
-    joins = [handle(e.WorkerJoined(now, worker, 1))[0] for worker in promoted]
+    joins = [handle(e.WorkerJoined(at=now, worker=worker, generation=1))[0] for worker in promoted]
     total += sum(joins)
     assert coordinator.phase is Phase.RUNNING
     routine = routine[:-1] + joins[:-1]
 
     # start the spares, then kill one rank: this decision promotes all spares
     now = 100.0
-    _, commands = handle(e.Tick(now))
+    _, commands = handle(e.Tick(at=now))
     warm_up(commands)
-    recovery, commands = handle(e.WorkerLost(now, promoted[0], Ending(EndKind.SIGNALED, signal=9)))
+    recovery, commands = handle(e.WorkerLost(at=now, worker=promoted[0], ending=Ending(EndKind.SIGNALED, signal=9)))
     ranks = sum(len(command.workers) for command in commands if isinstance(command, do.Promote))
     assert ranks == (slots if coordinator.generation.number == 2 else 0)
     state = pickle.dumps(coordinator)

@@ -92,21 +92,31 @@ class SimulatedAgent:
             for worker, assignment in command.assignments():
                 self.ranks[assignment.rank] = worker
                 self.ready -= 1
-                self._emit_later(e.WorkerJoined(0.0, worker, self.generation))
+                self._emit_later(e.WorkerJoined(at=0.0, worker=worker, generation=self.generation))
         elif isinstance(command, do.PingWorkers):
             for worker in command.workers:
-                self.emit(e.WorkerAnswered(0.0, worker, command.ping))
+                self.emit(e.WorkerAnswered(at=0.0, worker=worker, ping=command.ping))
         elif isinstance(command, do.KillWorkers):
             for worker in command.workers:
                 if worker in self._workers:
                     self._workers.pop(worker).cancel()
-                    self._emit_later(e.WorkerLost(0.0, worker, Ending(EndKind.KILLED), killed=True))
+                    self._emit_later(e.WorkerLost(at=0.0, worker=worker, ending=Ending(EndKind.KILLED), killed=True))
             self.ranks = {rank: worker for rank, worker in self.ranks.items() if worker in self._workers}
 
     def _start(self, worker: int) -> None:
         if worker in self._workers:
-            self.emit(e.WorkerStarted(0.0, worker, self._node, "10.0.0.1", worker, 1, self._versions))
-            self.emit(e.WorkerReady(0.0, worker, 1234))
+            self.emit(
+                e.WorkerStarted(
+                    at=0.0,
+                    worker=worker,
+                    node=self._node,
+                    host="10.0.0.1",
+                    pid=worker,
+                    pid_started=1,
+                    versions=self._versions,
+                )
+            )
+            self.emit(e.WorkerReady(at=0.0, worker=worker, port=1234))
             self.ready += 1
 
     def _emit_later(self, event: AgentEvent) -> None:
@@ -146,9 +156,13 @@ class AgentHost:
         for agent in self._agents.values():
             for rank, worker in list(agent.ranks.items()):
                 if rank == 0:
-                    agent.emit(e.WorkerLost(0.0, worker, Ending(EndKind.SIGNALED, signal=9), killed=False))
+                    agent.emit(
+                        e.WorkerLost(at=0.0, worker=worker, ending=Ending(EndKind.SIGNALED, signal=9), killed=False)
+                    )
                 elif others_fail:
-                    agent.emit(e.WorkerFailed(0.0, worker, agent.generation, CONNECTION_CLOSED))
+                    agent.emit(
+                        e.WorkerFailed(at=0.0, worker=worker, generation=agent.generation, ending=CONNECTION_CLOSED)
+                    )
 
 
 @dataclass(frozen=True)

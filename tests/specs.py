@@ -1,12 +1,15 @@
-"""A run's spec from keywords, for tests of the parts that get one."""
+"""Builds the specs, statuses and events that tests pass to the coordinator and the driver."""
 
 from __future__ import annotations
 
+import dataclasses
+import functools
 from dataclasses import replace
 from typing import Any
 
 from raylaunch.core.coordinator.journal import user_name
 from raylaunch.core.protocol.costs import Costs
+from raylaunch.core.protocol.events import Event
 from raylaunch.options import Options, RunSpec, random_id
 from raylaunch.plugins import PLUGINS
 from raylaunch.plugins.status.coordinator import Activity, RunStatus
@@ -21,3 +24,14 @@ def make_status(run: str, state: Activity = Activity.TRAINING, **fields: Any) ->
     """Return the status of this user's run with two ranks, in its first generation."""
     status = RunStatus(run, state, 2, 2, 2, 1, 0.0, "", None, 0, 0, 3, -1, 0.0, 0, 0.0, Costs(), (), (), (), 0.0)
     return replace(status, launcher=run, driver_user=user_name(), **fields)
+
+
+@functools.cache
+def _field_names(event_type: type[Event]) -> list[str]:
+    return [field.name for field in dataclasses.fields(event_type)]
+
+
+def make_event(event_type: type[Event], *values: Any, **fields: Any) -> Event:
+    """Return an event whose first fields, beginning with its time, have these values."""
+    names = _field_names(event_type)[: len(values)]
+    return event_type(**dict(zip(names, values, strict=True)), **fields)

@@ -20,7 +20,7 @@ IMPURE_FILES = {PACKAGE / "core" / "coordinator" / name for name in ("actor.py",
 COORDINATOR = sorted({*PACKAGE.glob("core/coordinator/*.py"), *PACKAGE.glob("plugins/*/coordinator.py")} - IMPURE_FILES)
 #: The modules of raylaunch that the pure modules may import.
 PURE = re.compile(
-    r"raylaunch\.(core\.coordinator|core\.protocol\.(events|commands|costs)|core\.plugin_loader|errors|options"
+    r"raylaunch\.(core\.coordinator|core\.protocol\.(events|commands|costs)|core\.plugin_loader|errors|options|text"
     r"|plugins\.\w+\.(coordinator|events|commands))\b"
 )
 

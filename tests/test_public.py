@@ -39,9 +39,9 @@ def record(path: Path, *, spoilt: bool = False) -> None:
     """Write a short journal, as the driver loop does."""
     coordinator, book = Coordinator(), journal.Journal(str(path.parent), "r1")
     events = [
-        RunRequested(10.0, make_spec(num_workers=2, run_id="r1")),
-        BundlesPlaced(11.5, 1, ("aaaaaaaabbbb", "aaaaaaaabbbb")),
-        Tick(20.0),
+        RunRequested(at=10.0, spec=make_spec(num_workers=2, run_id="r1")),
+        BundlesPlaced(at=11.5, group=1, nodes=("aaaaaaaabbbb", "aaaaaaaabbbb")),
+        Tick(at=20.0),
     ]
     for seq, event in enumerate(events, 1):
         book.record(seq, [event])

@@ -85,7 +85,7 @@ def test_the_curve_of_steps_is_flat_during_a_restart(path: str):
 
 def test_the_start_of_ray_is_part_of_the_timeline(tmp_path: Path):
     journal = Journal(str(tmp_path), "story")
-    journal.record(1, [RunRequested(100.0, SPEC, ray_start_seconds=7.0)])
+    journal.record(1, [RunRequested(at=100.0, spec=SPEC, ray_start_seconds=7.0)])
     journal.close()
     history = History(journal.path)
     assert history.generations[0].began == history.began

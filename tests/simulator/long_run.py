@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from specs import make_event
+
 from raylaunch.core.coordinator.journal import Journal
 from raylaunch.core.coordinator.machine import Coordinator
 from raylaunch.core.coordinator.state import Phase
@@ -110,15 +112,15 @@ def write_long_run(
             cluster.carry_out(command)
         happen.on_phase(coordinator.phase.name)
 
-    handle(e.RunRequested(0.0, spec))
+    handle(e.RunRequested(at=0.0, spec=spec))
     while coordinator.phase is not Phase.DONE and clock.now < until:
         if cluster.wake is not None and (not clock.queue or cluster.wake <= clock.queue[0][0]):
             clock.now, cluster.wake = cluster.wake, None
-            handle(e.Tick(clock.now))
+            handle(e.Tick(at=clock.now))
             continue
         clock.now, _, event, function, args = clock.pop()
         if event is not None:
-            handle(event(clock.now, *args))
+            handle(make_event(event, clock.now, *args))
         elif function is not None:
             function(*args)
     book.close()

@@ -18,6 +18,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from unittest import mock
 
+from specs import make_event
+
 from raylaunch.core.coordinator import exclusion, spares
 from raylaunch.core.coordinator.cluster_state import BundleState
 from raylaunch.core.coordinator.machine import Coordinator, Decision
@@ -169,7 +171,11 @@ class _Run:
         except Exception as error:
             problem = f"{type(error).__name__}: {error}"
             raise _BrokenError(problem, self.steps) from error
-        last = self.finishes[-1] if self.finishes else Finish(Outcome.STOPPED, "the launcher was left before any run")
+        last = (
+            self.finishes[-1]
+            if self.finishes
+            else Finish(outcome=Outcome.STOPPED, reason="the launcher was left before any run")
+        )
         return SimulationResult(
             self.seed,
             last.outcome,
@@ -186,14 +192,14 @@ class _Run:
     def _run(self) -> None:
         clock, cluster = self.cluster.clock, self.cluster
         if self.schedule.runs:
-            self._handle(e.HoldRequested(0.0, self.schedule.spec))
+            self._handle(e.HoldRequested(at=0.0, spec=self.schedule.spec))
             self._go_on()
         else:
-            self._handle(e.RunRequested(0.0, self.schedule.spec))
+            self._handle(e.RunRequested(at=0.0, spec=self.schedule.spec))
         while self.coordinator.phase is not Phase.DONE:
             if cluster.wake is not None and (not clock.queue or cluster.wake <= clock.queue[0][0]):
                 clock.now, cluster.wake = cluster.wake, None
-                self._handle(e.Tick(clock.now))
+                self._handle(e.Tick(at=clock.now))
             elif clock.queue:
                 self._next()
             else:
@@ -223,7 +229,7 @@ class _Run:
         warm &= not any(worker.pinned for worker in machine.cluster.workers.values())  # those may be replaced
         allowed = self.schedule.runs[number].max_restarts
         spec = replace(self.schedule.spec, run_id=f"simulated-{number + 1}", max_restarts=allowed)
-        self._handle(e.RunRequested(self.cluster.clock.now, spec))
+        self._handle(e.RunRequested(at=self.cluster.clock.now, spec=spec))
         assert not warm or self.coordinator.phase is Phase.FORMING, "every slot is warm, and the run waits"
 
     def _next(self) -> None:
@@ -231,7 +237,7 @@ class _Run:
         at, _, event, function, args = clock.pop()
         clock.now = at
         if event is not None:
-            self._handle(event(at, *args))
+            self._handle(make_event(event, at, *args))
         elif function is not None:
             function(*args)
         if self.faults.coordinator_died:

@@ -82,7 +82,7 @@ def test_an_interruption_doesnt_lose_an_agent(one_node):
         async def next_report(self, known, first):
             if not ray.get_runtime_context().was_current_actor_reconstructed:
                 await asyncio.sleep(1000)
-            return AgentReport(0, 1, (Tick(1.0),))
+            return AgentReport(0, 1, (Tick(at=1.0),))
 
     link, lost = NodeLink("a", 1, Agent.remote()), []
     nodes = object.__new__(Nodes)

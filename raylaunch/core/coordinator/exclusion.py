@@ -16,7 +16,7 @@ from raylaunch.core.coordinator import spares
 from raylaunch.core.coordinator.cluster_state import Bundle, BundleState, Node
 from raylaunch.core.coordinator.generation import Shortage
 from raylaunch.core.coordinator.root_cause import Incident
-from raylaunch.core.coordinator.state import Phase, State
+from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import short_id
 
@@ -29,7 +29,7 @@ MAX_DOUBLINGS = 5
 REPLACED_SECONDS = 0.3
 
 
-def blame(state: State, incident: Incident) -> None:
+def blame(state: CoordinatorState, incident: Incident) -> None:
     """Count a settled incident against its node, and exclude the node at `MAX_BLAMED`."""
     node = state.cluster.nodes.get(incident.blamed_node())
     if node is None or node.lost or node.draining or node.unhealthy or not incident.charged:
@@ -42,7 +42,7 @@ def blame(state: State, incident: Incident) -> None:
     exclude(state, node, f"was the root cause {MAX_BLAMED} times without progress in between")
 
 
-def exclude(state: State, node: Node, why: str) -> None:
+def exclude(state: CoordinatorState, node: Node, why: str) -> None:
     """Exclude a node temporarily if others could replace it. `why` completes the sentence "node X ..."."""
     if node.lost or node.draining or node.unhealthy or not _can_replace_nodes(state):
         return
@@ -53,24 +53,24 @@ def exclude(state: State, node: Node, why: str) -> None:
     state.log(f"{why}: it is excluded for {seconds / 60:.0f} minutes", Level.WARNING)
 
 
-def is_undecided(state: State) -> bool:
+def is_undecided(state: CoordinatorState) -> bool:
     """Return whether settling an open incident may exclude a node."""
     return bool(state.run.progress.blamed_nodes and state.run.incidents.open) and _can_replace_nodes(state)
 
 
-def _can_replace_nodes(state: State) -> bool:
+def _can_replace_nodes(state: CoordinatorState) -> bool:
     """Return whether another node could replace one of the run's."""
     capacity = state.placement.capacity
     return state.spec.placement_strategy != "STRICT_PACK" and (capacity is None or capacity.nodes != 1)
 
 
-def excluded(state: State) -> list[Node]:
+def excluded(state: CoordinatorState) -> list[Node]:
     """Return the temporarily excluded nodes, without the permanently unhealthy ones."""
     nodes = [state.cluster.nodes[node] for node in sorted(state.cluster.unhealthy)]
     return [node for node in nodes if node.unhealthy_until < math.inf]
 
 
-def readmit(state: State, nodes: list[Node], why: str) -> None:
+def readmit(state: CoordinatorState, nodes: list[Node], why: str) -> None:
     """End the exclusion of these nodes."""
     for node in nodes:
         state.cluster.set_unhealthy(node, "")
@@ -79,7 +79,7 @@ def readmit(state: State, nodes: list[Node], why: str) -> None:
         spares.request(state)
 
 
-def review(state: State) -> None:
+def review(state: CoordinatorState) -> None:
     """Readmit nodes whose exclusion has expired, or without which the minimum can't be met."""
     if state.cluster.unhealthy:
         readmit(
@@ -104,7 +104,7 @@ def _is_ready(bundle: Bundle) -> bool:
     return bundle.state is BundleState.USABLE and not bundle.occupied
 
 
-def replaceable(state: State) -> int:
+def replaceable(state: CoordinatorState) -> int:
     """Return the number of unoccupied bundles on unhealthy nodes, for which replacements are requested."""
     if state.spec.placement_strategy == "STRICT_PACK":  # growth must be on the same node
         return 0

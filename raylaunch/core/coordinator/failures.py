@@ -10,12 +10,12 @@ from dataclasses import replace
 
 from raylaunch.core.coordinator import exclusion, formation, root_cause
 from raylaunch.core.coordinator.cluster_state import MEMBER_STATES, Worker, WorkerState
-from raylaunch.core.coordinator.state import Phase, State
+from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
 from raylaunch.errors import SIGTERM, UNHEALTHY, Ending, EndKind, Failure
 
 
-def end_generation(state: State, *, collect_errors: bool = False) -> None:
+def end_generation(state: CoordinatorState, *, collect_errors: bool = False) -> None:
     """Fence the live generation and kill its workers. Events from it are ignored from now on.
 
     Set `collect_errors` if the root cause is unknown: the ranks can then report their errors before they are killed.
@@ -26,7 +26,7 @@ def end_generation(state: State, *, collect_errors: bool = False) -> None:
     state.end_generation(collect_errors=collect_errors)
 
 
-def fail(state: State, worker: Worker, ending: Ending, *, ago: float = 0.0) -> None:
+def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float = 0.0) -> None:
     """End the live generation because one of its workers failed `ago` seconds ago, and prepare the next one."""
     failure, generation = failure_of(state, worker, ending), state.generation
     incident = incident_for(state, worker, ending)
@@ -49,7 +49,7 @@ def fail(state: State, worker: Worker, ending: Ending, *, ago: float = 0.0) -> N
     prepare_next(state)
 
 
-def _ends_run(state: State, failure: Failure) -> bool:
+def _ends_run(state: CoordinatorState, failure: Failure) -> bool:
     """Return whether a rank's failure ends the run, because a restart can't help.
 
     A rank that can't initialize is fatal only in the first generation. Later, its node is excluded instead.
@@ -61,18 +61,18 @@ def _ends_run(state: State, failure: Failure) -> bool:
     return ending.fatal
 
 
-def _require_health_check(state: State, worker: Worker, ending: Ending) -> None:
+def _require_health_check(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
     """Require a health check in a failed rank's slot, unless another rank has certainly caused the failure."""
     if state.spec.health_check and (ending.ambiguous or not ending.collateral):
         worker.slot.needs_health_check = True
 
 
-def failure_of(state: State, worker: Worker, ending: Ending) -> Failure:
+def failure_of(state: CoordinatorState, worker: Worker, ending: Ending) -> Failure:
     """Return a `Failure` for a worker that fails now."""
     return worker.failure(ending, worker.state, state.now)
 
 
-def incident_for(state: State, worker: Worker, ending: Ending) -> root_cause.Incident:
+def incident_for(state: CoordinatorState, worker: Worker, ending: Ending) -> root_cause.Incident:
     """Return the open incident if this ending may belong to it, otherwise a new one.
 
     A primary failure (`root_cause.is_cause`) in a later generation always opens a new incident.
@@ -87,7 +87,7 @@ def incident_for(state: State, worker: Worker, ending: Ending) -> root_cause.Inc
     return state.run.incidents.begin(state.now, worker.generation)
 
 
-def charge(state: State, incident: root_cause.Incident, worker: Worker) -> bool:
+def charge(state: CoordinatorState, incident: root_cause.Incident, worker: Worker) -> bool:
     """Charge an incident to the restart policy, once. If a restart is refused, fail the run and return False."""
     # A drain isn't charged, even if the node's peers report its loss first.
     if incident.charged or (incident.suspects() | {worker.node}) & state.cluster.draining:
@@ -101,7 +101,7 @@ def charge(state: State, incident: root_cause.Incident, worker: Worker) -> bool:
     return True
 
 
-def prepare_next(state: State) -> None:
+def prepare_next(state: CoordinatorState) -> None:
     """Start the next rendezvous. If a node may have been lost, first ping the spares."""
     spares = [spare for spare in state.cluster.workers.values() if spare.state is WorkerState.READY]
     if state.pings.needed and spares:
@@ -111,7 +111,7 @@ def prepare_next(state: State) -> None:
         formation.begin(state)
 
 
-def conclude(state: State, reason: str, outcome: Outcome = Outcome.FAILED) -> None:
+def conclude(state: CoordinatorState, reason: str, outcome: Outcome = Outcome.FAILED) -> None:
     """Fail the run and kill its workers. `finish` follows once the root cause is settled."""
     state.run.fail(reason, outcome)
     state.output.explain(reason)
@@ -121,12 +121,12 @@ def conclude(state: State, reason: str, outcome: Outcome = Outcome.FAILED) -> No
     state.enter(Phase.SETTLING)
 
 
-def kill_spares(state: State) -> None:
+def kill_spares(state: CoordinatorState) -> None:
     """Kill every worker without a rank: there will be no further generation."""
     state.kill([worker for worker in state.cluster.workers.values() if worker.state not in MEMBER_STATES])
 
 
-def finish(state: State, outcome: Outcome, reason: str, incident: root_cause.Incident | None = None) -> None:
+def finish(state: CoordinatorState, outcome: Outcome, reason: str, incident: root_cause.Incident | None = None) -> None:
     """End the run. `incident` is why it failed, if it did.
 
     A launcher keeps its groups and starts spares for the next run, unless there was no room for this one.
@@ -149,20 +149,20 @@ def finish(state: State, outcome: Outcome, reason: str, incident: root_cause.Inc
     else:
         state.log(reason, Level.WARNING)
         # Only for the log: the last message of the run's status is the reason.
-        state.output.add(Log(f"run {state.spec.run_id} took {costs.with_time()}"))
+        state.output.add(Log(text=f"run {state.spec.run_id} took {costs.with_time()}"))
     state.output.add(
         Finish(
-            outcome,
-            reason,
-            cause,
-            failures,
-            culprit,
-            workers,
-            state.generation.world_size,
-            state.generation.number,
-            state.run.restarts.total,
-            tuple([state.run.recovery(one, state.now) for one in state.run.incidents.recoveries]),
-            costs,
+            outcome=outcome,
+            reason=reason,
+            root_cause=cause,
+            failures=failures,
+            culprit=culprit,
+            workers=workers,
+            world_size=state.generation.world_size,
+            generation=state.generation.number,
+            restarts=state.run.restarts.total,
+            recoveries=tuple([state.run.recovery(one, state.now) for one in state.run.incidents.recoveries]),
+            costs=costs,
         )
     )
     if not state.held:
@@ -172,14 +172,14 @@ def finish(state: State, outcome: Outcome, reason: str, incident: root_cause.Inc
     formation.fill_slots(state, reset_failures=False)
 
 
-def release(state: State, reason: str) -> None:
+def release(state: CoordinatorState, reason: str) -> None:
     """Release all placement groups of an idle launcher."""
     state.release_all()
     state.output.explain(reason)
     state.enter(Phase.DONE)
 
 
-def settle(state: State, incident: root_cause.Incident) -> None:
+def settle(state: CoordinatorState, incident: root_cause.Incident) -> None:
     """Close the incident. Log its root cause if that differs from the one logged first."""
     state.run.incidents.settle(incident)
     text = incident.describe()
@@ -188,7 +188,7 @@ def settle(state: State, incident: root_cause.Incident) -> None:
     exclusion.blame(state, incident)
 
 
-def settle_due_incidents(state: State) -> None:
+def settle_due_incidents(state: CoordinatorState) -> None:
     """Settle the open incidents whose time window has expired."""
     for incident in tuple(state.run.incidents.open):
         if state.now >= incident.settle_at:
@@ -197,14 +197,14 @@ def settle_due_incidents(state: State) -> None:
             state.output.wake_at(incident.settle_at)
 
 
-def attribute_to_node(state: State, node: str) -> None:
+def attribute_to_node(state: CoordinatorState, node: str) -> None:
     """Attribute the newest open incident that involves this node to the node's loss."""
     about = [one for one in state.run.incidents.open if any(member.node == node for member in one.members.values())]
     for incident in (about or state.run.incidents.open)[-1:]:
         incident.lose_node(node, state.now)
 
 
-def member_ended(state: State, worker: Worker, ending: Ending, *, ago: float = 0.0) -> None:
+def member_ended(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float = 0.0) -> None:
     """Handle a rank's exit. It is a failure unless the exit was requested or the rank's result was collected."""
     if worker.state is WorkerState.COLLECTED:
         state.kill([worker])
@@ -220,7 +220,7 @@ def member_ended(state: State, worker: Worker, ending: Ending, *, ago: float = 0
         fail(state, worker, ending, ago=ago)
 
 
-def record_late_failure(state: State, worker: int, ending: Ending) -> None:
+def record_late_failure(state: CoordinatorState, worker: int, ending: Ending) -> None:
     """Add a late report of a worker's own failure to the incident."""
     incident = next((one for one in state.run.incidents.open if worker in one.failures or worker in one.members), None)
     if incident is None:
@@ -250,9 +250,9 @@ def fatal_reason(ending: Ending) -> str:
     return "no_retry names this exception"
 
 
-def collect_returned(state: State) -> None:
+def collect_returned(state: CoordinatorState) -> None:
     """Fetch the values of ranks that returned while the group was still forming."""
     for number in state.generation.members.values():
         worker = state.cluster.workers.get(number)
         if worker is not None and worker.state is WorkerState.RETURNED:
-            state.output.add(CollectResult(worker.id, state.generation.number))
+            state.output.add(CollectResult(worker=worker.id, generation=state.generation.number))

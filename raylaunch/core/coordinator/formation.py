@@ -20,7 +20,7 @@ from raylaunch.core.coordinator.cluster_state import Bundle, BundleState, Node, 
 from raylaunch.core.coordinator.generation import Reminder, Shortage
 from raylaunch.core.coordinator.ranks import promotions, select
 from raylaunch.core.coordinator.restart_policy import jitter
-from raylaunch.core.coordinator.state import State
+from raylaunch.core.coordinator.state import CoordinatorState
 from raylaunch.core.protocol.commands import Level, Outcome
 from raylaunch.core.protocol.events import Growth
 from raylaunch.errors import short_id
@@ -52,7 +52,7 @@ class RendezvousTimeout:
     reason: str
 
 
-def begin(state: State, *, expected: int = 0) -> None:
+def begin(state: CoordinatorState, *, expected: int = 0) -> None:
     """Start a rendezvous, and a spare in every slot that has none. See `Rendezvous.expected`."""
     state.begin_rendezvous(backoff=_backoff(state), expected=expected)
     fill_slots(state, reset_failures=True)
@@ -60,7 +60,7 @@ def begin(state: State, *, expected: int = 0) -> None:
         _expect_survivors(state)
 
 
-def _expect_survivors(state: State) -> None:
+def _expect_survivors(state: CoordinatorState) -> None:
     """Make the rendezvous wait for the starting workers in the bundles of the last generation.
 
     Unused bundles have warm spares. They would otherwise replace the nodes that hold the snapshot of `State`.
@@ -71,7 +71,7 @@ def _expect_survivors(state: State) -> None:
     state.rendezvous.expect(len(state.cluster.usable) + survivors)
 
 
-def _backoff(state: State) -> float:
+def _backoff(state: CoordinatorState) -> float:
     """Return the delay in seconds before the next generation, and log a long one. Planned changes have no delay."""
     if not state.run.incidents.recovering:
         return 0.0
@@ -84,7 +84,7 @@ def _backoff(state: State) -> float:
     return pause
 
 
-def predict_ranks(state: State) -> None:
+def predict_ranks(state: CoordinatorState) -> None:
     """Predict the next generation's ranks, so that workers can be named after them before it forms.
 
     The size of an elastic run's first generation is unknown until the maximum is placed.
@@ -97,14 +97,14 @@ def predict_ranks(state: State) -> None:
         _order_ranks(state, bundles)
 
 
-def _order_ranks(state: State, bundles: list[Bundle]) -> list[list[Bundle]]:
+def _order_ranks(state: CoordinatorState, bundles: list[Bundle]) -> list[list[Bundle]]:
     """Return the bundles of the largest generation that these bundles allow, grouped by node and in rank order."""
     count = state.spec.bounds.fitting_units(len(bundles))
     selected = select(bundles, count, last=state.rank_order.last, domains=state.rank_order.domains)
     return state.rank_order.order(selected, state.cluster.nodes)
 
 
-def fill_slots(state: State, *, reset_failures: bool) -> None:
+def fill_slots(state: CoordinatorState, *, reset_failures: bool) -> None:
     """Start a spare in every slot that has none. With `reset_failures`, also retry exhausted slots.
 
     This includes lost bundles, whose workers wait until Ray has placed them again. In slots that need a health check,
@@ -128,7 +128,7 @@ def fill_slots(state: State, *, reset_failures: bool) -> None:
                 state.start_worker(slot)
 
 
-def decide(state: State) -> RendezvousTimeout | None:
+def decide(state: CoordinatorState) -> RendezvousTimeout | None:
     """Form a generation or wait. Return a `RendezvousTimeout` if the rendezvous has timed out."""
     rendezvous, bounds, usable = state.rendezvous, state.spec.bounds, state.cluster.bundle_states[BundleState.USABLE]
     if state.now < rendezvous.began_at:
@@ -148,7 +148,7 @@ def decide(state: State) -> RendezvousTimeout | None:
     return _wait(state)
 
 
-def _last_call(state: State, usable: int) -> None:
+def _last_call(state: CoordinatorState, usable: int) -> None:
     rendezvous, last_call = state.rendezvous, state.spec.timeouts.last_call
     ready_at = rendezvous.reach_minimum(state.now)
     until = state.now
@@ -164,7 +164,7 @@ def _last_call(state: State, usable: int) -> None:
         form(state)
 
 
-def _wait(state: State) -> RendezvousTimeout | None:
+def _wait(state: CoordinatorState) -> RendezvousTimeout | None:
     rendezvous, limits, bundle_states = state.rendezvous, state.spec.timeouts, state.cluster.bundle_states
     room = bundle_states[BundleState.USABLE] + bundle_states[BundleState.STARTING]
     if room >= state.spec.bounds.min_units:
@@ -194,13 +194,13 @@ def _wait(state: State) -> RendezvousTimeout | None:
     return None
 
 
-def _pins_bundles(state: State, node: Node) -> bool:
+def _pins_bundles(state: CoordinatorState, node: Node) -> bool:
     """Return whether a draining node holds bundles and won't terminate soon. Ray reschedules them only then."""
     near = max(NODE_END_SECONDS, state.spec.timeouts.stop)
     return bool(node.bundles) and (node.ends_at is None or abs(node.ends_at - state.now) > near)
 
 
-def _placement_timeout(state: State, spent: float) -> float:
+def _placement_timeout(state: CoordinatorState, spent: float) -> float:
     """Return the placement timeout of this rendezvous in seconds, of which `spent` have elapsed."""
     limits, cluster = state.spec.timeouts, state.placement.capacity
     first = limits.placement is None and not state.generation.number  # later, a lost node may come back
@@ -210,7 +210,7 @@ def _placement_timeout(state: State, spent: float) -> float:
     return max(limits.longest_placement, PLACEMENT_FLOOR_SECONDS)
 
 
-def _too_small(state: State) -> str:
+def _too_small(state: CoordinatorState) -> str:
     """Return why the cluster is too small for the minimum, with a remedy, or ''."""
     if state.placement.capacity is None or state.placement.capacity.enough:
         return ""
@@ -228,7 +228,7 @@ def _too_small(state: State) -> str:
     )
 
 
-def _timeout(state: State, spent: float, room: int) -> RendezvousTimeout:
+def _timeout(state: CoordinatorState, spent: float, room: int) -> RendezvousTimeout:
     """Return the `RendezvousTimeout` that describes the current shortage."""
     rendezvous, bounds = state.rendezvous, state.spec.bounds
     after = f" after {state.run.incidents.recovering[-1].describe()}" if state.run.incidents.recovering else ""
@@ -255,7 +255,7 @@ def _timeout(state: State, spent: float, room: int) -> RendezvousTimeout:
     return RendezvousTimeout(Outcome.FAILED, text)
 
 
-def _renew(state: State, why: str) -> None:
+def _renew(state: CoordinatorState, why: str) -> None:
     """Release all groups and request them again. This happens once per shortage of bundles."""
     state.rendezvous.record_renewal(state.now)
     low, high = RENEWAL_PAUSE_SECONDS
@@ -266,7 +266,7 @@ def _renew(state: State, why: str) -> None:
     state.log(f"{why}: releasing all resources and requesting them again", Level.WARNING, shortage=True)
 
 
-def form(state: State) -> None:
+def form(state: CoordinatorState) -> None:
     """Form a generation: assign ranks to the ready spares and promote them."""
     usable = list(state.cluster.usable.values())
     commands = promotions(
@@ -289,14 +289,14 @@ def form(state: State) -> None:
     state.output.explain(f"forming with {state.generation.world_size} of {high}{short}")
 
 
-def log_forming(state: State) -> None:
+def log_forming(state: CoordinatorState) -> None:
     """Periodically log how many ranks have not joined yet."""
     generation = state.generation
     waiting = f"{generation.world_size - generation.joined} of {generation.world_size} ranks"
     _remind(state, generation.reminder, f"forming generation {generation.number}: {waiting} have not joined yet")
 
 
-def _log_waiting(state: State, room: int, left: float) -> None:
+def _log_waiting(state: CoordinatorState, room: int, left: float) -> None:
     rendezvous, wanted = state.rendezvous, state.spec.bounds.min_units
     if state.now < rendezvous.reminder.due_at:
         state.output.wake_at(rendezvous.reminder.due_at)
@@ -326,7 +326,7 @@ def _log_waiting(state: State, room: int, left: float) -> None:
     )
 
 
-def _remind(state: State, reminder: Reminder, text: str, *, shortage: bool = False) -> None:
+def _remind(state: CoordinatorState, reminder: Reminder, text: str, *, shortage: bool = False) -> None:
     if reminder.fire(state.now):
         state.log(text, Level.WARNING, shortage=shortage)
     state.output.wake_at(reminder.due_at)

@@ -9,28 +9,37 @@ get that one instead. Before growth they are killed.
 from __future__ import annotations
 
 from raylaunch.core.coordinator.cluster_state import Worker, WorkerState
-from raylaunch.core.coordinator.state import State
+from raylaunch.core.coordinator.state import CoordinatorState
 from raylaunch.core.protocol.commands import Level, Notify, StopWorkers
 
 #: The grace period of the other ranks after the first one has left. All have saved by then.
 LEAVE_SECONDS = 10.0
 
 
-def announce(state: State, reason: str, *, leaves: bool, seconds: float | None = None) -> None:
+def announce(state: CoordinatorState, reason: str, *, leaves: bool, seconds: float | None = None) -> None:
     """Send a notice to all running ranks."""
     running = _running(state)
     if running:
-        state.output.add(Notify(running, state.generation.number, state.next_notice(), reason, leaves, seconds))
+        state.output.add(
+            Notify(
+                workers=running,
+                generation=state.generation.number,
+                number=state.next_notice(),
+                reason=reason,
+                leaves=leaves,
+                seconds=seconds,
+            )
+        )
 
 
-def deliver_save_request(state: State) -> None:
+def deliver_save_request(state: CoordinatorState) -> None:
     """Deliver the run's save request, unless it has expired or the ranks are about to leave."""
     request = state.run.save_request
     if request is not None and state.generation.leaving is None and request.deliver(state.now):
         announce(state, request.reason, leaves=False)
 
 
-def begin(state: State, reason: str, *, graceful: bool, seconds: float | None = None) -> None:
+def begin(state: CoordinatorState, reason: str, *, graceful: bool, seconds: float | None = None) -> None:
     """Ask all ranks to leave.
 
     If they ignore notices and `graceful` is set, they get SIGTERM with a grace period of `seconds` or `timeouts.stop`.
@@ -39,7 +48,7 @@ def begin(state: State, reason: str, *, graceful: bool, seconds: float | None = 
     announce(state, reason, leaves=True, seconds=seconds)
 
 
-def ignored(state: State) -> None:
+def ignored(state: CoordinatorState) -> None:
     """Terminate the ranks of a program that ignores notices."""
     leaving = state.generation.leaving
     assert leaving is not None
@@ -50,10 +59,10 @@ def ignored(state: State) -> None:
     if leaving.deadline is None:
         leaving.deadline = state.now + leaving.grace
         if leaving.grace:
-            state.output.add(StopWorkers(_running(state), leaving.grace, state.run.stop_signal))
+            state.output.add(StopWorkers(workers=_running(state), seconds=leaving.grace, signal=state.run.stop_signal))
 
 
-def warn_about_unsaved_steps(state: State) -> None:
+def warn_about_unsaved_steps(state: CoordinatorState) -> None:
     """Tell the user if a stop between two generations loses steps that a State has only in memory."""
     saved = state.run.progress.steps.saved()
     if saved is None or saved.snapshot_step is None or saved.snapshot_step <= (saved.checkpoint_step or 0):
@@ -65,23 +74,23 @@ def warn_about_unsaved_steps(state: State) -> None:
     )
 
 
-def joined_late(state: State, worker: Worker) -> None:
+def joined_late(state: CoordinatorState, worker: Worker) -> None:
     """Stop a rank that has joined after the stop began: with a notice, or a signal if the program ignores notices."""
     seconds = max(0.0, state.run.stop_deadline - state.now)
     leaving = state.generation.leaving
     if leaving is not None and leaving.deadline is None:
         announce(state, leaving.reason, leaves=True, seconds=seconds)
     else:
-        state.output.add(StopWorkers((worker.id,), seconds, state.run.stop_signal))
+        state.output.add(StopWorkers(workers=(worker.id,), seconds=seconds, signal=state.run.stop_signal))
 
 
-def left(state: State) -> None:
+def left(state: CoordinatorState) -> None:
     """Record that a rank has left. All ranks have saved by then, so the others get only `LEAVE_SECONDS`."""
     leaving = state.generation.leaving or state.generation.begin_leaving("the ranks have left", 0.0)
     leaving.deadline = leaving.deadline or state.now + LEAVE_SECONDS
 
 
-def have_left(state: State) -> bool:
+def have_left(state: CoordinatorState) -> bool:
     """Return whether all ranks have left, or their grace period has expired."""
     leaving = state.generation.leaving
     assert leaving is not None
@@ -94,5 +103,5 @@ def have_left(state: State) -> bool:
     return state.now >= leaving.deadline
 
 
-def _running(state: State) -> tuple[int, ...]:
+def _running(state: CoordinatorState) -> tuple[int, ...]:
     return tuple(worker.id for worker in state.members() if worker.state is WorkerState.RUNNING)

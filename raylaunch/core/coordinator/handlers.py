@@ -20,7 +20,7 @@ from raylaunch.core.coordinator import (
     startup_failures,
 )
 from raylaunch.core.coordinator.cluster_state import MEMBER_STATES, Bundle, Worker, WorkerState
-from raylaunch.core.coordinator.state import Phase, State
+from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import CollectResult, Level, Outcome, Process
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
@@ -33,13 +33,13 @@ FENCE_SECONDS = 1.0
 SUSPECT_SECONDS = 1.0
 
 
-def hold_requested(state: State, event: e.HoldRequested) -> None:
+def hold_requested(state: CoordinatorState, event: e.HoldRequested) -> None:
     state.output.explain(f"{_size_range(event.spec)} workers are to be reserved")
     state.reserve(event.spec, held=True)
     state.enter(Phase.HELD)
 
 
-def run_requested(state: State, event: e.RunRequested) -> None:
+def run_requested(state: CoordinatorState, event: e.RunRequested) -> None:
     state.output.explain(f"a run of {_size_range(event.spec)} workers was requested")
     if state.phase is Phase.NEW:
         state.reserve(event.spec, held=False)
@@ -54,7 +54,7 @@ def run_requested(state: State, event: e.RunRequested) -> None:
     return failures.prepare_next(state)
 
 
-def bundles_placed(state: State, event: e.BundlesPlaced) -> None:
+def bundles_placed(state: CoordinatorState, event: e.BundlesPlaced) -> None:
     group = state.cluster.groups.get(event.group)
     if group is None:
         return state.output.ignore("the group was released")
@@ -75,7 +75,7 @@ def bundles_placed(state: State, event: e.BundlesPlaced) -> None:
     return None
 
 
-def bundles_lost(state: State, event: e.BundlesLost) -> None:
+def bundles_lost(state: CoordinatorState, event: e.BundlesLost) -> None:
     group = state.cluster.groups.get(event.group)
     if group is None:
         return state.output.ignore("the group was released")
@@ -92,7 +92,7 @@ def bundles_lost(state: State, event: e.BundlesLost) -> None:
     return None
 
 
-def worker_started(state: State, event: e.WorkerStarted) -> None:
+def worker_started(state: CoordinatorState, event: e.WorkerStarted) -> None:
     worker = _spare(state, event.worker, WorkerState.STARTING)
     if worker is None:
         return
@@ -118,7 +118,7 @@ def worker_started(state: State, event: e.WorkerStarted) -> None:
         worker_ready(state, worker.early_ready)
 
 
-def worker_ready(state: State, event: e.WorkerReady) -> None:
+def worker_ready(state: CoordinatorState, event: e.WorkerReady) -> None:
     known = state.cluster.workers.get(event.worker)
     if known is not None and known.state is WorkerState.STARTING:  # this event came before WorkerStarted
         known.early_ready = event
@@ -136,7 +136,7 @@ def worker_ready(state: State, event: e.WorkerReady) -> None:
         spares.begin_import(state, worker)
 
 
-def worker_answered(state: State, event: e.WorkerAnswered) -> None:
+def worker_answered(state: CoordinatorState, event: e.WorkerAnswered) -> None:
     worker = state.cluster.workers.get(event.worker)
     if worker is None or worker.ping != event.ping or worker.state is WorkerState.DYING:
         return state.output.ignore("the ping is over")
@@ -149,7 +149,7 @@ def worker_answered(state: State, event: e.WorkerAnswered) -> None:
     return None
 
 
-def worker_joined(state: State, event: e.WorkerJoined) -> None:
+def worker_joined(state: CoordinatorState, event: e.WorkerJoined) -> None:
     worker = _member(state, event.worker, event.generation, WorkerState.JOINING)
     if worker is not None:
         state.cluster.suspect(worker.node, suspect=False)
@@ -161,30 +161,30 @@ def worker_joined(state: State, event: e.WorkerJoined) -> None:
             graceful_exit.joined_late(state, worker)
 
 
-def worker_returned(state: State, event: e.WorkerReturned) -> None:
+def worker_returned(state: CoordinatorState, event: e.WorkerReturned) -> None:
     known = state.cluster.workers.get(event.worker)
     if known is not None and known.state is WorkerState.JOINING:  # this event came before WorkerJoined
-        worker_joined(state, e.WorkerJoined(event.at, event.worker, event.generation))
+        worker_joined(state, e.WorkerJoined(at=event.at, worker=event.worker, generation=event.generation))
     worker = _member(state, event.worker, event.generation, WorkerState.RUNNING)
     if worker is not None:
         state.cluster.set_state(worker, WorkerState.RETURNED)
         if event.left or state.generation.exiting:  # or it returned because of SIGTERM
             graceful_exit.left(state)
         elif state.phase is not Phase.FORMING:  # a collected rank leaves its group: joining ranks would fail
-            state.output.add(CollectResult(worker.id, state.generation.number))
+            state.output.add(CollectResult(worker=worker.id, generation=state.generation.number))
         for hooks in state.hooks:
             if hooks.rank_returned is not None:
                 hooks.rank_returned(state)
 
 
-def result_collected(state: State, event: e.ResultCollected) -> None:
+def result_collected(state: CoordinatorState, event: e.ResultCollected) -> None:
     worker = _member(state, event.worker, event.generation, WorkerState.RETURNED)
     if worker is not None:
         state.cluster.set_state(worker, WorkerState.COLLECTED)
         state.generation.record_collected()
 
 
-def worker_failed(state: State, event: e.WorkerFailed) -> None:
+def worker_failed(state: CoordinatorState, event: e.WorkerFailed) -> None:
     worker = state.cluster.workers.get(event.worker)
     if worker is None:
         return state.output.ignore("the worker is gone")
@@ -197,7 +197,7 @@ def worker_failed(state: State, event: e.WorkerFailed) -> None:
     return state.output.ignore("the worker's generation is over")
 
 
-def worker_lost(state: State, event: e.WorkerLost) -> None:
+def worker_lost(state: CoordinatorState, event: e.WorkerLost) -> None:
     worker = state.cluster.workers.get(event.worker)
     silent = event.ending.kind is EndKind.NODE_LOST
     if worker is not None and silent:
@@ -218,12 +218,12 @@ def worker_lost(state: State, event: e.WorkerLost) -> None:
         state.cluster.set_state(worker, WorkerState.GONE)
 
 
-def domains_found(state: State, event: e.DomainsFound) -> None:
+def domains_found(state: CoordinatorState, event: e.DomainsFound) -> None:
     state.rank_order.record_domains(event.domains)
     state.output.skip_transitions()
 
 
-def node_lost(state: State, event: e.NodeLost) -> None:
+def node_lost(state: CoordinatorState, event: e.NodeLost) -> None:
     node = state.cluster.nodes.get(event.node)
     state.cluster.dead.add(event.node)
     if node is None or node.lost:
@@ -243,7 +243,7 @@ def node_lost(state: State, event: e.NodeLost) -> None:
     return state.output.explain(f"Ray has declared node {short_id(event.node)} dead")
 
 
-def node_unreachable(state: State, event: e.NodeUnreachable) -> None:
+def node_unreachable(state: CoordinatorState, event: e.NodeUnreachable) -> None:
     """Treat an unreachable node as lost once its ranks have fenced themselves, or immediately if its raylet is gone.
 
     Its bundles stay reserved. Workers requested there start when it is back, unless Ray declares it dead first.
@@ -272,7 +272,7 @@ def node_unreachable(state: State, event: e.NodeUnreachable) -> None:
     return None
 
 
-def forget_bundles(state: State, bundles: list[Bundle]) -> None:
+def forget_bundles(state: CoordinatorState, bundles: list[Bundle]) -> None:
     """Handle bundles that were lost with their node. Growth bundles are released; Ray reschedules the minimum's."""
     growth = {bundle.group.id: bundle.group for bundle in bundles if not bundle.group.minimum}
     for bundle in bundles:
@@ -284,7 +284,7 @@ def forget_bundles(state: State, bundles: list[Bundle]) -> None:
     state.release_groups(list(growth.values()))
 
 
-def node_draining(state: State, event: e.NodeDraining) -> None:
+def node_draining(state: CoordinatorState, event: e.NodeDraining) -> None:
     node = state.cluster.node(event.node)
     if not node.draining:
         node.draining = True
@@ -297,7 +297,7 @@ def node_draining(state: State, event: e.NodeDraining) -> None:
             state.log(f"node {short_id(event.node)} is being drained{': ' + event.reason if event.reason else ''}")
 
 
-def preemption_announced(state: State, event: e.PreemptionAnnounced) -> None:
+def preemption_announced(state: CoordinatorState, event: e.PreemptionAnnounced) -> None:
     if state.phase in (Phase.HELD, Phase.STOPPING, Phase.SETTLING):
         return state.output.ignore("the run is about to end")
     state.log(f"{event.reason}: requesting a checkpoint", Level.WARNING)
@@ -305,7 +305,7 @@ def preemption_announced(state: State, event: e.PreemptionAnnounced) -> None:
     return graceful_exit.deliver_save_request(state) if state.phase is Phase.RUNNING else None
 
 
-def notice_ignored(state: State, event: e.NoticeIgnored) -> None:
+def notice_ignored(state: CoordinatorState, event: e.NoticeIgnored) -> None:
     if event.generation != state.generation.number or not state.generation.members:
         return state.output.ignore("the generation has ended")
     first = state.generation.record_ignored_notice()
@@ -317,20 +317,20 @@ def notice_ignored(state: State, event: e.NoticeIgnored) -> None:
     return None
 
 
-def others_waiting(state: State, event: e.OthersWaiting) -> None:
+def others_waiting(state: CoordinatorState, event: e.OthersWaiting) -> None:
     state.placement.record_others(event)
     if state.phase is Phase.RUNNING:
         scaling.log_blocked_growth(state)
 
 
-def cluster_measured(state: State, event: e.ClusterMeasured) -> None:
+def cluster_measured(state: CoordinatorState, event: e.ClusterMeasured) -> None:
     known = state.placement.capacity
     state.placement.record_capacity(event)
     if state.phase is Phase.RENDEZVOUS and not event.enough and (known is None or known.enough):
         state.rendezvous.remind_now(state.now)
 
 
-def heartbeat_missed(state: State, event: e.HeartbeatMissed) -> None:
+def heartbeat_missed(state: CoordinatorState, event: e.HeartbeatMissed) -> None:
     worker = state.cluster.workers.get(event.worker)
     if worker is None or worker.state is WorkerState.DYING:
         return state.output.ignore("the worker has been killed")
@@ -351,7 +351,7 @@ def heartbeat_missed(state: State, event: e.HeartbeatMissed) -> None:
     return None
 
 
-def first_step(state: State, event: e.FirstStep) -> None:
+def first_step(state: CoordinatorState, event: e.FirstStep) -> None:
     generation = state.generation
     at = state.now - event.ago
     if event.generation >= state.run.first_generation:  # also a late report ends a recovery
@@ -363,7 +363,7 @@ def first_step(state: State, event: e.FirstStep) -> None:
     spares.request(state)  # Spares that have already started can now import the libraries of the ranks.
 
 
-def step_reached(state: State, event: e.StepReached) -> None:
+def step_reached(state: CoordinatorState, event: e.StepReached) -> None:
     if event.generation < state.run.first_generation:
         return state.output.ignore("the launcher's earlier run is over")
     is_highest = state.run.record_step(event, current=event.generation == state.generation.number)
@@ -374,7 +374,7 @@ def step_reached(state: State, event: e.StepReached) -> None:
     return recovery.warn_if_begun_again(state)
 
 
-def stop_requested(state: State, event: e.StopRequested) -> None:
+def stop_requested(state: CoordinatorState, event: e.StopRequested) -> None:
     if state.phase is Phase.HELD:
         return state.output.ignore("no run is active")
     if state.phase is Phase.SETTLING:
@@ -397,20 +397,20 @@ def stop_requested(state: State, event: e.StopRequested) -> None:
     return None
 
 
-def release_requested(state: State, event: e.ReleaseRequested) -> None:
+def release_requested(state: CoordinatorState, event: e.ReleaseRequested) -> None:
     if state.phase is Phase.HELD:
         return failures.release(state, event.reason)
     state.close_launcher()
     if state.phase not in (Phase.STOPPING, Phase.SETTLING):
-        return stop_requested(state, e.StopRequested(state.now, event.reason))
+        return stop_requested(state, e.StopRequested(at=state.now, reason=event.reason))
     return failures.kill_spares(state)  # the run is about to end and releases everything
 
 
-def tick(state: State, event: e.Tick) -> None:
+def tick(state: CoordinatorState, event: e.Tick) -> None:
     pass
 
 
-def _spare(state: State, worker: int, expected: WorkerState) -> Worker | None:
+def _spare(state: CoordinatorState, worker: int, expected: WorkerState) -> Worker | None:
     """Return the worker if it is a spare in this state, otherwise None: the event is late or repeated."""
     known = state.cluster.workers.get(worker)
     if known is None or known.state is not expected:
@@ -419,7 +419,7 @@ def _spare(state: State, worker: int, expected: WorkerState) -> Worker | None:
     return known
 
 
-def _member(state: State, worker: int, generation: int, expected: WorkerState) -> Worker | None:
+def _member(state: CoordinatorState, worker: int, generation: int, expected: WorkerState) -> Worker | None:
     known = state.cluster.workers.get(worker)
     if known is None or known.state is not expected or generation != state.generation.number:
         state.output.ignore("it has already ended, or the event is repeated")

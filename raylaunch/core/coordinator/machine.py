@@ -27,7 +27,7 @@ from itertools import pairwise
 
 from raylaunch.core.coordinator import handlers, recovery, transitions
 from raylaunch.core.coordinator.hooks import Handler
-from raylaunch.core.coordinator.state import Output, Phase, State
+from raylaunch.core.coordinator.state import CoordinatorState, Output, Phase
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Command, WakeAt
 from raylaunch.errors import InternalError
@@ -50,7 +50,7 @@ class Decision:
         return not self.commands and not self.reason and self.before is self.after
 
 
-class Coordinator(State):
+class Coordinator(CoordinatorState):
     """Controls a run, or the runs of a launcher. The module's docstring describes how."""
 
     #: The time of the last `WakeAt`.
@@ -76,7 +76,7 @@ class Coordinator(State):
             assert following in TABLE[phase].leads_to, f"phase {following.value!r} can't follow {phase.value!r}"
         if self.phase is not Phase.DONE and output.timer is not None and not self.now < self._timer <= output.timer:
             self._timer = output.timer
-            output.add(WakeAt(output.timer))
+            output.add(WakeAt(at=output.timer))
         return Decision(tuple(output.commands), "; ".join(output.reasons), before, self.phase, self.generation.number)
 
     def refuse(self, error: InternalError) -> Decision:
@@ -84,7 +84,7 @@ class Coordinator(State):
         reason = f"InternalError, please report it: {error}"
         return Decision((), reason, self.phase, self.phase, self.generation.number, refused=True)
 
-    def _handler_of(self, event: e.Event) -> Handler[State]:
+    def _handler_of(self, event: e.Event) -> Handler[CoordinatorState]:
         event_type = type(event)
         if event_type in HANDLERS:
             return HANDLERS[event_type]
@@ -125,12 +125,12 @@ class Coordinator(State):
 class Row:
     """A phase's function in `transitions.py`, and the phases that may follow the phase."""
 
-    decide: Callable[[State], None]
+    decide: Callable[[CoordinatorState], None]
     leads_to: frozenset[Phase]
 
 
 #: The handler of each of the core's events. In `Phase.DONE` none is called: every event is late.
-HANDLERS: dict[type[e.Event], Handler[State]] = {
+HANDLERS: dict[type[e.Event], Handler[CoordinatorState]] = {
     e.HoldRequested: handlers.hold_requested,
     e.RunRequested: handlers.run_requested,
     e.BundlesPlaced: handlers.bundles_placed,

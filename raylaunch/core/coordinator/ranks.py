@@ -181,10 +181,10 @@ def promotions(
         own = [spare.own_devices or _share(spare.slot, gpus_per_worker) for spare in spares]
         commands.append(
             Promote(
-                tuple([spare.id for spare in spares]),
-                first,
-                tuple([tuple(sorted(map(devices.index, some))) for some in own]),
-                tuple([_predecessors(spare) for spare in spares]),
+                workers=tuple([spare.id for spare in spares]),
+                first=first,
+                own_devices=tuple([tuple(sorted(map(devices.index, some))) for some in own]),
+                predecessors=tuple([_predecessors(spare) for spare in spares]),
             )
         )
         rank += len(spares)

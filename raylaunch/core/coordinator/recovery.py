@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from itertools import takewhile
 
-from raylaunch.core.coordinator.state import State
+from raylaunch.core.coordinator.state import CoordinatorState
 from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Level, Log
 from raylaunch.core.protocol.costs import describe_parts, duration
 
 
-def end_at_step(state: State, generation: int, at: float) -> None:
+def end_at_step(state: CoordinatorState, generation: int, at: float) -> None:
     """End the recovery that has waited for this generation's first step, if there is one."""
     state.run.progress.record_first_step()
     recovered = state.run.incidents.record_first_step(generation, at)
@@ -24,12 +24,12 @@ def end_at_step(state: State, generation: int, at: float) -> None:
         _warn(state, text)
 
 
-def is_setting_up(state: State) -> bool:
+def is_setting_up(state: CoordinatorState) -> bool:
     """Return whether the live generation is still before its first step, in a program that is known to make steps."""
     return state.run.progress.makes_steps and state.generation.first_step_at is None
 
 
-def log_setup(state: State) -> None:
+def log_setup(state: CoordinatorState) -> None:
     """Periodically log that a restarted program hasn't made a step yet."""
     generation = state.generation
     if not is_setting_up(state) or generation.formed_at is None:
@@ -40,7 +40,7 @@ def log_setup(state: State) -> None:
     state.output.wake_at(generation.reminder.due_at)
 
 
-def earlier_ranks_remain(state: State, event: e.EarlierRanksRemain) -> None:
+def earlier_ranks_remain(state: CoordinatorState, event: e.EarlierRanksRemain) -> None:
     """Log, once for each generation, that it waits for ranks that outlive SIGTERM."""
     if not state.is_current(event.generation) or not state.generation.first_warning("earlier ranks"):
         return state.output.ignore("another node has reported it, or the generation has ended")
@@ -52,7 +52,7 @@ def earlier_ranks_remain(state: State, event: e.EarlierRanksRemain) -> None:
     )
 
 
-def warn_if_begun_again(state: State) -> None:
+def warn_if_begun_again(state: CoordinatorState) -> None:
     """Warn if a restarted program has begun at step 0.
 
     A program without `State` may never resume, so it gets one warning in a run. With `State`, each loss is reported.
@@ -85,7 +85,7 @@ def warn_if_begun_again(state: State) -> None:
     )
 
 
-def _warn(state: State, text: str) -> None:
+def _warn(state: CoordinatorState, text: str) -> None:
     """Log a message that the run's status doesn't need: it has the state and the costs."""
     state.output.explain(text)
-    state.output.add(Log(text, Level.WARNING))
+    state.output.add(Log(text=text, level=Level.WARNING))

@@ -13,7 +13,7 @@ from __future__ import annotations
 from raylaunch.core.coordinator import exclusion, failures, formation, graceful_exit, spares
 from raylaunch.core.coordinator.cluster_state import Bundle, BundleState, WorkerState
 from raylaunch.core.coordinator.generation import PlannedChange
-from raylaunch.core.coordinator.state import NodeConstraints, Phase, State
+from raylaunch.core.coordinator.state import CoordinatorState, NodeConstraints, Phase
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import short_id
 
@@ -28,7 +28,7 @@ GROWTH_REASON = "new resources are available"
 # -- growth ----------------------------------------------------------------------------------------------------------
 
 
-def request_growth(state: State) -> None:
+def request_growth(state: CoordinatorState) -> None:
     """Request the minimum again if its group is gone; otherwise request bundles above the minimum, or withdraw them.
 
     Pending bundles compete for freed resources with other jobs' groups and with the run's own minimum (Ray 2.60), so
@@ -67,14 +67,14 @@ def request_growth(state: State) -> None:
         state.rendezvous.record_growth_request(state.now)
 
 
-def _is_complete(state: State) -> bool:
+def _is_complete(state: CoordinatorState) -> bool:
     """Return whether the run holds its maximum on healthy nodes. This is the fast path."""
     cluster = state.cluster
     changing = cluster.nodes_changed or cluster.draining or cluster.unhealthy or state.placement.retry_at is not None
     return not changing and cluster.reserved == cluster.requested == state.spec.bounds.max_units
 
 
-def log_blocked_growth(state: State) -> None:
+def log_blocked_growth(state: CoordinatorState) -> None:
     """Log that other jobs' pending placement groups block growth, if they do."""
     if (
         state.placement.others_waiting
@@ -85,7 +85,7 @@ def log_blocked_growth(state: State) -> None:
         state.log(f"the run doesn't grow while other placement groups wait for resources: {others}")
 
 
-def _nodes_for_growth(state: State) -> NodeConstraints:
+def _nodes_for_growth(state: CoordinatorState) -> NodeConstraints:
     """Return the nodes that new bundles must avoid, and the only nodes that they may use (empty: any)."""
     used = [node.id for node in state.cluster.nodes.values() if node.bundles and not node.lost]
     one_per_node = state.spec.placement_strategy == "STRICT_SPREAD"
@@ -93,7 +93,7 @@ def _nodes_for_growth(state: State) -> NodeConstraints:
     return avoid, tuple(sorted(used)) if state.spec.placement_strategy == "STRICT_PACK" else ()
 
 
-def _release_unused(state: State) -> None:
+def _release_unused(state: CoordinatorState) -> None:
     """Release unused growth bundles on unhealthy and draining nodes. The latter can then terminate sooner."""
     if not state.cluster.draining and not state.cluster.unhealthy:
         return
@@ -102,7 +102,7 @@ def _release_unused(state: State) -> None:
     state.release_groups([bundle.group for bundle in bundles if not bundle.group.minimum and not bundle.occupied])
 
 
-def _release_surplus(state: State) -> None:
+def _release_surplus(state: CoordinatorState) -> None:
     """Release the growth bundles that no listed world size can use, while the run doesn't request further bundles."""
     is_collecting = state.spec.grow and not state.placement.others_waiting
     if not state.spec.world_sizes or is_collecting or state.phase is not Phase.RUNNING:
@@ -117,7 +117,7 @@ def _release_surplus(state: State) -> None:
     state.release_groups([group for group in growth if group.bundles[0].placed and not group.bundles[0].occupied])
 
 
-def _release_colocated(state: State) -> None:
+def _release_colocated(state: CoordinatorState) -> None:
     """With STRICT_SPREAD, release unused growth bundles on nodes that have another bundle.
 
     Ray may place a lost bundle of the minimum again on a node that already has a growth bundle.
@@ -134,7 +134,7 @@ def _release_colocated(state: State) -> None:
     )
 
 
-def _nodes_to_avoid(state: State) -> tuple[str, ...]:
+def _nodes_to_avoid(state: CoordinatorState) -> tuple[str, ...]:
     """Return the nodes that must not be used, because they are draining or unhealthy."""
     return tuple(sorted(n.id for n in state.cluster.nodes.values() if not n.lost and (n.unhealthy or n.draining)))
 
@@ -142,7 +142,7 @@ def _nodes_to_avoid(state: State) -> tuple[str, ...]:
 # -- planned changes -------------------------------------------------------------------------------------------------
 
 
-def decide(state: State) -> None:
+def decide(state: CoordinatorState) -> None:
     """Plan a change of the running group, wait for its spares, or ask the ranks to leave."""
     generation, plan = state.generation, state.generation.plan
     if generation.collected:  # ranks that have finished aren't started again
@@ -179,7 +179,7 @@ def decide(state: State) -> None:
     return None
 
 
-def _until_drained(state: State) -> float | None:
+def _until_drained(state: CoordinatorState) -> float | None:
     """Return the seconds until the first draining node with ranks terminates, or None if that is unknown."""
     nodes = [state.cluster.nodes[node] for node in state.cluster.draining]
     ends = [node.ends_at for node in nodes if any(bundle.occupied for bundle in node.bundles.values())]
@@ -187,12 +187,12 @@ def _until_drained(state: State) -> float | None:
     return max(0.0, min(known) - state.now) if known else None
 
 
-def _available_bundles(state: State) -> int:
+def _available_bundles(state: CoordinatorState) -> int:
     """Return the number of unused bundles whose workers are ready or starting."""
     return state.cluster.unoccupied[BundleState.USABLE] + state.cluster.unoccupied[BundleState.STARTING]
 
 
-def _allows_larger_size(state: State, added: int) -> bool:
+def _allows_larger_size(state: CoordinatorState, added: int) -> bool:
     """Return whether the running generation and this many further bundles would reach a larger allowed size."""
     if not added:  # the usual case, after most events
         return False
@@ -201,7 +201,7 @@ def _allows_larger_size(state: State, added: int) -> bool:
     return bounds.fitting_units(current + added) > current
 
 
-def _log_unused(state: State) -> None:
+def _log_unused(state: CoordinatorState) -> None:
     """Explain, once for each world size, why the run doesn't use workers that are ready."""
     ready = state.cluster.unoccupied[BundleState.USABLE]
     if not ready or not state.spec.world_sizes or _allows_larger_size(state, _available_bundles(state)):
@@ -217,7 +217,7 @@ def _log_unused(state: State) -> None:
         )
 
 
-def _reason_to_grow(state: State) -> str:
+def _reason_to_grow(state: CoordinatorState) -> str:
     if not state.spec.grow or not _allows_larger_size(state, state.cluster.unoccupied[BundleState.USABLE]):
         return ""
     if _next_size(state) <= state.generation.world_size // state.spec.bounds.unit:
@@ -233,7 +233,7 @@ def _reason_to_grow(state: State) -> str:
     return GROWTH_REASON
 
 
-def _reason_to_leave(state: State) -> str:
+def _reason_to_leave(state: CoordinatorState) -> str:
     """Return which draining nodes to leave, or ''. The run leaves them only if the minimum remains."""
     if not state.cluster.draining:
         return ""
@@ -248,12 +248,12 @@ def _reason_to_leave(state: State) -> str:
     return f"node {', '.join(short_id(node.id) for node in draining)} is being drained"
 
 
-def _stays(state: State, bundle: Bundle) -> bool:
+def _stays(state: CoordinatorState, bundle: Bundle) -> bool:
     node = state.cluster.nodes[bundle.node]
     return not (node.draining or node.lost or node.unhealthy)
 
 
-def _next_size(state: State) -> int:
+def _next_size(state: CoordinatorState) -> int:
     """Return how many bundles the next generation would have. On suspect nodes, only those with ready spares count."""
     staying = sum(
         bundle.occupied
@@ -265,7 +265,7 @@ def _next_size(state: State) -> int:
     return state.spec.bounds.fitting_units(available)
 
 
-def _batch_is_complete(state: State, plan: PlannedChange) -> bool:
+def _batch_is_complete(state: CoordinatorState, plan: PlannedChange) -> bool:
     """Return whether all new bundles are ready, or have had `BATCH_SECONDS` to get ready."""
     if not state.cluster.unoccupied[BundleState.STARTING]:
         return True
@@ -274,13 +274,13 @@ def _batch_is_complete(state: State, plan: PlannedChange) -> bool:
     return state.now >= plan.batch_until
 
 
-def _starting_spares(state: State) -> set[int]:
+def _starting_spares(state: CoordinatorState) -> set[int]:
     """Return the ids of spares that are starting in occupied slots."""
     starting = (WorkerState.STARTING, WorkerState.WARMING)
     return {w.id for w in state.cluster.workers.values() if w.state in starting and w.slot.member is not None}
 
 
-def _spares_ready(state: State, plan: PlannedChange) -> bool:
+def _spares_ready(state: CoordinatorState, plan: PlannedChange) -> bool:
     """Return whether none of the spares that the plan waits for is still starting."""
     while plan.awaited:
         worker = state.cluster.workers.get(next(iter(plan.awaited)))
@@ -291,7 +291,7 @@ def _spares_ready(state: State, plan: PlannedChange) -> bool:
     return True
 
 
-def _save_before_losses(state: State) -> None:
+def _save_before_losses(state: CoordinatorState) -> None:
     """Request checkpoints if a node is draining and the run can't leave it.
 
     The ranks save immediately, and again `timeouts.stop` before the node terminates. At that point, programs that
@@ -313,7 +313,7 @@ def _save_before_losses(state: State) -> None:
     return None
 
 
-def restart(state: State) -> None:
+def restart(state: CoordinatorState) -> None:
     """End the generation, whose ranks have left, and form the next one."""
     assert state.generation.leaving is not None
     before, reason, expected = state.generation.world_size, state.generation.leaving.reason, _next_size(state)
@@ -322,7 +322,7 @@ def restart(state: State) -> None:
     formation.begin(state, expected=expected)
 
 
-def _restart_message(state: State, before: int, after: int, reason: str) -> str:
+def _restart_message(state: CoordinatorState, before: int, after: int, reason: str) -> str:
     """Return the log message for a planned change from `before` to an expected `after` ranks."""
     if after == before or after < state.spec.bounds.min_workers:  # below the minimum, the next size is unknown
         return f"restarting because {reason}"

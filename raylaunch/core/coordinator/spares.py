@@ -18,7 +18,7 @@ import math
 from collections.abc import Iterable
 
 from raylaunch.core.coordinator.cluster_state import Node, Slot, Worker, WorkerState
-from raylaunch.core.coordinator.state import Phase, State
+from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Assignment, ImportEarly, Level, Promote
 from raylaunch.errors import Ending, EndKind
 
@@ -33,13 +33,13 @@ CHECK_SECONDS = 0.5
 _PREPARING = (WorkerState.STARTING, WorkerState.WARMING)
 
 
-def request(state: State) -> None:
+def request(state: CoordinatorState) -> None:
     """Have the missing spares prepared as soon as they don't slow down the ranks."""
     if state.spec.spares:
         state.generation.schedule_spares(state.now)
 
 
-def prepare_gradually(state: State) -> None:
+def prepare_gradually(state: CoordinatorState) -> None:
     """Prepare the next spares of each node, if they have been requested and the ranks have trained long enough."""
     generation = state.generation
     if generation.spares_due_at is None:
@@ -62,13 +62,13 @@ def prepare_gradually(state: State) -> None:
         state.output.wake_at(generation.spares_due_at)
 
 
-def prepare_all(state: State) -> None:
+def prepare_all(state: CoordinatorState) -> None:
     """Prepare all missing spares at once, for a planned change."""
     for node in state.cluster.nodes.values():
         _prepare(state, _unprepared_slots(state, node))
 
 
-def _end_of_delay(state: State) -> float:
+def _end_of_delay(state: CoordinatorState) -> float:
     """Return the time from which spares may be prepared."""
     generation = state.generation
     if generation.first_step_at is not None:
@@ -77,7 +77,7 @@ def _end_of_delay(state: State) -> float:
     return generation.formed_at + SECONDS_WITHOUT_STEPS
 
 
-def _unprepared_slots(state: State, node: Node) -> list[Slot]:
+def _unprepared_slots(state: CoordinatorState, node: Node) -> list[Slot]:
     """Return the slots of a node's ranks whose spares have yet to start, or to import the program's libraries."""
     if node.draining or node.lost or node.unhealthy:
         return []
@@ -91,7 +91,7 @@ def _unprepared_slots(state: State, node: Node) -> list[Slot]:
     return not_imported + not_started[:allowed]
 
 
-def _free_capacity(state: State, node: Node) -> int:
+def _free_capacity(state: CoordinatorState, node: Node) -> int:
     """Return how many more spares a node may prepare now."""
     slots = _slots_of(node)
     if node.cpus is None:
@@ -103,7 +103,7 @@ def _free_capacity(state: State, node: Node) -> int:
     return max(0, max(1, idle_cpus) - preparing)
 
 
-def _prepare(state: State, slots: list[Slot]) -> None:
+def _prepare(state: CoordinatorState, slots: list[Slot]) -> None:
     for slot in slots:
         if slot.spare is None:
             state.start_worker(slot)  # After the first step, a new spare imports the libraries as soon as it is ready.
@@ -115,7 +115,7 @@ def _slots_of(node: Node) -> list[Slot]:
     return [slot for bundle in node.bundles.values() for slot in bundle.slots]
 
 
-def import_is_due(state: State, spare: Worker | None) -> bool:
+def import_is_due(state: CoordinatorState, spare: Worker | None) -> bool:
     """Return whether a spare could import the libraries of the rank in its slot now, and hasn't imported them yet.
 
     The rank's import record is incomplete until the first step.
@@ -128,7 +128,7 @@ def import_is_due(state: State, spare: Worker | None) -> bool:
     return spare.slot.member is not None and spare.slot.import_failed_in != generation.number
 
 
-def begin_import(state: State, spare: Worker) -> None:
+def begin_import(state: CoordinatorState, spare: Worker) -> None:
     """Tell a spare to import the libraries that the rank in its slot has imported. Requires `import_is_due`."""
     member = spare.slot.member
     assert member is not None and member.promotion is not None and member.local_rank is not None  # noqa: PT018
@@ -136,10 +136,10 @@ def begin_import(state: State, spare: Worker) -> None:
     state.cluster.set_state(spare, WorkerState.WARMING)
     # If the import hangs, a rendezvous has the other half of its timeout for a new worker.
     state.cluster.set_due(spare.slot, state.now + state.spec.timeouts.start / 2)
-    state.output.add(ImportEarly(spare.id, spare.imported_as.rank, state.generation.number))
+    state.output.add(ImportEarly(worker=spare.id, rank=spare.imported_as.rank, generation=state.generation.number))
 
 
-def record_failed_import(state: State, spare: Worker, ending: Ending) -> None:
+def record_failed_import(state: CoordinatorState, spare: Worker, ending: Ending) -> None:
     """If a spare has failed while it imported, its successor in this generation doesn't try again."""
     if spare.imported_as is None or spare.state is not WorkerState.WARMING or ending.kind is EndKind.NODE_LOST:
         return
@@ -153,7 +153,7 @@ def record_failed_import(state: State, spare: Worker, ending: Ending) -> None:
         )
 
 
-def replace_mismatched(state: State, promotions: Iterable[Promote]) -> bool:
+def replace_mismatched(state: CoordinatorState, promotions: Iterable[Promote]) -> bool:
     """Replace the spares that are pinned to other values than these. Returns whether there were any."""
     mismatched = [
         spare
@@ -176,11 +176,11 @@ def replace_mismatched(state: State, promotions: Iterable[Promote]) -> bool:
     return bool(mismatched)
 
 
-def _is_of_earlier_run(state: State, spare: Worker) -> bool:
+def _is_of_earlier_run(state: CoordinatorState, spare: Worker) -> bool:
     return spare.imported_as is not None and spare.imported_as.generation < state.run.first_generation
 
 
-def _matches(state: State, spare: Worker, assignment: Assignment) -> bool:
+def _matches(state: CoordinatorState, spare: Worker, assignment: Assignment) -> bool:
     before = spare.imported_as
     assert before is not None, "only its imports pin a spare"
     if "run" in spare.pinned and _is_of_earlier_run(state, spare):

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from raylaunch.core.coordinator import exclusion, failures, spares
 from raylaunch.core.coordinator.cluster_state import MAX_FAILED_STARTS, BundleState, Node, Worker, WorkerState
-from raylaunch.core.coordinator.state import Phase, State
+from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, Failure, short_id
 
@@ -20,7 +20,7 @@ from raylaunch.errors import UNHEALTHY, Ending, EndKind, Failure, short_id
 RETRY_SECONDS = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)
 
 
-def starts_timed_out(state: State, reason: str) -> None:
+def starts_timed_out(state: CoordinatorState, reason: str) -> None:
     """Replace all workers whose start has timed out. Together with the failed starts, they count as one failure."""
     slots = [
         slot for bundle in state.cluster.bundles() if bundle.state is BundleState.STARTING for slot in bundle.slots
@@ -51,7 +51,7 @@ def starts_timed_out(state: State, reason: str) -> None:
         state.start_worker(worker.slot)
 
 
-def spare_failed(state: State, worker: Worker, ending: Ending) -> None:
+def spare_failed(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
     """Kill a failed spare, and schedule its replacement with backoff."""
     slot, failure = worker.slot, failures.failure_of(state, worker, ending)
     spares.record_failed_import(state, worker, ending)
@@ -82,13 +82,13 @@ def spare_failed(state: State, worker: Worker, ending: Ending) -> None:
     return None
 
 
-def _cannot_start(state: State, worker: Worker, failure: Failure, reason: str) -> None:
+def _cannot_start(state: CoordinatorState, worker: Worker, failure: Failure, reason: str) -> None:
     """End the run before its first generation, because a worker can't start."""
     failures.incident_for(state, worker, failure.ending).add(worker.id, failure, state.now)
     failures.conclude(state, reason)
 
 
-def _exclude_failing_node(state: State, node: Node) -> None:
+def _exclude_failing_node(state: CoordinatorState, node: Node) -> None:
     """Exclude a node on which starts keep failing. All its slots are marked exhausted, so that this happens once."""
     for slot in [slot for bundle in node.bundles.values() for slot in bundle.slots]:
         slot.failed_starts = max(slot.failed_starts, MAX_FAILED_STARTS)

@@ -180,7 +180,7 @@ class Pings:
         self.unanswered = {}
 
 
-class State:
+class CoordinatorState:
     """The state of a launcher or of a single run. The module's docstring describes its parts."""
 
     #: Set by the first event. A launcher's runs replace the spec, which differs in `run_id` and `max_restarts`.
@@ -193,7 +193,7 @@ class State:
         #: Whether a launcher keeps the placement groups when a run ends.
         self.held = False
         #: The hooks of the plugins that the first event names.
-        self.hooks: tuple[CoordinatorHooks[State], ...] = ()
+        self.hooks: tuple[CoordinatorHooks[CoordinatorState], ...] = ()
         self.rank_order = RankOrder()
         self.placement = Placement()
         self.pings = Pings()
@@ -278,7 +278,7 @@ class State:
         """Log a message. It also appears in the run's status and in the decision's reason."""
         self.output.explain(text)
         self.run.messages.append((self.now, text))
-        self.output.add(Log(text, level, shortage))
+        self.output.add(Log(text=text, level=level, shortage=shortage))
 
     def next_notice(self) -> int:
         """Return the number for a new `Notify`."""
@@ -290,7 +290,9 @@ class State:
     ) -> None:
         """Request a placement group."""
         group = self.cluster.add_group(bundles, minimum=minimum)
-        self.output.add(RequestBundles(group.id, bundles, minimum, avoid, only))
+        self.output.add(
+            RequestBundles(group=group.id, bundles=bundles, minimum=minimum, avoid_nodes=avoid, only_nodes=only)
+        )
 
     def release_groups(self, groups: list[Group]) -> None:
         """Kill the workers in these groups, and release the groups."""
@@ -300,7 +302,7 @@ class State:
         self.kill([worker for slot in slots for worker in (slot.spare, slot.member) if worker is not None])
         for group in groups:
             self.cluster.remove_group(group)
-        self.output.add(ReleaseBundles(tuple(group.id for group in groups)))
+        self.output.add(ReleaseBundles(groups=tuple(group.id for group in groups)))
 
     def release_all(self) -> None:
         """Kill all workers, and release all groups."""
@@ -316,7 +318,17 @@ class State:
         spare = self.phase not in (Phase.RENDEZVOUS, Phase.PINGING)
         rank, world_size = self.rank_order.rank_of(slot)
         self.output.add(
-            StartWorker(worker.id, *bundle.key, node, worker.runs_health_check, earlier, spare, rank, world_size)
+            StartWorker(
+                worker=worker.id,
+                group=bundle.key[0],
+                bundle=bundle.key[1],
+                node=node,
+                check=worker.runs_health_check,
+                predecessors=earlier,
+                spare=spare,
+                rank=rank,
+                world_size=world_size,
+            )
         )
 
     def kill(self, workers: list[Worker], *, collect_errors: bool = False) -> None:
@@ -325,4 +337,4 @@ class State:
         if alive:
             self.cluster.set_states(alive, WorkerState.DYING)
             self.pings.discard({worker.id for worker in alive})
-            self.output.add(KillWorkers(tuple(worker.id for worker in alive), collect_errors))
+            self.output.add(KillWorkers(workers=tuple(worker.id for worker in alive), collect_errors=collect_errors))

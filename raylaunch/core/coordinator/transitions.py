@@ -13,7 +13,7 @@ from raylaunch.core.coordinator import (
     startup_failures,
 )
 from raylaunch.core.coordinator.cluster_state import BundleState, WorkerState
-from raylaunch.core.coordinator.state import Phase, State
+from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Level, Outcome
 from raylaunch.errors import Ending, EndKind
 
@@ -23,11 +23,11 @@ SILENT_SECONDS = 5.0
 _BUSY = frozenset({WorkerState.JOINING, WorkerState.RUNNING})
 
 
-def nothing(state: State) -> None:
+def nothing(state: CoordinatorState) -> None:
     pass
 
 
-def held(state: State) -> None:
+def held(state: CoordinatorState) -> None:
     failures.settle_due_incidents(state)
     start_due_workers(state)
     replace_silent(state)
@@ -35,7 +35,7 @@ def held(state: State) -> None:
         scaling.request_growth(state)
 
 
-def rendezvous(state: State) -> None:
+def rendezvous(state: CoordinatorState) -> None:
     failures.settle_due_incidents(state)
     start_due_workers(state)
     replace_silent(state)
@@ -54,7 +54,7 @@ def rendezvous(state: State) -> None:
             scaling.request_growth(state)  # replaces a node that was just excluded
 
 
-def pinging(state: State) -> None:
+def pinging(state: CoordinatorState) -> None:
     failures.settle_due_incidents(state)
     if state.pings.unanswered and state.now < state.pings.deadline:
         return state.output.wake_at(state.pings.deadline)
@@ -71,7 +71,7 @@ def pinging(state: State) -> None:
     return formation.begin(state)
 
 
-def forming(state: State) -> None:
+def forming(state: CoordinatorState) -> None:
     failures.settle_due_incidents(state)
     start_due_workers(state)
     if state.generation.joined == state.generation.world_size:
@@ -89,7 +89,7 @@ def forming(state: State) -> None:
     return failures.fail(state, late[0], Ending(EndKind.TIMED_OUT, message=message))
 
 
-def formed(state: State) -> None:
+def formed(state: CoordinatorState) -> None:
     generation = state.generation
     generation.record_formed(state.now)
     state.pings.require(False)
@@ -112,7 +112,7 @@ def formed(state: State) -> None:
     scaling.log_blocked_growth(state)
 
 
-def running(state: State) -> None:
+def running(state: CoordinatorState) -> None:
     failures.settle_due_incidents(state)
     if state.generation.collected == state.generation.world_size:
         return failures.finish(state, Outcome.SUCCEEDED, f"run {state.spec.run_id} finished")
@@ -128,7 +128,7 @@ def running(state: State) -> None:
     return None
 
 
-def settling(state: State) -> None:
+def settling(state: CoordinatorState) -> None:
     run, incident = state.run, state.run.incidents.newest
     assert incident is not None, "a run in SETTLING has an incident"
     failures.settle_due_incidents(state)
@@ -137,7 +137,7 @@ def settling(state: State) -> None:
         failures.finish(state, run.outcome, f"{text}; {run.end_reason}" if run.end_reason else text, incident)
 
 
-def stopping(state: State) -> None:
+def stopping(state: CoordinatorState) -> None:
     busy = [worker.rank for worker in state.members() if worker.state in _BUSY]
     if busy and state.now < state.run.stop_deadline:
         return state.output.wake_at(state.run.stop_deadline)
@@ -151,7 +151,7 @@ def stopping(state: State) -> None:
     return failures.finish(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {state.run.end_reason}")
 
 
-def start_due_workers(state: State) -> None:
+def start_due_workers(state: CoordinatorState) -> None:
     """Retry failed starts whose backoff has expired, and replace workers whose start has timed out."""
     limit = state.spec.timeouts.start
     for slot in state.cluster.due_slots(state.now):
@@ -174,7 +174,7 @@ def start_due_workers(state: State) -> None:
         state.output.wake_at(due)
 
 
-def replace_silent(state: State) -> None:
+def replace_silent(state: CoordinatorState) -> None:
     """Replace spares whose ping has been outstanding for `SILENT_SECONDS`."""
     if not state.cluster.silent:
         return None

@@ -175,7 +175,7 @@ class Executor:
         for worker in workers:
             if worker in self._waiting:
                 self._waiting.pop(worker).cancel()
-                self._post(e.WorkerLost(time.monotonic(), worker, Ending(EndKind.KILLED), killed=True))
+                self._post(e.WorkerLost(worker=worker, ending=Ending(EndKind.KILLED), killed=True))
             elif worker in self._workers:
                 found.setdefault(self._workers[worker], []).append(worker)
         return found
@@ -234,10 +234,10 @@ class Executor:
             nodes = await self._place(number)
         except Exception as error:  # Ray has refused the group, or it was removed
             if number in self._groups:
-                self._post(e.BundlesLost(time.monotonic(), number, f"{type(error).__name__}: {error}"))
+                self._post(e.BundlesLost(group=number, reason=f"{type(error).__name__}: {error}"))
         else:
             if number in self._groups:
-                self._post(e.BundlesPlaced(time.monotonic(), number, nodes))
+                self._post(e.BundlesPlaced(group=number, nodes=nodes))
 
     async def _place(self, number: int) -> tuple[str, ...]:
         """Wait until Ray has placed all bundles of a group. Returns their nodes."""
@@ -260,7 +260,7 @@ class Executor:
             self._domains |= await asyncio.get_running_loop().run_in_executor(None, placement.label_values, label)
         new = {node: self._domains.get(node, "") for node in nodes if node not in self._ever_used}
         if new:
-            self._post(e.DomainsFound(time.monotonic(), new))
+            self._post(e.DomainsFound(domains=new))
         if missing := [short_id(node) for node, domain in new.items() if not domain]:
             which = f"node {missing[0]}" + (f" and {len(missing) - 1} more" if len(missing) > 1 else "")
             logger.warning("topology_label: %s is missing on %s; such nodes count as one domain", label, which)
@@ -316,7 +316,7 @@ class Executor:
             node = (await self._place(command.group))[command.bundle]
         except Exception as error:  # the group was removed
             del self._waiting[command.worker]
-            return self._post(e.WorkerLost(time.monotonic(), command.worker, ending_from(error)))
+            return self._post(e.WorkerLost(worker=command.worker, ending=ending_from(error)))
         del self._waiting[command.worker]
         self._workers[command.worker] = node
         return self.send(node, [command])
@@ -354,7 +354,6 @@ class Executor:
             event = replace(event, ending=self._without_secrets(event.ending))
         if isinstance(event, e.WorkerFailed) and not event.generation and event.worker in self._workers:
             self._record_unhealthy(self._workers[event.worker], event.ending)
-        event.at = time.monotonic()
         self._post(event)
 
     def _record_unhealthy(self, node: str, ending: Ending) -> None:
@@ -367,7 +366,7 @@ class Executor:
         # The newest first: those are the spares, with which the coordinator would otherwise form the next generation.
         for worker in sorted((worker for worker, where in self._workers.items() if where == node), reverse=True):
             del self._workers[worker]
-            self._post(e.WorkerLost(time.monotonic(), worker, ending))
+            self._post(e.WorkerLost(worker=worker, ending=ending))
 
     async def _collect(self, command: do.CollectResult) -> None:
         """Fetch a function's return value. `ResultCollected` or `WorkerFailed` follows, unless the worker is lost."""
@@ -390,9 +389,9 @@ class Executor:
                     result = Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), fatal=True)
             now = time.monotonic()
             if isinstance(result, Ending):
-                self._post(e.WorkerFailed(now, worker, generation, result))
+                self._post(e.WorkerFailed(at=now, worker=worker, generation=generation, ending=result))
             else:
-                self._post(e.ResultCollected(now, worker, generation))
+                self._post(e.ResultCollected(at=now, worker=worker, generation=generation))
             return
 
     def without_secrets(self, text: str) -> str:

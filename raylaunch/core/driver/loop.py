@@ -204,16 +204,16 @@ class DriverLoop:
                     if hooks.run_began is not None:
                         hooks.run_began(run)
                 ray_start_seconds = connection.take_start_seconds()
-                self.post(e.RunRequested(at=time.monotonic(), spec=run.spec, ray_start_seconds=ray_start_seconds))
+                self.post(e.RunRequested(spec=run.spec, ray_start_seconds=ray_start_seconds))
 
     def _post_stop(self, run: RunHandle, reason: str, signal: int = SIGTERM) -> None:
         if run is self._run:  # otherwise it has ended, and the next run must not be stopped
             self._executor.at_once, self._stopping = self._stopping is run, run
-            self.post(e.StopRequested(time.monotonic(), reason, signal))
+            self.post(e.StopRequested(reason=reason, signal=signal))
 
     def _post_preemption(self, reason: str) -> None:
         if self._run is not None:
-            self.post(e.PreemptionAnnounced(time.monotonic(), reason))
+            self.post(e.PreemptionAnnounced(reason=reason))
 
     def _abandon(self) -> None:
         self._executor.at_once = True
@@ -222,7 +222,7 @@ class DriverLoop:
     def _post_release(self, reason: str) -> None:
         self._released = True
         if self._held or self._run is not None:
-            self.post(e.ReleaseRequested(time.monotonic(), reason))
+            self.post(e.ReleaseRequested(reason=reason))
         elif self._phase is not Phase.DONE:  # its run was cancelled before it began, so the coordinator has no run
             self._main_task.cancel()
 
@@ -309,7 +309,7 @@ class DriverLoop:
     async def _main(self) -> None:
         try:
             if self._held:  # before anything is awaited: a run or the release may be requested meanwhile
-                self.post(e.HoldRequested(time.monotonic(), self._spec))
+                self.post(e.HoldRequested(spec=self._spec))
             for hooks in self.hooks:
                 if hooks.loop_started is not None:
                     hooks.loop_started()
@@ -351,7 +351,8 @@ class DriverLoop:
                 await asyncio.wait(left, timeout=CANCEL_SECONDS)
 
     def post(self, event: e.Event) -> None:
-        """Add an event to the inbox. Call it only on the loop's thread."""
+        """Set the event's time, and add the event to the inbox. Call this method only on the loop's thread."""
+        event.at = time.monotonic()
         self._inbox.append(event)
         self._posted_at = event.at
         self._wakeup.set()
@@ -393,7 +394,7 @@ class DriverLoop:
         self._alarm = self._loop.call_later(delay, self._tick)
 
     def _tick(self) -> None:
-        self.post(e.Tick(time.monotonic()))
+        self.post(e.Tick())
 
     def _log(self, command: do.Log) -> None:
         level = logging.WARNING if command.level is do.Level.WARNING else logging.INFO
@@ -432,16 +433,17 @@ class DriverLoop:
             took = time.monotonic() - began
             self._executor.prestart(seen)
             for node in seen.dead - dead:
-                self.post(e.NodeLost(time.monotonic(), node))
+                self.post(e.NodeLost(node=node))
             for node in seen.draining.keys() - draining:
-                self.post(e.NodeDraining(time.monotonic(), node, seconds=seen.draining[node]))
+                self.post(e.NodeDraining(node=node, seconds=seen.draining[node]))
                 if node == ray.get_runtime_context().get_node_id():
                     self._post_preemption("the driver's node is being drained, and the run ends with it")
             if bool(seen.others_waiting) != bool(waiting):
-                self.post(e.OthersWaiting(time.monotonic(), bool(seen.others_waiting), seen.others_waiting))
+                self.post(e.OthersWaiting(waiting=bool(seen.others_waiting), groups=seen.others_waiting))
             if size != (measured := (seen.nodes, seen.enough, seen.growth)):
                 size = measured
-                self.post(e.ClusterMeasured(time.monotonic(), *size))
+                nodes, enough, growth = size
+                self.post(e.ClusterMeasured(nodes=nodes, enough=enough, growth=growth))
             dead, draining, waiting = seen.dead, frozenset(seen.draining), seen.others_waiting
             # Ray's table also has all groups that were ever removed, so the survey of an old cluster may take long.
             await asyncio.sleep(max(SURVEY_SECONDS, seen.nodes / SURVEY_NODES_PER_SECOND, min(10 * took, 10.0)))
@@ -465,9 +467,9 @@ class DriverLoop:
             try:
                 silence = await self._coordinator.next_silent.remote()
                 for worker, seconds in silence.workers:
-                    self.post(e.HeartbeatMissed(time.monotonic(), worker, seconds))
+                    self.post(e.HeartbeatMissed(worker=worker, silent=seconds))
                 for node, seconds, refused in silence.nodes:
-                    self.post(e.NodeUnreachable(time.monotonic(), node, seconds, refused))
+                    self.post(e.NodeUnreachable(node=node, seconds=seconds, refused=refused))
             except ray.exceptions.RayActorError:
                 self._wakeup.set()  # it restarts without state, and is_current() waits until the loop restores it
                 await asyncio.sleep(0.5)

@@ -232,7 +232,6 @@ class NodeAgent:
                 if plugin.worker_started is not None:
                     plugin.worker_started()
             started = e.WorkerStarted(
-                at=0.0,
                 worker=number,
                 node=self._node,
                 host=self._host,
@@ -249,11 +248,11 @@ class NodeAgent:
         except Exception as error:
             return self._call_failed(number, error)
         if unhealthy is not None:
-            return self._emit(e.WorkerFailed(0.0, number, 0, unhealthy))
+            return self._emit(e.WorkerFailed(worker=number, generation=0, ending=unhealthy))
         if isinstance(port, Ending):
-            return self._emit(e.WorkerFailed(0.0, number, 0, port))
+            return self._emit(e.WorkerFailed(worker=number, generation=0, ending=port))
         worker.port = port
-        return self._emit(e.WorkerReady(0.0, number, port))
+        return self._emit(e.WorkerReady(worker=number, port=port))
 
     def _import_early(self, command: do.ImportEarly, _: CommandBatch) -> None:
         if command.worker in self._workers:  # otherwise its exit has already been reported
@@ -268,8 +267,8 @@ class NodeAgent:
         except Exception as error:
             return self._call_failed(number, error)
         if isinstance(pinned, Ending):
-            return self._emit(e.WorkerFailed(0.0, number, 0, pinned))
-        return self._emit(e.WorkerReady(0.0, number, worker.port, pinned))
+            return self._emit(e.WorkerFailed(worker=number, generation=0, ending=pinned))
+        return self._emit(e.WorkerReady(worker=number, port=worker.port, pinned=pinned))
 
     async def _why_unhealthy(
         self, command: do.StartWorker, process: do.Process, devices: tuple[str, ...]
@@ -308,7 +307,7 @@ class NodeAgent:
             await self._workers[number].answer()
         except Exception as error:
             return self._call_failed(number, error)
-        return self._emit(e.WorkerAnswered(0.0, number, ping))
+        return self._emit(e.WorkerAnswered(worker=number, ping=ping))
 
     def _promote(self, command: do.Promote, _: CommandBatch) -> None:
         assert self._run is not None, "a run is going on"
@@ -329,7 +328,7 @@ class NodeAgent:
             rank = f"rank {assignment.rank} on {socket.gethostname()}"
             failed = await self._free_slot(assignment.predecessors, rank) or await worker.join(assignment, run)
             if failed is None:
-                self._emit(e.WorkerJoined(0.0, number, generation))
+                self._emit(e.WorkerJoined(worker=number, generation=generation))
                 self._follow(number, worker, assignment, run)
                 ending = await worker.run()
             else:
@@ -338,9 +337,9 @@ class NodeAgent:
             return self._call_failed(number, error)
         steps = self._forget_rank(number)
         if ending.kind is EndKind.RETURNED:
-            return self._emit(e.WorkerReturned(0.0, number, generation, left=steps.left))
+            return self._emit(e.WorkerReturned(worker=number, generation=generation, left=steps.left))
         self._failed[number] = generation, worker.exception
-        return self._emit(e.WorkerFailed(0.0, number, generation, ending))
+        return self._emit(e.WorkerFailed(worker=number, generation=generation, ending=ending))
 
     async def _free_slot(self, predecessors: Sequence[do.Process], waiting: str) -> Ending | None:
         """Wait for the slot's previous processes to exit. Returns an `Ending` on timeout, otherwise None.
@@ -366,7 +365,7 @@ class NodeAgent:
         files = [self._deaths.exit_record(number) for number in command.workers]
         delivered = [write_notice(control_page_path(file), command) for file in files if file is not None]
         if not all(delivered):
-            self._emit(e.NoticeIgnored(0.0, command.generation, command.leaves))
+            self._emit(e.NoticeIgnored(generation=command.generation, leaves=command.leaves))
 
     def _stop(self, command: do.StopWorkers, _: CommandBatch) -> None:
         for number in command.workers:
@@ -423,11 +422,11 @@ class NodeAgent:
         self._forget_rank(number)
         if number in self._workers:
             self._workers.pop(number).close()
-        self._emit(e.WorkerLost(0.0, number, ending, killed=killed))
+        self._emit(e.WorkerLost(worker=number, ending=ending, killed=killed))
 
     def _exiting(self, number: int, ending: Ending) -> None:
         """Report why a process is exiting by itself. Its end may come too late for the root cause analysis."""
-        self._emit(e.WorkerLost(0.0, number, ending, killed=False, certain=False))
+        self._emit(e.WorkerLost(worker=number, ending=ending, killed=False, certain=False))
 
     def _call_failed(self, number: int, error: Exception) -> None:
         """Handle a failed call to a worker. The failure may arrive before `Deaths` notices the exit."""
@@ -437,7 +436,7 @@ class NodeAgent:
             self._lost(number, ending)
         # The process may still run. Or Ray's memory monitor has killed it, of which the kernel reports only SIGKILL.
         elif (watched and not isinstance(error, WorkerGoneError)) or ending.kind is EndKind.OUT_OF_MEMORY:
-            self._emit(e.WorkerLost(0.0, number, ending, certain=False))
+            self._emit(e.WorkerLost(worker=number, ending=ending, certain=False))
 
     # -- heartbeats --------------------------------------------------------------------------------------------------
 

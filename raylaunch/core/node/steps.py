@@ -108,7 +108,7 @@ class StepWatch:
         if times := [at for rank in ranks if (at := read_steps(control_page_path(rank.exit_record)).first_step_at)]:
             self._first_step.cancel()
             self._first_step = None
-            self._emit(FirstStep(0.0, self._generation, time.monotonic() - min(times)))
+            self._emit(FirstStep(generation=self._generation, ago=time.monotonic() - min(times)))
 
     async def _poll_first_step(self) -> None:
         """Poll, so that a rank needs no system call in its optimizer's hook. Cancelled at the first step."""
@@ -136,11 +136,26 @@ class StepWatch:
 def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
     """Return how far a rank is: by its program's reports, or else by its optimizer. None: it has made no step."""
     if steps.reached >= 0:
-        report = StepReached(0.0, steps.reached, generation, steps.total, steps.first, steps.seconds, steps.loaded)
+        report = StepReached(
+            step=steps.reached,
+            generation=generation,
+            total=steps.total,
+            first=steps.first,
+            seconds=steps.seconds,
+            loaded=steps.loaded,
+        )
         report.saved = None if steps.saved is None else StateReport(*steps.saved)
         return report
     if not steps.made:
         return None
     source = StepSource.OPTIMIZER if steps.state_first else StepSource.COUNT
     loaded, seconds = max(0, steps.state_first - 1), steps.last_at - steps.first_step_at
-    return StepReached(0.0, loaded + steps.made, generation, 0, loaded + 1, seconds, loaded, source)
+    return StepReached(
+        step=loaded + steps.made,
+        generation=generation,
+        total=0,
+        first=loaded + 1,
+        seconds=seconds,
+        loaded=loaded,
+        source=source,
+    )

@@ -18,14 +18,14 @@ class Command:
     """Base class of all commands."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class WorkersCommand(Command):
     """Base class of the commands that the driver passes on to the agents of `workers`."""
 
     workers: tuple[int, ...]
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class RequestBundles(Command):
     """Request a placement group of `bundles` bundles from Ray. Response: `BundlesPlaced` or `BundlesLost`.
 
@@ -41,7 +41,7 @@ class RequestBundles(Command):
     only_nodes: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class ReleaseBundles(Command):
     """Release placement groups, placed or pending. An earlier command has killed all of their workers."""
 
@@ -56,7 +56,7 @@ class Process:
     started: int
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class StartWorker(Command):
     """Start a spare in a bundle. Responses: `WorkerStarted` and `WorkerReady`, or `WorkerFailed` or `WorkerLost`."""
 
@@ -77,7 +77,7 @@ class StartWorker(Command):
     world_size: int = 0
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class ImportEarly(Command):
     """Have a ready spare import the libraries that the program of `rank` has imported (ADR 28).
 
@@ -89,7 +89,7 @@ class ImportEarly(Command):
     generation: int
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class PingWorkers(WorkersCommand):
     """Ping spares. Responses: `WorkerAnswered`."""
 
@@ -118,7 +118,7 @@ class Assignment:
     predecessors: tuple[Process, ...] = ()
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Promote(Command):
     """Promote the spares of one node to ranks.
 
@@ -148,7 +148,7 @@ class Promote(Command):
         )
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class CollectResult(Command):
     """Fetch a worker's return value to the driver. Response: `ResultCollected`, or a failure."""
 
@@ -156,7 +156,7 @@ class CollectResult(Command):
     generation: int
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Notify(WorkersCommand):
     """Send a notice to ranks. Responses: `NoticeIgnored`, or with `leaves` a `WorkerReturned` for each."""
 
@@ -170,7 +170,7 @@ class Notify(WorkersCommand):
     seconds: float | None = None
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class StopWorkers(WorkersCommand):
     """Send a signal to running workers. Their exits are reported as usual."""
 
@@ -179,7 +179,7 @@ class StopWorkers(WorkersCommand):
     signal: int = SIGTERM
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class KillWorkers(WorkersCommand):
     """Kill workers asynchronously. Response: one `WorkerLost` for each, once it has exited.
 
@@ -190,7 +190,7 @@ class KillWorkers(WorkersCommand):
     collect_errors: bool = False
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class WakeAt(Command):
     """Send a `Tick` at this time. A new `WakeAt` replaces the one before."""
 
@@ -204,7 +204,7 @@ class Level(str, enum.Enum):
     WARNING = "warning"  # a failure, a recovery, a long wait
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Log(Command):
     """Log a message for the user. With `shortage`, the driver appends the available and the missing resources."""
 
@@ -223,7 +223,7 @@ class Outcome(str, enum.Enum):
     STOPPED = "stopped"
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Finish(Command):
     """End the run. Earlier commands have killed its ranks.
 

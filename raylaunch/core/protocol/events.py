@@ -16,21 +16,22 @@ from raylaunch.errors import SIGTERM, Ending
 from raylaunch.options import RunSpec
 
 
-@dataclass
+@dataclass(kw_only=True)
 class Event:
     """Base class of all events."""
 
-    at: float
+    #: The time of the event. The creator of an event omits this field, and `DriverLoop.post` sets it.
+    at: float = 0.0
 
 
-@dataclass
+@dataclass(kw_only=True)
 class HoldRequested(Event):
     """The user entered a launcher, which reserves workers for later runs. Always the first event."""
 
     spec: RunSpec
 
 
-@dataclass
+@dataclass(kw_only=True)
 class RunRequested(Event):
     """The user requested a run. Without a launcher this is the first event, and occurs once.
 
@@ -42,7 +43,7 @@ class RunRequested(Event):
     ray_start_seconds: float = 0.0
 
 
-@dataclass
+@dataclass(kw_only=True)
 class BundlesPlaced(Event):
     """Ray has reserved a whole placement group. `nodes[i]` is the node id of bundle i."""
 
@@ -50,7 +51,7 @@ class BundlesPlaced(Event):
     nodes: tuple[str, ...]
 
 
-@dataclass
+@dataclass(kw_only=True)
 class BundlesLost(Event):
     """A whole placement group is gone: Ray refused it, or it was removed."""
 
@@ -58,7 +59,7 @@ class BundlesLost(Event):
     reason: str
 
 
-@dataclass
+@dataclass(kw_only=True)
 class WorkerStarted(Event):
     """A worker's process has started and reported its node. Its bundle is therefore placed."""
 
@@ -80,7 +81,7 @@ class WorkerStarted(Event):
     cpus: int | None = None
 
 
-@dataclass
+@dataclass(kw_only=True)
 class WorkerReady(Event):
     """A worker is a warm spare: it has imported its modules, and its store listens on `port`."""
 
@@ -91,7 +92,7 @@ class WorkerReady(Event):
     pinned: tuple[str, ...] = ()
 
 
-@dataclass
+@dataclass(kw_only=True)
 class WorkerAnswered(Event):
     """A spare has answered the ping with the number `ping`."""
 
@@ -99,7 +100,7 @@ class WorkerAnswered(Event):
     ping: int
 
 
-@dataclass
+@dataclass(kw_only=True)
 class WorkerJoined(Event):
     """A promoted worker has loaded train_fn and joined its generation's process group."""
 
@@ -107,7 +108,7 @@ class WorkerJoined(Event):
     generation: int
 
 
-@dataclass
+@dataclass(kw_only=True)
 class WorkerReturned(Event):
     """train_fn returned or called sys.exit(0). The worker still holds the return value.
 
@@ -119,7 +120,7 @@ class WorkerReturned(Event):
     left: bool = False
 
 
-@dataclass
+@dataclass(kw_only=True)
 class ResultCollected(Event):
     """The driver has received a worker's return value."""
 
@@ -127,7 +128,7 @@ class ResultCollected(Event):
     generation: int
 
 
-@dataclass
+@dataclass(kw_only=True)
 class WorkerFailed(Event):
     """A worker has reported its own failure. Its process is still alive. Generation 0: it had no rank yet."""
 
@@ -136,7 +137,7 @@ class WorkerFailed(Event):
     ending: Ending
 
 
-@dataclass
+@dataclass(kw_only=True)
 class WorkerLost(Event):
     """A worker's process has exited, or is no longer usable.
 
@@ -151,21 +152,21 @@ class WorkerLost(Event):
     certain: bool = True
 
 
-@dataclass
+@dataclass(kw_only=True)
 class DomainsFound(Event):
     """The value of `topology_label` on each of these nodes; "": a node lacks it. Precedes other events about them."""
 
     domains: dict[str, str]
 
 
-@dataclass
+@dataclass(kw_only=True)
 class NodeLost(Event):
     """Ray has declared a node dead."""
 
     node: str
 
 
-@dataclass
+@dataclass(kw_only=True)
 class NodeUnreachable(Event):
     """A node's heartbeat is overdue, and connections to it have failed for `seconds`. Reported repeatedly."""
 
@@ -175,7 +176,7 @@ class NodeUnreachable(Event):
     refused: bool = False
 
 
-@dataclass
+@dataclass(kw_only=True)
 class NodeDraining(Event):
     """Ray is about to remove a node (preemption, scale-down). The node still works.
 
@@ -187,14 +188,14 @@ class NodeDraining(Event):
     seconds: float | None = None
 
 
-@dataclass
+@dataclass(kw_only=True)
 class PreemptionAnnounced(Event):
     """The driver has received a preemption notice for the whole run."""
 
     reason: str
 
 
-@dataclass
+@dataclass(kw_only=True)
 class NoticeIgnored(Event):
     """A rank has received a notice, but its program has never polled for notices."""
 
@@ -203,7 +204,7 @@ class NoticeIgnored(Event):
     leaves: bool = True
 
 
-@dataclass
+@dataclass(kw_only=True)
 class OthersWaiting(Event):
     """Placement groups of other jobs or runs have started or stopped waiting for resources. `groups`: their names."""
 
@@ -219,7 +220,7 @@ class Growth(str, enum.Enum):
     MANAGED = "managed"  # an autoscaler or operator adds or replaces nodes
 
 
-@dataclass
+@dataclass(kw_only=True)
 class ClusterMeasured(Event):
     """The cluster's size was measured for the first time, or has changed."""
 
@@ -229,7 +230,7 @@ class ClusterMeasured(Event):
     growth: Growth
 
 
-@dataclass
+@dataclass(kw_only=True)
 class HeartbeatMissed(Event):
     """A worker has sent no heartbeat for `silent` seconds."""
 
@@ -237,7 +238,7 @@ class HeartbeatMissed(Event):
     silent: float
 
 
-@dataclass
+@dataclass(kw_only=True)
 class FirstStep(Event):
     """A rank has finished its first step, `ago` seconds before the event. At most one for each node and generation.
 
@@ -268,7 +269,7 @@ class StateReport:
     seconds: float = 0.0
 
 
-@dataclass
+@dataclass(kw_only=True)
 class StepReached(Event):
     """Training has reached `step`. `total` is the planned number of steps, or 0."""
 
@@ -296,7 +297,7 @@ class StepReached(Event):
         return own > others
 
 
-@dataclass
+@dataclass(kw_only=True)
 class EarlierRanksRemain(Event):
     """A generation's commands can't start on a node, because earlier ranks there outlive SIGTERM."""
 
@@ -307,7 +308,7 @@ class EarlierRanksRemain(Event):
     seconds: float
 
 
-@dataclass
+@dataclass(kw_only=True)
 class StopRequested(Event):
     """The user or the driver has requested a graceful stop. A second request kills the workers."""
 
@@ -316,13 +317,13 @@ class StopRequested(Event):
     signal: int = SIGTERM
 
 
-@dataclass
+@dataclass(kw_only=True)
 class ReleaseRequested(Event):
     """The user left the launcher. Its groups are released, and its current run is stopped."""
 
     reason: str
 
 
-@dataclass
+@dataclass(kw_only=True)
 class Tick(Event):
     """A `WakeAt` timer has expired, or there was no event for a minute."""

@@ -143,7 +143,15 @@ class HangWatch:
         if peer_failed and await self._find_absent(rank):
             await asyncio.sleep(REACTION_SECONDS)
             if found := await self._find_absent(rank):
-                self._emit(RankAbsent(0.0, worker, rank.generation, found.place, _cut(found.stack), rank.pid()))
+                self._emit(
+                    RankAbsent(
+                        worker=worker,
+                        generation=rank.generation,
+                        place=found.place,
+                        stack=_cut(found.stack),
+                        pid=rank.pid(),
+                    )
+                )
         if dump:
             with _watch(rank) as watch:
                 watch.kill(STACKS_SIGNAL)
@@ -177,17 +185,16 @@ class HangWatch:
         if found is None or seconds < rank.reported:
             if rank.reported:
                 rank.reported = 0.0
-                self._emit(RankActive(0.0, worker, rank.generation))
+                self._emit(RankActive(worker=worker, generation=rank.generation))
         elif seconds >= rank.reported + self.limit(rank) or 0 < rank.reported < (found.timeout or 0) <= seconds:
             rank.reported = seconds
             steps = read_steps(control_page_path(rank.exit_record))
             report = RankIdle(
-                0.0,
-                worker,
-                rank.generation,
-                seconds,
-                found.place,
-                found.collectives,
+                worker=worker,
+                generation=rank.generation,
+                seconds=seconds,
+                place=found.place,
+                collectives=found.collectives,
                 stack=_cut(found.stack),
                 step=steps.reached,
                 since=steps.since,

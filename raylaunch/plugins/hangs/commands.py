@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from raylaunch.core.protocol.commands import Command
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class KeepStacks(Command):
     """Write the stacks of a generation's ranks to its log folder. Precedes any command that kills them."""
 

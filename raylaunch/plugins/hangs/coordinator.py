@@ -21,7 +21,7 @@ from raylaunch.core.coordinator import failures
 from raylaunch.core.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.core.coordinator.hooks import CoordinatorHooks
 from raylaunch.core.coordinator.root_cause import ranges
-from raylaunch.core.coordinator.state import Phase, State
+from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.hangs.commands import KeepStacks
@@ -31,7 +31,7 @@ from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 MAX_PLACES = 6
 
 
-def hooks() -> CoordinatorHooks[State]:
+def hooks() -> CoordinatorHooks[CoordinatorState]:
     """Return this plugin's hooks for the coordinator."""
     return CoordinatorHooks(
         handlers={RankIdle: rank_idle, RankActive: rank_active, RankAbsent: rank_absent},
@@ -69,19 +69,19 @@ class HangHistory:
             self.positions.clear()
 
 
-def rank_returned(state: State) -> None:
+def rank_returned(state: CoordinatorState) -> None:
     """Discard the idle reports, because the ranks may have been waiting for the rank that has returned."""
     idleness = state.generation.plugins.get(Idleness)
     idleness.reports.clear()
     idleness.hang = ""
 
 
-def new_highest_step(state: State, generation: int) -> None:
+def new_highest_step(state: CoordinatorState, generation: int) -> None:
     """Forget the earlier hangs if the run has got past them."""
     state.run.plugins.get(HangHistory).record_progress(generation)
 
 
-def rank_idle(state: State, event: RankIdle) -> None:
+def rank_idle(state: CoordinatorState, event: RankIdle) -> None:
     """Record an idle rank, and report or end the generation if it hangs."""
     worker = state.cluster.workers.get(event.worker)
     if worker is None or worker.state is not WorkerState.RUNNING or event.generation != state.generation.number:
@@ -96,7 +96,7 @@ def rank_idle(state: State, event: RankIdle) -> None:
     return None
 
 
-def rank_active(state: State, event: RankActive) -> None:
+def rank_active(state: CoordinatorState, event: RankActive) -> None:
     """Record that a rank is no longer idle."""
     idleness = state.generation.plugins.get(Idleness)
     if event.generation != state.generation.number or event.worker not in idleness.reports:
@@ -108,7 +108,7 @@ def rank_active(state: State, event: RankActive) -> None:
     return None
 
 
-def rank_absent(state: State, event: RankAbsent) -> None:
+def rank_absent(state: CoordinatorState, event: RankAbsent) -> None:
     """Record a rank that was in no collective when its peers failed. If they timed out, it is the cause."""
     incident = next((one for one in state.run.incidents.open if event.worker in one.members), None)
     if incident is None or incident.generation != event.generation:
@@ -180,7 +180,7 @@ class Hang:
         return "\n\n".join(f"{_ranks(workers)}:\n{report.stack or report.place}" for workers, report in reports)
 
 
-def _judge(state: State, hang: Hang) -> None:
+def _judge(state: CoordinatorState, hang: Hang) -> None:
     automatic = state.spec.timeouts.hang == "auto"
     if automatic and not hang.trains:
         return
@@ -188,19 +188,19 @@ def _judge(state: State, hang: Hang) -> None:
         idleness = state.generation.plugins.get(Idleness)
         if not idleness.hang:
             state.log(f"the run may hang: {hang.describe()}. {why}", Level.WARNING)
-            state.output.add(KeepStacks(state.generation.number, hang.stacks()))
+            state.output.add(KeepStacks(generation=state.generation.number, text=hang.stacks()))
         idleness.hang = hang.describe()
         return
     if not hang.proof:
         state.run.plugins.get(HangHistory).add(hang.positions, state.generation.number)
-    state.output.add(KeepStacks(state.generation.number, hang.stacks()))
+    state.output.add(KeepStacks(generation=state.generation.number, text=hang.stacks()))
     failures.fail(state, hang.cause, hang.ending(hang.cause), ago=hang.seconds)
     # No node is blamed for an incident with primary failures on several nodes.
     if elsewhere := next((worker for worker in hang.suspects if worker.node != hang.cause.node), None):
         failures.record_late_failure(state, elsewhere.id, hang.ending(elsewhere))
 
 
-def _why_not_ended(state: State, hang: Hang) -> str:
+def _why_not_ended(state: CoordinatorState, hang: Hang) -> str:
     """Return why a hung generation is only reported, or "" if it is to be ended."""
     if state.run.restarts.refusal(promoted_at=state.generation.promoted_at) is not None:
         return "It isn't ended, because no restart is left"

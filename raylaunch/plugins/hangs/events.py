@@ -18,7 +18,7 @@ class Collective:
     operation: str
 
 
-@dataclass
+@dataclass(kw_only=True)
 class RankIdle(Event):
     """A rank has shown no activity for `seconds`: no step, no collective, no I/O, and an unchanged stack.
 
@@ -52,7 +52,7 @@ class RankIdle(Event):
         return bool(self.collectives)
 
 
-@dataclass
+@dataclass(kw_only=True)
 class RankAbsent(Event):
     """A rank was in no collective, and had seen none fail, when its generation ended for a peer's error."""
 
@@ -64,7 +64,7 @@ class RankAbsent(Event):
     pid: int = 0
 
 
-@dataclass
+@dataclass(kw_only=True)
 class RankActive(Event):
     """An idle rank has become active again."""
 

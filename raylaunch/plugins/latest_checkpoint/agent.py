@@ -37,6 +37,6 @@ async def _find_latest(agent: AgentServices, command: FindLatest) -> None:
         agent.call_failed(number, error)
         return
     if isinstance(found, Ending):
-        agent.emit(WorkerFailed(0.0, number, command.generation, found))
+        agent.emit(WorkerFailed(worker=number, generation=command.generation, ending=found))
     else:
-        agent.emit(LatestFound(0.0, command.generation, found))
+        agent.emit(LatestFound(generation=command.generation, matches=found))

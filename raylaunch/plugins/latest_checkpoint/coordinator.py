@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from raylaunch.core.coordinator.hooks import CoordinatorHooks
-from raylaunch.core.coordinator.state import Phase, State
+from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import EndKind
 from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest
@@ -22,7 +22,7 @@ from raylaunch.plugins.latest_checkpoint.events import LatestFound, Match
 MAX_FAILURES = 2
 
 
-def hooks() -> CoordinatorHooks[State]:
+def hooks() -> CoordinatorHooks[CoordinatorState]:
     """Return this plugin's hooks for the coordinator."""
     return CoordinatorHooks(
         handlers={LatestFound: latest_found},
@@ -61,13 +61,13 @@ class Latest:
         self.went_back = True
 
 
-def request_matches(state: State) -> None:
+def request_matches(state: CoordinatorState) -> None:
     """Start the lookup for a generation that has formed, if its command has placeholders."""
     if state.spec.latest:
-        state.output.add(FindLatest((state.generation.members[0],), state.generation.number))
+        state.output.add(FindLatest(workers=(state.generation.members[0],), generation=state.generation.number))
 
 
-def record_outcome(state: State) -> None:
+def record_outcome(state: CoordinatorState) -> None:
     """Record how the last generation fared with its matches. Call this before the next one begins."""
     latest = state.run.plugins.get(Latest)
     incidents = state.run.incidents.recovering
@@ -79,7 +79,7 @@ def record_outcome(state: State) -> None:
         latest.count_failure()
 
 
-def latest_found(state: State, event: LatestFound) -> None:
+def latest_found(state: CoordinatorState, event: LatestFound) -> None:
     """Choose a match of each pattern, and start the ranks."""
     if state.phase is not Phase.RUNNING or event.generation != state.generation.number or state.generation.exiting:
         return state.output.ignore("the generation has ended, or is about to")
@@ -98,10 +98,10 @@ def latest_found(state: State, event: LatestFound) -> None:
         else:
             state.log(f"nothing matches {pattern} yet, so its argument is dropped, with the option that it belongs to")
     latest.choose(paths, event.generation)
-    return state.output.add(UseLatest(tuple(state.generation.members.values()), paths))
+    return state.output.add(UseLatest(workers=tuple(state.generation.members.values()), paths=paths))
 
 
-def _go_back(state: State, event: LatestFound) -> None:
+def _go_back(state: CoordinatorState, event: LatestFound) -> None:
     """Skip the newest match of each pattern, unless it is the only one: without it, training would begin again."""
     skipped = []
     for newest, *older in filter(None, _usable(state, event)):
@@ -112,11 +112,11 @@ def _go_back(state: State, event: LatestFound) -> None:
     state.run.plugins.get(Latest).go_back(skipped)
 
 
-def _usable(state: State, event: LatestFound) -> list[list[Match]]:
+def _usable(state: CoordinatorState, event: LatestFound) -> list[list[Match]]:
     """Return each pattern's matches without the skipped ones, unless only those are left."""
     skipped = state.run.plugins.get(Latest).skipped
     return [[match for match in matches if match not in skipped] or list(matches) for matches in event.matches]
 
 
-def _paths(state: State, event: LatestFound) -> tuple[str | None, ...]:
+def _paths(state: CoordinatorState, event: LatestFound) -> tuple[str | None, ...]:
     return tuple(matches[0].path if matches else None for matches in _usable(state, event))

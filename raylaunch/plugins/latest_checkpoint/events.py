@@ -16,7 +16,7 @@ class Match:
     changed: int
 
 
-@dataclass
+@dataclass(kw_only=True)
 class LatestFound(Event):
     """Rank 0's worker has looked up `RunSpec.latest`. `matches`: the newest few of each pattern, the newest first."""
 

@@ -92,7 +92,10 @@ class RankSessions:
         if older and (seconds := max(one.deadline for one in older) - time.monotonic()) > 0:
             emit(
                 EarlierRanksRemain(
-                    0.0, generation, socket.gethostname(), tuple(one.leader.pid for one in older), seconds
+                    generation=generation,
+                    host=socket.gethostname(),
+                    pids=tuple(one.leader.pid for one in older),
+                    seconds=seconds,
                 )
             )
 

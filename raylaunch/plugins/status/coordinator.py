@@ -14,7 +14,7 @@ from typing import Any
 from raylaunch.core.coordinator.generation import Shortage
 from raylaunch.core.coordinator.hooks import CoordinatorHooks
 from raylaunch.core.coordinator.recovery import is_setting_up
-from raylaunch.core.coordinator.state import Phase, State
+from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.costs import Costs, Saved
 from raylaunch.plugins.hangs.coordinator import Idleness
 
@@ -138,12 +138,12 @@ class RunStatus:
     driver_user: str = ""
 
 
-def hooks() -> CoordinatorHooks[State]:
+def hooks() -> CoordinatorHooks[CoordinatorState]:
     """Return this plugin's hooks for the coordinator."""
     return CoordinatorHooks(run_status=status_of)
 
 
-def status_of(state: State, epoch: float) -> RunStatus:
+def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
     """Return a run's status. `epoch` is the offset from event times to seconds since the epoch."""
     recoveries = state.run.incidents.recoveries
     recovery = recoveries[-1] if recoveries and recoveries[-1].generation == state.generation.number else None
@@ -177,7 +177,7 @@ def status_of(state: State, epoch: float) -> RunStatus:
     )
 
 
-def _activity(state: State) -> Activity:
+def _activity(state: CoordinatorState) -> Activity:
     if state.phase is Phase.RUNNING:
         if state.generation.leaving is not None:
             return Activity.SAVING
@@ -192,14 +192,14 @@ def _activity(state: State) -> Activity:
     return Activity.RE_FORMING if earlier else Activity.STARTING
 
 
-def _failed(state: State) -> FailedRank | None:
+def _failed(state: CoordinatorState) -> FailedRank | None:
     if state.run.incidents.newest is None or not state.run.incidents.newest.failures:
         return None
     _, cause = state.run.incidents.newest.cause()
     return None if cause.rank is None else FailedRank(cause.generation, cause.rank, cause.node)
 
 
-def _idle(state: State) -> tuple[IdleRanks, ...]:
+def _idle(state: CoordinatorState) -> tuple[IdleRanks, ...]:
     ranks: dict[tuple[str, bool], list[int]] = defaultdict(list)
     seconds: dict[tuple[str, bool], float] = defaultdict(float)
     reports = state.generation.plugins.get(Idleness).reports
@@ -211,7 +211,7 @@ def _idle(state: State) -> tuple[IdleRanks, ...]:
     return tuple([IdleRanks(tuple(ranks[place]), *place, seconds[place]) for place in ranks])
 
 
-def _nodes(state: State) -> tuple[NodeRanks, ...]:
+def _nodes(state: CoordinatorState) -> tuple[NodeRanks, ...]:
     """Return the nodes of the live generation. The ranks of a node are contiguous."""
     ranks: dict[tuple[str, str], list[int]] = defaultdict(list)
     for rank, number in state.generation.members.items():

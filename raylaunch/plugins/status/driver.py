@@ -91,7 +91,7 @@ class StatusPublisher:
     async def show_launcher(self, spec: RunSpec) -> None:
         """Publish that the driver has a launcher, which is shown while it has no run."""
         launcher = Coordinator()
-        launcher.handle(HoldRequested(time.monotonic(), spec))
+        launcher.handle(HoldRequested(at=time.monotonic(), spec=spec))
         now = time.time()
         status = replace(status_of(launcher, 0.0), state=Activity.IDLE, started=now, written=now, **self._about)
         await self._change_store(self._write, status)

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from simulator.invariants import check
 from simulator.witness import Witness
-from specs import make_spec
+from specs import make_event, make_spec
 
 from raylaunch.core.coordinator.machine import Coordinator, Decision
 from raylaunch.core.coordinator.spares import SECONDS_AFTER_FIRST_STEP, SECONDS_WITHOUT_STEPS
@@ -69,7 +69,7 @@ class Story:
     def send(self, event: type[e.Event], *args: Any, after: float = 0.0, **fields: Any) -> Decision:
         """Send one event, `after` seconds after the one before."""
         self.now += after
-        fact = event(self.now, *args, **fields)
+        fact = make_event(event, self.now, *args, **fields)
         decision = self.coordinator.handle(fact)
         self.decisions.append(decision)
         for command in decision.commands:

@@ -207,7 +207,7 @@ def test_a_run_without_room_releases_its_groups():
     story.wait(11)
     assert story.finish.outcome is Outcome.NO_ROOM
     assert story.phase is Phase.HELD
-    assert story.all(c.ReleaseBundles) == [c.ReleaseBundles((1,))]
+    assert story.all(c.ReleaseBundles) == [c.ReleaseBundles(groups=(1,))]
     story.wait(60)
     assert len(story.all(c.RequestBundles)) == 1
     story.request()
@@ -337,7 +337,7 @@ def test_leaving_between_the_runs_releases_everything():
     story.mark()
     decision = story.send(e.ReleaseRequested, "the launcher was left")
     assert decision.after is Phase.DONE
-    assert story.new(c.ReleaseBundles) == [c.ReleaseBundles((1,))]
+    assert story.new(c.ReleaseBundles) == [c.ReleaseBundles(groups=(1,))]
     assert not story.new(c.Finish)
 
 

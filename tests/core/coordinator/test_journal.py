@@ -28,7 +28,7 @@ def test_a_slow_file_delays_nothing(tmp_path, monkeypatch):
     journal._file.close()
     monkeypatch.setattr(journal, "_file", SlowFile())
     for number in range(1, 1001):
-        journal.record(number, [Tick(float(number))])
+        journal.record(number, [Tick(at=float(number))])
     assert written == []
     go_on.set()
     journal.close()

@@ -82,7 +82,7 @@ def test_other_programs_get_sigterm_before_a_node_goes():
     story = on_three_nodes(asks=False)
     members = tuple(story.rank(rank) for rank in range(3))
     story.send(e.NodeDraining, "c", "spot", 30.0)
-    assert story.new(c.StopWorkers) == [c.StopWorkers(members, 30.0)]
+    assert story.new(c.StopWorkers) == [c.StopWorkers(workers=members, seconds=30.0)]
     story.send(e.WorkerReturned, members[0], 1)
     story.lose(members[1], SIGTERM)
     assert story.generation == 1

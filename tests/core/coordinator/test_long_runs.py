@@ -21,7 +21,7 @@ class LongRun:
         self.coordinator = Coordinator()
         self.now = 0.0
         spec = make_spec(num_workers=ranks, run_id="long", max_restarts=-1, no_progress=None)
-        self.send(e.RunRequested(0.0, spec))
+        self.send(e.RunRequested(at=0.0, spec=spec))
 
     def send(self, event: e.Event) -> None:
         for command in self.coordinator.handle(event).commands:
@@ -31,14 +31,21 @@ class LongRun:
     def answers(self, command: c.Command) -> list[e.Event]:
         now = self.now
         if isinstance(command, c.RequestBundles):
-            return [e.BundlesPlaced(now, command.group, ("a",) * command.bundles)]
+            return [e.BundlesPlaced(at=now, group=command.group, nodes=("a",) * command.bundles)]
         if isinstance(command, c.StartWorker):
             number = command.worker
-            return [e.WorkerStarted(now, number, "a", "10.0.0.1", number, 1, {}), e.WorkerReady(now, number, 1234)]
+            return [
+                e.WorkerStarted(
+                    at=now, worker=number, node="a", host="10.0.0.1", pid=number, pid_started=1, versions={}
+                ),
+                e.WorkerReady(at=now, worker=number, port=1234),
+            ]
         if isinstance(command, c.Promote):
-            return [e.WorkerJoined(now, worker, command.first.generation) for worker in command.workers]
+            return [
+                e.WorkerJoined(at=now, worker=worker, generation=command.first.generation) for worker in command.workers
+            ]
         if isinstance(command, c.KillWorkers):
-            return [e.WorkerLost(now, worker, SIGKILL, killed=True) for worker in command.workers]
+            return [e.WorkerLost(at=now, worker=worker, ending=SIGKILL, killed=True) for worker in command.workers]
         return []
 
     def fail(self, times: int) -> None:
@@ -46,8 +53,10 @@ class LongRun:
         for _ in range(times):
             for seconds in (1.0, 40.0):
                 self.now += seconds
-                self.send(e.Tick(self.now))
-            self.send(e.WorkerLost(self.now, self.coordinator.generation.members[0], SIGKILL, killed=False))
+                self.send(e.Tick(at=self.now))
+            self.send(
+                e.WorkerLost(at=self.now, worker=self.coordinator.generation.members[0], ending=SIGKILL, killed=False)
+            )
 
 
 def size(coordinator: Coordinator) -> int:

@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from simulator.invariants import check
 from simulator.witness import Witness
+from specs import make_event
 from story_driver import CLOSED, FATAL, KILLED, NODE_LOST, OUT_OF_MEMORY, RAISED, SIGKILL
 
 from raylaunch.core.coordinator.machine import Coordinator, Decision
@@ -99,7 +100,7 @@ class AnyOrder(RuleBasedStateMachine):
             self.all_workers_start_and_get_ready(data)
 
     def send(self, event: type[e.Event], *args: Any) -> Decision:
-        fact = event(self.now, *args)
+        fact = make_event(event, self.now, *args)
         self.broken = True  # until the checks below have passed
         decision = self.coordinator.handle(fact)
         for command in decision.commands:

@@ -485,7 +485,7 @@ class StaleMessage(Mutant):
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
         late = isinstance(event, e.WorkerFailed) and 0 < event.generation < self.generation.number
         live = tuple(self.generation.members.values()) if late and decision.after is Phase.RUNNING else ()
-        return [*decision.commands, *([c.KillWorkers(live)] if live else [])]
+        return [*decision.commands, *([c.KillWorkers(workers=live)] if live else [])]
 
 
 class CommandsAfterEnd(Mutant):
@@ -493,7 +493,7 @@ class CommandsAfterEnd(Mutant):
 
     def tamper(self, decision: Decision, event: e.Event) -> list[c.Command]:
         over = decision.before is Phase.DONE
-        return [*decision.commands, *([c.Log("still here")] if over else [])]
+        return [*decision.commands, *([c.Log(text="still here")] if over else [])]
 
 
 class HiddenState(Mutant):

@@ -81,7 +81,7 @@ def test_a_new_node_that_starts_nothing_is_released():
     (growth,) = [request.group for request in story.all(c.RequestBundles) if not request.minimum]
     story.place(growth, "z")
     fail_starts(story, "z", 60)
-    assert c.ReleaseBundles((growth,)) in story.new(c.ReleaseBundles)
+    assert c.ReleaseBundles(groups=(growth,)) in story.new(c.ReleaseBundles)
     assert story.new(c.RequestBundles)[-1].avoid_nodes == ("z",)
     story.wait(1800)
     assert story.new(c.RequestBundles)[-1].avoid_nodes == ()

@@ -40,12 +40,12 @@ def test_a_fixed_run_goes_through_every_phase():
     assert story.phase is Phase.RUNNING
     story.mark()
     story.send(e.WorkerReturned, story.rank(0), 1)
-    assert story.new(c.CollectResult) == [c.CollectResult(story.rank(0), 1)]
+    assert story.new(c.CollectResult) == [c.CollectResult(worker=story.rank(0), generation=1)]
     assert not story.new(c.ReleaseBundles)
     finish = story.succeed()
     assert (finish.outcome, finish.world_size, finish.generation, finish.restarts) == (Outcome.SUCCEEDED, 2, 1, 0)
     assert finish.workers == (1, 2)
-    assert story.new(c.ReleaseBundles) == [c.ReleaseBundles((1,))]
+    assert story.new(c.ReleaseBundles) == [c.ReleaseBundles(groups=(1,))]
 
 
 def test_an_early_return_waits_until_all_have_joined():
@@ -58,7 +58,7 @@ def test_an_early_return_waits_until_all_have_joined():
     assert story.new(c.CollectResult) == []
     story.send(e.WorkerJoined, story.rank(1), 1)
     assert story.phase is Phase.RUNNING
-    assert story.new(c.CollectResult) == [c.CollectResult(story.rank(0), 1)]
+    assert story.new(c.CollectResult) == [c.CollectResult(worker=story.rank(0), generation=1)]
 
 
 def test_every_rank_gets_rank_0s_endpoint():
@@ -648,7 +648,7 @@ def test_half_the_placement_timeout_renews_everything_once():
     story.wait(18)
     assert not story.new(c.ReleaseBundles)
     story.wait(5)
-    assert story.new(c.ReleaseBundles) == [c.ReleaseBundles((1,))]
+    assert story.new(c.ReleaseBundles) == [c.ReleaseBundles(groups=(1,))]
     assert [(r.bundles, r.minimum) for r in story.new(c.RequestBundles)] == [(2, True)]
     story.mark()
     story.wait(100)
@@ -767,7 +767,7 @@ def test_a_lost_unit_of_growth_is_requested_again():
     story.mark()
     story.lose(story.rank(1), NODE_LOST)
     story.send(e.NodeLost, "b", after=0.05)
-    assert c.ReleaseBundles((2,)) in story.new(c.ReleaseBundles)
+    assert c.ReleaseBundles(groups=(2,)) in story.new(c.ReleaseBundles)
     story.start()
     story.wait(3)
     story.join()
@@ -1274,7 +1274,7 @@ def test_a_stop_gives_the_ranks_time():
     spares = {story.spare_of(0), story.spare_of(1)}
     story.send(e.StopRequested, "ray.cancel")
     assert story.phase is Phase.STOPPING
-    assert story.new(c.StopWorkers) == [c.StopWorkers((story.rank(0), story.rank(1)), 10)]
+    assert story.new(c.StopWorkers) == [c.StopWorkers(workers=(story.rank(0), story.rank(1)), seconds=10)]
     assert story.killed() == spares
     story.send(e.WorkerReturned, story.rank(0), 1, after=1)
     assert story.phase is Phase.STOPPING
@@ -1359,7 +1359,7 @@ def test_a_rank_that_joins_during_a_stop_stops():
     late = story.rank(1)
     story.mark()
     story.send(e.WorkerJoined, late, 1, after=2)
-    assert story.new(c.StopWorkers) == [c.StopWorkers((late,), story.spec.timeouts.stop - 2)]
+    assert story.new(c.StopWorkers) == [c.StopWorkers(workers=(late,), seconds=story.spec.timeouts.stop - 2)]
 
 
 def test_a_spare_that_keeps_dying_is_replaced_slowly():

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from specs import make_spec
+from specs import make_event, make_spec
 from story_driver import KILLED, RAISED, Story, in_phase
 
 from raylaunch.core.coordinator.hooks import load_hooks
@@ -85,7 +85,7 @@ def test_every_event_has_a_handler():
 def test_a_refused_event_changes_nothing(phase: Phase, event: type[e.Event]):
     machine, now = a_run(phase)
     before = state(machine)
-    fact = event(now, *FIELDS[event])
+    fact = make_event(event, now, *FIELDS[event])
     begins = {Phase.NEW: {e.HoldRequested, e.RunRequested}, Phase.HELD: {e.RunRequested}}.get(phase, set())
     if event in begins or (phase is not Phase.NEW and event not in (e.HoldRequested, e.RunRequested)):
         decision = machine.handle(fact)
@@ -99,9 +99,9 @@ def test_a_refused_event_changes_nothing(phase: Phase, event: type[e.Event]):
 
 def test_the_event_of_a_plugin_that_the_run_lacks_is_refused():
     machine = Coordinator()
-    machine.handle(e.RunRequested(0.0, replace(SPEC, plugins=())))
+    machine.handle(e.RunRequested(at=0.0, spec=replace(SPEC, plugins=())))
     with pytest.raises(InternalError, match="LatestFound"):
-        machine.handle(LatestFound(0.0, *FIELDS[LatestFound]))
+        machine.handle(make_event(LatestFound, 0.0, *FIELDS[LatestFound]))
 
 
 def _further(phase: Phase) -> frozenset[Phase]:
@@ -118,12 +118,12 @@ def test_an_unknown_identity_is_refused(phase: Phase, number: int):
     machine, now = a_run(phase)
     before = state(machine)
     for event in (
-        e.WorkerLost(now, number, KILLED),
-        e.WorkerFailed(now, number, 0, RAISED),
-        e.WorkerReady(now, number, 1),
-        e.HeartbeatMissed(now, number, 1.0),
-        e.BundlesLost(now, number, "?"),
-        e.BundlesPlaced(now, number, ("a", "b")),
+        e.WorkerLost(at=now, worker=number, ending=KILLED),
+        e.WorkerFailed(at=now, worker=number, generation=0, ending=RAISED),
+        e.WorkerReady(at=now, worker=number, port=1),
+        e.HeartbeatMissed(at=now, worker=number, silent=1.0),
+        e.BundlesLost(at=now, group=number, reason="?"),
+        e.BundlesPlaced(at=now, group=number, nodes=("a", "b")),
     ):
         with pytest.raises(InternalError, match=str(number)):
             machine.handle(event)
@@ -133,10 +133,10 @@ def test_an_unknown_identity_is_refused(phase: Phase, number: int):
 @pytest.mark.parametrize("phase", ALIVE, ids=lambda phase: phase.name)
 def test_time_that_runs_backwards_is_refused(phase: Phase):
     machine, now = a_run(phase)
-    machine.handle(e.Tick(now + 0.01))
+    machine.handle(e.Tick(at=now + 0.01))
     before = state(machine)
     with pytest.raises(InternalError, match="backwards"):
-        machine.handle(e.Tick(now))
+        machine.handle(e.Tick(at=now))
     assert state(machine) == before
 
 
@@ -144,7 +144,7 @@ def test_a_group_of_another_size_is_refused():
     story = Story(2)
     before = state(story.coordinator)
     with pytest.raises(InternalError, match="2 bundles, not 3"):
-        story.coordinator.handle(e.BundlesPlaced(story.now, 1, ("a", "b", "c")))
+        story.coordinator.handle(e.BundlesPlaced(at=story.now, group=1, nodes=("a", "b", "c")))
     assert state(story.coordinator) == before
 
 
@@ -162,7 +162,7 @@ def test_a_run_unlike_its_launcher_is_refused():
     before = state(story.coordinator)
     for spec in (make_spec(num_workers=3, timeouts=SPEC.timeouts), make_spec(num_workers=2, grow=False)):
         with pytest.raises(InternalError, match="the launcher's spec"):
-            story.coordinator.handle(e.RunRequested(story.now, spec))
+            story.coordinator.handle(e.RunRequested(at=story.now, spec=spec))
     assert state(story.coordinator) == before
 
 

@@ -174,9 +174,9 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
     executor._nodes = SimpleNamespace(send=lambda *order: orders.append(order))
 
     async def story() -> None:
-        executor.carry_out([RequestBundles(1, 4, minimum=True)])
+        executor.carry_out([RequestBundles(group=1, bundles=4, minimum=True)])
         await executor._background.finish(60)
-        executor.carry_out([StartWorker(worker, 1, worker, "a") for worker in range(4)])
+        executor.carry_out([StartWorker(worker=worker, group=1, bundle=worker, node="a") for worker in range(4)])
         await executor._background.finish(60)
 
     asyncio.run(story())

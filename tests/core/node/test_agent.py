@@ -50,7 +50,9 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
         agent._background, agent._run, agent._failed = Background(), SimpleNamespace(run_id="run"), {}
         agent._deaths = NoDeaths()
         agent._workers = {7: SimpleNamespace(join=join)}
-        promote = Promote((6, 7), Assignment(1, 0, 0, 0, 2, 2, 1, "", 0, 0), ((), ()), ((), ()))
+        promote = Promote(
+            workers=(6, 7), first=Assignment(1, 0, 0, 0, 2, 2, 1, "", 0, 0), own_devices=((), ()), predecessors=((), ())
+        )
         agent._promote(promote, CommandBatch(1, (promote,), {}))
         del agent._workers[7]  # which was reported
         await agent._background.finish(60)
@@ -64,9 +66,9 @@ def test_a_failed_command_does_not_skip_the_others(agent):
     def stop(*_):
         raise OSError("Too many open files")
 
-    killed, kill = [], KillWorkers((1,), False)
+    killed, kill = [], KillWorkers(workers=(1,), collect_errors=False)
     agent._run, agent._handlers = None, {StopWorkers: stop, KillWorkers: lambda command, _: killed.append(command)}
-    agent._execute(CommandBatch(1, (StopWorkers((1,), 10.0), kill), {}), None)
+    agent._execute(CommandBatch(1, (StopWorkers(workers=(1,), seconds=10.0), kill), {}), None)
     assert killed == [kill]
     assert "Too many open files" in agent.emitted[0].text
 
@@ -75,7 +77,7 @@ def test_the_messages_of_plugins_come_before_the_end_of_a_rank(agent):
     """The end of a rank may end the run, and the driver would then miss the rank's last reports."""
     agent._driver = SimpleNamespace(emit=agent.emitted.append)
     agent._plugins = [AgentHooks(flush=lambda: agent.emitted.append("reports"))]
-    returned = WorkerReturned(0.0, 1, 2)
+    returned = WorkerReturned(at=0.0, worker=1, generation=2)
     NodeAgent._emit(agent, returned)
     assert agent.emitted == ["reports", returned]
 

@@ -8,7 +8,7 @@ from raylaunch.core.node.driver_link import DriverLink
 from raylaunch.core.protocol.events import Tick
 from raylaunch.core.protocol.messages import AgentReport, CommandBatch
 
-FIRST, SECOND = Tick(1.0), Tick(2.0)
+FIRST, SECOND = Tick(at=1.0), Tick(at=2.0)
 
 
 def test_batches_are_applied_once_and_in_order():

@@ -33,7 +33,10 @@ def test_ranks_save_and_leave_when_told(rank: Context):
     while rank.between_steps(len(steps), 100, save=lambda: saved.append(len(steps))):
         steps.append(1)
         if len(steps) in (2, 5):
-            asks = write_notice(rank.rank_file, Notify((), 1, len(steps), "SIGUSR1", leaves=len(steps) == 5))
+            asks = write_notice(
+                rank.rank_file,
+                Notify(workers=(), generation=1, number=len(steps), reason="SIGUSR1", leaves=len(steps) == 5),
+            )
             assert asks
     assert len(saved) == 2
     assert saved[-1] == len(steps)
@@ -42,7 +45,7 @@ def test_ranks_save_and_leave_when_told(rank: Context):
 
 
 def test_a_notice_may_come_before_the_first_call(rank: Context):
-    write_notice(rank.rank_file, Notify((), 1, 1, "growth", leaves=True))
+    write_notice(rank.rank_file, Notify(workers=(), generation=1, number=1, reason="growth", leaves=True))
     assert not rank.between_steps(0)
 
 
@@ -52,11 +55,14 @@ def test_a_rank_that_cannot_create_its_control_page_trains_on(tmp_path: Path):
 
 def test_a_notice_says_why_and_until_when(rank: Context):
     assert rank.notice is None
-    write_notice(rank.rank_file, Notify((), 1, 1, "SIGUSR1", leaves=False))
+    write_notice(rank.rank_file, Notify(workers=(), generation=1, number=1, reason="SIGUSR1", leaves=False))
     assert rank.notice == Notice(1, "SIGUSR1", None, leaves=False)
     assert not read_steps(rank.rank_file).left
     deadline = pytest.approx(time.time() + 60, abs=5)
-    write_notice(rank.rank_file, Notify((), 1, 2, "node a is being drained", leaves=True, seconds=60))
+    write_notice(
+        rank.rank_file,
+        Notify(workers=(), generation=1, number=2, reason="node a is being drained", leaves=True, seconds=60),
+    )
     assert rank.notice == Notice(2, "node a is being drained", deadline, leaves=True)
     assert read_steps(rank.rank_file).left
 
@@ -139,7 +145,7 @@ def test_integers_of_other_libraries_are_accepted(rank: Context, step: Any):
 
 def test_child_processes_do_not_leave(rank: Context):
     """A data loader's worker may call what the program calls."""
-    write_notice(rank.rank_file, Notify((), 1, 1, "growth", leaves=True))
+    write_notice(rank.rank_file, Notify(workers=(), generation=1, number=1, reason="growth", leaves=True))
     context = multiprocessing.get_context("fork")
     answers = context.SimpleQueue()
     child = context.Process(target=lambda: answers.put(rank.between_steps(9)))

@@ -30,7 +30,20 @@ def test_an_ignored_mask_of_the_driver_is_reported_once(monkeypatch, environ, no
     )
     warning = MaskWarning(environ, "head")
     for worker in (1, 2):
-        warning.check(WorkerStarted(0.0, worker, node, "host", 71, 7, {}, ("0", "1"), (), node_mask))
+        warning.check(
+            WorkerStarted(
+                at=0.0,
+                worker=worker,
+                node=node,
+                host="host",
+                pid=71,
+                pid_started=7,
+                versions={},
+                devices=("0", "1"),
+                own_devices=(),
+                device_order=node_mask,
+            )
+        )
     assert len(logged) == warnings
 
 

@@ -31,7 +31,7 @@ from raylaunch.plugins.reports.messages import (
 )
 from raylaunch.plugins.reports.rank_metrics import encode_report
 
-RETURNED = WorkerReturned(0.0, 1, 2)
+RETURNED = WorkerReturned(at=0.0, worker=1, generation=2)
 CYCLE: dict = {}
 CYCLE["self"] = CYCLE
 
@@ -181,14 +181,14 @@ def test_an_agent_whose_driver_hangs_bounds_memory_and_disk(context, tmp_path, m
     async def story() -> ReportBatch:
         link = DriverLink(print)
         relay = ReportRelay(str(tmp_path), link)
-        link.emit(Tick(0.0))
+        link.emit(Tick(at=0.0))
         relay.follow(nodes=1)
         for numbers in (range(MAX_WAITING), range(MAX_WAITING, MAX_WAITING + 5000)):
             for number in numbers:
                 context.report({"n": number})
             while path.stat().st_blocks * 512 > 65536:  # noqa: ASYNC110 - there is no event for it
                 await asyncio.sleep(0.01)
-        assert (await link.next_report(0)).events == (Tick(0.0),)
+        assert (await link.next_report(0)).events == (Tick(at=0.0),)
         (batch,) = (await link.next_report(1)).events
         return batch
 
