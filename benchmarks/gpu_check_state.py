@@ -32,7 +32,9 @@ class Training:
         fsdp = fully_shard(sharded, mesh=init_device_mesh(device, (dist.get_world_size(),)))
         self.models = {"ddp": ddp, "fsdp": fsdp}
         self.optimizers = {f"{name}_adam": torch.optim.AdamW(one.parameters()) for name, one in self.models.items()}
-        ddp(torch.ones(1, 64, device=device)).sum().backward()  # DDP then rearranges its buckets: docs/checkpoints.md
+        ddp(
+            torch.ones(1, 64, device=device)
+        ).sum().backward()  # DDP then rearranges its buckets: docs/how-to/checkpoints.md
         ddp.zero_grad()
         torch.manual_seed(1 + dist.get_rank())
 

@@ -1,8 +1,8 @@
 """The documentation site: `make docs` builds it with Sphinx from the Markdown files of this folder.
 
 GitHub shows the same files, so they use ordinary links. This module converts them for Sphinx: the lists of links in
-`index.md` and `design.md` become the site's navigation, links out of `docs/` become downloads,
-`reference/commands.md` gets the help texts of all commands, and `reference/metrics.md` the gauges.
+`index.md` and `decisions.md` become the site's navigation, links out of `docs/` become downloads,
+`reference/commands.md` gets the help texts of all commands, and `reference/status.md` the gauges.
 """
 # ruff: noqa: INP001 - Sphinx runs it
 
@@ -58,20 +58,20 @@ intersphinx_mapping = {
 def prepare(_app: Sphinx, page: str, source: list[str]) -> None:
     """Convert a page from GitHub's Markdown to Sphinx's."""
     text = source[0]
-    if page in ("index", "design"):
+    if page in ("index", "explanation/decisions"):
         text = re.sub(r"^(#+ (.*)\n)((?:(?!#).*\n)+)", _with_toctree, text, flags=re.MULTILINE)
     if page == "reference/commands":
         text += _help_of_all_commands()
-    if page == "reference/metrics":
+    if page == "reference/status":
         text += _table_of_gauges()
     up = "../" * (page.count("/") + 1)
-    text = text.replace(f"]({up}ARCHITECTURE.md", f"]({up[3:]}architecture.md")
+    text = text.replace(f"]({up}ARCHITECTURE.md", f"]({up[3:]}explanation/architecture.md")
     source[0] = text.replace(f"]({up}", f"](path:{up}")
 
 
 def _with_toctree(section: re.Match[str]) -> str:
     """Return a section of a list of pages, with the same list for Sphinx."""
-    pages = re.findall(r"^- \[(.*?)\]\(((?!\.\./)[^)#]+)\)", section[0], flags=re.MULTILINE)
+    pages = re.findall(r"^- \[(.*?)\]\(([^)#]+)\)", section[0], flags=re.MULTILINE)
     if not pages:
         return section[0]
     entries = "\n".join(f"{title} <{page}>" for title, page in pages)

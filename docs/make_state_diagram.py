@@ -1,4 +1,4 @@
-"""Draw the diagram of docs/state-machine.md from the coordinator's table: `make diagram`.
+"""Draw the diagram of docs/explanation/state-machine.md from the coordinator's table: `make diagram`.
 
 tests/test_docs.py checks that the page is up to date.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 from raylaunch.core.coordinator.machine import TABLE
 from raylaunch.core.coordinator.state import LIVE_PHASES, Phase
 
-PAGE = Path(__file__).with_name("state-machine.md")
+PAGE = Path(__file__).parent / "explanation" / "state-machine.md"
 BEGIN, END = "<!-- begin: drawn by make_state_diagram.py -->\n", "<!-- end -->\n"
 
 

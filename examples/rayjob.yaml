@@ -4,7 +4,7 @@
 #
 # Requirements:
 # - KubeRay 1.6 or newer, for authOptions; without that field, 1.3.
-# - An image with Ray, torch, raylaunch, and this folder's Python files in /app. docs/kuberay.md has its Dockerfile.
+# - An image with Ray, torch, raylaunch, and this folder's Python files in /app. docs/how-to/clusters.md has its Dockerfile.
 # - A PersistentVolumeClaim that all Pods can write to.
 apiVersion: ray.io/v1
 kind: RayJob

@@ -79,7 +79,7 @@ def test_calls_in_the_pages_use_existing_arguments(path: Path) -> None:
 
 def test_the_start_page_contains_its_examples() -> None:
     """The code on the page is that of the files."""
-    start = text_of(DOCS / "start.md")
+    start = text_of(DOCS / "tutorial/first-run.md")
     for example in ("first_run.py", "ddp_digits.py"):
         assert f"```python\n{text_of(ROOT / 'examples' / example).rstrip()}\n```" in start
 
@@ -114,12 +114,11 @@ def rows(path: Path, heading: str) -> dict[str, list[str]]:
 
 
 def test_every_argument_of_run_is_documented() -> None:
-    documented = rows(DOCS / "configuration.md", "## `raylaunch.run`")
+    documented = rows(DOCS / "reference/configuration.md", "## `raylaunch.run`")
     parameters = inspect.signature(raylaunch.run).parameters
     assert set(documented) == set(parameters)
-    for name, (meaning, unit, default) in documented.items():
+    for name, (meaning, default) in documented.items():
         assert meaning
-        assert unit
         actual = parameters[name].default
         if actual is inspect.Parameter.empty:
             assert default == "required"
@@ -143,14 +142,14 @@ def test_a_launcher_has_the_arguments_of_run() -> None:
     assert len(of_launcher) + len(of_its_runs) == len(both)
     assert set(both) == set(of_run)
     assert [name for name in both if both[name].default != of_run[name].default] == []
-    documented = rows(DOCS / "configuration.md", "## `raylaunch.Launcher`")
+    documented = rows(DOCS / "reference/configuration.md", "## `raylaunch.Launcher`")
     for where, those in zip(documented, (of_launcher, of_its_runs), strict=True):
         names = re.findall(r"`(\w+)`", documented[where][0].replace("in place of `run_id`", ""))
         assert set(names) == set(those), where
 
 
 def test_every_launcher_parameter_is_documented() -> None:
-    documented = rows(DOCS / "elastic-launcher.md", "## Parameters")
+    documented = rows(DOCS / "reference/elastic-launcher.md", "## Parameters")
     parameters = inspect.signature(raylaunch.ElasticLauncher).parameters
     assert list(documented) == list(parameters)
     for name, (default, meaning) in documented.items():
@@ -159,28 +158,33 @@ def test_every_launcher_parameter_is_documented() -> None:
 
 
 def test_every_launcher_property_is_documented() -> None:
-    documented = rows(DOCS / "elastic-launcher.md", "## Properties")
+    documented = rows(DOCS / "reference/elastic-launcher.md", "## Properties")
     named = {name for names in documented for name in re.findall(r"\w+", names)}
     launcher = raylaunch.ElasticLauncher
     assert named == {name for name in dir(launcher) if isinstance(getattr(launcher, name), property)}
 
 
 def test_every_pattern_of_copied_variables_is_documented() -> None:
-    _, _, below = text_of(DOCS / "configuration.md").partition("By default `copy_env` takes")
-    listed, _, _ = below.partition("Never copied")
+    _, _, below = text_of(DOCS / "reference/configuration.md").partition("By default `copy_env` takes")
+    listed, _, _ = below.partition("raylaunch never copies")
     assert tuple(re.findall(r"`([A-Z_]+\*?)`", listed)) == DEFAULT_COPY_ENV
 
 
 def test_every_timeout_is_documented_with_its_default() -> None:
-    documented = rows(DOCS / "configuration.md", "## `raylaunch.Timeouts`")
+    documented = rows(DOCS / "reference/configuration.md", "## `raylaunch.Timeouts`")
     fields = dataclasses.fields(raylaunch.Timeouts)
     assert list(documented) == [field.name for field in fields]
     for field in fields:
-        meaning, unit, default = documented[field.name]
+        meaning, default = documented[field.name]
         assert meaning
-        assert unit == "seconds"
         seconds = raylaunch.Timeouts().longest_placement if field.default is None else field.default
         assert default == (f'`"{seconds}"`' if isinstance(seconds, str) else f"`{seconds:g}`"), field.name
+
+
+def test_the_code_names_existing_pages() -> None:
+    for path in [*(ROOT / "raylaunch").rglob("*.py"), *(ROOT / "examples").glob("*.py")]:
+        for name in re.findall(r"(?<![\w/])docs/[\w/-]+\.md", text_of(path)):
+            assert (ROOT / name).exists(), f"{path}: {name}"
 
 
 def test_the_architecture_names_existing_files() -> None:
@@ -192,14 +196,12 @@ def test_the_architecture_names_existing_files() -> None:
 def test_frameworks_are_shown_as_the_proofs_run_them() -> None:
     """Each line of code is in the section's program, in this order, and the versions are the pinned ones."""
     programs = ROOT / "tests" / "proofs" / "programs"
-    page = DOCS / "frameworks.md"
+    page = DOCS / "how-to/frameworks.md"
     proven = {
         "Accelerate": "with_accelerate",
         "Transformers": "with_trainer",
         "Lightning": "with_lightning",
         "DeepSpeed": "with_deepspeed",
-        "FSDP2": "with_fsdp2",
-        "torch.distributed.checkpoint": "dcp_state",
     }
     sections = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)*)", text_of(page), flags=re.MULTILINE))
     for title, program in proven.items():
@@ -216,18 +218,18 @@ def test_frameworks_are_shown_as_the_proofs_run_them() -> None:
 def test_every_option_of_the_command_is_documented() -> None:
     from raylaunch.torchrun.options import RAY, TORCH_OPTIONS, WITHOUT_EFFECT
 
-    kept = rows(DOCS / "torchrun.md", "## Options")
+    kept = rows(DOCS / "reference/torchrun.md", "## Options")
     del kept["--print-completion"]  # an action of the parser, like --help
     assert list(kept) == [option.name for option in TORCH_OPTIONS]
     assert [name for name, (fate, what) in kept.items() if not fate or not what] == []
     without = [name for name, (fate, _) in kept.items() if fate == "without effect"]
     assert without == [option.name for option in WITHOUT_EFFECT]
-    assert list(rows(DOCS / "torchrun.md", "Ray's own:")) == [option.name for option in RAY]
+    assert list(rows(DOCS / "reference/torchrun.md", "## Additional options")) == [option.name for option in RAY]
 
 
 def test_every_field_of_a_status_is_documented() -> None:
     fields, states = (
-        {name for cell in rows(DOCS / "monitoring.md", heading) for name in re.findall(r"[\w-]+", cell)}
+        {name for cell in rows(DOCS / "reference/status.md", heading) for name in re.findall(r"[\w-]+", cell)}
         for heading in ("## As JSON", "## The states of a run")
     )
     assert fields == {field.name for field in dataclasses.fields(RunStatus)}

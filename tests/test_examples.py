@@ -102,7 +102,7 @@ def test_the_ray_job_names_the_tested_version(ray_job: Any) -> None:
     pinned = re.search(r"^ray==(.*)$", (EXAMPLES.parent / "constraints.txt").read_text(), flags=re.MULTILINE)
     assert pinned is not None
     assert ray_job["spec"]["rayClusterSpec"]["rayVersion"] == pinned[1]
-    page = (EXAMPLES.parent / "docs" / "kuberay.md").read_text(encoding="utf-8")
+    page = (EXAMPLES.parent / "docs" / "how-to" / "clusters.md").read_text(encoding="utf-8")
     assert f"FROM rayproject/ray:{pinned[1]}-" in page
 
 

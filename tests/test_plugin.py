@@ -18,7 +18,7 @@ import psutil
 import pytest
 from harness import LONGEST, eventually
 
-PAGE = Path(__file__).parent.parent / "docs" / "testing.md"
+PAGE = Path(__file__).parent.parent / "docs" / "how-to" / "testing.md"
 
 #: The limit for a session with several clusters, one after the other, on a busy machine, in seconds.
 BUSY = 480.0
@@ -98,7 +98,7 @@ def test_what_is_imported():
 
 @pytest.mark.story
 def test_the_example_of_the_page(session):
-    """Both files of docs/testing.md, unchanged."""
+    """Both files of docs/how-to/testing.md, unchanged."""
     blocks = re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE.read_text(), flags=re.DOTALL)
     assert [name for name, _ in blocks] == ["test_train.py", "train.py"]
     one = session(dict(blocks))

@@ -105,7 +105,7 @@ def test_impossible_settings_are_refused_first(config, told):
 
 # -- the documentation -----------------------------------------------------------------------------------------------
 
-PAGE = DOCS / "distutils.md"
+PAGE = DOCS / "reference/distutils.md"
 
 
 def test_every_name_is_documented_with_its_signature():

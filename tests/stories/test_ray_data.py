@@ -29,7 +29,7 @@ def readers() -> list[str]:
 
 @pytest.mark.quick
 def test_every_generation_gets_equal_shards(one_node, start):
-    """The loop of docs/ray-data.md. Rank 1 is killed in the second epoch, which is then read again."""
+    """The loop of docs/how-to/ray-data.md. Rank 1 is killed in the second epoch, which is then read again."""
     import ray.data
 
     def train():

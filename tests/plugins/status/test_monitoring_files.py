@@ -13,7 +13,7 @@ import yaml
 
 from raylaunch.plugins.status.driver_metrics import GAUGES
 
-DOCS = Path(__file__).parents[3] / "docs"
+DOCS = Path(__file__).parents[3] / "docs" / "how-to"
 DASHBOARD = DOCS / "grafana-dashboard.json"
 ALERT_RULES = DOCS / "prometheus-alerts.yml"
 

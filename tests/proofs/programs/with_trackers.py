@@ -1,4 +1,4 @@
-"""Logs to TensorBoard and MLflow on rank 0, as docs/trackers.md has it, and reads the curves at the end."""
+"""Logs to TensorBoard and MLflow on rank 0, as docs/how-to/trackers.md has it, and reads the curves at the end."""
 
 from __future__ import annotations
 
