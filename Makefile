@@ -20,7 +20,7 @@ PYTEST := $(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder --max-worker
 FAST_TESTS := spec or not (story or heavy)
 ORDINARY_TESTS := not proof and not hosts
 
-.PHONY: help demo examples test test-stories test-left-out test-all test-hosts test-cuda core soak proofs proofs-quick matrix bench bench-quick gpu-check lint types docs diagram recording clean
+.PHONY: help demo examples test test-stories test-left-out test-all test-hosts test-cuda core soak proofs proofs-quick matrix bench bench-quick gpu-check lint types docs dist test-dist diagram recording clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 12
@@ -81,7 +81,7 @@ test-left-out: $(PROOFS_READY) examples  ## only what CI leaves out; CONTRIBUTIN
 	$(BIN)/python -m benchmarks.scale --nodes 10 --json
 	$(BIN)/python -m benchmarks.gpu_check --fake 2
 
-test-all: test test-stories test-cuda test-hosts proofs-quick test-left-out  ## every test: needs root and gcc
+test-all: test test-stories test-dist test-cuda test-hosts proofs-quick test-left-out  ## every test: needs root and gcc
 
 test-hosts: $(READY)  ## tests on several hosts, simulated by network namespaces: needs root, under 6 minutes
 	$(BIN)/pytest -m hosts
@@ -126,7 +126,15 @@ types: $(READY)  ## mypy in strict mode: the package, the examples and the bench
 docs: $(DOCS_READY)  ## the documentation as a site in build/docs; warnings are errors
 	$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going docs build/docs
 
-diagram: $(READY)  ## redraw the diagram in docs/state-machine.md
+# `build` makes the wheel from the source archive, so the wheel also shows that the archive is complete.
+dist: $(READY)  ## the wheel and the source archive, in dist/
+	rm -f dist/raylaunch-*
+	$(BIN)/python -m build --quiet
+
+test-dist: dist  ## install the wheel, and run an example outside the source tree
+	$(BIN)/pytest tests/release
+
+diagram: $(READY)  ## redraw the diagram in docs/explanation/state-machine.md
 	$(BIN)/python docs/make_state_diagram.py
 
 recording: $(READY)  ## kill a rank, and redraw the terminal in the README
