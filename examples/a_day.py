@@ -1,7 +1,7 @@
-"""Show a day of training in half a minute, on a Ray cluster on this machine: `python examples/a_day.py`.
+"""Simulate a day of training in half a minute, on a local Ray cluster: `python examples/a_day.py`.
 
-The run grows, a rank hangs, a node is drained, and another node keeps failing. The run recovers each time. At the end,
-the example checks that planned changes have cost no step.
+A node joins, a rank hangs, a node is drained, and another node keeps failing. The run continues each time. At the end,
+the example checks that no step was repeated after a planned change, that is, after growth or a drain.
 """
 
 from __future__ import annotations
@@ -19,105 +19,134 @@ import raylaunch
 from raylaunch import Timeouts
 from raylaunch.testing import BackgroundRun, LocalCluster
 
-#: The limit for each wait, in seconds.
-PATIENCE = 120.0
+#: The timeout of each wait, in seconds.
+TIMEOUT = 120.0
 
 
-def train(folder: Path) -> int:
-    """Train until the day is over. Each rank logs its steps. Return the number of finished steps."""
+def train(directory: Path) -> int:
+    """Train until `main` creates the file "evening", and return the number of finished steps."""
     context = raylaunch.get_context()
     weights = torch.nn.Parameter(torch.zeros(1))
     optimizer = torch.optim.SGD([weights], lr=0.1)
+
     # With overhead=1, a snapshot is taken after every step.
     with raylaunch.State({"weights": weights, "optimizer": optimizer}, overhead=1) as state:
         for step in state.steps(10**9):
-            in_trouble(context, folder)
-            weights.grad = torch.tensor([float((folder / "evening").exists())])
+            simulate_faults(context, directory)
+
+            # The gradient doubles as a stop flag, so that all ranks leave the loop at the same step.
+            is_evening = (directory / "evening").exists()
+            weights.grad = torch.tensor([float(is_evening)])
             dist.all_reduce(weights.grad)
             if weights.grad.item():
                 break
+
             optimizer.step()
-            with (folder / f"steps-{context.rank}").open("a") as log:
+            with (directory / f"steps-{context.rank}").open("a") as log:
                 log.write(f"{context.generation} {step + 1}\n")
             time.sleep(0.01)
     return state.step
 
 
-def in_trouble(context: raylaunch.Context, folder: Path) -> None:
-    """Simulate the trouble that `main` requests by creating files: a rank that hangs, and a node that fails."""
-    hang = folder / "hang"
+def simulate_faults(context: raylaunch.Context, directory: Path) -> None:
+    """Hang or fail, if `main` has requested that fault by creating a file."""
+    hang = directory / "hang"
     if context.rank == 1 and hang.exists():
         hang.unlink()
         time.sleep(1000)
-    if (folder / "bad").exists() and context.node_rank == 1:
+    if (directory / "bad").exists() and context.node_rank == 1:
         raise RuntimeError("this node computes wrong products")
 
 
 def main() -> None:
     logging.basicConfig(format="%(asctime)s  %(message)s", datefmt="%H:%M:%S")
-    folder = Path(tempfile.mkdtemp(prefix="raylaunch-day-"))
+    directory = Path(tempfile.mkdtemp(prefix="raylaunch-day-"))
     with LocalCluster(nodes=1, cpus=2) as cluster:
         run = cluster.start_run(
             train,
-            args=(folder,),
+            args=(directory,),
             num_workers=(2, 4),
             max_restarts=-1,
             spares=0,
             timeouts=Timeouts(hang=2.0, min_generation_age=0, last_call=0),
-            log_dir=folder / "logs",
+            log_dir=directory / "logs",
         )
         run.running()
-        say("08:00  a node joins")
-        first = cluster.add_node()
-        wait_for(cluster, run, 4)
-        say("11:00  a rank hangs")
-        (folder / "hang").touch()
-        run.wait_until(lambda: not (folder / "hang").exists(), "the hanging rank", seconds=PATIENCE)
-        run.running(generation=cluster.status(run).generation + 1, seconds=PATIENCE)
-        say("14:00  the node is drained")
-        cluster.drain_node(first, seconds=60)
-        wait_for(cluster, run, 2)
-        say("17:00  another node joins, which is broken")
+
+        narrate("08:00  a node joins")
+        added_node = cluster.add_node()
+        wait_for_world_size(cluster, run, 4)
+
+        narrate("11:00  a rank hangs")
+        (directory / "hang").touch()
+        run.wait_until(lambda: not (directory / "hang").exists(), "the hanging rank", seconds=TIMEOUT)
+        run.running(generation=cluster.status(run).generation + 1, seconds=TIMEOUT)
+
+        narrate("14:00  the node is drained")
+        cluster.drain_node(added_node, seconds=60)
+        wait_for_world_size(cluster, run, 2)
+
+        narrate("17:00  another node joins, which is broken")
         cluster.add_node()
-        wait_for(cluster, run, 4)
-        (folder / "bad").touch()
-        wait_for(cluster, run, 2)
-        say("20:00  the day is over")
-        (folder / "evening").touch()
+        wait_for_world_size(cluster, run, 4)
+        (directory / "bad").touch()
+        wait_for_world_size(cluster, run, 2)
+
+        narrate("20:00  the day is over")
+        (directory / "evening").touch()
         result = run.result()
-    check(folder, result)
+
+    check_result(directory, result)
 
 
-def wait_for(cluster: LocalCluster, run: BackgroundRun, ranks: int) -> None:
-    """Wait until this number of ranks is training."""
+def wait_for_world_size(cluster: LocalCluster, run: BackgroundRun, world_size: int) -> None:
+    """Wait until the run is training with the given number of ranks."""
 
-    def there() -> bool:
+    def has_world_size() -> bool:
         status = cluster.status(run)
-        return status.phase == "running" and len(status.members) == ranks
+        return status.phase == "running" and len(status.members) == world_size
 
-    run.wait_until(there, f"{ranks} ranks that train", seconds=PATIENCE)
+    run.wait_until(has_world_size, f"a world size of {world_size}", seconds=TIMEOUT)
 
 
-def say(text: str) -> None:
+def narrate(text: str) -> None:
     print(f"\n{text}", flush=True)
 
 
-def check(folder: Path, result: raylaunch.RunResult) -> None:
-    """Print what was lost. Fail if a planned change has cost a step, or if anything else has failed."""
-    made = [tuple(map(int, line.split())) for line in (folder / "steps-0").read_text().splitlines()]
-    after_failures = {recovery.generation for recovery in result.recoveries}
-    lost = {"failures": 0, "planned changes": 0}
-    for (generation, step), (following, resumed) in itertools.pairwise(made):
-        if following != generation:
-            lost["failures" if following in after_failures else "planned changes"] += step + 1 - resumed
-    print(f"\n{result[0]} steps, {len(result.recoveries)} recoveries; repeated after them: {lost['failures']} steps")
+def count_repeated_steps(step_log: Path) -> dict[int, int]:
+    """Return how many steps each generation repeated. Each line of the log contains a generation and a step."""
+    repeated_steps = {}
+    for previous_line, line in itertools.pairwise(step_log.read_text().splitlines()):
+        previous_generation, previous_step = map(int, previous_line.split())
+        generation, step = map(int, line.split())
+        if generation != previous_generation:
+            repeated_steps[generation] = previous_step + 1 - step
+    return repeated_steps
+
+
+def check_result(directory: Path, result: raylaunch.RunResult) -> None:
+    """Print the lost steps. Check that planned changes lost no step, and that only the simulated faults occurred."""
+    generations_after_failures = {recovery.generation for recovery in result.recoveries}
+    lost_to_failures = 0
+    lost_to_planned_changes = 0
+    for generation, count in count_repeated_steps(directory / "steps-0").items():
+        if generation in generations_after_failures:
+            lost_to_failures += count
+        else:
+            lost_to_planned_changes += count
+
+    print(f"\n{result[0]} steps, {len(result.recoveries)} recoveries, {lost_to_failures} steps lost to failures")
     for recovery in result.recoveries:
-        print(f"  {recovery.seconds:5.2f} s  {recovery.cause.splitlines()[0][:150]}")
-    print(f"{lost['planned changes']} steps lost to planned changes")
-    assert not lost["planned changes"]
-    intended = ("nothing has moved", "wrong products")
-    assert all(any(words in recovery.cause for words in intended) for recovery in result.recoveries)
-    assert "it is excluded" in Path(result.journal).read_text()  # the broken node
+        summary = recovery.cause.splitlines()[0]
+        print(f"  {recovery.seconds:5.2f} s  {summary[:150]}")
+    print(f"{lost_to_planned_changes} steps lost to planned changes")
+
+    assert lost_to_planned_changes == 0
+    expected_causes = ("nothing has moved", "wrong products")
+    for recovery in result.recoveries:
+        assert any(cause in recovery.cause for cause in expected_causes)
+    # The broken node must have been excluded from the run.
+    assert "it is excluded" in Path(result.journal).read_text()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Elastic training in one file: one or two workers, DDP, and State."""
+"""Elastic training in one file: DDP on one or two workers, with `raylaunch.State` to resume after a failure."""
 
 from __future__ import annotations
 
@@ -14,17 +14,19 @@ from torch.utils.data import TensorDataset
 import raylaunch
 
 
-def train(folder: str, epochs: int) -> float:
+def train(checkpoint_dir: str, epochs: int) -> float:
+    """Train until the accuracy reaches 98% or the epochs are over, and return the accuracy."""
     digits = load_digits()
     all_images = torch.tensor(digits.data, dtype=torch.float32) / 16
     all_labels = torch.tensor(digits.target)
+
     torch.manual_seed(0)
     model = DistributedDataParallel(nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10)))
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.9)
 
     entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "accuracy": 0.0}
-    with raylaunch.State(entries, path=folder) as state:
+    with raylaunch.State(entries, path=checkpoint_dir) as state:
         loader = state.loader(TensorDataset(all_images, all_labels), global_batch_size=64)
         for _epoch in state.epochs(epochs):
             for _index, (images, labels) in loader:
@@ -35,7 +37,8 @@ def train(folder: str, epochs: int) -> float:
             scheduler.step()
 
             with torch.no_grad():
-                accuracy = (model(all_images).argmax(1) == all_labels).float().mean()
+                predictions = model(all_images).argmax(dim=1)
+                accuracy = (predictions == all_labels).float().mean()
             torch.distributed.broadcast(accuracy, src=0)  # All ranks must leave the loop together.
             state["accuracy"] = accuracy.item()
             if state["accuracy"] >= 0.98:
@@ -44,8 +47,8 @@ def train(folder: str, epochs: int) -> float:
 
 
 if __name__ == "__main__":
-    # Starts Ray on this machine. On a cluster, leave this out, and choose a folder that all nodes share.
+    # Start Ray on this machine. On a cluster, omit this line and choose a directory that all nodes share.
     ray.init(address="local", num_cpus=2, include_dashboard=False)
-    with tempfile.TemporaryDirectory() as folder:
-        result = raylaunch.run(train, args=(folder, 10), num_workers=(1, 2))
+    with tempfile.TemporaryDirectory() as checkpoint_dir:
+        result = raylaunch.run(train, args=(checkpoint_dir, 10), num_workers=(1, 2))
     print(f"{result.world_size} workers, {result.restarts} restarts, {result[0]:.1%} of the images recognised")

@@ -1,7 +1,11 @@
-"""`make demo`: a training loses a rank, loses a node and gains a node, on a Ray cluster on this machine.
+"""`make demo`: a training run on a local Ray cluster loses a rank, loses a node and gains a node.
 
-The training function is in digits.py, and that is the file to copy. This file is only the harness: it starts the
-cluster, causes the failures, shows the progress and checks the result. It exits with 1 if a check fails.
+To write your own program, copy digits.py, which contains the training function. This file is only the harness: it
+starts the cluster, causes the failures, shows the progress and checks the result. It exits with code 1 if a check
+fails.
+
+Two of raylaunch's terms appear below. A generation is the lifetime of one process group, so each restart begins a new
+generation. A spare is an idle worker process that is ready to become a rank of the next generation.
 """
 
 from __future__ import annotations
@@ -32,25 +36,25 @@ if TYPE_CHECKING:
     from raylaunch.testing import LocalCluster
 
 STEPS = 400
-#: The steps at which the events of the story are due. On a busy machine, they happen later.
+#: The steps at which the events of the scenario are due. On a busy machine, the events happen later.
 KILL_RANK_AT = 120
 KILL_NODE_AT = 230
 ADD_NODE_AT = 250
 GROWN_AT = 340
 
-#: The network is so small that it would be trained before anything could fail, so each step pauses for some seconds.
+#: The pause after each step, in seconds. Without a pause, this small network would be trained before the first failure.
 PAUSE = 0.07
-#: While an event is overdue, the pauses stretch the remaining steps over this many seconds. So the training doesn't end
-#: before the story does, even on a very busy machine.
-RESERVE_SECONDS = 100.0
-#: The timeout of each wait, in seconds. It only ends a demo that is stuck.
+#: While an event is overdue, longer pauses stretch the remaining steps over this many seconds. This keeps training from
+#: finishing before the scenario does, even on a very busy machine.
+SLOWDOWN_SECONDS = 100.0
+#: The timeout of each wait, in seconds. It expires only if the demo is stuck.
 TIMEOUT = 300.0
-#: The largest difference from the weights of an undisturbed training. Another world size changes the rounding, by about
-#: 1e-7. A single wrong batch changes the weights by about 1e-3.
+#: How far the final weights may differ from the weights of a run without failures. A change of the world size causes
+#: rounding differences of about 1e-7, whereas a single wrong batch changes the weights by about 1e-3.
 TOLERANCE = 2e-5
 
 RAY_SETTINGS = {
-    # If the demo fails, the cluster ends before the run. The run must not connect to another cluster then.
+    # If the demo fails, the cluster shuts down while the run is active. The run must not connect to another cluster.
     "RAY_ENABLE_AUTO_CONNECT": "0",
     # Ray 2.60 gives its workers a low priority, so other programs on this machine would starve them.
     "RAY_worker_niceness": "0",
@@ -62,8 +66,8 @@ RAY_SETTINGS = {
 
 def main() -> int:
     """Run the demo, and return its exit code."""
-    folder = Path(tempfile.mkdtemp(prefix="raylaunch-demo-"))
-    log = folder / "demo.log"
+    directory = Path(tempfile.mkdtemp(prefix="raylaunch-demo-"))
+    log = directory / "demo.log"
     os.environ.update(RAY_SETTINGS)
     with output_redirected_to(log) as terminal:
         from raylaunch.testing import LocalCluster  # Ray reads its settings and sys.stderr when it is imported.
@@ -75,29 +79,29 @@ def main() -> int:
 
         screen.narrate("Starting a Ray cluster of two nodes on this machine.")
         with LocalCluster(nodes=2, cpus=1, fast_health_checks=False) as cluster:
-            training = Training(cluster, data, folder, screen)
+            training = Training(cluster, data, directory, screen)
             screen.narrate("Starting two ranks, one on each node.")
             training.wait_for("the first step", lambda: True, due_at=0)
 
             screen.narrate("They train. For comparison, this process trains the same model alone.")
             with ThreadPoolExecutor() as background:
-                undisturbed = background.submit(train_undisturbed, data)
-                training.wait_for("the training for comparison", undisturbed.done, due_at=KILL_RANK_AT)
-            result = tell_story(cluster, training, screen)
+                reference = background.submit(train_undisturbed, data)
+                training.wait_for("the training for comparison", reference.done, due_at=KILL_RANK_AT)
+            result = run_scenario(cluster, training, screen)
 
-        checks = check_claims(result, training.reports, undisturbed.result())
+        checks = check_claims(result, training.reports, reference.result())
         screen.print("")
-        for holds, claim in checks:
-            screen.print(f"  {'ok' if holds else 'FAILED':6}  {claim}")
+        for passed, claim in checks:
+            screen.print(f"  {'ok' if passed else 'FAILED':6}  {claim}")
 
-        page = folder / "report.html"
-        if raylaunch.cli.main(["report", result.journal, "--output", str(page)]) != 0:
+        html_report = directory / "report.html"
+        if raylaunch.cli.main(["report", result.journal, "--output", str(html_report)]) != 0:
             raise RuntimeError(f"the report could not be written; see {log}")
-        screen.print(f"\nThe report shows the loss, with the failures marked on its curve:\n{page}")
-    return 0 if all(holds for holds, _ in checks) else 1
+        screen.print(f"\nThe report shows the loss, with the failures marked on its curve:\n{html_report}")
+    return 0 if all(passed for passed, _ in checks) else 1
 
 
-def tell_story(cluster: LocalCluster, training: Training, screen: Screen) -> raylaunch.RunResult:
+def run_scenario(cluster: LocalCluster, training: Training, screen: Screen) -> raylaunch.RunResult:
     """Kill a rank, kill a node and add a node. Return the result of the run."""
     training.wait_for("two ranks and their spares", training.has_two_spares, due_at=KILL_RANK_AT)
 
@@ -127,7 +131,7 @@ def tell_story(cluster: LocalCluster, training: Training, screen: Screen) -> ray
 
 
 def check_claims(
-    result: raylaunch.RunResult, reports: list[raylaunch.Report], undisturbed: dict[str, Any]
+    result: raylaunch.RunResult, reports: list[raylaunch.Report], reference: dict[str, Any]
 ) -> list[tuple[bool, str]]:
     """Return each claim of the demo, and whether it holds."""
     steps_by_generation: dict[int, set[int | None]] = {}
@@ -135,18 +139,20 @@ def check_claims(
         steps_by_generation.setdefault(report.generation, set()).add(report.step)
     generations = [steps for _, steps in sorted(steps_by_generation.items())]
     trained_steps = set().union(*generations)
-    # On a busy machine, the run may start with one rank and grow, so the story's three restarts are the last ones.
-    repeated = [len(before & after) for before, after in itertools.pairwise(generations)]
-    after_rank, after_node, after_growth = repeated[-3:]
 
-    differences = [
-        (value["weights"][name] - expected).abs().max()
-        for value in result
-        for name, expected in undisturbed["weights"].items()
-    ]
+    # On a busy machine, the run may start with one rank and then grow. Only the last three changes of generation belong
+    # to the scenario.
+    repeated = [len(before & after) for before, after in itertools.pairwise(generations)]
+    repeated_for_rank, repeated_for_node, repeated_for_growth = repeated[-3:]
+
+    differences = []
+    for rank_result in result:
+        for name, expected in reference["weights"].items():
+            differences.append((rank_result["weights"][name] - expected).abs().max())
     difference = torch.stack(differences).max().item()
     accuracy = result[0]["accuracy"]
     recovery_times = " and ".join(f"{recovery.seconds:.1f} s" for recovery in result.recoveries)
+
     return [
         (
             [recovery.world_size for recovery in result.recoveries] == [2, 1] and result.world_size == 2,
@@ -154,10 +160,13 @@ def check_claims(
         ),
         (trained_steps == set(range(STEPS)), f"All {STEPS} steps were trained."),
         (
-            after_rank <= 1 and after_node <= 1,
-            f"Each failure repeated at most one step: {after_rank} for the rank, {after_node} for the node.",
+            repeated_for_rank <= 1 and repeated_for_node <= 1,
+            (
+                "Each failure repeated at most one step:"
+                f" {repeated_for_rank} for the rank, {repeated_for_node} for the node."
+            ),
         ),
-        (after_growth == 0 and result.restarts == 2, "Growing repeated no step, and didn't count as a restart."),
+        (repeated_for_growth == 0 and result.restarts == 2, "Growing repeated no step, and didn't count as a restart."),
         (
             difference < TOLERANCE,
             f"The weights equal those of the undisturbed training, up to rounding ({difference:.0e}).",
@@ -167,7 +176,7 @@ def check_claims(
 
 
 def train_undisturbed(data: tuple[TensorDataset, TensorDataset]) -> dict[str, Any]:
-    """Run the training function in this process, as the only rank."""
+    """Compute the reference result by running the training function in this process, as the only rank."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
@@ -180,13 +189,13 @@ def train_undisturbed(data: tuple[TensorDataset, TensorDataset]) -> dict[str, An
 
 
 def train_slowly(data: tuple[TensorDataset, TensorDataset], pause_file: Path) -> dict[str, Any]:
-    """Run the training function in a rank, and pause after each step for the seconds that `pause_file` contains."""
+    """Run the training function in a rank. After each step, sleep for the number of seconds in `pause_file`."""
     register_optimizer_step_post_hook(lambda *_: time.sleep(float(pause_file.read_text())))
     return digits.train(*data, steps=STEPS, overhead=1)
 
 
 class Pace:
-    """Tells the ranks through a file how long to pause after each step."""
+    """Controls the speed of training through a file that tells the ranks how long to pause after each step."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
@@ -195,13 +204,13 @@ class Pace:
         self.plan(slow_from=KILL_RANK_AT)
 
     def plan(self, *, slow_from: int, pause: float = PAUSE) -> None:
-        """Pause for `pause` seconds until the step `slow_from`, and for longer from then on."""
+        """Make the ranks pause for `pause` seconds per step, and slow them down once they reach step `slow_from`."""
         with self._lock:
             self._slow_from = slow_from
             self._pause = pause
             self._write()
 
-    def follow(self, step: int) -> None:
+    def set_step(self, step: int) -> None:
         """Adjust the pause to the step that the training has reached."""
         with self._lock:
             self._step = step
@@ -209,17 +218,17 @@ class Pace:
 
     def _write(self) -> None:
         is_overdue = self._step >= self._slow_from
-        seconds = RESERVE_SECONDS / (STEPS - self._step) if is_overdue else self._pause
-        draft = self.file.with_suffix(".new")
-        draft.write_text(str(seconds))
-        draft.replace(self.file)  # The ranks never read a half-written file.
+        seconds = SLOWDOWN_SECONDS / (STEPS - self._step) if is_overdue else self._pause
+        temporary_file = self.file.with_suffix(".new")
+        temporary_file.write_text(str(seconds))
+        temporary_file.replace(self.file)  # The ranks never read a half-written file.
 
 
 class Training:
-    """The run in the background. The methods that wait for it also show its progress."""
+    """Starts the run in the background, and shows its progress while the demo waits for it."""
 
     def __init__(
-        self, cluster: LocalCluster, data: tuple[TensorDataset, TensorDataset], folder: Path, screen: Screen
+        self, cluster: LocalCluster, data: tuple[TensorDataset, TensorDataset], directory: Path, screen: Screen
     ) -> None:
         self.reports: list[raylaunch.Report] = []
         #: The newest generation that has finished a step, and its last step.
@@ -227,7 +236,7 @@ class Training:
         self.step = -1
         self._cluster = cluster
         self._screen = screen
-        self._pace = Pace(folder / "pause")
+        self._pace = Pace(directory / "pause")
         self._reports_shown = 0
         self._first_steps: dict[int, int] = {}
         self.run = cluster.start_run(
@@ -235,21 +244,22 @@ class Training:
             args=(data, self._pace.file),
             num_workers=(1, 2),
             on_report=self._on_report,
-            preload=("digits", "torch._dynamo"),  # DDP imports the latter, which would interrupt the growing run.
+            # DDP imports torch._dynamo. New workers import it in advance, so that it doesn't delay the other ranks.
+            preload=("digits", "torch._dynamo"),
             timeouts=raylaunch.Timeouts(last_call=30, min_generation_age=1),
             run_id="demo",
-            log_dir=folder,
+            log_dir=directory,
         )
 
     def has_two_spares(self) -> bool:
-        """Return whether two ranks train, and each has a spare. Without spares, a recovery has to import torch."""
+        """Return whether two ranks are training and each has a spare, which makes the next recovery fast."""
         status = self._cluster.status(self.run)
         return status.generation == self.generation and len(status.members) == 2 and status.ready_spares == 2
 
-    def wait_for(self, what: str, condition: Callable[[], bool], *, due_at: int) -> None:
+    def wait_for(self, description: str, condition: Callable[[], bool], *, due_at: int) -> None:
         """Wait until the training has reached the step `due_at` and the condition holds."""
         self._pace.plan(slow_from=due_at)
-        self._wait(what, lambda: self.step >= due_at and condition())
+        self._wait(description, lambda: self.step >= due_at and condition())
         self._pace.plan(slow_from=GROWN_AT)
 
     def wait_for_restart(self, *, after: int, world_size: int) -> int:
@@ -269,16 +279,17 @@ class Training:
         return self.run.result()
 
     def _on_report(self, report: raylaunch.Report) -> None:
-        # This method runs in the run's thread, so the pace is kept while the main thread starts or kills a node.
+        # This method runs in the run's thread, so it adjusts the pause even while the main thread starts a node or
+        # kills a node.
         self.reports.append(report)
-        self._pace.follow(report.step or 0)
+        self._pace.set_step(report.step or 0)
 
-    def _wait(self, what: str, condition: Callable[[], bool]) -> None:
+    def _wait(self, description: str, condition: Callable[[], bool]) -> None:
         def poll() -> bool:
             self._show_progress()
             return condition()
 
-        self.run.wait_until(poll, what, seconds=TIMEOUT)
+        self.run.wait_until(poll, description, seconds=TIMEOUT)
 
     def _show_progress(self) -> None:
         for report in self.reports[self._reports_shown :]:
@@ -296,7 +307,7 @@ class Training:
 
 
 class Screen:
-    """Prints the story. The progress is one line that is redrawn in a terminal, and a line every 100 steps in a log."""
+    """Prints the narration and a progress bar, which is redrawn in a terminal and printed every 100 steps elsewhere."""
 
     BAR_WIDTH = 30
 
@@ -307,27 +318,27 @@ class Screen:
         self._logged_steps = 0
 
     def print(self, text: str) -> None:
-        """Print a line. In a terminal, it replaces the progress, which the next step draws again."""
+        """Print a line. In a terminal, the line overwrites the progress bar, which the next step redraws."""
         erase_line = "\r\x1b[K" if self._is_terminal else ""
         print(erase_line + text, file=self._stream, flush=True)
 
     def narrate(self, sentence: str, *, highlight: bool = False) -> None:
-        """Print a sentence of the story, with the time since the start."""
+        """Print a sentence, preceded by the time since the start of the demo."""
         if highlight and self._is_terminal:
             sentence = f"\x1b[1m{sentence}\x1b[0m"
-        self.print(f"{self._clock()}  {sentence}")
+        self.print(f"{self._elapsed_time()}  {sentence}")
 
     def show_progress(self, finished_steps: int, loss: float) -> None:
         """Show how many steps are finished."""
         bar = "#" * (self.BAR_WIDTH * finished_steps // STEPS)
-        line = f"{self._clock()}    [{bar:.<{self.BAR_WIDTH}}] step {finished_steps}/{STEPS}, loss {loss:.3f}"
+        line = f"{self._elapsed_time()}    [{bar:.<{self.BAR_WIDTH}}] step {finished_steps}/{STEPS}, loss {loss:.3f}"
         if self._is_terminal and finished_steps < STEPS:
             print(f"\r{line}\x1b[K", end="", file=self._stream, flush=True)
         elif finished_steps % 100 == 0 and finished_steps > self._logged_steps:
             self._logged_steps = finished_steps
             self.print(line)
 
-    def _clock(self) -> str:
+    def _elapsed_time(self) -> str:
         return f"{time.monotonic() - self._started_at:4.0f} s"
 
 
@@ -338,7 +349,8 @@ def output_redirected_to(path: Path) -> Iterator[TextIO]:
     Ray 2.60 prints messages about killed workers and nodes from threads in the driver, even with `log_to_driver=False`.
     """
     terminal = sys.stdout
-    file = path.open("w", encoding="utf-8", buffering=1)  # It stays open, because Ray's log handler keeps it.
+    # The file is never closed, because Ray's log handler keeps writing to it.
+    file = path.open("w", encoding="utf-8", buffering=1)
     logging.basicConfig(stream=file, format="%(asctime)s %(message)s")
     logging.getLogger("raylaunch").setLevel(logging.INFO)
     try:

@@ -32,26 +32,27 @@ def train(
     Args:
         data: The training data.
         test_data: The data on which the accuracy is measured.
-        steps: The number of steps of the whole training.
-        path: A shared folder or a URL for checkpoints. With None, the state is kept only in the nodes' memory.
-        overhead: The share of the time that snapshots may take. With 1, there is a snapshot after every step.
+        steps: The total number of steps, including the steps before any restart.
+        path: A shared directory or a URL for checkpoints. If None, the state is kept only in the nodes' memory.
+        overhead: The fraction of the training time that may be spent on snapshots, which are in-memory copies of the
+            state. A value of 1 takes a snapshot after every step.
     """
     context = raylaunch.get_context()
 
-    # Build everything as if the training began now.
+    # Build everything as if training were starting from scratch.
     torch.manual_seed(0)
     network = nn.Sequential(nn.Linear(64, 128), nn.GELU(), nn.Linear(128, 10)).to(context.device)
     model = nn.parallel.DistributedDataParallel(network)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.03, momentum=0.9)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=steps, eta_min=0.003)
 
-    # List everything that changes during training. If the training has begun before, State restores these objects.
+    # List everything that changes during training. After a restart, State restores these objects.
     entries = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
     with raylaunch.State(entries, path=path, overhead=overhead) as state:
-        # The ranks share each global batch, so the training sees the same samples at every world size.
+        # Each global batch is split among the ranks, so a step uses the same samples at every world size.
         batches = state.loader(data, global_batch_size=96).endless()
 
-        # The loop continues with the first step that wasn't saved.
+        # After a restart, the loop resumes at the restored step.
         for step in state.steps(steps):
             images, labels = next(batches)
             scores = model(images.to(context.device))
@@ -61,18 +62,19 @@ def train(
             optimizer.step()
             scheduler.step()
 
-            # `raylaunch report` draws these metrics. Reading a loss waits for its GPU, so report less often there.
+            # `raylaunch report` plots these metrics. On GPUs, report less often: reading the loss waits for the GPU.
             metrics = {"loss": loss, "learning rate": scheduler.get_last_lr()[0]}
             if (step + 1) % 20 == 0:
                 metrics["test accuracy"] = accuracy(network, test_data, context.device)
             context.report(metrics)
 
-    # A planned change leaves the function from inside the loop, so this code runs only when the training is complete.
+    # This line runs only when training is complete. When the run grows or a node is drained, `state.steps` exits the
+    # function by raising an exception.
     return {"accuracy": accuracy(network, test_data, context.device), "weights": network.cpu().state_dict()}
 
 
 def accuracy(network: nn.Module, data: TensorDataset, device: str) -> float:
-    """Return the share of the images that the network classifies correctly."""
+    """Return the fraction of the images that the network classifies correctly."""
     images, labels = data.tensors
     with torch.no_grad():
         predictions = network(images.to(device)).argmax(dim=1).cpu()
@@ -81,12 +83,16 @@ def accuracy(network: nn.Module, data: TensorDataset, device: str) -> float:
 
 def load() -> tuple[TensorDataset, TensorDataset]:
     """Return the training data and the test data: 1,437 and 360 of scikit-learn's images, 8 by 8 pixels each."""
-    from sklearn.datasets import load_digits  # The workers get the tensors, so they don't need scikit-learn.
+    # Only the driver needs scikit-learn, because the workers receive tensors.
+    from sklearn.datasets import load_digits
 
     digits = load_digits()
     images = torch.tensor(digits.data, dtype=torch.float32) / 16
     labels = torch.tensor(digits.target)
+
     order = torch.randperm(len(images), generator=torch.Generator().manual_seed(0))
-    training = order[:1437]
-    test = order[1437:]
-    return TensorDataset(images[training], labels[training]), TensorDataset(images[test], labels[test])
+    train_indices = order[:1437]
+    test_indices = order[1437:]
+    train_data = TensorDataset(images[train_indices], labels[train_indices])
+    test_data = TensorDataset(images[test_indices], labels[test_indices])
+    return train_data, test_data

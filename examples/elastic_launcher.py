@@ -1,4 +1,4 @@
-"""ElasticLauncher: two ranks fit a line. If the launch is stopped early, they save a checkpoint first.
+"""Fit a line on two ranks with `ElasticLauncher`. If the launch is stopped early, rank 0 saves a checkpoint first.
 
 With --eager, the same script runs in one process, without Ray, for debugging.
 """
@@ -19,23 +19,28 @@ STEPS = 300
 
 
 def fit(launcher: ElasticLauncher, checkpoint: Path) -> float:
+    """Fit the line y = 3x + 1, and return the learned slope. The launcher has already initialized the process group."""
     torch.manual_seed(0)
     device = launcher.assigned_device
-    x = torch.linspace(-1, 1, 64, device=device).unsqueeze(1)
+    all_inputs = torch.linspace(-1, 1, 64, device=device).unsqueeze(1)
     model = DistributedDataParallel(torch.nn.Linear(1, 1).to(device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    mine = split_batch(x)  # the process group already exists: each rank takes its part
+    inputs = split_batch(all_inputs)  # Each rank trains on its own part of the batch.
+    targets = 3 * inputs + 1
 
     def save() -> None:
         if launcher.rank == 0:
             torch.save(model.module.state_dict(), checkpoint)
 
     step = 0
+    # If the ranks must exit early, `between_steps` calls `save` and returns False.
     while step < STEPS and launcher.between_steps(step, STEPS, save=save):
         optimizer.zero_grad()
-        torch.nn.functional.mse_loss(model(mine), 3 * mine + 1).backward()
+        loss = torch.nn.functional.mse_loss(model(inputs), targets)
+        loss.backward()
         optimizer.step()
         step += 1
+
     if step == STEPS:
         save()
     return float(model.module.weight.item())
@@ -46,12 +51,15 @@ if __name__ == "__main__":
     if not eager:
         import ray
 
-        # Starts Ray on this machine. On a cluster, leave this out, and use devices="cuda:*".
+        # Start Ray on this machine. On a cluster, omit this line and use devices="cuda:*".
         ray.init(address="local", num_cpus=2, include_dashboard=False)
+
     launcher = ElasticLauncher("cpu:0-1", max_restarts=3, eager_mode=eager).freeze()
-    with tempfile.TemporaryDirectory() as folder:
-        checkpoint = Path(folder, "line.pt")
+    with tempfile.TemporaryDirectory() as directory:
+        checkpoint = Path(directory, "line.pt")
+        # This calls fit(launcher, checkpoint) on every rank.
         slopes = launcher(fit, launcher, checkpoint)
-        saved = float(torch.load(checkpoint)["weight"].item())
-    print(f"slopes by rank: {[round(slope, 3) for slope in slopes]}; in the checkpoint: {saved:.3f}")
-    assert all(abs(slope - 3) < 0.01 for slope in [*slopes, saved])
+        saved_slope = float(torch.load(checkpoint)["weight"].item())
+
+    print(f"slopes by rank: {[round(slope, 3) for slope in slopes]}; in the checkpoint: {saved_slope:.3f}")
+    assert all(abs(slope - 3) < 0.01 for slope in [*slopes, saved_slope])

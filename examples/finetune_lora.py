@@ -1,15 +1,15 @@
-r"""Fine-tunes a language model with LoRA and Transformers' Trainer, and survives failures with one changed line.
+r"""Fine-tune a language model with LoRA and Transformers' Trainer. One changed line makes the script survive failures.
 
     pip install ".[frameworks]"
     raylaunch run --standalone --nproc-per-node=2 --max-restarts=3 examples/finetune_lora.py --output_dir lora-run
 
-On a cluster, the run can shrink and grow. `output_dir` must then be a folder that all nodes share:
+On a cluster, the run can shrink and grow. `output_dir` must then be a directory that all nodes share:
 
     raylaunch run --nnodes=1:4 --nproc-per-node=2 --world-sizes=2,4,8 --max-restarts=3 \
         examples/finetune_lora.py --output_dir /shared/lora-run
 
-Kill a rank while it trains, and the run continues about one step earlier. The program also runs under torchrun and
-plain Python. It takes all options of `TrainingArguments`, and `--model`, `--text` and `--help`.
+If you kill a rank, the run recovers and repeats about one step. The script also runs under torchrun and plain Python.
+It accepts `--model`, `--text` and all options of `TrainingArguments`; `--help` lists them.
 
 By default, distilgpt2 (350 MB, from the Hugging Face hub) learns to write like the first act of Shakespeare's
 "Richard III", which is in the public domain. That takes some minutes on two CPU cores.
@@ -32,15 +32,19 @@ PROMPT = "GLOUCESTER:\nWhat news"
 
 
 @dataclass
-class Task:
-    model: str = field(default="distilbert/distilgpt2", metadata={"help": "a causal language model, by name or folder"})
+class TaskArguments:
+    """The command-line options that this script adds to `TrainingArguments`."""
+
+    model: str = field(
+        default="distilbert/distilgpt2", metadata={"help": "a causal language model, by name or directory"}
+    )
     text: str = field(default=str(Path(__file__).with_name("richard_iii.txt")), metadata={"help": "a text file"})
     block_size: int = field(default=64, metadata={"help": "the number of tokens in a sample"})
     global_batch_size: int = field(default=8, metadata={"help": "the number of samples in a step, on all ranks"})
 
 
 def main() -> None:
-    parser = HfArgumentParser((Task, TrainingArguments))
+    parser = HfArgumentParser((TaskArguments, TrainingArguments))
     parser.set_defaults(
         num_train_epochs=2,
         per_device_train_batch_size=1,
@@ -52,18 +56,19 @@ def main() -> None:
     )
     task, arguments = parser.parse_args_into_dataclasses()
 
-    # The global batch doesn't depend on the number of ranks with which the run happens to begin.
-    samples_at_once = arguments.world_size * arguments.per_device_train_batch_size
-    if task.global_batch_size % samples_at_once:
-        parser.error(f"--global_batch_size must be a multiple of {samples_at_once}, the ranks times their batch size")
-    arguments.gradient_accumulation_steps = task.global_batch_size // samples_at_once
+    # Choose the gradient accumulation so that the global batch size is the same for any initial world size.
+    samples_per_pass = arguments.world_size * arguments.per_device_train_batch_size
+    if task.global_batch_size % samples_per_pass:
+        parser.error(f"--global_batch_size must be a multiple of {samples_per_pass}, the ranks times their batch size")
+    arguments.gradient_accumulation_steps = task.global_batch_size // samples_per_pass
 
     set_seed(arguments.seed)
     tokenizer = AutoTokenizer.from_pretrained(task.model)
     model = load_model(task.model)
     samples = load_samples(task, tokenizer)
     test_size = task.global_batch_size
-    train_size = (len(samples) - test_size) // task.global_batch_size * task.global_batch_size
+    steps_per_epoch = (len(samples) - test_size) // task.global_batch_size
+    train_size = steps_per_epoch * task.global_batch_size
     trainer = Trainer(
         model=model, args=arguments, train_dataset=samples[:train_size], eval_dataset=samples[-test_size:]
     )
@@ -80,9 +85,9 @@ def main() -> None:
 
 
 def load_model(name: str) -> Any:
-    """Return the pretrained model with a LoRA adapter. The snapshots contain only the adapter and its optimizer."""
+    """Return the pretrained model with a LoRA adapter. raylaunch leaves the frozen weights out of its snapshots."""
     base = AutoModelForCausalLM.from_pretrained(name)
-    # Each rank draws its own dropout masks. Without dropout, the result is the same at every world size.
+    # Disable dropout, so that the result is the same at every world size. Each rank would draw its own masks.
     for module in base.modules():
         if isinstance(module, torch.nn.Dropout):
             module.p = 0.0
@@ -90,9 +95,10 @@ def load_model(name: str) -> Any:
     return get_peft_model(base, LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, fan_in_fan_out=is_gpt2))
 
 
-def load_samples(task: Task, tokenizer: Any) -> list[dict[str, torch.Tensor]]:
-    """Return the text in blocks of tokens. The model shifts the labels by one position."""
-    tokens = tokenizer(Path(task.text).read_text(encoding="utf-8"), verbose=False, return_tensors="pt").input_ids[0]
+def load_samples(task: TaskArguments, tokenizer: Any) -> list[dict[str, torch.Tensor]]:
+    """Split the text into blocks of tokens. The labels equal the inputs, because the model shifts the labels itself."""
+    text = Path(task.text).read_text(encoding="utf-8")
+    tokens = tokenizer(text, verbose=False, return_tensors="pt").input_ids[0]
     blocks = tokens.split(task.block_size)
     return [{"input_ids": block, "labels": block} for block in blocks if len(block) == task.block_size]
 

@@ -1,4 +1,4 @@
-"""A script for `raylaunch run` that continues after a failure. docs/start.md kills one of its ranks."""
+"""A script for `raylaunch run` that continues after a failure. The tutorial shows this by killing one of its ranks."""
 
 import os
 import time
@@ -11,15 +11,19 @@ from torch.nn.parallel import DistributedDataParallel
 import raylaunch
 
 dist.init_process_group("gloo")
-rank, ranks = dist.get_rank(), dist.get_world_size()
+rank = dist.get_rank()
+world_size = dist.get_world_size()
+
 model = DistributedDataParallel(nn.Linear(10, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.003)
-state = raylaunch.State({"model": model, "optimizer": optimizer})  # after a restart, this restores both
+# After a restart, State restores the model and the optimizer.
+state = raylaunch.State({"model": model, "optimizer": optimizer})
 
-processes = [0] * ranks
-dist.all_gather_object(processes, os.getpid())
+# Print the process IDs, so that you can kill a rank.
+pids = [0] * world_size
+dist.all_gather_object(pids, os.getpid())
 if rank == 0:
-    print(f"step {state.step}: {ranks} ranks train, in the processes {processes}", flush=True)
+    print(f"step {state.step}: {world_size} ranks train, in the processes {pids}", flush=True)
 
 for step in state.steps(400):
     inputs = torch.randn(64, 10)
@@ -27,7 +31,8 @@ for step in state.steps(400):
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()
-    time.sleep(0.1)  # a real model takes longer, too
+    time.sleep(0.1)  # Simulate the step time of a larger model.
     if rank == 0 and (step + 1) % 50 == 0:
         print(f"step {step + 1}: loss {loss.item():.4f}", flush=True)
+
 dist.destroy_process_group()

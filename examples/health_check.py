@@ -1,8 +1,9 @@
-"""A health check: multiplies matrices on each GPU, or on the CPU, and adds up the products by an all-reduce.
+"""A health check that multiplies matrices on each GPU, or on the CPU, and sums the products with an all-reduce.
 
     raylaunch.run(train, num_workers=16, use_gpu=True, health_check=computes_correctly)
 
-raylaunch runs it where a rank has failed, in a separate process that sees only the GPUs of that slot.
+After a rank has failed, raylaunch runs the check on the rank's node, in a separate process that sees only the GPUs that
+were reserved for the rank.
 """
 
 from __future__ import annotations
@@ -14,18 +15,21 @@ import tempfile
 import torch
 import torch.distributed as dist
 
-#: The limit for the all-reduce. It must be shorter than the limit of the whole check: a check that reaches its own
-#: limit has no result.
-LIMIT = dt.timedelta(seconds=30)
+#: This timeout must be shorter than raylaunch's timeout for the whole check. Otherwise a stuck all-reduce would make
+#: the check inconclusive instead of failing it.
+ALL_REDUCE_TIMEOUT = dt.timedelta(seconds=30)
 
 
 def computes_correctly() -> bool:
     """Return whether every GPU computes correctly. Without GPUs, two processes check the CPU."""
-    gpus = torch.cuda.device_count()
+    num_gpus = torch.cuda.device_count()
     context = multiprocessing.get_context("fork")
-    with tempfile.TemporaryDirectory() as folder:
-        ranks = range(gpus or 2)
-        processes = [context.Process(target=check, args=(rank, len(ranks), gpus, folder)) for rank in ranks]
+    with tempfile.TemporaryDirectory() as directory:
+        world_size = num_gpus or 2
+        processes = [
+            context.Process(target=check_device, args=(rank, world_size, num_gpus, directory))
+            for rank in range(world_size)
+        ]
         for process in processes:
             process.start()
         for process in processes:
@@ -33,20 +37,25 @@ def computes_correctly() -> bool:
     return not any(process.exitcode for process in processes)
 
 
-def check(rank: int, world_size: int, gpus: int, folder: str) -> None:
+def check_device(rank: int, world_size: int, num_gpus: int, directory: str) -> None:
     """Multiply matrices on one device, and add up the products of all devices. Small integers give exact results."""
-    device = torch.device("cuda", rank) if gpus else torch.device("cpu")
+    device = torch.device("cuda", rank) if num_gpus else torch.device("cpu")
     generator = torch.Generator().manual_seed(0)
-    left, right = torch.randint(-8, 8, (2, 1024, 1024), generator=generator).double()
-    expected = (left @ right).float()
-    factors = left.float().to(device), right.float().to(device)
+    matrix_a, matrix_b = torch.randint(-8, 8, (2, 1024, 1024), generator=generator).double()
+    expected = (matrix_a @ matrix_b).float()
+
+    matrix_a = matrix_a.float().to(device)
+    matrix_b = matrix_b.float().to(device)
     for _ in range(10):
-        product = factors[0] @ factors[1]
-        assert torch.equal(product.cpu(), expected), f"{device} multiplies wrongly"
-    backend = "nccl" if gpus else "gloo"
-    dist.init_process_group(backend, f"file://{folder}/store", rank=rank, world_size=world_size, timeout=LIMIT)
+        product = matrix_a @ matrix_b
+        assert torch.equal(product.cpu(), expected), f"matrix multiplication gave a wrong result on {device}"
+
+    backend = "nccl" if num_gpus else "gloo"
+    dist.init_process_group(
+        backend, f"file://{directory}/store", rank=rank, world_size=world_size, timeout=ALL_REDUCE_TIMEOUT
+    )
     dist.all_reduce(product)
-    assert torch.equal(product.cpu(), expected * world_size), f"{device} communicates wrongly"
+    assert torch.equal(product.cpu(), expected * world_size), f"all-reduce gave a wrong result on {device}"
     dist.destroy_process_group()
 
 

@@ -3,8 +3,9 @@
 #     kubectl apply -f rayjob.yaml
 #
 # Requirements:
-# - KubeRay 1.6 or newer, for authOptions; without that field, 1.3.
-# - An image with Ray, torch, raylaunch, and this folder's Python files in /app. docs/how-to/clusters.md has its Dockerfile.
+# - KubeRay 1.6 or newer. If you remove authOptions, KubeRay 1.3 is sufficient.
+# - An image with Ray, torch, raylaunch, and this directory's Python files in /app.
+#   docs/how-to/clusters.md has its Dockerfile.
 # - A PersistentVolumeClaim that all Pods can write to.
 apiVersion: ray.io/v1
 kind: RayJob
@@ -12,7 +13,7 @@ metadata:
   name: digits
 spec:
   entrypoint: python /app/on_a_cluster.py --workers 2:4 --checkpoints /shared/digits
-  # The environment of the driver and of all workers. By default, `ray job stop` gives a job three seconds to end.
+  # These variables apply to the driver and all workers. By default, `ray job stop` kills a job after three seconds.
   runtimeEnvYAML: |
     env_vars:
       RAY_JOB_STOP_WAIT_TIME_S: "30"
@@ -20,14 +21,15 @@ spec:
   # the last checkpoint.
   backoffLimit: 3
   shutdownAfterJobFinishes: true
-  ttlSecondsAfterFinished: 600 # time to fetch the journal and the logs
+  # Keep the cluster for a while, so that you can fetch the run's journal and logs.
+  ttlSecondsAfterFinished: 600
   rayClusterSpec:
-    rayVersion: "2.60.0" # the same as in the image
+    rayVersion: "2.60.0" # This must match the version in the image.
     authOptions:
       mode: token
     headGroupSpec:
       rayStartParams:
-        num-cpus: "0" # no rank on the head
+        num-cpus: "0" # Keep the ranks off the head node.
       template:
         spec:
           containers:
@@ -53,7 +55,7 @@ spec:
             containers:
               - name: ray-worker
                 image: *image
-                # When the Pod is evicted, the ranks have this many seconds to save and leave (Ray's default: 30).
+                # When the Pod is evicted, the ranks have this many seconds to save and exit (Ray's default is 30).
                 env: [{ name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "100" }]
                 # For GPUs, set limits: { nvidia.com/gpu: 8 }, and use_gpu=True in the script. NCCL and data loaders
                 # then need a larger /dev/shm: mount an emptyDir of medium Memory there.

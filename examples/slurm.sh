@@ -10,8 +10,8 @@
 #SBATCH --cpus-per-task=8
 #SBATCH --time=04:00:00
 #SBATCH --no-kill
-# --exclusive: `ray symmetric-run` ends with `ray stop`, which stops all of this user's Ray processes on the node.
-# --no-kill, here and below: without it, the loss of one node ends the whole allocation.
+# --exclusive is needed because `ray symmetric-run` finally calls `ray stop`, which stops all of this user's Ray
+# processes on the node. --no-kill, here and for srun below, keeps the allocation alive when one node is lost.
 # For GPUs, add --gpus-per-node=8, and use_gpu=True in the script.
 set -euo pipefail
 
@@ -19,11 +19,11 @@ set -euo pipefail
 # source /shared/venv/bin/activate
 
 nodes=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
-head=${nodes%%$'\n'*} # the first line
+head=${nodes%%$'\n'*} # The first node becomes the head node.
 address=$(srun --nodes=1 --ntasks=1 --nodelist="$head" hostname --ip-address)
-address=${address%% *} # the first one, if a host has several
+address=${address%% *} # If the host has several addresses, use the first.
 
-# The nodes authenticate with a token in the home folder, which they share.
+# The nodes authenticate with a token in the shared home directory.
 ray get-auth-token --generate >/dev/null
 export RAY_AUTH_MODE=token
 

@@ -1,4 +1,4 @@
-"""torch.distributed.launcher's API on Ray: an existing program only needs another import."""
+"""Use the API of `torch.distributed.launcher` on Ray. An existing program only needs to change its import."""
 
 from __future__ import annotations
 
@@ -9,16 +9,18 @@ from sklearn.datasets import load_digits
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from raylaunch.torchrun import (
-    LaunchConfig,
-    elastic_launch,  # instead of torch.distributed.launcher.api
-)
+# This import replaces the import from torch.distributed.launcher.api.
+from raylaunch.torchrun import LaunchConfig, elastic_launch
 
 
 def train(images: Tensor, labels: Tensor, steps: int) -> float:
-    dist.init_process_group("gloo")  # as under torchrun, the function forms its process group itself
-    rank, size = dist.get_rank(), dist.get_world_size()
-    images, labels = images[rank::size], labels[rank::size]
+    """Train on this rank's share of the images, and return the accuracy on that share."""
+    dist.init_process_group("gloo")  # As under torchrun, the function initializes the process group itself.
+    rank = dist.get_rank()
+    world_size = dist.get_world_size()
+    images = images[rank::world_size]
+    labels = labels[rank::world_size]
+
     model = DistributedDataParallel(nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10)))
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     for _ in range(steps):
@@ -27,14 +29,18 @@ def train(images: Tensor, labels: Tensor, steps: int) -> float:
         loss.backward()
         optimizer.step()
     dist.destroy_process_group()
-    return float((model.module(images).argmax(1) == labels).float().mean())
+
+    predictions = model.module(images).argmax(dim=1)
+    return float((predictions == labels).float().mean())
 
 
 if __name__ == "__main__":
-    # Starts Ray on this machine. On a cluster, leave this out: raylaunch connects as Ray does by default.
+    # Start Ray on this machine. On a cluster, omit this line: raylaunch connects as `ray.init()` does.
     ray.init(address="local", num_cpus=2, include_dashboard=False)
     digits = load_digits()
-    images, labels = torch.tensor(digits.data, dtype=torch.float32) / 16, torch.tensor(digits.target)
+    images = torch.tensor(digits.data, dtype=torch.float32) / 16
+    labels = torch.tensor(digits.target)
+
     config = LaunchConfig(min_nodes=1, max_nodes=1, nproc_per_node=2, max_restarts=3)
     results = elastic_launch(config, train)(images, labels, 100)
     for rank, accuracy in results.items():

@@ -1,4 +1,4 @@
-"""A script for torchrun that doesn't use raylaunch. Both commands run it; the second one also works on a Ray cluster.
+"""An ordinary torchrun script that doesn't import raylaunch. Either command runs it, and the second uses Ray.
 
 torchrun      --standalone --nproc-per-node=2 --max-restarts=3 examples/torchrun_digits.py digits.pt
 raylaunch run --standalone --nproc-per-node=2 --max-restarts=3 examples/torchrun_digits.py digits.pt
@@ -18,35 +18,42 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 
 def main(checkpoint: str, epochs: int = 5) -> None:
-    gpu = torch.cuda.is_available()
-    device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if gpu else torch.device("cpu")
-    if gpu:
+    use_gpu = torch.cuda.is_available()
+    device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if use_gpu else torch.device("cpu")
+    if use_gpu:
         torch.cuda.set_device(device)
-    dist.init_process_group("nccl" if gpu else "gloo")
+    dist.init_process_group("nccl" if use_gpu else "gloo")
+
     digits = load_digits()
     data = TensorDataset(torch.tensor(digits.data, dtype=torch.float32) / 16, torch.tensor(digits.target))
     sampler: DistributedSampler[TensorDataset] = DistributedSampler(data, seed=0)
     model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10)).to(device)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-    first = 0
-    if os.path.exists(checkpoint):  # after a failure, the script is started again: continue from the checkpoint
-        saved = torch.load(checkpoint, map_location=device)
-        model.load_state_dict(saved["model"])
-        optimizer.load_state_dict(saved["optimizer"])
-        first = saved["epoch"]
-    parallel = DistributedDataParallel(model)
-    for epoch in range(first, epochs):
+
+    first_epoch = 0
+    # After a failure, the script starts again from the top and resumes from the checkpoint.
+    if os.path.exists(checkpoint):
+        saved_state = torch.load(checkpoint, map_location=device)
+        model.load_state_dict(saved_state["model"])
+        optimizer.load_state_dict(saved_state["optimizer"])
+        first_epoch = saved_state["epoch"]
+
+    ddp_model = DistributedDataParallel(model)
+    for epoch in range(first_epoch, epochs):
         sampler.set_epoch(epoch)
         for images, labels in DataLoader(data, batch_size=32, sampler=sampler):
-            loss = nn.functional.cross_entropy(parallel(images.to(device)), labels.to(device))
+            loss = nn.functional.cross_entropy(ddp_model(images.to(device)), labels.to(device))
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
+
         if dist.get_rank() == 0:
             state = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "epoch": epoch + 1}
+            # Write and then rename, so that a failure never leaves a partial checkpoint.
             torch.save(state, f"{checkpoint}.new")
             os.replace(f"{checkpoint}.new", checkpoint)
             print(f"epoch {epoch + 1} of {epochs}, {dist.get_world_size()} ranks: loss {loss.item():.3f}", flush=True)
+
     dist.destroy_process_group()
 
 

@@ -1,6 +1,6 @@
-"""A sweep with Tune's ASHA over elastic runs that read with Ray Data. A rank is killed in one trial, which goes on.
+"""A hyperparameter sweep with Ray Tune's ASHA scheduler. Each trial is an elastic run that reads from Ray Data.
 
-Needs `pip install "ray[data,train,tune]"`.
+A rank is killed in one of the trials, and that trial recovers. The example needs `pip install "ray[data,train,tune]"`.
 """
 
 from __future__ import annotations
@@ -22,10 +22,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 import raylaunch
 
-STEPS, REPORT_EVERY = 40, 10
+STEPS = 40
+REPORT_EVERY = 10
 
 
-def points(batch: dict[str, Any]) -> dict[str, Any]:
+def make_points(batch: dict[str, Any]) -> dict[str, Any]:
+    """Turn a batch of row numbers into make_points on the line y = 3x + 1."""
     x = np.sin(batch["id"], dtype=np.float32)[:, None]
     return {"x": x, "y": 3 * x + 1}
 
@@ -33,16 +35,19 @@ def points(batch: dict[str, Any]) -> dict[str, Any]:
 def train(lr: float) -> None:
     context = raylaunch.get_context()
 
-    def batches() -> Iterator[dict[str, torch.Tensor]]:
-        while True:  # one epoch after another
+    def endless_batches() -> Iterator[dict[str, torch.Tensor]]:
+        while True:  # Each iteration is one epoch.
             yield from context.dataset_shard("train").iter_torch_batches(batch_size=64 // context.world_size)
 
     model = DistributedDataParallel(nn.Linear(1, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
     with raylaunch.State({"model": model, "optimizer": optimizer}, overhead=1) as state:
-        for step, batch in zip(state.steps(STEPS), batches(), strict=False):
-            if (lr, step, context.rank, context.restart_count) == (0.1, 15, 0, 0):  # a failure, for the demonstration
+        for step, batch in zip(state.steps(STEPS), endless_batches(), strict=False):
+            # Simulate one failure in the trial with the higher learning rate.
+            is_victim = lr == 0.1 and context.rank == 0 and context.restart_count == 0
+            if is_victim and step == 15:
                 os.kill(os.getpid(), signal.SIGKILL)
+
             loss = nn.functional.mse_loss(model(batch["x"]), batch["y"])
             optimizer.zero_grad()
             loss.backward()
@@ -57,24 +62,29 @@ def trial(config: dict[str, float]) -> None:
         train,
         args=(config["lr"],),
         num_workers=(1, 2),
-        spares=0,  # fewer processes for a laptop, and slower recoveries
-        datasets={"train": ray.data.range(4096, override_num_blocks=2).map_batches(points)},
-        on_report=lambda report: tune.report(dict(report.metrics)),  # raises SystemExit if Tune stops the trial
+        # Without spare workers, a laptop runs fewer processes, but recoveries are slower.
+        spares=0,
+        datasets={"train": ray.data.range(4096, override_num_blocks=2).map_batches(make_points)},
+        # `tune.report` raises SystemExit if Tune stops the trial.
+        on_report=lambda report: tune.report(dict(report.metrics)),
     )
 
 
 if __name__ == "__main__":
-    # Starts Ray on this machine: three CPUs for a trial, and one for Ray Data. On a cluster, leave this out.
+    # Start Ray on this machine, with three CPUs for a trial and one for Ray Data. On a cluster, omit this line.
     ray.init(address="local", num_cpus=4, include_dashboard=False)
-    bundles = tune.PlacementGroupFactory([{"CPU": 1}] + [{"CPU": 1}] * 2)  # the trial's own, and one for each worker
+
+    # The first bundle is for the trial function, and each further bundle is for one worker.
+    bundles = tune.PlacementGroupFactory([{"CPU": 1}] + [{"CPU": 1}] * 2)
     asha = ASHAScheduler(time_attr="steps", max_t=STEPS, grace_period=REPORT_EVERY, reduction_factor=2)
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         results = tune.Tuner(
             tune.with_resources(trial, bundles),
             param_space={"lr": tune.grid_search([0.1, 0.001])},
             tune_config=tune.TuneConfig(metric="loss", mode="min", scheduler=asha, max_concurrent_trials=1),
-            run_config=tune.RunConfig(storage_path=folder, verbose=0),
+            run_config=tune.RunConfig(storage_path=directory, verbose=0),
         ).fit()
+
     for result in results:
         if result.error:
             raise result.error

@@ -172,7 +172,7 @@ def check_entrypoint(words: list[str], monkeypatch: pytest.MonkeyPatch) -> argpa
     assert spec.loader is not None
     example = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(example)
-    chosen: argparse.Namespace = example.parse(words[words.index(script) + 1 :])
+    chosen: argparse.Namespace = example.parse_arguments(words[words.index(script) + 1 :])
     make_spec(num_workers=chosen.workers, workers_per_node=chosen.per_node)
     return chosen
 
