@@ -1,14 +1,19 @@
-"""The features of raylaunch beside its specification, with one folder for each feature.
+"""The features that raylaunch adds to its core, with one directory for each feature.
 
-Inside a folder, each file is named after the process that runs it: `coordinator.py`, `driver.py`, `agent.py` or
-`rank.py`. Further files of a process have its name as a prefix. A file that several processes share, such as
-`messages.py`, is named after its contents. The `__init__.py` of each folder explains the feature.
+The core reserves resources, forms the process group, and forms it again after a failure. Nearly everything else is a
+plugin. A plugin provides hooks, which are functions that the core calls at fixed points. Each plugin's `__init__.py`
+explains its feature.
 
-The core imports none of these folders. The front ends pass `PLUGINS` to the core with the options of a run, and each
-process then loads its own files (`core/plugin_loader.py`). Plugins are not public API, and users can't add any.
+A feature usually needs code in several processes, so each file of a plugin is named after the process that runs it:
+`coordinator.py`, `driver.py`, `agent.py` or `rank.py`. Additional files use the process name as a prefix, as in
+`agent_numa.py`. A file that several processes share is named after its contents, such as `messages.py`.
+
+The core never imports a plugin directly. Entry points such as `raylaunch.run` pass `PLUGINS` to the core, and each
+process then loads its own file from every plugin (`core/plugin_loader.py`). Plugins are not a public API, and users
+can't add their own.
 """
 
-#: The names of all plugins. Their hooks are independent of each other, so this order has no meaning.
+#: The names of all plugins. Their hooks are independent of each other, so the order doesn't matter.
 PLUGINS: tuple[str, ...] = (
     "early_imports",
     "gpu_mask_warning",

@@ -1,7 +1,8 @@
-"""Runs the user's `health_check` on a node on which a rank has failed, before another rank starts there.
+"""Runs the user's `health_check` on a node where a rank has failed, before the next rank starts there.
 
-The core decides when a check is due, and excludes a node that fails the check (`coordinator/exclusion.py`).
+This plugin only runs the check. The coordinator decides when a check is due, and excludes a node that fails the check
+(`core/coordinator/exclusion.py`).
 
-    driver.py   pickles the check, and sends it with the settings of the agents
-    agent.py    runs the check in a process of its own, with a timeout
+    driver.py   serializes the check, and adds it to the configuration that the agents receive
+    agent.py    runs the check in a subprocess, with a timeout
 """

@@ -1,6 +1,10 @@
-"""Runs the user's health check on a node, in a process of its own: it may hang, and must leave no GPU memory in use.
+"""Runs the user's health check on a node. The node agent calls this module when it starts a worker.
 
-The check is a command, or a function as `pack_check` in `driver.py` has pickled it.
+The check is either a command line or a pickled function (see `pack_check` in `driver.py`). Both run in a subprocess,
+because a check may hang, and because it must not leave any GPU memory allocated.
+
+A check can pass, fail, or be inconclusive. It is inconclusive if it times out or can't run at all, for example because
+a module is missing. An inconclusive check causes a warning, and the run continues to use the node.
 """
 
 from __future__ import annotations
@@ -28,31 +32,37 @@ from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id, signal_name
 
 #: How long a health check may take, in seconds.
 CHECK_SECONDS = 60.0
-#: The last line of a check's output is shown, or this many bytes of it.
-LINE_BYTES = 1000
+#: The maximum length of the output line that is quoted when a check fails, in bytes.
+MAX_LINE_BYTES = 1000
 
-#: The exit codes of a check that can't run on the node: a module is missing, or a shell doesn't find the command.
+#: The exit codes which mean that the check couldn't run: a module is missing, or a shell can't execute the command.
 CANNOT_RUN_CODES = frozenset({os.EX_UNAVAILABLE, 126, 127})
 
-#: Calls the pickled function. Until it prints `_BEGINS`, a failure is one of Python or of the pickle, not of the node.
-#: The function may return a tensor or a NumPy value instead of a bool.
-_BEGINS = "raylaunch: the health check begins"
-_CALL = f"""\
+#: The subprocess prints this line just before it calls the check function. If the subprocess fails earlier, the cause
+#: is the Python installation or the pickle, not the node's health.
+_START_MARKER = "raylaunch: the health check begins"
+#: The program that calls a check function. The function may return a tensor or a NumPy value instead of a bool.
+_RUNNER_PROGRAM = f"""\
 import pickle, sys
 path, function = pickle.load(sys.stdin.buffer)
 sys.path += path
 function = pickle.loads(function)
-print({_BEGINS!r}, flush=True)
+print({_START_MARKER!r}, flush=True)
 try:
     answer = function()
 except ImportError as error:
     print(repr(error))
     sys.exit({os.EX_UNAVAILABLE})
 if answer is not None and not answer:
-    sys.exit(f"it returned {{answer}}")
+    sys.exit(f"the check returned {{answer}}")
 """
 
+#: A health check as the agent receives it: a command line, or a pickled function.
 Check = tuple[str, ...] | bytes
+
+
+class HealthCheckFailedError(Exception):
+    """The health check ran, and found the node unhealthy."""
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
@@ -66,33 +76,46 @@ def hooks(agent: AgentServices) -> AgentHooks:
 async def check_node(
     agent: AgentServices, check: Check, command: StartWorker, process: Process, devices: tuple[str, ...]
 ) -> Ending | None:
-    """Run the check on a new worker's GPUs, if the coordinator has asked for that. Returns why it failed, or None."""
+    """Run the health check on the GPUs of a new worker, if the coordinator has requested a check.
+
+    Returns None if the worker may be used, and otherwise the `Ending` to report for the worker.
+    """
     if not command.check:
         return None
-    stuck = await agent.free_slot(command.predecessors, f"the health check on {socket.gethostname()}")
-    if stuck is not None:
-        return stuck
+    slot_failure = await agent.free_slot(command.predecessors, f"the health check on {socket.gethostname()}")
+    if slot_failure is not None:
+        return slot_failure
+
     config = agent.config
-    where = f"node {short_id(agent.node)} ({config.host})"
-    environ = {**config.process_env(), "RAYLAUNCH_TOKEN": token_of(config.token, process)}
-    environ["CUDA_VISIBLE_DEVICES"] = ",".join(devices)
+    node_name = f"node {short_id(agent.node)} ({config.host})"
+    environ = {
+        **config.process_env(),
+        "RAYLAUNCH_TOKEN": token_of(config.token, process),
+        "CUDA_VISIBLE_DEVICES": ",".join(devices),
+    }
     call = functools.partial(run_check, check, environ, config.code_path, config.command.cwd)
     try:
-        bad = await asyncio.get_running_loop().run_in_executor(None, call)
+        await asyncio.get_running_loop().run_in_executor(None, call)
+    except HealthCheckFailedError as error:
+        message = f"{node_name} has failed its health check: {error}"
+        return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message)
     except OSError as error:
-        agent.emit(UserMessage(f"no result from the health check on {where}, so the node is used: {error}"))
-        return None
-    message = f"{where} has failed its health check: {bad}"
-    return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message) if bad else None
+        agent.emit(UserMessage(f"health check on {node_name} was inconclusive, so the node stays in use: {error}"))
+    return None
 
 
 def run_check(
     check: Check, environ: Mapping[str, str], code_path: Sequence[str], cwd: str = "", seconds: float = CHECK_SECONDS
-) -> str:
-    """Return why the node is unhealthy, or "". Blocks. Raises OSError if the check times out or can't run."""
-    function = isinstance(check, bytes)
+) -> None:
+    """Run a health check in a subprocess, and block until the check finishes or `seconds` have passed.
+
+    Raises:
+        HealthCheckFailedError: the node is unhealthy.
+        OSError: the check is inconclusive, because it timed out or couldn't run.
+    """
+    is_function = isinstance(check, bytes)
     process = subprocess.Popen(
-        [sys.executable, "-c", _CALL] if function else check,
+        [sys.executable, "-c", _RUNNER_PROGRAM] if is_function else check,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -100,41 +123,49 @@ def run_check(
         cwd=cwd if can_enter(cwd) else None,
         start_new_session=True,
     )
-    # `communicate` would keep all output, and wait for processes that the check has left behind.
-    output, process.stdout = process.stdout, None
-    assert output is not None, "it is a pipe"
-    lines: deque[str] = deque(maxlen=1)
-    begun = threading.Event()
-    reader = threading.Thread(target=_read, args=(output, lines, begun), daemon=True)
+
+    # Take the pipe away from `communicate`, which would buffer all output, and would wait for any background processes
+    # that the check leaves behind.
+    output = process.stdout
+    process.stdout = None
+    assert output is not None, "stdout is a pipe"
+    last_line: deque[str] = deque(maxlen=1)
+    function_started = threading.Event()
+    reader = threading.Thread(target=_read_output, args=(output, last_line, function_started), daemon=True)
     reader.start()
+
     try:
-        process.communicate(pickle.dumps((list(code_path), check)) if function else None, seconds)
+        stdin_data = pickle.dumps((list(code_path), check)) if is_function else None
+        process.communicate(stdin_data, timeout=seconds)
     except subprocess.TimeoutExpired:
-        raise TimeoutError(f"it has taken longer than {seconds:g} s") from None
+        raise TimeoutError(f"the check timed out after {seconds:g} s") from None
     finally:
         with contextlib.suppress(OSError):
             os.killpg(process.pid, signal.SIGKILL)
         if process.stdin is not None:
             process.stdin.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(1.0)  # at most: it may wait for a GPU's driver forever
+            # A process that is blocked in the GPU driver may never exit, even after SIGKILL.
+            process.wait(1.0)
         reader.join(1.0)
-    if not process.returncode:
-        return ""
-    code = process.returncode
-    how = f"killed by {signal_name(-code)}" if code < 0 else f"exit code {code}"
-    why = ": ".join([how, *lines])
-    if code in CANNOT_RUN_CODES or (function and not begun.is_set()):
-        raise OSError(f"it can't run there: {why}")
-    return why
+
+    exit_code = process.returncode
+    if not exit_code:
+        return
+    status = f"killed by {signal_name(-exit_code)}" if exit_code < 0 else f"exit code {exit_code}"
+    reason = ": ".join([status, *last_line])
+    failed_before_call = is_function and not function_started.is_set()
+    if exit_code in CANNOT_RUN_CODES or failed_before_call:
+        raise OSError(f"the check can't run on this node: {reason}")
+    raise HealthCheckFailedError(reason)
 
 
-def _read(output: IO[bytes], lines: deque[str], begun: threading.Event) -> None:
-    """Keep the last line of a check's output, and notice when a function begins."""
+def _read_output(output: IO[bytes], last_line: deque[str], function_started: threading.Event) -> None:
+    """Read a check's output, keeping its last non-empty line. Set `function_started` on seeing the start marker."""
     with output:
-        for line in iter(lambda: output.readline(LINE_BYTES), b""):
+        for line in iter(lambda: output.readline(MAX_LINE_BYTES), b""):
             text = line.decode(errors="replace").strip()
-            if text == _BEGINS:
-                begun.set()
+            if text == _START_MARKER:
+                function_started.set()
             elif text:
-                lines.append(text)
+                last_line.append(text)

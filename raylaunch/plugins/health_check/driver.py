@@ -1,4 +1,4 @@
-"""Packs the user's health check for the agents."""
+"""Serializes the user's health check in the driver, so that it can be sent to the node agents."""
 
 from __future__ import annotations
 
@@ -16,9 +16,14 @@ from raylaunch.plugins.health_check.agent import Check
 
 
 def pack_check(check: Any, dumps: Callable[[Any], bytes]) -> Check | None:
-    """Return the user's health check in the form in which it is sent to the nodes. Raises `ConfigError`."""
-    if check is None or not callable(check):
-        return None if check is None else tuple(check)
+    """Convert the `health_check` option for sending: a function is pickled, and a command line becomes a tuple.
+
+    Returns None if the option is not set. Raises `ConfigError` if the function can't be pickled.
+    """
+    if check is None:
+        return None
+    if not callable(check):
+        return tuple(check)
     try:
         return dumps(check)
     except Exception as error:  # a pickler may raise anything
@@ -31,9 +36,11 @@ def hooks() -> DriverHooks:
 
 
 def _check_options(options: Options) -> None:
+    """Raise `ConfigError` before the run starts if the health check can't be pickled."""
     pack_check(options.health_check, ray.cloudpickle.dumps)
 
 
 def _configure(config: WorkerConfig, options: Options) -> WorkerConfig:
+    """Return a copy of `config` that contains the serialized health check."""
     check = pack_check(options.health_check, ray.cloudpickle.dumps)
     return replace(config, plugin_settings={**config.plugin_settings, "health_check": check})

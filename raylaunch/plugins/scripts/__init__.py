@@ -1,28 +1,34 @@
-"""Runs ranks as forks: the commands of `raylaunch run`, and functions with `isolation="process"` (ADR 6).
+"""Runs ranks in forked processes, for `raylaunch run` and for functions with `isolation="process"` (ADR 6).
 
-A script expects to be the main program of its process, which a Ray actor can't offer. So each agent starts a
-forkserver, which imports libraries once and forks the node's workers. The forks aren't connected to Ray. A worker for a
-command has two forks: one holds torch's store, and the other runs the command as `python -u script.py` would. Scripts
-have a second forkserver, which has imported only what the script itself imports first. The workers call the plugins
-`early_imports`, `latest_checkpoint` and `terminals` directly.
+By default, a rank is a Ray actor. That doesn't suit a script, which expects to be the main program of its process.
+Starting a new interpreter for every rank would work, but each rank would then spend seconds on importing torch. So each
+node agent starts a *forkserver*, a process that imports the libraries once and then forks itself on request. The forked
+processes, or *forks*, are not connected to Ray.
 
-    driver.py                    starts a run of a command, and decides whether its ranks need new interpreters
+A worker that calls a function is a single fork. A worker that runs the user's command line (a script, a module or an
+executable) consists of two forks. The *store process* hosts torch's `TCPStore`, as torchrun's agent does. The *rank
+process* runs the user's program, as `python -u script.py` would.
+
+A script may set environment variables before it imports torch, so it can't be forked from a process that has already
+imported torch for the store. The rank processes of a script therefore come from a second forkserver, which runs the
+script's own leading imports (see the `early_imports` plugin).
+
+    driver.py                    launches a command line, and decides whether the ranks need new interpreters
     agent.py                     starts the forkservers, and creates the workers
-    agent_forkserver.py          supervises a forkserver
-    agent_forkserver_client.py   the agent's connection to one fork
-    agent_command_worker.py      the agent's side of a worker that runs a command
-    agent_function_worker.py     the agent's side of a worker that calls a function
-    agent_sessions.py            finds and ends all processes of a command
-    agent_numa.py                finds the CPUs near a rank's GPU
-    forkserver.py                the forkserver's own process
-    rank_fork.py                 turns a fork into a worker, or into a script
-    rank_store.py                the fork that holds the store
-    rank_function.py             the fork that calls a function
-    failure_report.py            finds out why a command has failed
-    messages.py                  the requests to a fork
+    agent_forkserver.py          starts a forkserver, and restarts it when it dies
+    agent_forkserver_client.py   connects the agent to one fork
+    agent_command_worker.py      controls a worker that runs a command line
+    agent_function_worker.py     controls a worker that calls a function
+    agent_sessions.py            terminates a rank together with the processes that it has started
+    agent_numa.py                finds the CPUs that are close to a rank's GPU
+    forkserver.py                is the forkserver's main program, and describes its protocol
+    rank_fork.py                 sets up a new fork, and runs the user's program in it
+    rank_store.py                implements the store process
+    rank_function.py             implements a fork that calls a function
+    failure_report.py            determines why the user's program failed
+    messages.py                  defines the agent's requests to a fork
 
-Channels:
-
-- The forkserver's Unix socket carries the request for a fork, then the agent's calls to that fork, and finally its exit
-  status. A function arrives in a file, and its return value leaves in a memfd.
+The agent talks to each fork over a connection to the forkserver's Unix socket. A pickled function reaches the fork in a
+file, and the return value comes back in a memfd. This plugin calls the plugins `early_imports`, `latest_checkpoint` and
+`terminals` directly, not through hooks.
 """

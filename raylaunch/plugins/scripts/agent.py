@@ -1,4 +1,4 @@
-"""Gives a node's agent the forked workers, for commands and for functions with `isolation="process"`."""
+"""The hooks through which a node agent starts its forkservers, and creates forked workers instead of Ray actors."""
 
 from __future__ import annotations
 
@@ -21,36 +21,42 @@ from raylaunch.plugins.scripts.agent_sessions import RankSessions
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
-    """Return the hooks that start and end forked workers. A run with actors needs none."""
+    """Return the hooks that start and stop forked workers, or no hooks if the run's workers are Ray actors."""
     if agent.config.actors:
         return AgentHooks()
-    forks = NodeForks(agent)
+    manager = ForkManager(agent)
     return AgentHooks(
-        start=forks.start,
-        create_worker=forks.create_worker,
-        worker_started=forks.report_warnings,
-        generation_begins=forks.report_older_sessions,
-        explain_death=forks.explain_death,
-        owns_process=lambda process: process in forks.sessions,
-        kill_processes=forks.sessions.kill_all,
-        close=forks.close,
+        start=manager.start,
+        create_worker=manager.create_worker,
+        worker_started=manager.report_warnings,
+        generation_begins=manager.report_older_sessions,
+        explain_death=manager.explain_death,
+        owns_process=lambda process: process in manager.sessions,
+        kill_processes=manager.sessions.kill_all,
+        close=manager.close,
     )
 
 
-class NodeForks:
-    """The forkservers of a node, and the process sessions of its ranks."""
+class ForkManager:
+    """Owns the forkservers of a node, and the process sessions of the node's ranks."""
 
     def __init__(self, agent: AgentServices) -> None:
         self._agent = agent
         self._config = agent.config
-        self.sessions = RankSessions(self._config.spec.timeouts.stop, self._config.slot_seconds)
-        #: The first forkserver forks the workers.
+        self.sessions = RankSessions(
+            stop_seconds=self._config.spec.timeouts.stop, kill_timeout=self._config.slot_seconds
+        )
+        #: The worker forkserver, followed by the script forkserver if the run needs one.
         self._forkservers: list[ForkserverSupervisor] = []
         self._function_file = FunctionFile(self._config.directory)
         self._background = Background()
 
     def start(self) -> None:
-        """Start the forkservers. If a later restart fails, the agent exits, and the next agent reports the reason."""
+        """Start the forkservers.
+
+        If a forkserver dies later and can't be restarted, the agent exits. The agent that replaces it calls this method
+        again, and reports the error.
+        """
         self._forkservers = start_forkservers(self._config, give_up=lambda: os._exit(1))
 
     def create_worker(self, command: StartWorker) -> NodeWorker:
@@ -69,19 +75,25 @@ class NodeForks:
                 self._agent.emit(UserMessage(f"on {socket.gethostname()}: {warning}", topic=warning))
 
     def report_older_sessions(self, generation: int, _: RunConfig) -> None:
-        """Report the ranks of older generations if they keep this generation waiting."""
+        """Start a task that tells the user if ranks of older generations are slow to exit."""
         self._background.start(self.sessions.report_older(generation, self._agent.emit))
 
     def explain_death(self) -> Ending | None:
-        """Return the `Ending` of a worker if its forkserver has ended, which kills all forks."""
+        """Return the `Ending` for a worker that died with its forkserver, or None if the forkserver is alive."""
         forkserver = self._forkservers[0]
-        if forkserver.lives():
+        if forkserver.is_alive():
             return None
-        return Ending(EndKind.KILLED, message="its node's forkserver has ended", traceback=forkserver.printed())
+        return Ending(EndKind.KILLED, message="its node's forkserver has died", traceback=forkserver.output_tail())
 
     async def close(self, at_once: bool) -> None:
-        """End the sessions, which get `timeouts.stop` after SIGTERM unless `at_once` is set, and the forkservers."""
-        loop = asyncio.get_running_loop()
+        """Terminate the ranks' sessions, and then the forkservers.
+
+        Unless `at_once` is set, the ranks have `timeouts.stop` seconds to exit after SIGTERM.
+        """
+        timeout = 0.0 if at_once else self._config.spec.timeouts.stop
         with contextlib.suppress(asyncio.TimeoutError):  # the agent kills the remaining processes
-            await asyncio.wait_for(self.sessions.end_older(), 0.0 if at_once else self._config.spec.timeouts.stop)
-        await asyncio.gather(*(loop.run_in_executor(None, forkserver.end, at_once) for forkserver in self._forkservers))
+            await asyncio.wait_for(self.sessions.terminate_older(), timeout)
+
+        loop = asyncio.get_running_loop()
+        shutdowns = [loop.run_in_executor(None, forkserver.shut_down, at_once) for forkserver in self._forkservers]
+        await asyncio.gather(*shutdowns)

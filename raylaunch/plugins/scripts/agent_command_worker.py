@@ -1,7 +1,9 @@
-"""A worker whose rank runs a command: a script, a module or a program.
+"""The node agent's proxy for a worker that runs the user's command line: a script, a module or an executable.
 
-It has two forks. The worker's own process holds the store (`rank_store.py`). The other fork becomes the rank. For a
-script it comes from a forkserver of its own, which has imported nothing that the script wouldn't (ADR 28).
+Such a worker consists of two forks. The store process (`rank_store.py`) hosts torch's store and answers the agent's
+calls. The core regards it as the worker's process. The rank process waits until the worker is promoted, and then runs
+the user's program. For a script, the rank process comes from a separate forkserver, which imports only libraries that
+the script would import anyway (ADR 28).
 """
 
 from __future__ import annotations
@@ -28,88 +30,111 @@ from raylaunch.core.system.background import Background
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.latest_checkpoint.events import Match
 from raylaunch.plugins.latest_checkpoint.placeholder import fill_in
-from raylaunch.plugins.scripts.agent_forkserver import FOR_SCRIPTS, MAIN, ForkserverError, Imports
+from raylaunch.plugins.scripts.agent_forkserver import (
+    SCRIPT_FORKSERVER,
+    WORKER_FORKSERVER,
+    ForkserverError,
+    PreloadMode,
+)
 from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient, ForkWorker
 from raylaunch.plugins.scripts.agent_sessions import RankSession, RankSessions
 from raylaunch.plugins.scripts.failure_report import explain_ending
 from raylaunch.plugins.scripts.messages import ForkRequest, ImportRequest
 from raylaunch.plugins.terminals.agent_pseudo_terminal import RankTerminal
 
+#: Stands in for the rank process until that process has been forked.
+_NOT_FORKED = Process(pid=0, started=0)
+
 
 class CommandWorker(ForkWorker):
-    """A store process and a rank process.
+    """Controls the store process and the rank process of one worker.
 
-    `exiting(worker, ending)` is called if `stop` finds that the rank has failed, and `run` hasn't returned that yet.
+    Args:
+        worker: the worker's id.
+        config: the configuration that all workers of the node share.
+        sessions: the node's rank sessions, to which `join` adds the session of this rank.
+        on_exiting: called with the worker's id and an `Ending` if `stop` finds that the rank has already failed, and
+            `run` has not yet reported the failure.
     """
 
     def __init__(
-        self, worker: int, config: WorkerConfig, sessions: RankSessions, exiting: Callable[[int, Ending], None]
+        self, worker: int, config: WorkerConfig, sessions: RankSessions, on_exiting: Callable[[int, Ending], None]
     ) -> None:
         super().__init__(worker, config)
         self._sessions = sessions
-        self._exiting = exiting
-        self._rank_client = ForkserverClient(config.directory, FOR_SCRIPTS if config.forks_scripts else MAIN)
-        self._rank_process = Process(0, 0)
+        self._on_exiting = on_exiting
+        rank_forkserver = SCRIPT_FORKSERVER if config.forks_scripts else WORKER_FORKSERVER
+        self._rank_client = ForkserverClient(config.directory, rank_forkserver)
+        self._rank_process = _NOT_FORKED
         self._session: RankSession | None = None
         self._rank_request: ForkRequest
-        #: The paths for the command's placeholders, if it has any.
-        self._latest: asyncio.Future[tuple[str | None, ...]] = asyncio.get_running_loop().create_future()
+        #: The paths that replace the `{latest:GLOB}` placeholders in the command line, if there are any.
+        self._latest_paths: asyncio.Future[tuple[str | None, ...]] = asyncio.get_running_loop().create_future()
         #: The rank's terminal. The plugin `terminals` sets it between `join` and `run`.
         self.terminal = RankTerminal()
-        self._started = False
-        self._reported = False
+        self._program_started = False
+        self._exit_reported = False
         self._background = Background()
 
     async def start(self) -> Process | Ending:
-        """See `NodeWorker`."""
+        """Fork the store process and the rank process, and return the store process."""
         try:
-            await self._fork(Imports.PRELOAD)
-            self._rank_process = await self._rank_client.fork(Imports.PRELOAD)
+            await self._fork(PreloadMode.PRELOAD)
+            self._rank_process = await self._rank_client.fork(PreloadMode.PRELOAD)
         except WorkerGoneError:
-            return self._died_at_start(self._rank_client.forkserver if self._process.pid else MAIN)
+            forkserver = self._rank_client.forkserver if self._process.pid else WORKER_FORKSERVER
+            return self._startup_failure(forkserver)
         except ForkserverError as error:
             return Ending(EndKind.CANNOT_WORK, message=str(error), fatal=True)
-        self._rank_client.ended.add_done_callback(self._end_if_spare)
+        self._rank_client.exit_status.add_done_callback(self._kill_store_if_spare)
         return self._process
 
     async def import_early(self, record: Path) -> tuple[str, ...] | Ending:
-        """See `NodeWorker`."""
+        """Tell the rank process to import the libraries in `record`. See `NodeWorker` for the result."""
         if not self._config.forks_scripts:
             return ()
         env = {**self._config.worker_env(), "RAYLAUNCH_TOKEN": token_of(self._config.token, self._process)}
-        self._rank_client.send(ImportRequest(record, env))
-        answer: asyncio.Future[tuple[str, ...] | Ending] = self._rank_client.next_answer()
-        while not answer.done():
+        self._rank_client.send(ImportRequest(record=record, env=env))
+        reply: asyncio.Future[tuple[str, ...] | Ending] = self._rank_client.next_reply()
+        while not reply.done():
             with Watch(self._rank_process) as watch:
-                watch.kill(SIGCONT)  # it sends no heartbeats, and the next generation would wait for it
-            await asyncio.wait([answer], timeout=1.0)
-        return answer.result()
+                # The rank process sends no heartbeats. If it were stopped by a signal, nobody would notice, and the
+                # next generation would wait for it.
+                watch.kill(SIGCONT)
+            await asyncio.wait([reply], timeout=1.0)
+        return reply.result()
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
-        """See `NodeWorker`. The rank joins the process group itself; here its files and port are checked.
+        """Prepare the rank's log files, environment and port. The user's program joins the process group itself.
 
-        Returns when the sessions of older generations have ended, so that the command can start at once.
+        This also waits for the ranks of older generations to exit, so that `run` can start the program immediately.
         """
         for process in (self._process, self._rank_process):
             with Watch(process) as watch:
-                watch.kill(SIGCONT)  # all other ranks would wait for a spare that was stopped
+                # Resume a spare that was stopped by a signal, or all other ranks would wait for it.
+                watch.kill(SIGCONT)
+
         rank = self._rank(assignment, run)
         request: ForkRequest | Ending = await self._client.call("join", rank, os.getcwd())
         if isinstance(request, Ending):
             return request
         if self._client.closed:
             raise WorkerGoneError
-        self._rank_request, self._session = request, self._sessions.add(self._rank_process, assignment.generation)
-        if stuck := await self._sessions.end_older(self._session.generation):
-            message = f"on {socket.gethostname()}: process {stuck}, an earlier rank, doesn't end after SIGKILL"
+        self._session = self._sessions.add(self._rank_process, assignment.generation)
+        self._rank_request = request
+
+        surviving_pid = await self._sessions.terminate_older(self._session.generation)
+        if surviving_pid is not None:
+            message = f"on {socket.gethostname()}: process {surviving_pid}, an earlier rank, didn't exit after SIGKILL"
             return Ending(EndKind.CANNOT_WORK, message=message)
-        if self._client.closed:  # its generation has ended meanwhile
+        if self._client.closed:  # this generation was stopped during the wait
             raise WorkerGoneError
         return None
 
     async def find_latest(self) -> tuple[tuple[Match, ...], ...] | Ending:
-        """Return the matches of the command's placeholders on this node, or why they are unknown."""
-        seconds, patterns = self._config.spec.timeouts.start, ", ".join(self._config.spec.latest)
+        """Return this node's matches for each `{latest:GLOB}` placeholder, or an `Ending` if the search fails."""
+        seconds = self._config.spec.timeouts.start
+        patterns = ", ".join(self._config.spec.latest)
         try:
             return await asyncio.wait_for(self._client.call("find_latest", self._rank_request.cwd), seconds)
         except asyncio.TimeoutError:
@@ -117,79 +142,94 @@ class CommandWorker(ForkWorker):
             return Ending(EndKind.CANNOT_WORK, message=message)
 
     def use_latest(self, paths: tuple[str | None, ...]) -> None:
-        """Let the command start, with these paths for its placeholders."""
-        self._latest.set_result(paths)
+        """Provide the paths for the `{latest:GLOB}` placeholders, which `run` is waiting for."""
+        self._latest_paths.set_result(paths)
 
     async def run(self) -> Ending:
-        """See `NodeWorker`."""
+        """Start the user's program in the rank process, wait for it to exit, and return how it terminated."""
         if self._config.spec.latest:
-            await asyncio.wait((self._latest, self._rank_client.ended), return_when=asyncio.FIRST_COMPLETED)
-        if self._latest.done():  # otherwise there are no placeholders, or the process has ended
-            args = fill_in(self._rank_request.args, self._latest.result())
+            await asyncio.wait((self._latest_paths, self._rank_client.exit_status), return_when=asyncio.FIRST_COMPLETED)
+        if self._latest_paths.done():  # otherwise there are no placeholders, or the rank process has died
+            args = fill_in(self._rank_request.args, self._latest_paths.result())
             self._rank_request = replace(self._rank_request, args=args)
-        self._started = True
+
+        self._program_started = True
         self._rank_client.send(self.terminal.attach(self._rank_request))
         await self._keep_terminal_open()
-        status = await self._rank_client.ended
+
+        status = await self._rank_client.exit_status
         if status is None and self._rank_client.closed:
             raise WorkerGoneError
         if status is None:
             output = printed(self._directory, self._rank_client.forkserver)
-            return Ending(EndKind.KILLED, message="its node's forkserver has ended", traceback=output)
-        ending = await self._explain(status)
-        self._reported = True
+            return Ending(EndKind.KILLED, message="its node's forkserver has died", traceback=output)
+        ending = await self._build_ending(status)
+        self._exit_reported = True
         return ending
 
     def rank_pid(self) -> int:
-        """See `NodeWorker`."""
-        return self._rank_process.pid if self._started else 0
+        """Return the pid of the rank process, or 0 if the user's program hasn't started."""
+        return self._rank_process.pid if self._program_started else 0
 
     def at_prompt(self) -> bool:
-        """See `NodeWorker`."""
+        """Return whether the rank is waiting for input from the user's terminal."""
         return self.terminal.at_prompt()
 
     async def result(self) -> Any:
-        """See `NodeWorker`. A command has no value."""
+        """Return an object reference to `(None,)`, because a command line has no return value."""
         return await asyncio.to_thread(ray.put, (None,))
 
     def stop(self, seconds: float, signal: int = SIGTERM) -> None:
-        """See `NodeWorker`. A rank that is already exiting is reported: it may be the root cause."""
-        if self._started and not self._reported:
-            with contextlib.suppress(OSError), Watch(self._rank_process) as watch:  # no file descriptors are left
+        """Send `signal` to the rank, and kill its session after `seconds`.
+
+        If the rank is already exiting with an error, report that error, because it may be the root cause.
+        """
+        if self._program_started and not self._exit_reported:
+            # `Watch` raises OSError if the agent has run out of file descriptors.
+            with contextlib.suppress(OSError), Watch(self._rank_process) as watch:
                 if status := watch.exit_status():
                     self._background.start(self._report_exiting(status))
         if self._session is not None:
-            self._sessions.end(self._session, seconds, signal)
+            self._sessions.terminate(self._session, seconds, signal)
 
     def close(self) -> None:
-        """See `NodeWorker`. The rank has `timeouts.stop` to end."""
+        """Release the worker. A spare is killed immediately, while a rank has `timeouts.stop` seconds to exit."""
         super().close()
         if self._session is None:
             end_process(self._rank_process, 0.0)
             self._rank_client.close()
-        else:  # the connection keeps the session's id from being reused
-            ending = self._sessions.end(self._session, self._config.spec.timeouts.stop)
-            ending.add_done_callback(lambda _: self._rank_client.close())
-            ending.add_done_callback(lambda _: self.terminal.release())
+        else:
+            # Close the connection last. While it is open, the forkserver doesn't reap the rank, so the session id can't
+            # be reused.
+            termination = self._sessions.terminate(self._session, self._config.spec.timeouts.stop)
+            termination.add_done_callback(lambda _: self._rank_client.close())
+            termination.add_done_callback(lambda _: self.terminal.release())
 
     async def _keep_terminal_open(self) -> None:
         """Let the rank's terminal outlive the agent. Otherwise `print` would raise in a rank that saves on SIGTERM."""
         if self.terminal.output is not None:
-            await self._rank_client.deposit(self.terminal.output.master)
+            await self._rank_client.keep_file_open(self.terminal.output.master)
 
-    async def _explain(self, status: int) -> Ending:
+    async def _build_ending(self, status: int) -> Ending:
+        """Build an `Ending` from the rank's wait status, its error file and its stderr."""
         if self.terminal.output is not None:
             await self._in_thread(self.terminal.output.flush)
-        ending, request = replace(ending_from_status(status), pid=self._rank_process.pid), self._rank_request
-        return await self._in_thread(explain_ending, ending, request.env["TORCHELASTIC_ERROR_FILE"], request.stderr)
+        ending = replace(ending_from_status(status), pid=self._rank_process.pid)
+        error_file = self._rank_request.env["TORCHELASTIC_ERROR_FILE"]
+        return await self._in_thread(explain_ending, ending, error_file, self._rank_request.stderr)
 
     async def _report_exiting(self, status: int) -> None:
-        with contextlib.suppress(WorkerGoneError):  # the store process has ended first, which was reported
-            ending, ended = await self._explain(status), self._rank_client.ended
-            if not (ended.done() and ended.result() is None and not self._rank_client.closed):
-                self._exiting(self._worker, ending)  # otherwise the forkserver's end has killed it, which `run` reports
+        """Report the failure of a rank that was already exiting when it was asked to stop."""
+        # WorkerGoneError means that the store process died first, and that failure has been reported.
+        with contextlib.suppress(WorkerGoneError):
+            ending = await self._build_ending(status)
+            exit_status = self._rank_client.exit_status
+            connection_lost = exit_status.done() and exit_status.result() is None
+            forkserver_died = connection_lost and not self._rank_client.closed
+            if not forkserver_died:  # `run` reports the death of a forkserver
+                self._on_exiting(self._worker, ending)
 
-    def _end_if_spare(self, _: object) -> None:
+    def _kill_store_if_spare(self, _: object) -> None:
         """Kill the store process if the rank process exits before it is promoted."""
         if self._session is None:
             end_process(self._process, 0.0)

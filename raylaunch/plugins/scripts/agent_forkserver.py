@@ -1,4 +1,8 @@
-"""Starts a node's forkserver (`forkserver.py`), and restarts it when it dies. Used by the node's agent."""
+"""Starts the forkservers of a node, and restarts them when they die. This module runs in the node agent.
+
+A forkserver also exits on purpose when it has imported a library that doesn't work after a fork. The supervisor then
+starts a new forkserver that skips this import. `forkserver.py` explains the details.
+"""
 
 from __future__ import annotations
 
@@ -24,50 +28,65 @@ from raylaunch.errors import RaylaunchError
 
 logger = logging.getLogger("raylaunch")
 
-#: The names of a node's forkservers, and of their files in the run's folder. The first forks workers. The second
-#: exists only if the ranks run a script, and forks those.
-MAIN, FOR_SCRIPTS = "forkserver", "script-forkserver"
+#: The name of the forkserver that forks workers. A forkserver's socket and log file are named after it.
+WORKER_FORKSERVER = "forkserver"
+#: The name of the forkserver that forks the rank processes of a script. Other runs don't start this forkserver.
+SCRIPT_FORKSERVER = "script-forkserver"
+#: The modules that every worker needs in order to open a store and to become a rank.
+_WORKER_MODULES = ("torch.distributed", "raylaunch.core.rank.step_loop", "encodings.idna")
 #: How long to wait before a dead forkserver is restarted, in seconds.
 RESTART_SECONDS = 0.5
 #: How long a forkserver may take to exit, in seconds.
-END_SECONDS = 3.0
+EXIT_SECONDS = 3.0
 
 
 class ForkserverError(RaylaunchError):
     """The forkserver can't fork."""
 
 
-class Imports(enum.Enum):
-    """What a fork needs from the forkserver."""
+class PreloadMode(enum.Enum):
+    """Whether a fork needs the forkserver's preloaded modules. The value is the first byte of a connection."""
 
-    NONE = b"n"  # it starts a new interpreter
+    #: The fork will execute a new interpreter, so it can start even if preloading has failed.
+    NONE = b"n"
+    #: The fork will use the preloaded modules.
     PRELOAD = b"p"
 
 
 class ExitStatus(int):
-    """The forkserver's last message about a fork: its raw status, as from os.wait."""
+    """The forkserver's last message about a fork. It is a wait status, encoded as for `os.wait`."""
 
 
 @dataclass(frozen=True)
 class ForkserverSettings:
-    """What a forkserver imports: first at most `head` imports of the script's head, then `config.preload`."""
+    """The settings that the agent passes to a new forkserver.
+
+    The script forkserver first runs the script's head, that is, its leading import statements. Every forkserver then
+    imports the modules in `config.preload`.
+    """
 
     config: WorkerConfig
-    name: str = MAIN
-    head: int = 0
-    #: Why forks can't share the import after those, if an earlier forkserver has tried it.
+    name: str = WORKER_FORKSERVER
+    #: The maximum number of import statements to run from the script's head.
+    max_head_imports: int = 0
+    #: If an earlier forkserver found that the next import statement can't be shared, the reason ("starts threads").
     head_problem: str = ""
 
     @property
     def unforkable_file(self) -> Path:
-        """The file that names an import which forks can't use, and why: a module, or a position in the head."""
+        """The file in which a forkserver reports an import that its forks can't share.
+
+        The file contains the JSON list `[culprit, problem]`. The culprit is either the name of a preloaded module, or
+        the index of an import statement in the script's head.
+        """
         return Path(self.config.directory, f"{self.name}.unforkable")
 
 
 def start_forkserver(settings: ForkserverSettings, environ: Mapping[str, str]) -> tuple[Process, IO[bytes]]:
-    """Start a forkserver. Returns its process and a pipe. Once that is closed, it ends its forks and exits.
+    """Start a forkserver, and return its process and the pipe to its stdin.
 
-    Raises `HelperError`, OSError.
+    Closing the pipe makes the forkserver terminate its forks and exit. Raises `HelperError` or OSError if the
+    forkserver can't be started.
     """
     return start_helper(
         settings.name, "raylaunch.plugins.scripts.forkserver", settings, settings.config.directory, environ, "-u"
@@ -75,87 +94,105 @@ def start_forkserver(settings: ForkserverSettings, environ: Mapping[str, str]) -
 
 
 def start_forkservers(config: WorkerConfig, give_up: Callable[[], None]) -> list[ForkserverSupervisor]:
-    """Start the forkservers that a node needs, `MAIN` first. Raises `HelperError`, OSError."""
+    """Start the forkservers that the node needs, and return their supervisors, with the worker forkserver first.
+
+    Raises `HelperError` or OSError if a forkserver can't be started.
+    """
     environ = {**config.process_env(), **import_env(use_gpu=config.use_gpu)}
-    config = replace(config, command=replace(config.command, cwd=config.cwd))  # a forkserver has another directory
-    for_stores = ("torch.distributed", "raylaunch.core.rank.step_loop", "encodings.idna")
-    if config.calls_function:
-        preload = () if config.command.fresh_interpreter else tuple(dict.fromkeys((*config.preload, *for_stores)))
-        wanted = [ForkserverSettings(replace(config, preload=preload))]
+    # Resolve the ranks' working directory here, because a forkserver doesn't run in the agent's directory.
+    config = replace(config, command=replace(config.command, cwd=config.cwd))
+
+    if not config.calls_function:
+        worker_config = replace(config, preload=_WORKER_MODULES, code_path=())
+    elif config.command.fresh_interpreter:
+        worker_config = replace(config, preload=())
     else:
-        wanted = [ForkserverSettings(replace(config, preload=for_stores, code_path=()))]
+        unique_modules = dict.fromkeys((*config.preload, *_WORKER_MODULES))
+        worker_config = replace(config, preload=tuple(unique_modules))
+
+    all_settings = [ForkserverSettings(worker_config)]
     if config.forks_scripts:
-        wanted.append(ForkserverSettings(replace(config, code_path=()), FOR_SCRIPTS, head=sys.maxsize))
+        script_config = replace(config, code_path=())
+        all_settings.append(ForkserverSettings(script_config, name=SCRIPT_FORKSERVER, max_head_imports=sys.maxsize))
+
     with ThreadPoolExecutor() as executor:
-        return list(executor.map(lambda settings: ForkserverSupervisor(settings, environ, give_up), wanted))
+        return list(executor.map(lambda settings: ForkserverSupervisor(settings, environ, give_up), all_settings))
 
 
 class ForkserverSupervisor:
-    """Keeps a forkserver running until `end` is called, from a thread of its own.
+    """Keeps a forkserver running until `shut_down` is called.
 
-    A forkserver that dies is restarted once it is `needed`. `give_up` is called if that fails.
+    A background thread waits for the forkserver to die, and restarts it once the `needed` event is set. If the restart
+    fails, the thread calls `give_up`.
     """
 
     def __init__(self, settings: ForkserverSettings, environ: Mapping[str, str], give_up: Callable[[], None]) -> None:
-        """Start the first forkserver. Raises `HelperError`, OSError."""
+        """Start the first forkserver. Raises `HelperError` or OSError on failure."""
         self._settings = settings
         self._environ = environ
         self._give_up = give_up
-        self._ending = False
-        #: Set when the node gets its first worker. Earlier restarts could waste another job's CPUs.
+        self._shutting_down = False
+        #: Set when the node's first worker is created. Until then, the node's CPUs may belong to another job, so a
+        #: forkserver that has crashed is not restarted.
         self.needed = threading.Event()
         #: Whether a `FunctionWorker` has started successfully.
         self.has_forked = False
         #: Messages for the user about modules that are not preloaded.
         self.warnings: list[str] = []
         self._forkserver, self._pipe = start_forkserver(settings, environ)
-        self._lock = threading.Lock()  # so that `end` and a restart can't overlap
+        self._lock = threading.Lock()  # so that `shut_down` and a restart can't overlap
         self._thread = threading.Thread(target=self._supervise, name="raylaunch-forkserver", daemon=True)
         self._thread.start()
 
-    def lives(self) -> bool:
-        """Whether the forkserver runs. False as soon as it is exiting: its ranks are killed then."""
+    def is_alive(self) -> bool:
+        """Return whether the forkserver is running. An exiting forkserver counts as dead, since its forks die too."""
         with Watch(self._forkserver) as watch:
             return not watch.exiting()
 
-    def printed(self) -> str:
+    def output_tail(self) -> str:
         """Return the end of the forkserver's output."""
         return printed(self._settings.config.directory, self._settings.name)
 
     def stop_preloading(self) -> None:
-        """Restart the forkserver without `preload`, unless it has died or a fork has already succeeded."""
+        """Restart the forkserver without any preloaded modules, on the suspicion that they make forks crash.
+
+        This does nothing if a fork has already succeeded, or if the forkserver itself has died.
+        """
         with self._lock:
-            if self._settings.config.preload and not self.has_forked and self.lives():
+            if self._settings.config.preload and not self.has_forked and self.is_alive():
                 self.warnings.append(
                     "preload: forks with these modules die, so each rank imports them itself."
                     " Remove the module that doesn't support forks from preload"
                 )
-                self._preload_only(())
-                end_process(self._forkserver, END_SECONDS)
+                self._set_preload(())
+                end_process(self._forkserver, EXIT_SECONDS)
 
-    def end(self, at_once: bool) -> None:
-        """End the forkserver. Kill it if that takes too long, or `at_once`."""
+    def shut_down(self, at_once: bool) -> None:
+        """Ask the forkserver to exit, and kill it after `EXIT_SECONDS`, or immediately if `at_once` is set."""
         with self._lock:
-            self._ending = True
+            self._shutting_down = True
             self.needed.set()
             self._pipe.close()
         with Watch(self._forkserver) as watch:
-            watch.kill(signal.SIGTERM)  # has an effect only while it imports; it has no ranks then
+            # SIGTERM terminates a forkserver that is still importing, and so has no forks. Later it is ignored.
+            watch.kill(signal.SIGTERM)
             watch.kill(signal.SIGCONT)
         if not at_once:
-            self._thread.join(END_SECONDS)
-        end_process(self._forkserver, END_SECONDS)
+            self._thread.join(EXIT_SECONDS)
+        end_process(self._forkserver, EXIT_SECONDS)
 
     def _supervise(self) -> None:
+        """Restart the forkserver whenever it exits, until `shut_down` is called."""
         while True:
-            # This kills a forkserver that stays stopped, since it can't report the end of a rank.
+            # The wait also kills a forkserver that stays suspended, because it couldn't report a rank's exit.
             wait_for_end(self._forkserver, self._settings.config.spec.timeouts.lease)
             self._pipe.close()
-            if not (self._ending or self._drop_unforkable()):
+            exit_was_expected = self._shutting_down or self._drop_unforkable_import()
+            if not exit_was_expected:
                 time.sleep(RESTART_SECONDS)
                 self.needed.wait()
             with self._lock:
-                if self._ending:
+                if self._shutting_down:
                     return
                 try:
                     self._forkserver, self._pipe = start_forkserver(self._settings, self._environ)
@@ -164,20 +201,26 @@ class ForkserverSupervisor:
                     self._give_up()
                     return
 
-    def _drop_unforkable(self) -> bool:
-        """Leave out the import that the last forkserver has reported. Returns whether there was one."""
+    def _drop_unforkable_import(self) -> bool:
+        """If the last forkserver reported an import that forks can't share, remove that import from the settings.
+
+        Returns whether there was such a report.
+        """
         try:
             file = self._settings.unforkable_file
-            which, problem = json.loads(file.read_text())
+            culprit, problem = json.loads(file.read_text())
             file.unlink()
         except (OSError, ValueError):
             return False
-        if isinstance(which, int):
-            self._settings = replace(self._settings, head=which, head_problem=problem)
+
+        if isinstance(culprit, int):
+            self._settings = replace(self._settings, max_head_imports=culprit, head_problem=problem)
         else:
-            self._preload_only(tuple(module for module in self._settings.config.preload if module != which))
-            self.warnings.append(f"preload: {which} {problem}, so each rank imports it itself. Remove it from preload")
+            self._set_preload(tuple(module for module in self._settings.config.preload if module != culprit))
+            self.warnings.append(
+                f"preload: {culprit} {problem}, so each rank imports it itself. Remove it from preload"
+            )
         return True
 
-    def _preload_only(self, modules: tuple[str, ...]) -> None:
+    def _set_preload(self, modules: tuple[str, ...]) -> None:
         self._settings = replace(self._settings, config=replace(self._settings.config, preload=modules))

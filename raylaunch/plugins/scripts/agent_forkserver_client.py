@@ -1,6 +1,7 @@
-"""The agent's connection to one fork of the node's forkserver, and the base class of the workers that are such forks.
+"""The node agent's side of the forkserver protocol, which `forkserver.py` describes.
 
-`forkserver.py` describes the protocol.
+`ForkserverClient` requests one fork and exchanges messages with it. `ForkWorker` builds on the client, and is the base
+class of the two kinds of forked workers.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.system import shared_folders
 from raylaunch.errors import Ending, EndKind
-from raylaunch.plugins.scripts.agent_forkserver import MAIN, ExitStatus, ForkserverError, Imports
-from raylaunch.plugins.scripts.agent_numa import binding
-from raylaunch.plugins.scripts.messages import SIZE_BYTES, ForkRequest, frame
+from raylaunch.plugins.scripts.agent_forkserver import WORKER_FORKSERVER, ExitStatus, ForkserverError, PreloadMode
+from raylaunch.plugins.scripts.agent_numa import choose_cpu_binding
+from raylaunch.plugins.scripts.messages import SIZE_BYTES, ForkRequest, encode_message
 
 #: Timeout and poll interval for connecting to a forkserver that is restarting, in seconds.
 CONNECT_SECONDS = 60.0
@@ -30,50 +31,65 @@ POLL_INTERVAL = 0.02
 
 
 class ForkserverClient:
-    """One connection. Replies arrive in call order. Once it is closed, calls raise `WorkerGoneError`."""
+    """The connection to one fork.
 
-    def __init__(self, directory: str, forkserver: str = MAIN) -> None:
+    The fork replies to calls in the order in which they were sent. Once the fork has exited or the connection is
+    closed, calls raise `WorkerGoneError`.
+    """
+
+    def __init__(self, directory: str, forkserver: str = WORKER_FORKSERVER) -> None:
         self._directory = directory
         self.forkserver = forkserver
         self._writer: asyncio.StreamWriter | None = None
-        self._replies: deque[asyncio.Future[Any]] = deque()
-        #: Completes when the fork has ended, or with None when the connection has.
-        self.ended: asyncio.Task[ExitStatus | None]
+        self._pending_replies: deque[asyncio.Future[Any]] = deque()
+        #: The task that reads the replies. Its result is the fork's exit status, or None if the connection closes
+        #: before that status arrives.
+        self.exit_status: asyncio.Task[ExitStatus | None]
         #: Whether `close` was called.
         self.closed = False
 
-    async def fork(self, imports: Imports) -> Process:
-        """Request a fork. May be repeated if the fork dies. Raises `ForkserverError`, `WorkerGoneError`."""
+    async def fork(self, mode: PreloadMode) -> Process:
+        """Request a fork, and return its process. If the fork dies, this method may be called again.
+
+        Raises:
+            ForkserverError: the forkserver can't fork, or has failed to preload its modules.
+            WorkerGoneError: the client was closed, or the forkserver or the fork is gone.
+        """
         if self._writer is not None:
             self._writer.close()
-        until = time.monotonic() + CONNECT_SECONDS
-        while not self.closed and time.monotonic() < until:
+
+        deadline = time.monotonic() + CONNECT_SECONDS
+        while not self.closed and time.monotonic() < deadline:
             try:
-                reader, self._writer = await _open(self._directory, self.forkserver)
-            except (FileNotFoundError, ConnectionRefusedError):  # no forkserver listens yet
+                reader, self._writer = await _connect(self._directory, self.forkserver)
+            except (FileNotFoundError, ConnectionRefusedError):  # no forkserver is listening yet
                 await asyncio.sleep(POLL_INTERVAL)
-            else:
-                if not self.closed:
-                    self._writer.write(imports.value)
-                    self.ended = asyncio.get_running_loop().create_task(self._read_replies(reader, self._writer))
-                    process: Process | None = await self.next_answer()
-                    if process is not None:
-                        return process
-                    until = time.monotonic() + CONNECT_SECONDS  # another forkserver follows, which imports less
-                self._writer.close()
+                continue
+
+            if not self.closed:
+                self._writer.write(mode.value)
+                self.exit_status = asyncio.get_running_loop().create_task(self._read_replies(reader, self._writer))
+                process: Process | None = await self.next_reply()
+                if process is not None:
+                    return process
+                # The reply None means that the forkserver is restarting with fewer imports.
+                deadline = time.monotonic() + CONNECT_SECONDS
+            self._writer.close()
         raise WorkerGoneError
 
     def send(self, message: Any) -> None:
         """Send a one-way message. Does nothing if the connection is closed."""
         if self._writer is not None and not self._writer.is_closing():
-            self._writer.write(frame(message))
+            self._writer.write(encode_message(message))
 
-    async def deposit(self, descriptor: int) -> None:
-        """Keep a file open for as long as the fork runs, even if the agent ends. The fork must read no more messages.
+    async def keep_file_open(self, descriptor: int) -> None:
+        """Keep a file open for as long as the fork runs, even if the agent dies.
 
-        The descriptor stays unread in the connection, whose other end the forkserver holds.
+        This sends the descriptor over the connection, where nobody receives it. Linux keeps a descriptor in transit
+        open while the receiving socket exists, and the forkserver holds that socket. Call this method only after
+        sending the last message that the fork will read.
         """
-        assert self._writer is not None, "it has forked"
+        assert self._writer is not None, "fork() has been called"
         while self._writer.transport.get_write_buffer_size():  # noqa: ASYNC110 - `drain` may leave data in the buffer
             await asyncio.sleep(POLL_INTERVAL)
         if not self._writer.is_closing():
@@ -81,20 +97,19 @@ class ForkserverClient:
                 socket.send_fds(connection, [b"\0"], [descriptor])
 
     def call(self, name: str, *arguments: Any) -> asyncio.Future[Any]:
-        """Send a call. Returns a future of the reply."""
+        """Call the method `name` of the fork's `WorkerProcess`, and return a future for the reply."""
         self.send((name, arguments))
-        return self.next_answer()
+        return self.next_reply()
 
-    def next_answer(self) -> asyncio.Future[Any]:
-        """Return a future of the next reply that no other future waits for."""
-        answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        # Retrieve the exception: otherwise asyncio logs it if the caller has given up.
-        answer.add_done_callback(lambda done: done.cancelled() or done.exception())
-        if self._writer is None or self.closed or self.ended.done():
-            answer.set_exception(WorkerGoneError())
+    def next_reply(self) -> asyncio.Future[Any]:
+        """Return a future for the reply that follows all replies which are already expected."""
+        reply: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        reply.add_done_callback(_retrieve_exception)
+        if self._writer is None or self.closed or self.exit_status.done():
+            reply.set_exception(WorkerGoneError())
         else:
-            self._replies.append(answer)
-        return answer
+            self._pending_replies.append(reply)
+        return reply
 
     def close(self) -> None:
         """Close the connection, and prevent further forks."""
@@ -103,37 +118,47 @@ class ForkserverClient:
             self._writer.transport.abort()
 
     async def _read_replies(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> ExitStatus | None:
+        """Deliver replies until the fork exits, and return its exit status, or None if no status arrives."""
         error: Exception = WorkerGoneError()
         try:
             while True:
                 size = int.from_bytes(await reader.readexactly(SIZE_BYTES), "big")
-                message = pickle.loads(await reader.readexactly(size))  # noqa: S301 - by the run's processes
+                message = pickle.loads(await reader.readexactly(size))  # noqa: S301 - from our own process
                 if isinstance(message, ExitStatus):
                     return message
                 if isinstance(message, ForkserverError):
                     error = message
                     return None
                 self._deliver(message)
-        except Exception:  # the connection has ended, or a message can't be read
-            writer.close()  # which ends the fork
+        except Exception:  # the connection has closed, or a message can't be read
+            writer.close()  # the fork exits when it notices this
             return None
         finally:
-            while self._replies:
+            while self._pending_replies:
                 self._deliver(error)
 
-    def _deliver(self, answer: Any) -> None:
-        waiting = self._replies.popleft()
-        if waiting.cancelled():
+    def _deliver(self, reply: Any) -> None:
+        """Complete the oldest pending future with a reply or an exception."""
+        future = self._pending_replies.popleft()
+        if future.cancelled():
             return
-        if isinstance(answer, Exception):
-            waiting.set_exception(answer)
+        if isinstance(reply, Exception):
+            future.set_exception(reply)
         else:
-            waiting.set_result(answer)
+            future.set_result(reply)
 
 
-async def _open(directory: str, forkserver: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    with shared_folders.own_folder(directory) as folder:  # its path is short; a socket's can have at most 107 bytes
-        return await asyncio.open_unix_connection(f"{folder}/{forkserver}.sock")
+def _retrieve_exception(future: asyncio.Future[Any]) -> None:
+    """Mark a future's exception as retrieved, so that asyncio doesn't log it if the caller has stopped waiting."""
+    if not future.cancelled():
+        future.exception()
+
+
+async def _connect(directory: str, forkserver: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to the Unix socket of the named forkserver."""
+    # A socket path is limited to 107 bytes, so reach the directory through a short alias.
+    with shared_folders.own_folder(directory) as short_path:
+        return await asyncio.open_unix_connection(f"{short_path}/{forkserver}.sock")
 
 
 class ForkWorker(NodeWorker):
@@ -144,34 +169,47 @@ class ForkWorker(NodeWorker):
         self._client = ForkserverClient(config.directory)
 
     async def prepare(self) -> int | Ending:
-        """See `NodeWorker`."""
+        """Send the fork its configuration, tell it to open a store, and return the store's port."""
         self._client.send((self._worker, self._config))
         port: int | Ending = await self._client.call("prepare")
         return port
 
     async def answer(self) -> None:
-        """See `NodeWorker`."""
+        """Ping the fork, and wait for its reply."""
         await self._client.call("answer")
 
     def close(self) -> None:
-        """See `NodeWorker`."""
+        """Close the connection to the fork, and release the worker's resources."""
         self._client.close()
         super().close()
 
-    async def _fork(self, imports: Imports) -> Process:
-        """Start the worker's process. See `ForkserverClient.fork`."""
-        self._process = await self._client.fork(imports)
-        self._client.send(await self._in_thread(self._request, imports is Imports.NONE))
-        await self._client.next_answer()
+    async def _fork(self, mode: PreloadMode) -> Process:
+        """Fork the worker's process, and wait until it accepts calls. See `ForkserverClient.fork` for errors."""
+        self._process = await self._client.fork(mode)
+        fresh_interpreter = mode is PreloadMode.NONE
+        request = await self._in_thread(self._build_request, fresh_interpreter)
+        self._client.send(request)
+        await self._client.next_reply()
         return self._process
 
     def _cpu_binding(self, assignment: Assignment) -> tuple[tuple[int, ...], str]:
-        return binding(self._config.command, assignment, use_gpu=self._config.use_gpu)
+        return choose_cpu_binding(self._config.command, assignment, use_gpu=self._config.use_gpu)
 
-    def _request(self, fresh_interpreter: bool) -> ForkRequest:
-        config, log = self._config, str(log_path(self._directory, self._log))
-        return ForkRequest(Entry.FUNCTION, "", (), config.cwd, config.worker_env(), log, log, fresh_interpreter)
+    def _build_request(self, fresh_interpreter: bool) -> ForkRequest:
+        """Return the request that turns a new fork into a `WorkerProcess`."""
+        log_file = str(log_path(self._directory, self._log))
+        return ForkRequest(
+            entry=Entry.FUNCTION,
+            target="",
+            args=(),
+            cwd=self._config.cwd,
+            env=self._config.worker_env(),
+            stdout=log_file,
+            stderr=log_file,
+            fresh_interpreter=fresh_interpreter,
+        )
 
-    def _died_at_start(self, forkserver: str = MAIN) -> Ending:
+    def _startup_failure(self, forkserver: str = WORKER_FORKSERVER) -> Ending:
+        """Return the `Ending` of a worker that died during startup, with its output or the forkserver's output."""
         output = printed(self._directory, self._log) or printed(self._directory, forkserver)
-        return Ending(EndKind.KILLED, message="its process or its forkserver ended while it started", traceback=output)
+        return Ending(EndKind.KILLED, message="its process or its forkserver died during startup", traceback=output)

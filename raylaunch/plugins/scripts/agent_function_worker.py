@@ -1,4 +1,8 @@
-"""A fork whose rank calls a function (`isolation="process"`). `rank/function_rank.py` runs in the fork."""
+"""The node agent's proxy for a forked worker that calls a function (`isolation="process"`).
+
+The fork itself runs `rank_function.py`. It isn't connected to Ray, so the agent copies the pickled function from Ray's
+object store to a file, and copies the return value from a memfd to the object store.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import contextlib
 import mmap
 import os
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import ray
 
@@ -18,51 +22,64 @@ from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.worker_calls import cannot_send, unhealthy
 from raylaunch.errors import Ending, EndKind
-from raylaunch.plugins.scripts.agent_forkserver import ForkserverError, ForkserverSupervisor, Imports
+from raylaunch.plugins.scripts.agent_forkserver import ForkserverError, ForkserverSupervisor, PreloadMode
 from raylaunch.plugins.scripts.agent_forkserver_client import ForkWorker
 
 
+class _StartAttempt(NamedTuple):
+    """One of the ways in which `FunctionWorker.start` tries to start a worker."""
+
+    fresh_interpreter: bool
+    keep_preloading: bool
+
+
 class FunctionFile:
-    """The file with the current run's call, which the forks of a node share."""
+    """The file from which all forks of a node load the current run's function and arguments."""
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
-        self._path = ""
-        self._writing = asyncio.Lock()
+        self._path: str | None = None
+        self._write_lock = asyncio.Lock()
 
-    async def of(self, run: RunConfig) -> str:
-        """Return the path of a run's file. Write it if it doesn't exist yet. Raises OSError."""
+    async def ensure_written(self, run: RunConfig) -> str:
+        """Write the run's file unless it exists already, and return its path. Raises OSError if writing fails."""
         path = os.path.join(self._directory, f"call-{run.run_id}.pickle")
-        async with self._writing:
+        async with self._write_lock:
             if path != self._path:
-                with contextlib.suppress(FileNotFoundError):
-                    os.unlink(self._path)  # of the launcher's previous run
+                if self._path is not None:  # remove the file of the launcher's previous run
+                    with contextlib.suppress(FileNotFoundError):
+                        os.unlink(self._path)
                 await asyncio.to_thread(Path(path).write_bytes, (await run.function).data)
                 self._path = path
         return path
 
 
 class FunctionWorker(ForkWorker):
-    """A worker whose fork becomes the rank."""
+    """Controls a worker that consists of a single fork, which calls the training function once it is promoted."""
 
     def __init__(self, worker: int, config: WorkerConfig, forkserver: ForkserverSupervisor, file: FunctionFile) -> None:
         super().__init__(worker, config)
         self._forkserver = forkserver
-        self._file = file
+        self._function_file = file
 
     async def start(self) -> Process | Ending:
-        """See `NodeWorker`. If the fork dies at once, a preloaded module may not support forks."""
-        for fresh_interpreter, preloads in (
-            (self._config.command.fresh_interpreter, True),
-            (True, True),
-            (True, False),
-        ):
-            if not preloads:
+        """Fork the worker's process.
+
+        If the fork dies immediately, a preloaded module may not support forking. The second attempt therefore executes
+        a new interpreter in the fork, and the third also restarts the forkserver without preloading.
+        """
+        attempts = (
+            _StartAttempt(fresh_interpreter=self._config.command.fresh_interpreter, keep_preloading=True),
+            _StartAttempt(fresh_interpreter=True, keep_preloading=True),
+            _StartAttempt(fresh_interpreter=True, keep_preloading=False),
+        )
+        for attempt in attempts:
+            if not attempt.keep_preloading:
                 await asyncio.to_thread(self._forkserver.stop_preloading)
             try:
-                await self._fork(Imports.NONE if fresh_interpreter else Imports.PRELOAD)
+                await self._fork(PreloadMode.NONE if attempt.fresh_interpreter else PreloadMode.PRELOAD)
             except ForkserverError as error:
-                if fresh_interpreter:
+                if attempt.fresh_interpreter:
                     return Ending(EndKind.KILLED, message=str(error))
             except WorkerGoneError:
                 if self._client.closed:
@@ -70,32 +87,32 @@ class FunctionWorker(ForkWorker):
             else:
                 self._forkserver.has_forked = True
                 return self._process
-        return self._died_at_start()
+        return self._startup_failure()
 
     async def import_early(self, record: Path) -> tuple[str, ...] | Ending:
-        """See `NodeWorker`."""
+        """Tell the fork to import the libraries in `record`. See `NodeWorker` for the result."""
         pinned: tuple[str, ...] | Ending = await self._client.call("import_early", record)
         return pinned
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
-        """See `NodeWorker`. Also calls `run`, so that train_fn starts right after joining."""
+        """Tell the fork to join the process group. Also queue the `run` call, so that train_fn starts without delay."""
         try:
-            function = await self._file.of(run)
+            function_path = await self._function_file.ensure_written(run)
         except OSError as error:
             return unhealthy(self._config.host, f"train_fn and its arguments can't be written to a file: {error}")
-        joined = self._client.call("join", self._rank(assignment, run), function)
+        join_reply = self._client.call("join", self._rank(assignment, run), function_path)
         log_path(self._directory, self._log).unlink(missing_ok=True)  # the rank has logs of its own
         self._ended = self._client.call("run")
-        failed: Ending | None = await joined
-        return failed
+        failure: Ending | None = await join_reply
+        return failure
 
     async def result(self) -> Any:
-        """See `NodeWorker`."""
+        """Copy the function's return value to Ray's object store. See `NodeWorker` for the result."""
         path: str | Ending = await self._client.call("collect")
         if isinstance(path, Ending):
             return path
         try:
-            reference = await asyncio.get_running_loop().run_in_executor(None, _store, path)
+            reference = await asyncio.get_running_loop().run_in_executor(None, _put_in_object_store, path)
         except WorkerGoneError:
             raise
         except Exception as error:  # Ray's object store is full
@@ -104,8 +121,8 @@ class FunctionWorker(ForkWorker):
         return reference
 
 
-def _store(path: str) -> Any:
-    """Copy a pickled value to Ray's object store. Returns a reference to a tuple with it."""
+def _put_in_object_store(path: str) -> Any:
+    """Put the pickled value at `path` into Ray's object store, wrapped in a 1-tuple, and return the reference."""
     try:
         with open(path, "rb") as file:
             pickled = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)

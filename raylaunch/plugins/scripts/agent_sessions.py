@@ -1,11 +1,20 @@
-"""The process sessions of ranks that run commands: finds their processes, and ends whole sessions.
+"""Terminates a rank that runs a command line, together with the processes that the rank has started.
 
-The rank gets SIGTERM first, because it may need the other processes in order to save. They get SIGTERM when it has
-ended. At the deadline all get SIGKILL. A resource tracker gets neither signal, because it frees the shared memory of
-the other processes after their end.
+Each such rank is the leader of a Linux session (see setsid(2)), so its descendants can be found by their session id.
+The node agent uses this module to stop ranks, and a forkserver uses it to clean up when the agent is gone.
 
-Another signal, which the launcher forwards, goes to the rank's whole process group, as under torchrun: a shell that
-wraps a script doesn't pass Ctrl-C on. That group gets no SIGTERM afterwards, since it may be saving.
+A session is terminated in three stages:
+
+1. Only the rank receives SIGTERM, because it may need its child processes in order to save a checkpoint.
+2. When the rank has exited, the remaining processes receive SIGTERM.
+3. At the deadline, all processes that are still alive receive SIGKILL.
+
+Resource trackers, such as multiprocessing's, receive neither signal. They free the shared memory of the other processes
+after those have exited.
+
+If the launcher forwards a different signal, such as SIGINT, that signal goes to the rank's whole Unix process group, as
+under torchrun. This is necessary because a shell that wraps a script doesn't pass Ctrl-C on. The members of the Unix
+process group receive no SIGTERM afterwards, since they may be saving a checkpoint.
 """
 
 from __future__ import annotations
@@ -27,10 +36,10 @@ from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.events import EarlierRanksRemain
 from raylaunch.core.system.linux import SESSION, STARTED, STATE, stat_fields
 
-#: The user is told when ranks have outlived SIGTERM by this many seconds.
-NOTICE_SECONDS = 3.0
-#: How long the end of a session waits for its resource tracker, in seconds. A tracker usually takes milliseconds.
-CLEANER_SECONDS = 1.0
+#: The user is told about ranks that are still running this many seconds after SIGTERM.
+SLOW_EXIT_SECONDS = 3.0
+#: How long to wait for a session's resource trackers to exit, in seconds. They usually take milliseconds.
+TRACKER_SECONDS = 1.0
 
 
 @dataclass(eq=False)
@@ -39,16 +48,21 @@ class RankSession:
 
     leader: Process
     generation: int
-    #: When the remaining processes get SIGKILL.
+    #: The `time.monotonic()` at which the remaining processes receive SIGKILL.
     deadline: float = math.inf
-    #: Whether the rank's process group has got a forwarded signal.
-    forwarded: bool = False
-    #: Ends the session. Its result is the leader's pid if the leader doesn't end, and otherwise 0.
-    ending: asyncio.Task[int] | None = None
+    #: Whether a signal other than SIGTERM has been forwarded to the rank's Unix process group.
+    signal_forwarded: bool = False
+    #: The task that terminates the session. It returns the leader's pid if the leader survives SIGKILL, or else None.
+    termination: asyncio.Task[int | None] | None = None
 
 
 class RankSessions:
-    """The sessions on this node. One that survives SIGKILL for `kill_timeout` seconds is abandoned."""
+    """Tracks and terminates the sessions of the ranks on this node.
+
+    Args:
+        stop_seconds: the time between SIGTERM and SIGKILL in `terminate_older`.
+        kill_timeout: how many seconds to wait for a process after SIGKILL before abandoning it.
+    """
 
     def __init__(self, stop_seconds: float, kill_timeout: float) -> None:
         self._stop_seconds = stop_seconds
@@ -62,125 +76,162 @@ class RankSessions:
 
     def add(self, leader: Process, generation: int) -> RankSession:
         """Add the session of a rank."""
-        session = self._sessions[leader.pid] = RankSession(leader, generation)
+        session = RankSession(leader=leader, generation=generation)
+        self._sessions[leader.pid] = session
         return session
 
-    def end(self, session: RankSession, seconds: float, number: int = signal.SIGTERM) -> asyncio.Task[int]:
-        """End a session within `seconds`, by a signal. A second call can only shorten the time. Returns `ending`."""
-        if session.ending is None and number != signal.SIGTERM:
-            session.forwarded = True
-            with contextlib.suppress(OSError):  # the group has ended. Its id isn't reused: see `members`
-                os.killpg(session.leader.pid, number)
+    def terminate(self, session: RankSession, seconds: float, signum: int = signal.SIGTERM) -> asyncio.Task[int | None]:
+        """Start terminating a session with the signal `signum`, followed by SIGKILL after `seconds`.
+
+        Returns the task `session.termination`. Calling this method again can only move the deadline earlier.
+        """
+        if session.termination is None and signum != signal.SIGTERM:
+            session.signal_forwarded = True
+            # OSError means that all members have exited. The id can't have been reused (see `find_session_members`).
+            with contextlib.suppress(OSError):
+                os.killpg(session.leader.pid, signum)
         session.deadline = min(session.deadline, time.monotonic() + seconds)
-        session.ending = session.ending or asyncio.get_running_loop().create_task(self._end(session))
-        return session.ending
+        if session.termination is None:
+            session.termination = asyncio.get_running_loop().create_task(self._terminate_session(session))
+        return session.termination
 
     def kill_all(self) -> None:
-        """End all sessions at once."""
+        """Kill all sessions, without a grace period."""
         for session in self._sessions.values():
-            self.end(session, 0.0)
+            self.terminate(session, 0.0)
 
-    async def end_older(self, generation: float = math.inf) -> int:
-        """End the sessions of older generations, and wait. Returns the pid of a rank that doesn't end, or 0."""
-        older = [self.end(one, self._stop_seconds) for one in self._sessions.values() if one.generation < generation]
-        return max([await asyncio.shield(ending) for ending in older], default=0)
+    async def terminate_older(self, generation: float = math.inf) -> int | None:
+        """Terminate the sessions that are older than `generation` (by default, all sessions), and wait for them.
+
+        Returns the pid of a rank that has survived SIGKILL, or None if all ranks have exited.
+        """
+        tasks = [self.terminate(session, self._stop_seconds) for session in self._older_than(generation)]
+        surviving_pids = [await asyncio.shield(task) for task in tasks]
+        return max((pid for pid in surviving_pids if pid is not None), default=None)
 
     async def report_older(self, generation: int, emit: Callable[[EarlierRanksRemain], None]) -> None:
-        """Report the sessions of older generations that still exist after `NOTICE_SECONDS`."""
-        await asyncio.sleep(NOTICE_SECONDS)
-        older = [one for one in self._sessions.values() if one.generation < generation and one.ending is not None]
-        if older and (seconds := max(one.deadline for one in older) - time.monotonic()) > 0:
+        """Report the sessions of older generations that still exist after `SLOW_EXIT_SECONDS`."""
+        await asyncio.sleep(SLOW_EXIT_SECONDS)
+        sessions = [session for session in self._older_than(generation) if session.termination is not None]
+        if not sessions:
+            return
+        seconds = max(session.deadline for session in sessions) - time.monotonic()
+        if seconds > 0:
             emit(
                 EarlierRanksRemain(
                     generation=generation,
                     host=socket.gethostname(),
-                    pids=tuple(one.leader.pid for one in older),
+                    pids=tuple(session.leader.pid for session in sessions),
                     seconds=seconds,
                 )
             )
 
-    async def _end(self, session: RankSession) -> int:
+    def _older_than(self, generation: float) -> list[RankSession]:
+        return [session for session in self._sessions.values() if session.generation < generation]
+
+    async def _terminate_session(self, session: RankSession) -> int | None:
+        """Terminate the leader, and then the rest of the session. Return the leader's pid if it survives."""
         try:
-            await self._end_process(session.leader, session, kill_timeout=0.0)
+            await self._terminate_process(session.leader, session, kill_timeout=0.0)
+
+            # Search repeatedly, because a process may start new children while it shuts down.
             while True:
-                processes = await self._members(session)
-                cleaners = [process for process in processes if is_cleaner(process.pid)]
-                others = [process for process in processes if process not in cleaners]
-                endings = [self._end_process(process, session, self._kill_timeout) for process in others]
-                if not others or not all(await asyncio.gather(*endings)):
+                processes = await self._find_members(session)
+                trackers = [process for process in processes if is_cleaner(process.pid)]
+                targets = [process for process in processes if process not in trackers]
+                if not targets:
                     break
-            await _wait_for_cleaners(cleaners)
-            # The leader looks like a zombie before its last thread has ended.
-            return 0 if await self._end_process(session.leader, session, self._kill_timeout) else session.leader.pid
+                terminations = [self._terminate_process(process, session, self._kill_timeout) for process in targets]
+                all_exited = all(await asyncio.gather(*terminations))
+                if not all_exited:
+                    break
+            await _wait_for_trackers(trackers)
+
+            # The search skips zombies, but the leader looks like a zombie before its last thread has exited.
+            leader_exited = await self._terminate_process(session.leader, session, self._kill_timeout)
+            return None if leader_exited else session.leader.pid
         finally:
             del self._sessions[session.leader.pid]
 
-    async def _end_process(self, process: Process, session: RankSession, kill_timeout: float) -> bool:
-        """Return whether the process has exited within `kill_timeout` seconds of the deadline."""
+    async def _terminate_process(self, process: Process, session: RankSession, kill_timeout: float) -> bool:
+        """Send SIGTERM to a process, and SIGKILL at the session's deadline.
+
+        Returns True when the process exits, or False if it is still alive `kill_timeout` seconds after the deadline.
+        """
         with Watch(process) as watch:
             if time.monotonic() < session.deadline:
-                if not (session.forwarded and _group_of(process) == session.leader.pid):
+                already_signalled = session.signal_forwarded and _pgid_of(process) == session.leader.pid
+                if not already_signalled:
                     watch.kill(signal.SIGTERM)
-                watch.kill(signal.SIGCONT)  # a stopped process gets a signal only when it continues
+                watch.kill(signal.SIGCONT)  # a stopped process handles signals only after it resumes
             while watch.alive():
-                late = time.monotonic() - session.deadline
-                if late >= 0:
+                seconds_overdue = time.monotonic() - session.deadline
+                if seconds_overdue >= 0:
                     watch.kill()
-                if late >= kill_timeout:
+                if seconds_overdue >= kill_timeout:
                     return False
                 await asyncio.sleep(END_POLL_INTERVAL)
         return True
 
-    async def _members(self, session: RankSession) -> list[Process]:
-        """Return a session's living processes. Sessions that end together share one search."""
+    async def _find_members(self, session: RankSession) -> list[Process]:
+        """Return the live processes of a session. Concurrent calls share a single search of /proc."""
 
         async def search() -> dict[int, list[Process]]:
             await asyncio.sleep(END_POLL_INTERVAL / 2)
             self._next_search = None
-            return members(self._sessions)
+            return find_session_members(self._sessions)
 
-        self._next_search = self._next_search or asyncio.get_running_loop().create_task(search())
-        return (await self._next_search)[session.leader.pid]
+        if self._next_search is None:
+            self._next_search = asyncio.get_running_loop().create_task(search())
+        processes_by_session = await self._next_search
+        return processes_by_session[session.leader.pid]
 
 
-def members(sessions: Collection[int]) -> dict[int, list[Process]]:
-    """Return the living processes of each session, with one search of /proc.
+def find_session_members(sessions: Collection[int]) -> dict[int, list[Process]]:
+    """Search /proc once, and return the live processes for each of the given session ids.
 
-    Processes of other users, such as sudo's, can't be ended, and are left out, apart from a leader. A session's id is
-    its leader's pid. The caller must make sure that the id is not reused, by not reaping the leader.
+    Processes that belong to other users, such as sudo, can't be killed. They are omitted unless they lead a session.
+
+    A session id is the pid of the session's leader. The caller must ensure that the leader has not been reaped, because
+    the id could then be reused.
     """
-    found: dict[int, list[Process]] = {session: [] for session in sessions}
+    processes: dict[int, list[Process]] = {session_id: [] for session_id in sessions}
     for pid in psutil.pids():
         fields = stat_fields(pid)
-        running = fields and int(fields[SESSION]) in found and fields[STATE] not in (b"Z", b"X")
-        if running and (pid in found or _may_signal(pid)):
-            found[int(fields[SESSION])].append(Process(pid, int(fields[STARTED])))
-    return found
+        if not fields or fields[STATE] in (b"Z", b"X"):  # the process is gone, a zombie, or dead
+            continue
+        session_id = int(fields[SESSION])
+        is_leader = pid in processes
+        if session_id in processes and (is_leader or _may_signal(pid)):
+            processes[session_id].append(Process(pid=pid, started=int(fields[STARTED])))
+    return processes
 
 
-async def _wait_for_cleaners(cleaners: list[Process]) -> None:
-    """Wait briefly until the cleaners have exited, because the next rank may create shared memory of the same name."""
-    deadline = time.monotonic() + CLEANER_SECONDS
-    for cleaner in cleaners:
-        with Watch(cleaner) as watch:
+async def _wait_for_trackers(trackers: list[Process]) -> None:
+    """Wait briefly for resource trackers to exit, because the next rank may reuse the names of shared memory."""
+    deadline = time.monotonic() + TRACKER_SECONDS
+    for tracker in trackers:
+        with Watch(tracker) as watch:
             while watch.alive():
                 if time.monotonic() >= deadline:
                     return
                 await asyncio.sleep(END_POLL_INTERVAL)
 
 
-def _group_of(process: Process) -> int:
+def _pgid_of(process: Process) -> int | None:
+    """Return the id of the process's Unix process group, or None if the process is gone."""
     try:
         return os.getpgid(process.pid)
     except ProcessLookupError:
-        return 0
+        return None
 
 
 def _may_signal(pid: int) -> bool:
+    """Return whether this process has permission to send signals to `pid`."""
     try:
         os.kill(pid, 0)
     except PermissionError:
         return False
-    except ProcessLookupError:  # it has ended meanwhile
+    except ProcessLookupError:  # the process has exited in the meantime
         pass
     return True

@@ -1,4 +1,8 @@
-"""Launches a command, and decides whether the ranks of a command or a function need a fresh interpreter."""
+"""The driver's part of running ranks in forked processes.
+
+`raylaunch run` starts its run through `launch_command`. The hooks decide whether the ranks can use the forkserver's
+imports, or whether each rank must start a new interpreter.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +24,18 @@ logger = logging.getLogger("raylaunch")
 def launch_command(
     options: Options, run_id: str, max_restarts: int, command: RankCommand, logs: Logs, *, plugins: tuple[str, ...]
 ) -> RunResult:
-    """Carry out a single run of a command. Each rank's value is None. It raises what `raylaunch.run` raises.
+    """Run a command line on all ranks, and wait until the run finishes.
 
-    Commands get the driver's environment without the variables that only apply to the driver's process. On other nodes,
-    variables that describe the driver's machine are left out too, unless `copy_env` names them. `runtime_env`
-    overrides these variables, and `env` overrides both. Commands form their process group themselves.
+    The user's program initializes the process group itself. The value of each rank in the result is None, and the
+    errors are the same as for `raylaunch.run`.
+
+    The ranks inherit the driver's environment, except for variables that apply only to the driver's process. On other
+    nodes, variables that describe the driver's host are omitted too, unless `copy_env` names them. The variables in
+    `runtime_env` override inherited variables, and `env` overrides both.
     """
     runtime_env = dict(options.runtime_env or {})
     env = {**(runtime_env.get("env_vars") or {}), **(options.env or {})}
-    if "working_dir" in runtime_env:  # the commands run in that folder
+    if "working_dir" in runtime_env:  # the ranks run in Ray's copy of that directory
         command = replace(command, cwd="")
     options = replace(options, backend=None, env=env, copy_env=("*", *options.copy_env))
     with Session(options, run_id, held=False, plugins=plugins, command=command, logs=logs) as session:
@@ -37,7 +44,7 @@ def launch_command(
 
 
 def _explain_slow_restarts(options: Options, max_restarts: int, command: RankCommand) -> None:
-    """Tell the user that a program gets no early imports, if the run may restart and expects them."""
+    """Tell the user if restarts will be slow because the ranks run an executable instead of a Python script."""
     expects_early_imports = options.spares != 0 and not command.fresh_interpreter
     if command.entry is Entry.PROGRAM and max_restarts != 0 and expects_early_imports:
         logger.info(
@@ -47,16 +54,16 @@ def _explain_slow_restarts(options: Options, max_restarts: int, command: RankCom
         )
 
 
-def _why_fresh_interpreter(options: Options, command: RankCommand) -> str:
-    """Return why each rank needs a new interpreter, or ''."""
+def _fresh_interpreter_reason(options: Options, command: RankCommand) -> str | None:
+    """Return the reason why each rank needs a new interpreter, or None if a plain fork will do."""
     if command.entry is not Entry.FUNCTION:
-        return "--no-preload is set" if command.fresh_interpreter else ""
+        return "--no-preload is set" if command.fresh_interpreter else None
     if not options.preload:
         return "preload is empty"
     for runtime_env in (options.runtime_env or {}, ray.get_runtime_context().runtime_env):
-        if "nsight" in runtime_env or "_nsight" in runtime_env:  # it follows only new programs
+        if "nsight" in runtime_env or "_nsight" in runtime_env:  # Nsight follows a child only after an exec
             return "runtime_env has nsight"
-    return ""
+    return None
 
 
 def hooks() -> DriverHooks:
@@ -65,11 +72,15 @@ def hooks() -> DriverHooks:
 
 
 def _configure(config: WorkerConfig, options: Options) -> WorkerConfig:
-    reason = _why_fresh_interpreter(options, config.command)
-    return replace(config, command=replace(config.command, fresh_interpreter=bool(reason)))
+    """Return a copy of `config` that specifies whether each rank starts a new interpreter."""
+    reason = _fresh_interpreter_reason(options, config.command)
+    return replace(config, command=replace(config.command, fresh_interpreter=reason is not None))
 
 
 def _open_session(driver: Driver) -> SessionHooks:
-    if not driver.config.actors and (reason := _why_fresh_interpreter(driver.options, driver.config.command)):
-        driver.journal.note(f"each worker starts a new interpreter: {reason}")
+    """If forked workers start new interpreters, note the reason in the journal."""
+    if not driver.config.actors:
+        reason = _fresh_interpreter_reason(driver.options, driver.config.command)
+        if reason is not None:
+            driver.journal.note(f"each worker starts a new interpreter: {reason}")
     return SessionHooks()

@@ -1,11 +1,30 @@
-"""The forkserver: a plain process on each node that imports libraries once and forks the node's workers or ranks.
+"""The forkserver: a process on each node that imports libraries once, and then forks the node's workers or ranks.
 
-It uses neither CUDA nor Python threads. The agent starts it (`agent_forkserver.py`), and opens one connection to its
-socket for each fork (`agent_forkserver_client.py`). The first byte says what the fork needs (`Imports`). The fork takes
-over the connection (`rank_fork.py`). When it has ended, the forkserver sends its `ExitStatus`.
+Importing torch takes seconds, while forking a process that has already imported torch takes milliseconds. The node
+agent therefore starts a forkserver (`agent_forkserver.py`), and asks it for a fork whenever it needs a process.
 
-A fork stays a zombie until the agent closes the connection. Until then /proc has its exit status, and no other process
-can get its pid. The forkserver exits when the agent or the raylet has ended, and its forks end with it.
+**Imports.** Not everything survives a fork. The child has none of its parent's other threads, and it can't use CUDA if
+the parent has initialised CUDA. A library that reads a variable such as RANK during its import would also see the wrong
+value. The only way to learn whether a library does any of this is to import it, and an import can't be undone. So the
+forkserver checks itself after each import. If it finds a problem, it names the import in a file and exits. The agent
+then starts a new forkserver, which leaves that import to the ranks.
+
+**Protocol.** The forkserver listens on a Unix socket, and each connection belongs to exactly one fork:
+
+1. The agent connects (`agent_forkserver_client.py`), and sends one byte, a `PreloadMode`.
+2. The forkserver forks. If it can't, it replies with a `ForkserverError`. If it is about to be restarted, it replies
+   with None, and the agent connects again.
+3. The fork inherits the connection, and sends its pid. From then on, the agent talks directly to the fork
+   (`rank_fork.py`). The forkserver keeps its own copy of the connection open, but doesn't read from it.
+4. When the fork exits, the forkserver sends the `ExitStatus`, but doesn't reap the fork yet. As long as the fork is a
+   zombie, /proc shows its exit status and no other process can receive its pid. So the agent can safely send signals to
+   the fork's session.
+5. The agent closes the connection, and the forkserver reaps the fork.
+
+**Control flow.** Like `os.fork`, `Forkserver.serve` returns in more than one process. It returns in every new fork, so
+that the user's program runs directly under `main`, outside the event loop and its exception handlers. In the forkserver
+itself, it returns only when the agent has closed the forkserver's stdin or has died, or when the raylet has died. The
+forkserver then exits, and Linux kills any remaining forks (PR_SET_PDEATHSIG).
 """
 
 from __future__ import annotations
@@ -41,18 +60,19 @@ from raylaunch.plugins.early_imports.forkserver import Head, UnshareableError
 from raylaunch.plugins.early_imports.rank import EarlyImports
 from raylaunch.plugins.early_imports.rank_effects import difference
 from raylaunch.plugins.scripts.agent_forkserver import (
-    FOR_SCRIPTS,
+    SCRIPT_FORKSERVER,
     ExitStatus,
     ForkserverError,
     ForkserverSettings,
-    Imports,
+    PreloadMode,
 )
 from raylaunch.plugins.scripts.agent_sessions import RankSessions
-from raylaunch.plugins.scripts.messages import frame
-from raylaunch.plugins.scripts.rank_fork import become
+from raylaunch.plugins.scripts.messages import encode_message
+from raylaunch.plugins.scripts.rank_fork import run_in_fork
 
-#: The module that the first DDP model or optimizer of a process imports (torch 2.15).
+#: torch 2.15 imports this module when a process creates its first DDP model or optimizer.
 DDP_MODULE = "torch._dynamo"
+_STDIN = 0
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None)
 
@@ -67,91 +87,111 @@ class Fork:
 
 
 class Forkserver:
-    """The event loop of the forkserver. It has one thread, which waits for readable file descriptors."""
+    """Imports the libraries, and then serves the agent's requests in a single-threaded event loop."""
 
     def __init__(self, settings: ForkserverSettings, listener: socket.socket) -> None:
         self._settings = settings
-        self._config = config = settings.config
+        config = settings.config
+        self._config = config
         self._pid = os.getpid()
         self._selector = selectors.DefaultSelector()
         self._forks: set[Fork] = set()
         self._raylet = Watch(config.raylet)
         self._listener = listener
-        self._failed = ""
-        self.early = EarlyImports()
-        self.head = Head(config.command, config.command.cwd, self.early, use_gpu=config.use_gpu)
-        for file in (0, listener, self._raylet):  # stdin ends with the agent
+        #: The error message if preloading has failed.
+        self._preload_error: str | None = None
+        self.early_imports = EarlyImports()
+        self.head = Head(config.command, config.command.cwd, self.early_imports, use_gpu=config.use_gpu)
+        # Stdin is a pipe from the agent, which becomes readable when the agent closes it or dies.
+        for file in (_STDIN, listener, self._raylet):
             self._selector.register(file, selectors.EVENT_READ)
 
     @gc_paused()
     def run_head(self) -> None:
-        """Run the script's head. Exit if forks can't share an import: the next forkserver stops before it."""
-        if self._settings.name != FOR_SCRIPTS:
+        """Run the script's head (its leading imports), if this is the script forkserver.
+
+        If forks can't share one of the imports, this process exits. The next forkserver stops before that import.
+        """
+        if self._settings.name != SCRIPT_FORKSERVER:
             return
-        unforkable = self._settings.unforkable_file
-        for position, statement in enumerate(self.head.statements(self._settings.head, self._settings.head_problem)):
-            unforkable.write_text(json.dumps([position, "crashes or hangs before the ranks start"]))
+        unforkable_file = self._settings.unforkable_file
+        statements = self.head.statements(self._settings.max_head_imports, self._settings.head_problem)
+        problem: str | None
+        for position, statement in enumerate(statements):
+            # Blame the import in advance, because this process can't write the file after a crash.
+            unforkable_file.write_text(json.dumps([position, "crashes or hangs before the ranks start"]))
             try:
-                with self._time_limit():
+                with self._import_timeout():
                     self.head.run(statement)
             except UnshareableError as error:
                 problem = str(error)
-            except BaseException as error:  # the ranks will import it themselves, and show any error
+            except BaseException as error:  # the ranks will repeat the import, and show any error
                 problem = f"raises {type(error).__name__} before the ranks start"
             else:
-                problem = _problem_in_forks()
+                problem = _find_fork_hazard()
             if problem:
-                unforkable.write_text(json.dumps([position, problem]))
-                self._give_way()
-            unforkable.unlink()
+                unforkable_file.write_text(json.dumps([position, problem]))
+                self._exit_for_restart()
+            unforkable_file.unlink()
 
     @gc_paused()
     def preload(self) -> None:
-        """Import `preload`. A failed import is retried when a fork is requested.
+        """Import the modules in `config.preload`.
 
-        Exit if a module can't be used in forks: the next forkserver doesn't preload it.
+        If an import raises an exception, it is retried when a fork is requested. If forks can't share a module, this
+        process exits, and the next forkserver skips the module.
         """
         add_code_path(self._config.code_path)
         if self._config.calls_function:
             sys.argv = list(self._config.argv)
-        before = dict(os.environ)
-        with contextlib.suppress(OSError):  # torch opens TORCH_LOGS_OUT when it is imported, which may be relative
+        environ_before = dict(os.environ)
+        # When torch is imported, it opens the file TORCH_LOGS_OUT, whose path may be relative.
+        with contextlib.suppress(OSError):
             os.chdir(self._config.command.cwd)
         try:
-            with self._time_limit():
+            with self._import_timeout():
                 for name in self._config.preload:
                     self._preload_module(name)
                 if self._config.calls_function:
                     _import_ddp_module()
-            self._failed = ""
+            self._preload_error = None
         except BaseException as error:  # a module may raise anything, also SystemExit
             traceback.print_exc()
             reason = cannot_import(self._config.preload, error)
-            self._failed = self._failed or reason  # a second import may fail only because of the first
+            # Keep the first error, because a retry may fail only as a consequence of the first attempt.
+            if self._preload_error is None:
+                self._preload_error = reason
+
         os.chdir("/")
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if a module ignores it, there are no exit statuses
+        # If a module has set SIGCHLD to be ignored, Linux would discard the exit statuses of the forks.
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         if self._config.calls_function:
-            self.early.variables.update(difference(before, os.environ))
+            self.early_imports.variables.update(difference(environ_before, os.environ))
 
     def _preload_module(self, name: str) -> None:
-        with self.head.importing() if self._settings.name == FOR_SCRIPTS else contextlib.nullcontext():
-            variable = import_without_rank(name)
-        if problem := f"reads {variable}" if variable else _problem_in_forks():
+        """Import one module, and exit if forks can't share it."""
+        forks_scripts = self._settings.name == SCRIPT_FORKSERVER
+        import_context = self.head.importing() if forks_scripts else contextlib.nullcontext()
+        with import_context:
+            rank_variable = import_without_rank(name)
+
+        problem = f"reads {rank_variable}" if rank_variable else _find_fork_hazard()
+        if problem:
             self._settings.unforkable_file.write_text(json.dumps([name, problem]))
-            self._give_way()
+            self._exit_for_restart()
 
     @contextlib.contextmanager
-    def _time_limit(self) -> Iterator[None]:
-        """If an import hangs, print where, and exit before the coordinator's timeout. Another forkserver follows."""
+    def _import_timeout(self) -> Iterator[None]:
+        """If the block hangs, print the stack and exit, shortly before the coordinator's start timeout expires."""
         faulthandler.dump_traceback_later(0.9 * self._config.spec.timeouts.start, exit=True)
         try:
             yield
         finally:
             faulthandler.cancel_dump_traceback_later()
 
-    def _give_way(self) -> NoReturn:
-        """Exit, and have the waiting clients connect to the next forkserver."""
-        with contextlib.suppress(OSError):  # BlockingIOError: no client is left
+    def _exit_for_restart(self) -> NoReturn:
+        """Tell the waiting clients to connect to the next forkserver, and exit."""
+        with contextlib.suppress(OSError):  # `accept` raises BlockingIOError after the last client
             Path(self._config.directory, f"{self._settings.name}.sock").unlink()
             self._listener.setblocking(False)
             while True:
@@ -163,35 +203,40 @@ class Forkserver:
         os._exit(0)
 
     def serve(self) -> socket.socket | None:
-        """Serve until the agent or the raylet has ended, and return None. In a fork, return its connection.
+        """Serve requests for forks.
 
-        SIGTERM is ignored here, since it may be sent to all processes of a job: if the forkserver ended, so would its
-        ranks.
+        In each new fork, this method returns the fork's connection to the agent. In the forkserver, it returns None
+        once the agent or the raylet is gone.
+
+        The forkserver ignores SIGTERM from now on. A job scheduler may send SIGTERM to all processes of a job, and the
+        forkserver's exit would kill the ranks before they could save.
         """
-        signal.signal(signal.SIGTERM, self._terminated)
+        signal.signal(signal.SIGTERM, self._handle_sigterm)
         while True:
             ready = {key.fileobj: key.data for key, _ in self._selector.select()}
-            if 0 in ready or self._raylet in ready:
+            if _STDIN in ready or self._raylet in ready:
                 return None
             for file, fork in ready.items():
                 if file is self._listener:
-                    if connection := self._accept():
+                    connection = self._accept()
+                    if connection is not None:
                         return connection
                 elif file is fork.watch:
-                    self._report(fork)
+                    self._report_exit(fork)
                 else:
                     self._reap(fork)
 
-    async def end_sessions(self) -> None:
-        """End the sessions that the agent has left. Usually the reaper kills them first.
+    async def terminate_sessions(self) -> None:
+        """Terminate the rank sessions that the agent has left behind.
 
-        SIGTERM to all processes of a job ends the reaper too. The ranks then have time to save, until the raylet ends.
+        Usually the node's reaper process kills them first. But if SIGTERM was sent to all processes of a job, the
+        reaper has died too. The ranks then have `timeouts.stop` seconds to save, unless the raylet exits earlier.
         """
         sessions = RankSessions(self._config.spec.timeouts.stop, kill_timeout=1.0)
         for fork in self._forks:
             sessions.add(fork.process, generation=0)
         asyncio.get_running_loop().add_reader(self._raylet, sessions.kill_all)
-        await sessions.end_older()
+        await sessions.terminate_older()
 
     def _accept(self) -> socket.socket | None:
         """Fork for a new connection. Returns the connection in the fork, and None in the forkserver."""
@@ -200,37 +245,43 @@ class Forkserver:
         try:
             if not is_own_user(connection):
                 raise PermissionError
-            self._import(Imports(connection.recv(1)))
+            self._ensure_preloaded(PreloadMode(connection.recv(1)))
             pid = self._fork()
-            if not pid:
+            if pid == 0:
                 return connection
-            process = Process(pid, start_time(pid) or 0)
-            fork = Fork(process, Watch(process), connection)
-        except (ForkserverError, OSError, ValueError) as error:  # OSError: no more processes or file descriptors
-            _send(connection, ForkserverError(f"it can't be started: {error}"))
+            process = Process(pid=pid, started=start_time(pid) or 0)
+            fork = Fork(process=process, watch=Watch(process), connection=connection)
+        except (ForkserverError, OSError, ValueError) as error:  # OSError: out of processes or file descriptors
+            _send(connection, ForkserverError(f"the process can't be started: {error}"))
             connection.close()
         else:
             self._forks.add(fork)
             self._selector.register(fork.watch, selectors.EVENT_READ, fork)
         return None
 
-    def _import(self, imports: Imports) -> None:
-        if imports is not Imports.NONE and self._failed:  # the cause of the failure may be gone by now
-            if not self._forks:  # a crash in the import would kill them
-                self.preload()
-            if self._failed:
-                raise ForkserverError(self._failed)
+    def _ensure_preloaded(self, mode: PreloadMode) -> None:
+        """Raise `ForkserverError` if the fork needs the preloaded modules, and they can't be imported."""
+        if mode is PreloadMode.NONE or self._preload_error is None:
+            return
+        # The cause of the failure may be gone by now. But don't retry while there are forks, because a crash during the
+        # import would kill them.
+        if not self._forks:
+            self.preload()
+        if self._preload_error is not None:
+            raise ForkserverError(self._preload_error)
 
-    def _report(self, fork: Fork) -> None:
+    def _report_exit(self, fork: Fork) -> None:
+        """Send a fork's exit status to the agent, without reaping the fork."""
         self._selector.unregister(fork.watch)
         self._selector.register(fork.connection, selectors.EVENT_READ, fork)
         result = os.waitid(os.P_PID, fork.process.pid, os.WEXITED | os.WNOWAIT)
-        assert result is not None, "it has ended"
-        _send(
-            fork.connection, ExitStatus(result.si_status << 8 if result.si_code == os.CLD_EXITED else result.si_status)
-        )
+        assert result is not None, "the fork has exited"
+        # A wait status contains an exit code in its high byte, or a signal number in its low byte.
+        status = result.si_status << 8 if result.si_code == os.CLD_EXITED else result.si_status
+        _send(fork.connection, ExitStatus(status))
 
     def _reap(self, fork: Fork) -> None:
+        """Reap a fork that has exited, if the agent has closed the fork's connection."""
         with contextlib.suppress(OSError):
             if fork.connection.recv(1 << 16):  # discard a call sent to the dead fork
                 return
@@ -243,15 +294,16 @@ class Forkserver:
     def _fork(self) -> int:
         """Fork, and return the pid. In the fork, close the forkserver's files and return 0."""
         with warnings.catch_warnings():
-            # Python 3.12 warns if there are other threads. Those of preloaded libraries, such as OpenBLAS, support
-            # forks.
+            # Python 3.12 warns if the process has other threads. Here these can only be native threads of preloaded
+            # libraries, such as OpenBLAS, which support forking.
             warnings.simplefilter("ignore", DeprecationWarning)
             pid = os.fork()
         if pid:
             return pid
+
         faulthandler.disable()
         _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-        if os.getppid() != self._pid:
+        if os.getppid() != self._pid:  # the forkserver died before the prctl call
             os._exit(1)
         for file in (self._selector, self._raylet, self._listener):
             file.close()
@@ -260,35 +312,41 @@ class Forkserver:
             fork.watch.close()
         return 0
 
-    def _terminated(self, number: int, _: object) -> None:
+    def _handle_sigterm(self, signum: int, _: object) -> None:
+        """Ignore SIGTERM in the forkserver, but let it terminate a fork that has inherited this handler."""
         if os.getpid() != self._pid:  # a fork that has not become a rank yet
-            signal.signal(number, signal.SIG_DFL)
-            os.kill(os.getpid(), number)
+            signal.signal(signum, signal.SIG_DFL)
+            os.kill(os.getpid(), signum)
 
 
-def _send(connection: socket.socket, answer: Any) -> None:
+def _send(connection: socket.socket, message: Any) -> None:
     with contextlib.suppress(OSError):  # the agent has closed the connection
-        connection.sendall(frame(answer))
+        connection.sendall(encode_message(message))
 
 
 def _import_ddp_module() -> None:
-    """Import what DDP and optimizers need, if torch is imported (ADR 15). Ignore errors."""
+    """Import `DDP_MODULE` if torch has been imported (ADR 15). This is only an optimization, so ignore errors."""
     if "torch" in sys.modules:
         with contextlib.suppress(BaseException):
             importlib.import_module(DDP_MODULE)
 
 
-def _problem_in_forks() -> str:
-    """Return why forks of this process can't use what it has imported, or ''."""
-    if cuda_driver.device_count() or ("torch" in sys.modules and sys.modules["torch"].cuda.is_initialized()):
+def _find_fork_hazard() -> str | None:
+    """Describe how the last import has made this process unsafe to fork, or return None if forking is safe."""
+    if cuda_driver.device_count():
         return "initialises CUDA"
-    return "starts threads" if threading.active_count() > 1 else ""
+    if "torch" in sys.modules and sys.modules["torch"].cuda.is_initialized():
+        return "initialises CUDA"
+    if threading.active_count() > 1:
+        return "starts threads"
+    return None
 
 
 def main() -> None:
     """Run the forkserver. In its forks, execute the agent's `ForkRequest`."""
     if sys.path and sys.path[0] == "":
-        del sys.path[0]  # added by -c; a command adds its own entry
+        # `python -c` has added this entry. Each rank later adds the right entry for its own program.
+        del sys.path[0]
     settings: ForkserverSettings = detach()
     config = settings.config
     shared_folders.trust(config.driver_user)
@@ -297,22 +355,27 @@ def main() -> None:
     register_process(config.directory)  # so that the reaper finds this process
     listener = _listen(config.directory, f"{settings.name}.sock")
     report_started()
-    import_rank_modules(config.spec.plugins)  # before the head, so that no rank has to import them
+
+    # Import the plugins before the script's head runs, so that no rank has to import them.
+    import_rank_modules(config.spec.plugins)
     forkserver = Forkserver(settings, listener)
     forkserver.run_head()
     forkserver.preload()
+
     connection = forkserver.serve()
-    if connection is None:
+    if connection is None:  # this process is the forkserver, not a fork
         if not config.calls_function:
-            asyncio.run(forkserver.end_sessions())
+            asyncio.run(forkserver.terminate_sessions())
         atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
-        os._exit(0)  # Python would take up to a second to unload torch, and the run's end waits for this process
-    become(connection, forkserver.early, forkserver.head)
+        # A normal exit takes up to a second to unload torch, which would delay the end of the run.
+        os._exit(0)
+    run_in_fork(connection, forkserver.early_imports, forkserver.head)
 
 
 def _listen(directory: str, name: str) -> socket.socket:
+    """Return a Unix socket that listens at `name` in `directory`."""
     listener = socket.socket(socket.AF_UNIX)
-    os.chdir(directory)  # a socket's path can have at most 107 bytes
+    os.chdir(directory)  # use a relative path, because a socket path is limited to 107 bytes
     Path(name).unlink(missing_ok=True)  # left by an earlier forkserver
     listener.bind(name)
     listener.listen(1024)

@@ -1,4 +1,4 @@
-"""The agent's requests to a fork of the forkserver, and the encoding of messages on the fork's socket."""
+"""The requests that the node agent sends to a fork, and the encoding of all messages on a fork's connection."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ SIZE_BYTES = 8
 
 @dataclass(frozen=True)
 class ForkRequest:
-    """What a new fork has to run. With `Entry.FUNCTION` it becomes a `WorkerProcess`."""
+    """Tells a new fork which program to run, and in which environment.
+
+    With `Entry.FUNCTION`, the fork runs no program. It becomes a `WorkerProcess`, and serves the agent's calls.
+    """
 
     entry: Entry
     target: str
@@ -28,27 +31,28 @@ class ForkRequest:
     stdout: str
     stderr: str
     fresh_interpreter: bool
-    #: The worker's exit record, by which the rank's own processes are found (see `processes.strays`). "": none.
+    #: The path of the worker's exit record, through which the agent finds the processes that the rank leaves behind.
+    #: Only the rank process of a command line needs this path.
     exit_record: str = ""
-    #: The CPUs to which the rank is bound. Empty: all.
+    #: The CPUs to bind the rank to. If this is empty, the rank may use all CPUs.
     cpus: tuple[int, ...] = ()
-    #: What `ps` shows for the process. "": no change. A program keeps its own command line.
+    #: The process title that `ps` shows. It is ignored if it is empty, and for `Entry.PROGRAM`.
     title: str = ""
     stdin: str = os.devnull
-    #: The run's plugins, whose hooks a script's rank calls. A `WorkerProcess` takes them from its config instead.
+    #: The plugins whose hooks the rank of a script calls. A `WorkerProcess` finds the plugins in its configuration.
     plugins: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class ImportRequest:
-    """Asks a script's spare to import what a rank has recorded. It precedes the `ForkRequest`."""
+    """Asks a script's spare to import the libraries in an import record. It is sent before the `ForkRequest`."""
 
     record: Path
-    #: All environment variables, except those of a rank.
+    #: The spare's complete environment, which doesn't yet contain per-rank variables such as RANK.
     env: dict[str, str]
 
 
-def frame(message: Any) -> bytes:
+def encode_message(message: Any) -> bytes:
     """Return the pickled message with a length prefix."""
     data = pickle.dumps(message)
     return len(data).to_bytes(SIZE_BYTES, "big") + data

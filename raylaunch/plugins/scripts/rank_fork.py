@@ -1,9 +1,16 @@
-"""Turns a fork of the forkserver into a worker, or into a rank that behaves like `python -u script.py`.
+"""Sets up a new fork of the forkserver, and runs either a worker or the user's program in it.
 
-The forkserver calls `become` in the fork, at the bottom of the stack. So the interpreter itself handles the command's
-end, whether by an exception, sys.exit or its last line. That includes exit handlers, threads, flushes and exit code.
+The forkserver calls `run_in_fork` in each fork, which waits for the agent's `ForkRequest`. Depending on the request,
+the
+fork then serves the agent's calls as a `WorkerProcess`, executes another program, or runs a Python script or module.
 
-If what was imported early no longer fits the program, or with `--no-preload`, the fork becomes a new interpreter first.
+A script must behave as it does under `python -u script.py`. Most of this module therefore resets state that the fork
+has inherited: the environment, the standard streams, signal handlers, random seeds, `sys.argv`, `sys.path` and the
+`__main__` module. The script's exit needs no imitation. No caller catches its exceptions or runs any code after it, so
+the interpreter itself joins threads, runs exit handlers, flushes files and sets the exit code.
+
+With `--no-preload`, or if the user has edited the program since its libraries were imported, the fork discards its
+imports by executing a new interpreter first.
 """
 
 from __future__ import annotations
@@ -13,7 +20,6 @@ import faulthandler
 import importlib
 import importlib.machinery
 import io
-import itertools
 import os
 import pickle
 import random
@@ -42,209 +48,264 @@ from raylaunch.plugins.early_imports.forkserver import Head, script_folder, shad
 from raylaunch.plugins.early_imports.rank import EarlyImports
 from raylaunch.plugins.early_imports.rank_advice import send_advice
 from raylaunch.plugins.early_imports.rank_effects import apply
-from raylaunch.plugins.scripts.failure_report import record
-from raylaunch.plugins.scripts.messages import SIZE_BYTES, ForkRequest, ImportRequest, frame
+from raylaunch.plugins.scripts.failure_report import write_error_file
+from raylaunch.plugins.scripts.messages import SIZE_BYTES, ForkRequest, ImportRequest, encode_message
 from raylaunch.plugins.scripts.rank_function import ForkedRank
-from raylaunch.plugins.scripts.rank_store import CommandStore
+from raylaunch.plugins.scripts.rank_store import StoreProcess
 
 #: A shell's exit codes for a program that doesn't exist, and for one that can't be executed.
-_NOT_FOUND, _NOT_EXECUTABLE = 127, 126
-_EDITED = (
+_EXIT_NOT_FOUND = 127
+_EXIT_NOT_EXECUTABLE = 126
+_EDITED_WARNING = (
     "the script or one of its modules has been edited, so the ranks start in new interpreters and import their"
     " libraries again. To keep restarts fast, edit a copy while the run lasts"
 )
 
 
-def become(connection: socket.socket, early: EarlyImports, head: Head) -> None:
+def run_in_fork(connection: socket.socket, early_imports: EarlyImports, head: Head) -> None:
     """Report this process to the agent, wait for a `ForkRequest`, and carry it out in a new session."""
     os.setsid()
     set_title("raylaunch spare")
     send(connection, own_process())
     _reseed(head)
-    while isinstance(request := receive(connection), ImportRequest):
-        rank_setup.replace_environ(request.env)
-        apply(early.variables)
-        send(connection, () if head.is_outdated() else early.replay(request.record))
-    serves = request.entry is Entry.FUNCTION
-    if not serves:
-        connection.close()
+
+    request = _wait_for_fork_request(connection, early_imports, head)
+    worker_connection = None
+    if request.entry is Entry.FUNCTION:
+        worker_connection = connection
+    else:
+        connection.close()  # the user's program receives no calls from the agent
+
     if request.exit_record:
         record_session(request.exit_record, own_process())
     rank_setup.bind_to_cpus(request.cpus)
     rank_setup.redirect(0, request.stdin, os.O_RDWR)
     rank_setup.redirect_output(request.stdout, request.stderr)  # the forkserver runs with -u, so nothing is buffered
-    _default_signals()
+    _reset_signal_handlers()
     rank_setup.replace_environ(request.env)
     os.chdir(request.cwd)
     if request.entry is Entry.PROGRAM:
         _execute([request.target, *request.args])
-    is_edited = not request.fresh_interpreter and (head.is_outdated() or early.is_outdated())
+
+    is_edited = not request.fresh_interpreter and (head.is_outdated() or early_imports.is_outdated())
     if is_edited:
-        send_advice(os.path.dirname(request.exit_record), "edited", _EDITED)
+        send_advice(os.path.dirname(request.exit_record), topic="edited", text=_EDITED_WARNING)
     if request.fresh_interpreter or is_edited:
-        _start_interpreter(request, connection if serves else None)
+        _start_interpreter(request, worker_connection)
     _set_multiprocessing_dir(request.cwd)
     importlib.invalidate_caches()
-    _run(request, early, connection if serves else None)
+    _run(request, early_imports, worker_connection)
+
+
+def _wait_for_fork_request(connection: socket.socket, early_imports: EarlyImports, head: Head) -> ForkRequest:
+    """Carry out the agent's import requests until the `ForkRequest` arrives, and return that request."""
+    while True:
+        request: ForkRequest | ImportRequest = receive(connection)
+        if not isinstance(request, ImportRequest):
+            return request
+        rank_setup.replace_environ(request.env)
+        apply(early_imports.variables)
+        if head.is_outdated():  # the rank will start a new interpreter, so the imports would be wasted
+            send(connection, ())
+        else:
+            send(connection, early_imports.replay(request.record))
 
 
 def _start_interpreter(request: ForkRequest, connection: socket.socket | None) -> NoReturn:
-    """Replace this process by a new interpreter, which continues in `_resume`."""
-    descriptors = [open_memory_file("raylaunch-request"), *([connection.fileno()] if connection else [])]
-    os.pwrite(descriptors[0], pickle.dumps(request), 0)
+    """Replace this process with a new interpreter, which continues in `_resume`."""
+    request_fd = open_memory_file("raylaunch-request")
+    os.pwrite(request_fd, pickle.dumps(request), 0)
+    descriptors = [request_fd]
+    if connection is not None:
+        descriptors.append(connection.fileno())
     for descriptor in descriptors:
         os.set_inheritable(descriptor, True)
-    _execute([sys.executable, "-u", "-c", _RESUME.format(str(Path(__file__).parents[3])), *map(str, descriptors)])
+
+    package_parent = str(Path(__file__).parents[3])
+    program = _RESUME_PROGRAM.format(package_parent)
+    _execute([sys.executable, "-u", "-c", program, *map(str, descriptors)])
 
 
-def _resume(descriptor: int, *connections: int) -> None:
+def _resume(request_fd: int, connection_fd: int | None = None) -> None:
+    """Carry out the `ForkRequest` in the new interpreter that `_start_interpreter` has executed."""
     set_title("raylaunch spare")
-    with open(descriptor, "rb") as file:
-        request = pickle.load(file)  # noqa: S301 - by this process
-    for connection in connections:
-        os.set_inheritable(connection, False)
-    _run(request, EarlyImports(), socket.socket(fileno=connections[0]) if connections else None)
+    with open(request_fd, "rb") as file:
+        request = pickle.load(file)  # noqa: S301 - this process wrote the file before the exec
+
+    connection = None
+    if connection_fd is not None:
+        os.set_inheritable(connection_fd, False)
+        connection = socket.socket(fileno=connection_fd)
+    _run(request, EarlyImports(), connection)
 
 
-def _run(request: ForkRequest, early: EarlyImports, connection: socket.socket | None) -> None:
-    """Run the command, or serve the agent's calls on `connection`."""
+def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.socket | None) -> None:
+    """Serve the agent's calls if there is a `connection`, and otherwise run the user's script or module."""
     if request.title:
         set_title(request.title)
-    if os.environ.get("PYTHONFAULTHANDLER"):  # Python reads it only when it starts
+    if os.environ.get("PYTHONFAULTHANDLER"):  # Python reads this variable only at startup
         faulthandler.enable()
-    # The same object: `multiprocessing` has it as `__mp_main__` too, for classes that spawned children return.
-    main = sys.modules["__main__"]
-    vars(main).clear()
-    vars(main).update(vars(types.ModuleType("__main__")), __builtins__=sys.modules["builtins"])
-    if sys.version_info < (3, 14):  # In later releases, this would hide the script's deferred annotations.
-        main.__annotations__ = {}
+    main = _reset_main_module()
     sys.argv = [request.target, *request.args]
-    sys.orig_argv = [sys.executable, "-u", *(["-m"] if request.entry is Entry.MODULE else []), *sys.argv]
+    python_flags = ["-u", "-m"] if request.entry is Entry.MODULE else ["-u"]
+    sys.orig_argv = [sys.executable, *python_flags, *sys.argv]
+
     try:
         if connection is not None:
-            apply(early.variables)
-            serve(connection)
-        _hold(request.exit_record)
-        # This comes first, because it imports modules that the user's files could shadow.
+            apply(early_imports.variables)
+            serve(connection)  # never returns
+        _keep_exit_record_open(request.exit_record)
+        # Do this before changing `sys.path`, because it imports modules that the user's files could shadow.
         rank_setup.publish_progress(Path(request.exit_record), load_rank_hooks(request.plugins))
         _set_import_path(request)
-        _record_imports(request, early)
-        _RUN[request.entry](request.target, main)
+        _record_imports(request, early_imports)
+        _RUNNERS[request.entry](request.target, main)
     except SystemExit:
         raise
     except BaseException as error:
         if error_file := request.env.get("TORCHELASTIC_ERROR_FILE"):
-            record(error, error_file, skip_frames=_our_frames(error.__traceback__))
-        # The interpreter prints the exception by the command's own hook, if it has set one, and without our frames.
-        sys.excepthook = _without_our_frames(sys.excepthook)
+            write_error_file(error, error_file, skip_frames=_count_launcher_frames(error.__traceback__))
+        # Let the interpreter print the exception, through the script's own hook if the script has set one.
+        sys.excepthook = _hide_launcher_frames(sys.excepthook)
         raise
 
 
-def _record_imports(request: ForkRequest, early: EarlyImports) -> None:
+def _reset_main_module() -> types.ModuleType:
+    """Empty the `__main__` module, so that it looks as it does in a new interpreter, and return it."""
+    # The module object must stay the same. `multiprocessing` has also registered it as `__mp_main__`, and looks there
+    # for the classes of objects that spawned children send back.
+    main = sys.modules["__main__"]
+    namespace = vars(main)
+    namespace.clear()
+    namespace.update(vars(types.ModuleType("__main__")))
+    namespace["__builtins__"] = sys.modules["builtins"]
+    if sys.version_info < (3, 14):  # In later releases, this would hide the script's deferred annotations.
+        main.__annotations__ = {}
+    return main
+
+
+def _record_imports(request: ForkRequest, early_imports: EarlyImports) -> None:
     """Record the rank's imports until its first step."""
     script = "" if request.entry is Entry.MODULE else os.path.abspath(request.target)
-    recorder = early.start_program(os.path.dirname(request.exit_record), script)
+    recorder = early_imports.start_program(os.path.dirname(request.exit_record), script)
     when_imported("torch", lambda: after_each_step(recorder.stop))
 
 
 def _set_import_path(request: ForkRequest) -> None:
-    """Put in front of `sys.path` what Python would. Its files override modules that raylaunch has imported."""
+    """Prepend the same directory to `sys.path` that Python would prepend for this program.
+
+    If a file in that directory has the name of a module that is already imported, the module is removed from
+    `sys.modules`, so that the program imports the file.
+    """
     path = os.path.join(os.getcwd(), request.target)
     if request.entry is Entry.MODULE:
-        folder = "" if getattr(sys.flags, "safe_path", False) else os.getcwd()
+        directory = None if getattr(sys.flags, "safe_path", False) else os.getcwd()
     elif request.entry is Entry.SCRIPT:
-        folder = path if _is_archive(path) else script_folder(path)  # absolute, in case the command changes its folder
+        # The entry is an absolute path, in case the script changes its working directory.
+        directory = path if _is_archive(path) else script_folder(path)
     else:
-        folder = ""
-    if folder:
-        sys.path.insert(0, folder)
-        shadowed = shadowed_modules(folder)
-        for name in [name for name in sys.modules if name.partition(".")[0] in shadowed]:
-            del sys.modules[name]
+        directory = None
+    if directory:
+        sys.path.insert(0, directory)
+        shadowed = shadowed_modules(directory)
+        for name in list(sys.modules):
+            if name.partition(".")[0] in shadowed:
+                del sys.modules[name]
 
 
 def serve(connection: socket.socket) -> NoReturn:
-    """Carry out the agent's calls to a `WorkerProcess`. Exit when the connection ends."""
+    """Create a `WorkerProcess`, and dispatch the agent's calls to it. Exit when the connection closes."""
     set_title("raylaunch spare")
-    send(connection, None)
-    number, config = receive(connection)
-    worker = ForkedRank(number, config) if config.calls_function else CommandStore(number, config)
+    send(connection, None)  # tells the agent that this process is ready
+    worker_id, config = receive(connection)
+    worker = ForkedRank(worker_id, config) if config.calls_function else StoreProcess(worker_id, config)
     while True:
         name, arguments = receive(connection)
         try:
-            answer = getattr(worker, name)(*arguments)
+            reply = getattr(worker, name)(*arguments)
         except Exception as error:
-            answer = ending_before_call(error)
-        send(connection, answer)
+            reply = ending_before_call(error)
+        send(connection, reply)
 
 
 def send(connection: socket.socket, message: Any) -> None:
-    """Send a message to the agent. Exit if the connection has ended."""
+    """Send a message to the agent. Exit if the connection is closed."""
     try:
-        connection.sendall(frame(message))
+        connection.sendall(encode_message(message))
     except OSError:
         os._exit(0)
 
 
 def receive(connection: socket.socket) -> Any:
-    """Return the agent's next message. Exit if the connection has ended."""
-    size = int.from_bytes(_read(connection, SIZE_BYTES), "big")
-    return pickle.loads(_read(connection, size))  # noqa: S301 - by the node's agent
+    """Return the agent's next message. Exit if the connection is closed."""
+    size = int.from_bytes(_read_exactly(connection, SIZE_BYTES), "big")
+    return pickle.loads(_read_exactly(connection, size))  # noqa: S301 - sent by the node agent
 
 
-def _read(connection: socket.socket, size: int) -> bytes:
+def _read_exactly(connection: socket.socket, size: int) -> bytes:
+    """Read exactly `size` bytes. Exit if the connection closes first."""
     data = b""
     with contextlib.suppress(OSError):
-        while len(data) < size and (more := connection.recv(size - len(data))):
-            data += more
+        while len(data) < size:
+            chunk = connection.recv(size - len(data))
+            if not chunk:
+                break
+            data += chunk
     if len(data) < size:
         os._exit(0)
     return data
 
 
-def _default_signals() -> None:
+def _reset_signal_handlers() -> None:
     """Restore Python's default signal handlers, which a preloaded module may have changed."""
-    for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGINT}:
-        if callable(signal.getsignal(number)):
-            signal.signal(number, signal.SIG_DFL)
+    for signum in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGINT}:
+        if callable(signal.getsignal(signum)):
+            signal.signal(signum, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    for number in (signal.SIGHUP, signal.SIGQUIT):  # the launcher forwards them; Ray ignores them after `nohup ... &`
-        signal.signal(number, signal.SIG_DFL)
+    # The launcher forwards these signals, but they are inherited as ignored if Ray was started with `nohup ... &`.
+    for signum in (signal.SIGHUP, signal.SIGQUIT):
+        signal.signal(signum, signal.SIG_DFL)
 
 
-def _execute(words: list[str]) -> NoReturn:
-    for ignored in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them; programs expect the default
-        signal.signal(ignored, signal.SIG_DFL)
+def _execute(argv: list[str]) -> NoReturn:
+    """Replace this process with a program. If that fails, print the error and exit as a shell would."""
+    # Python ignores these signals, but other programs expect the default action.
+    for signum in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(signum, signal.SIG_DFL)
     try:
-        os.execvp(words[0], words)  # noqa: S606 - no shell is needed
+        os.execvp(argv[0], argv)  # noqa: S606 - no shell is needed
     except OSError as error:
-        os.write(2, f"{words[0]}: {error.strerror}\n".encode(errors="backslashreplace"))
-        os._exit(_NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE)
+        os.write(2, f"{argv[0]}: {error.strerror}\n".encode(errors="backslashreplace"))
+        os._exit(_EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else _EXIT_NOT_EXECUTABLE)
 
 
-def _hold(exit_record: str) -> None:
-    with contextlib.suppress(OSError):  # the worker has ended, and this process is about to
+def _keep_exit_record_open(exit_record: str) -> None:
+    """Keep the worker's exit record open. The agent recognises the rank's forked children by this open file."""
+    with contextlib.suppress(OSError):  # the worker is gone, so this process is about to be killed
         high_descriptor(os.open(exit_record, os.O_RDONLY))
 
 
 def _reseed(head: Head) -> None:
-    """Seed the random number generators: otherwise all forks would draw the same numbers."""
+    """Reseed the random number generators, because all forks would otherwise draw the same numbers."""
     random.seed()
     for generator in head.generators:
         generator.seed()
-    if "numpy.random" in sys.modules:  # numpy 2.4 imports it at its first use, which takes 15 ms, and seeds it then
+    # NumPy 2.4 imports and seeds `numpy.random` on first use. That takes 15 ms, so don't trigger the import here.
+    if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
     if "torch" in sys.modules:  # torch 2.13 seeds the CPU generator when it is imported, and CUDA's when CUDA starts
         sys.modules["torch"].default_generator.seed()
 
 
 def _set_multiprocessing_dir(cwd: str) -> None:
+    """Update the directory that `multiprocessing` recorded at its import, and passes on to spawned children."""
     process = sys.modules.get("multiprocessing.process")
     if process is not None:
-        process.ORIGINAL_DIR = cwd  # type: ignore[attr-defined]  # set at import; spawned children start there
+        process.ORIGINAL_DIR = cwd  # type: ignore[attr-defined]
 
 
 def _run_script(target: str, main: types.ModuleType) -> None:
+    """Run a script, a directory or a zip file, as `python TARGET` does."""
     path = os.path.join(os.getcwd(), target)
     if _is_archive(path):
         runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]  # noqa: SLF001 - python DIR
@@ -258,46 +319,57 @@ def _run_script(target: str, main: types.ModuleType) -> None:
 
 
 def _run_module(target: str, _main: types.ModuleType) -> None:
+    """Run a module, as `python -m TARGET` does."""
     sys.argv[0] = "-m"
     runpy._run_module_as_main(target)  # type: ignore[attr-defined]  # noqa: SLF001 - `python -m` calls it too
 
 
 def _run_path(target: str, _main: types.ModuleType) -> None:
+    """Run a script, as `torchrun --run-path` does."""
     runpy.run_path(target, run_name="__main__")
 
 
 def _is_archive(path: str) -> bool:
+    """Return whether `path` is a directory or a zip file, which Python runs through its `__main__.py`."""
     return os.path.isdir(path) or zipfile.is_zipfile(path)
 
 
-#: The code of a new interpreter. The package may not be installed. The arguments are file descriptors.
-_RESUME = """
+#: The program that a new interpreter runs. Its arguments are file descriptors. It temporarily adds raylaunch's location
+#: to `sys.path`, because raylaunch may not be installed on this node.
+_RESUME_PROGRAM = """
 import sys
 sys.path[:] = [*filter(None, sys.path), {!r}]
 from raylaunch.plugins.scripts.rank_fork import _resume
 del sys.path[-1]
 _resume(*map(int, sys.argv[1:]))
 """
-_RUN: dict[Entry, Callable[[str, types.ModuleType], None]] = {
+_RUNNERS: dict[Entry, Callable[[str, types.ModuleType], None]] = {
     Entry.SCRIPT: _run_script,
     Entry.MODULE: _run_module,
     Entry.RUN_PATH: _run_path,
 }
 
-Hook = Callable[[type[BaseException], BaseException, TracebackType | None], Any]
+ExceptHook = Callable[[type[BaseException], BaseException, TracebackType | None], Any]
 
 
-def _our_frames(trace: TracebackType | None) -> int:
+def _count_launcher_frames(trace: TracebackType | None) -> int:
     """Return how many frames at the beginning of a traceback belong to raylaunch."""
-    ours = {"<string>", __file__, str(Path(__file__).with_name("forkserver.py"))}
-    return sum(1 for _ in itertools.takewhile(lambda at: at[0].f_code.co_filename in ours, walk_tb(trace)))
+    launcher_files = {"<string>", __file__, str(Path(__file__).with_name("forkserver.py"))}
+    count = 0
+    for stack_frame, _ in walk_tb(trace):
+        if stack_frame.f_code.co_filename not in launcher_files:
+            break
+        count += 1
+    return count
 
 
-def _without_our_frames(hook: Hook) -> Hook:
-    def shown(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        for _ in range(_our_frames(trace)):
-            assert trace is not None, "it was counted"
+def _hide_launcher_frames(hook: ExceptHook) -> ExceptHook:
+    """Wrap an exception hook so that it receives the traceback without raylaunch's leading frames."""
+
+    def trimming_hook(error_type: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        for _ in range(_count_launcher_frames(trace)):
+            assert trace is not None, "the traceback has at least as many frames as were counted"
             trace = trace.tb_next
-        hook(kind, error.with_traceback(trace), trace)
+        hook(error_type, error.with_traceback(trace), trace)
 
-    return shown
+    return trimming_hook

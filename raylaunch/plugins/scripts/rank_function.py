@@ -1,4 +1,4 @@
-"""A function's rank in a fork of the forkserver (`isolation="process"`). `agent_function_worker.py` calls it."""
+"""Calls the training function in a fork (`isolation="process"`), on behalf of `agent_function_worker.py`."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from raylaunch.errors import Ending
 
 
 class ForkedRank(FunctionRank):
-    """A `FunctionRank` in a fork of the forkserver. The call and the value are in files."""
+    """A `FunctionRank` that receives its function and returns its value through files, since it can't use Ray."""
 
     def __init__(self, number: int, config: WorkerConfig) -> None:
         super().__init__(number, config, cloudpickle)
 
     def join(self, rank: RankSettings, path: str) -> Ending | None:
-        """Become a rank that calls the function in this file. Returns why that failed, or None."""
+        """Become a rank, and load the pickled function from `path`. Return an `Ending` on failure."""
         with open(path, "rb", opener=shared_folders.opener) as file:
             failed = self._join(rank, file)
         if failed is None:
@@ -31,7 +31,10 @@ class ForkedRank(FunctionRank):
         return failed
 
     def collect(self) -> str | Ending:
-        """Return the path of a memfd with train_fn's pickled value. It stays open until this process ends."""
+        """Pickle train_fn's return value into a memfd, and return the memfd's path, or an `Ending` on failure.
+
+        The memfd stays open until this process exits.
+        """
         memfd = open_memory_file("raylaunch-value")
         with open(memfd, "wb", closefd=False) as file:
             return self._dump_value(file) or f"/proc/{os.getpid()}/fd/{memfd}"

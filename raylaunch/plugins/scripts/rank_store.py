@@ -1,6 +1,7 @@
-"""The store process of a worker that runs a command. It hosts the store, and builds the rank's `ForkRequest`.
+"""The store process of a worker that runs a command line.
 
-It creates the rank's log files and looks for checkpoints, so that a hanging file system doesn't block the node's agent.
+This process hosts torch's store, and builds the `ForkRequest` for the worker's rank process. It also creates the rank's
+log files and searches for checkpoints, so that a hanging file system can't block the node agent.
 """
 
 from __future__ import annotations
@@ -20,15 +21,15 @@ from raylaunch.plugins.latest_checkpoint.events import Match
 from raylaunch.plugins.latest_checkpoint.placeholder import find_matches
 from raylaunch.plugins.scripts.messages import ForkRequest
 
-#: How long to retry a port that the user has chosen, in seconds: the previous generation's store may still hold it.
+#: How long to retry binding --master-port, in seconds. The previous generation's store may still be using the port.
 PORT_SECONDS = 3.0
 
 
-class CommandStore(WorkerProcess):
-    """Its methods are called by `plugins/scripts/agent_command_worker.py`."""
+class StoreProcess(WorkerProcess):
+    """Serves the calls that the agent's `CommandWorker` makes to the store process."""
 
     def prepare(self) -> int | Ending:
-        """Check that the command exists, and open a store. Returns its port."""
+        """Check that the user's program exists, and open a store. Return its port, or an `Ending` on failure."""
         command = self._config.command
         if missing := command.missing(command.cwd or os.getcwd(), os.environ):
             return unhealthy(self._config.host, missing)
@@ -40,15 +41,26 @@ class CommandStore(WorkerProcess):
         return port
 
     def join(self, rank: RankSettings, cwd: str) -> ForkRequest | Ending:
-        """Return the request for the rank's process, or why it can't run."""
-        config, command = self._config, self._config.command
-        if command.master_port and rank.assignment.rank == 0 and (problem := self._listen_at(command.master_port)):
-            return unhealthy(config.host, f"{problem}; leave --master-port out to use a free port")
+        """Create the rank's log files, and return the request for the rank process, or an `Ending` on failure.
+
+        `cwd` is the working directory to use if the launcher's working directory doesn't exist on this node.
+        """
+        config = self._config
+        command = config.command
+        if command.master_port and rank.assignment.rank == 0:
+            try:
+                self._open_store_with_retries(command.master_port)
+            except (OSError, RuntimeError) as error:
+                problem = f"can't open a store at port {command.master_port}: {error}"
+                return unhealthy(config.host, f"{problem}; leave --master-port out to use a free port")
+
         try:
             files = self._set_up(rank)
         except OSError as error:
             return unhealthy(config.host, no_logs(config.log_dir, error))
-        env = {**os.environ, "MASTER_PORT": str(command.master_port or rank.assignment.master_port)}
+
+        master_port = command.master_port or rank.assignment.master_port
+        env = {**os.environ, "MASTER_PORT": str(master_port)}
         return ForkRequest(
             entry=command.entry,
             target=command.target,
@@ -65,21 +77,22 @@ class CommandStore(WorkerProcess):
         )
 
     def find_latest(self, cwd: str) -> tuple[tuple[Match, ...], ...] | Ending:
-        """Return the matches of each `{latest:GLOB}`, or why they are unknown."""
+        """Return the matches for each `{latest:GLOB}` placeholder, or an `Ending` if the search fails."""
         try:
             return tuple(find_matches(pattern, cwd) for pattern in self._config.spec.latest)
         except OSError as error:
             return Ending(EndKind.CANNOT_WORK, message=f"can't find the matches of {{latest:...}}: {error}")
 
-    def _listen_at(self, port: int) -> str:
-        """Open a second store at this port. Returns why that failed, or ""."""
-        until = time.monotonic() + PORT_SECONDS
+    def _open_store_with_retries(self, port: int) -> None:
+        """Open a second store at `port`, retrying while the port is in use. Raises OSError or RuntimeError."""
+        deadline = time.monotonic() + PORT_SECONDS
         while True:
             try:
                 self._open_store(port)
             except (OSError, RuntimeError) as error:
-                if getattr(error, "errno", 0) != errno.EADDRINUSE or time.monotonic() > until:
-                    return f"can't open a store at port {port}: {error}"
+                port_in_use = getattr(error, "errno", None) == errno.EADDRINUSE
+                if not port_in_use or time.monotonic() > deadline:
+                    raise
                 time.sleep(0.02)
             else:
-                return ""
+                return

@@ -12,7 +12,7 @@ from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Outcome
 from raylaunch.core.rank.collateral import is_collateral
 from raylaunch.errors import Ending, EndKind, ending_of
-from raylaunch.plugins.scripts.failure_report import explain_ending, record
+from raylaunch.plugins.scripts.failure_report import explain_ending, write_error_file
 
 EXITED = Ending(EndKind.EXITED, exit_code=1)
 LOST_PEER = RuntimeError("[/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:553] Connection closed by peer")
@@ -35,7 +35,7 @@ def from_a_function(error, folder):
 
 
 def from_our_error_file(error, folder):
-    record(error, str(folder / "error.json"), skip_frames=0)
+    write_error_file(error, str(folder / "error.json"), skip_frames=0)
     return explain_ending(EXITED, str(folder / "error.json"), str(folder / "stderr.log"))
 
 

@@ -240,7 +240,7 @@ def test_the_shared_memory_of_a_killed_rank_is_freed(python, tmp_path):
     sessions = RankSessions(stop_seconds=0.0, kill_timeout=60.0)
     sessions.add(identity(rank), generation=1)
     try:
-        assert asyncio.run(sessions.end_older()) == 0
+        assert asyncio.run(sessions.terminate_older()) is None
         assert strays("shared", str(tmp_path)) == []
         eventually(lambda: not any(file.exists() for file in files), "the shared memory is freed")
     finally:

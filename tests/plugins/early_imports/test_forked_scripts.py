@@ -28,7 +28,12 @@ from raylaunch.errors import Ending
 from raylaunch.plugins import PLUGINS
 from raylaunch.plugins.early_imports.rank_advice import NOTABLE_SECONDS
 from raylaunch.plugins.early_imports.rank_record import record_path
-from raylaunch.plugins.scripts.agent_forkserver import FOR_SCRIPTS, ForkserverSettings, ForkserverSupervisor, Imports
+from raylaunch.plugins.scripts.agent_forkserver import (
+    SCRIPT_FORKSERVER,
+    ForkserverSettings,
+    ForkserverSupervisor,
+    PreloadMode,
+)
 from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient
 from raylaunch.plugins.scripts.messages import ForkRequest, ImportRequest
 
@@ -59,7 +64,7 @@ class Project:
         self.env["CUDA_VISIBLE_DEVICES"] = ""
         command = RankCommand(Entry.SCRIPT, "train.py", ("--lr=1",), cwd=str(self.folder))
         self.config = replace(config_for(folder / "agent", os.getpid(), preload), command=command)
-        settings = ForkserverSettings(self.config, FOR_SCRIPTS, sys.maxsize)
+        settings = ForkserverSettings(self.config, SCRIPT_FORKSERVER, sys.maxsize)
         self.forkserver = ForkserverSupervisor(settings, self.env, pytest.fail)
         self.agent = socket.socket(socket.AF_UNIX)
         agent_folder = os.open(self.config.directory, os.O_RDONLY)
@@ -96,15 +101,15 @@ class Project:
 
     async def _fork(self, rank, generation, before_promotion):
         directory = self.config.directory
-        client, pinned = ForkserverClient(directory, FOR_SCRIPTS), ()
+        client, pinned = ForkserverClient(directory, SCRIPT_FORKSERVER), ()
         try:
             try:
-                process = await client.fork(Imports.PRELOAD)
+                process = await client.fork(PreloadMode.PRELOAD)
             except WorkerGoneError:  # an import has crashed; the coordinator starts another worker
-                process = await client.fork(Imports.PRELOAD)
+                process = await client.fork(PreloadMode.PRELOAD)
             if generation > 1:
                 client.send(ImportRequest(record_path(directory, rank, generation - 1), self.env))
-                if isinstance(pinned := await client.next_answer(), Ending):
+                if isinstance(pinned := await client.next_reply(), Ending):
                     return None, pinned
             before_promotion()
             out, err, exit_record = (Path(directory, f"{process.pid}.{name}") for name in ("out", "err", "txt"))
@@ -123,7 +128,7 @@ class Project:
                     plugins=PLUGINS,
                 )
             )
-            await client.ended
+            await client.exit_status
             return out.read_text() + err.read_text(), pinned
         finally:
             client.close()
@@ -139,7 +144,7 @@ def project(tmp_path):
 
     yield make
     for one in made:
-        one.forkserver.end(at_once=True)
+        one.forkserver.shut_down(at_once=True)
         one.agent.close()
 
 

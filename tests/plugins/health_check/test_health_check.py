@@ -17,14 +17,18 @@ from specs import make_spec
 
 from raylaunch.core.protocol.commands import Process
 from raylaunch.errors import ConfigError
-from raylaunch.plugins.health_check.agent import check_node, run_check
+from raylaunch.plugins.health_check.agent import HealthCheckFailedError, check_node, run_check
 from raylaunch.plugins.health_check.driver import pack_check
 
 
 def checked(check: object, seconds: float = 60.0) -> str:
     packed = pack_check(check, ray.cloudpickle.dumps)
     assert packed is not None
-    return run_check(packed, os.environ, sys.path, seconds=seconds)
+    try:
+        run_check(packed, os.environ, sys.path, seconds=seconds)
+    except HealthCheckFailedError as error:
+        return str(error)
+    return ""
 
 
 # Most checks are functions of the standard library, because a process needs a second to load a function of this file.

@@ -52,12 +52,12 @@ def test_a_fork_records_its_exception(told, tmp_path):
         except RuntimeError as lost:
             raise ValueError("no more training") from lost
     except ValueError as error:
-        failure_report.record(error, str(tmp_path / "error.json"), skip_frames=0)
+        failure_report.write_error_file(error, str(tmp_path / "error.json"), skip_frames=0)
     ending = told(printed="Traceback (most recent call last):\nKeyError: later\n")
     assert (ending.error_type, ending.message) == ("ValueError", "ValueError: no more training")
     assert "Connection closed by peer" in ending.traceback
     assert ending.collateral
-    failure_report.record(KeyError(), str(tmp_path / "error.json"), skip_frames=0)  # torch's record is kept
+    failure_report.write_error_file(KeyError(), str(tmp_path / "error.json"), skip_frames=0)  # torch's record is kept
     assert told().error_type == "ValueError"
 
 

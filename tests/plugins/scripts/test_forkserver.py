@@ -35,7 +35,7 @@ from raylaunch.plugins.scripts.agent_command_worker import CommandWorker
 from raylaunch.plugins.scripts.agent_forkserver import (
     ForkserverSettings,
     ForkserverSupervisor,
-    Imports,
+    PreloadMode,
     start_forkserver,
 )
 from raylaunch.plugins.scripts.agent_forkserver_client import ForkserverClient
@@ -83,7 +83,7 @@ class Client:
         self.worker._session = self.node.do(self.node.sessions.add, rank, generation).result()
 
         async def run():
-            await self.node.sessions.end_older(generation)  # as `join` does
+            await self.node.sessions.terminate_older(generation)  # as `join` does
             return await self.worker.run()
 
         self.ended = self.node.do(run)
@@ -91,7 +91,7 @@ class Client:
 
     def wait(self):
         """Return how the rank's process has ended."""
-        ending, status = self.ended.result(), self.worker._rank_client.ended.result()
+        ending, status = self.ended.result(), self.worker._rank_client.exit_status.result()
         return ending if status is None else ending_from_status(status)
 
     def stop(self, seconds):
@@ -179,7 +179,7 @@ class Node:
             end_process(process, SECONDS)
         for client in self.clients:
             client.close()
-        self.do(self.sessions.end_older).result()
+        self.do(self.sessions.terminate_older).result()
         self.do(self.loop.shutdown_default_executor).result()
         self.loop.call_soon_threadsafe(self.loop.stop)
         self.thread.join()
@@ -520,7 +520,7 @@ def test_a_fork_is_reaped_after_its_connection(node):
     client = node.client()
     with Watch(client.process) as watch:
         watch.kill()
-        eventually(client.worker._client.ended.done, "the forkserver has reported the end")
+        eventually(client.worker._client.exit_status.done, "the forkserver has reported the end")
         assert watch.exit_status() == signal.SIGKILL
     client.close()
     eventually(lambda: not psutil.Process(node.forkserver.pid).children(), "no zombie is left")
@@ -571,20 +571,20 @@ def test_a_supervisor_restarts_a_dead_forkserver(node):
     end_process(node.forkserver, SECONDS)
     supervisor = ForkserverSupervisor(ForkserverSettings(node.settings), os.environ, pytest.fail)
     supervisor.needed.set()
-    eventually(supervisor.lives, "there is a forkserver", SECONDS)
+    eventually(supervisor.is_alive, "there is a forkserver", SECONDS)
     first = node.client()
     node.start("import signal; print('up'); signal.pause()", client=first)
     died = supervisor._forkserver
     os.kill(died.pid, signal.SIGKILL)
     assert first.wait().kind is EndKind.KILLED
-    eventually(lambda: supervisor._forkserver != died and supervisor.lives(), "there is another", SECONDS)
+    eventually(lambda: supervisor._forkserver != died and supervisor.is_alive(), "there is another", SECONDS)
     second = node.client()
     assert second.start(node.order("")) > 0
     second.wait()
     for client in (first, second):
         client.close()
-    supervisor.end(at_once=False)
-    assert not supervisor.lives()
+    supervisor.shut_down(at_once=False)
+    assert not supervisor.is_alive()
 
 
 @pytest.mark.parametrize(
@@ -615,18 +615,18 @@ def test_a_supervisor_gives_up_when_no_forkserver_starts(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "executable", "/no/such/python")
     os.kill(supervisor._forkserver.pid, signal.SIGKILL)
     assert given_up.wait(SECONDS)
-    supervisor.end(at_once=False)
+    supervisor.shut_down(at_once=False)
 
 
 def test_a_supervisor_ends_a_stopped_forkserver(tmp_path):
     config = config_for(tmp_path / "directory", os.getpid(), lease=1.0)
     supervisor = ForkserverSupervisor(ForkserverSettings(config), os.environ, pytest.fail)
     supervisor.needed.set()
-    eventually(supervisor.lives, "there is one", SECONDS)
+    eventually(supervisor.is_alive, "there is one", SECONDS)
     first = supervisor._forkserver
     os.kill(first.pid, signal.SIGSTOP)
-    eventually(lambda: supervisor._forkserver != first and supervisor.lives(), "there is another", SECONDS)
-    supervisor.end(at_once=False)
+    eventually(lambda: supervisor._forkserver != first and supervisor.is_alive(), "there is another", SECONDS)
+    supervisor.shut_down(at_once=False)
 
 
 def test_sigterm_does_not_end_the_forkserver(node):
@@ -681,7 +681,7 @@ def test_an_unforkable_module_is_left_out(shared, tmp_path, text):
         assert client.wait() == Ending(EndKind.RETURNED)
         client.close()
     finally:
-        supervisor.end(at_once=True)
+        supervisor.shut_down(at_once=True)
 
 
 @pytest.mark.heavy
@@ -772,7 +772,7 @@ def test_no_preload_is_retried_beside_forks(tmp_path):
     node = Node(tmp_path, preload=("flaky",), code_path=(str(tmp_path),))
     client = ForkserverClient(str(node.directory))
     try:
-        process = node.do(client.fork, Imports.NONE).result()
+        process = node.do(client.fork, PreloadMode.NONE).result()
         assert "flaky" in node.client().process.message
         assert runs(process.pid)
     finally:
@@ -795,7 +795,7 @@ def test_a_stopped_forkserver_ends_without_delay(tmp_path):
     os.kill(supervisor._forkserver.pid, signal.SIGSTOP)
     eventually(lambda: psutil.Process(supervisor._forkserver.pid).status() == "stopped", "it is stopped")
     began = time.monotonic()
-    supervisor.end(at_once=False)
+    supervisor.shut_down(at_once=False)
     assert time.monotonic() - began < settings.spec.timeouts.lease / 2
 
 
@@ -804,7 +804,7 @@ def test_only_a_needed_forkserver_is_restarted(tmp_path):
     supervisor = ForkserverSupervisor(ForkserverSettings(settings), os.environ, pytest.fail)
     assert end_process(supervisor._forkserver, SECONDS)
     eventually(lambda: supervisor.needed._cond._waiters, "the supervisor waits", SECONDS)
-    assert not supervisor.lives()
+    assert not supervisor.is_alive()
     supervisor.needed.set()
-    eventually(supervisor.lives, "there is another", SECONDS)
-    supervisor.end(at_once=False)
+    eventually(supervisor.is_alive, "there is another", SECONDS)
+    supervisor.shut_down(at_once=False)

@@ -9,7 +9,7 @@ import ray
 
 from raylaunch.core.protocol.command import Entry, RankCommand
 from raylaunch.options import Options
-from raylaunch.plugins.scripts.driver import _explain_slow_restarts, _why_fresh_interpreter
+from raylaunch.plugins.scripts.driver import _explain_slow_restarts, _fresh_interpreter_reason
 
 
 @pytest.mark.parametrize(
@@ -23,8 +23,8 @@ from raylaunch.plugins.scripts.driver import _explain_slow_restarts, _why_fresh_
 )
 def test_the_reason_against_forks_is_told(monkeypatch, preload, own, job, why):
     monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(runtime_env=job))
-    reason = _why_fresh_interpreter(Options(preload=preload, runtime_env=own), RankCommand(Entry.FUNCTION, ""))
-    assert why in reason
+    reason = _fresh_interpreter_reason(Options(preload=preload, runtime_env=own), RankCommand(Entry.FUNCTION, ""))
+    assert why in (reason or "")
     assert bool(why) == bool(reason)
 
 

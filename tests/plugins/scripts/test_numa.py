@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from facts import facts
 
-from raylaunch.plugins.scripts.agent_numa import NoBinding, cpus_for
+from raylaunch.plugins.scripts.agent_numa import NumaBindingError, cpus_for
 
 #: Two sockets with two NUMA nodes each, four cores of two threads on each node: CPUs n*4.. and their siblings + 16.
 NODES = {0: "0-3,16-19", 1: "4-7,20-23", 2: "8-11,24-27", 3: "12-15,28-31"}
@@ -106,11 +106,11 @@ def test_only_allowed_cpus_are_used(machine):
     ],
 )
 def test_a_failed_binding_gives_its_reason(machine, arguments, why):
-    with pytest.raises(NoBinding, match=facts(why)):
+    with pytest.raises(NumaBindingError, match=facts(why)):
         cpus(machine, **arguments)
 
 
 def test_a_single_numa_node_needs_no_binding(tmp_path):
     write(tmp_path / "sys/devices/system/node/node0/cpulist", "0-3")
-    with pytest.raises(NoBinding, match="one NUMA node"):
+    with pytest.raises(NumaBindingError, match="one NUMA node"):
         cpus(tmp_path, "node", 0)

@@ -47,4 +47,4 @@ def test_only_the_rank_itself_holds_up_the_next(python, program, patience, is_st
     sessions = RankSessions(0.0, patience)
     sessions.add(Process(leader.pid, start_time(leader.pid)), 1)
     with as_nobody():
-        assert asyncio.run(sessions.end_older(2)) == (leader.pid if is_stuck else 0)
+        assert asyncio.run(sessions.terminate_older(2)) == (leader.pid if is_stuck else None)
