@@ -124,7 +124,7 @@ class SimulatedAgent:
 
     async def _live(self, worker: int) -> None:
         while True:
-            await self._relay.beat(worker)
+            await self._relay.send_heartbeat(worker)
 
 
 class AgentHost:

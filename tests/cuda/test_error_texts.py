@@ -14,12 +14,12 @@ from raylaunch.core.rank import collateral, process_group
 
 #: The texts that raylaunch knows for each kind of error. Each release of torch must have one of them.
 KINDS = {
-    "NCCL's watchdog": tuple(collateral._WATCHDOG),
+    "NCCL's watchdog": tuple(collateral._WATCHDOG_MESSAGES),
     "NCCL's timeout": root_cause._NCCL_TIMED_OUT,
     "gloo's source files": ("/gloo/",),
     "gloo's lost peer": collateral._GLOO_COLLATERAL,
     "gloo's interface": (process_group._NO_ADDRESS,),
-    **collateral._OWN_FAULTS,
+    **collateral._LOCAL_FAULTS,
 }
 LIB = Path(torch.__file__).with_name("lib")
 LIBRARIES = [LIB / "libc10_cuda.so", LIB / "libtorch_cpu.so", LIB / "libtorch_cuda.so"]

@@ -1,1 +1,24 @@
-"""The node agent, which starts, watches, stops and reports a node's workers, and its helper processes."""
+"""The node agent, which supervises the workers of one run on one node.
+
+The coordinator decides which workers should exist, but it runs on the driver's node and can't see their processes. The
+driver therefore starts one agent, a small Ray actor, on each node of the run. The agent starts, promotes and kills the
+node's workers on command, and reports every change as an event. Its role resembles that of torchrun's elastic agent,
+except that it never decides to restart anything. The code that runs inside the workers is in `core/rank/`.
+
+Each agent has a private directory on its node, called the agent's directory. It contains the agent's Unix socket, and
+the exit record and control page of each worker. The ranks' log files are stored elsewhere.
+
+Read these modules first:
+
+1. `agent.py` has the actor, and follows a worker from its start to its exit.
+2. `worker.py` defines how the agent calls a worker. `actor_worker.py` implements these calls for Ray actors.
+3. `deaths.py` detects that a worker has died, and determines why. It builds on `processes.py`.
+
+The other modules can be read in any order:
+
+- `driver_link.py` communicates with the driver, and `rank_requests.py` answers requests from the workers.
+- `steps.py` reads the ranks' training progress, and `rank_output.py` reads their stdout and stderr.
+- `gpu_probe.py` finds the GPUs of a bundle, and `ray_errors.py` interprets Ray's exceptions.
+- `reaper.py` cleans up if the agent itself dies. `helper_process.py` starts the reaper's process.
+- `hooks.py` lists the points at which the agent calls plugins.
+"""

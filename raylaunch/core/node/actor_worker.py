@@ -1,6 +1,7 @@
-"""A worker that is a Ray actor in its bundle: the agent's side. `rank/worker_actor.py` runs in the actor.
+"""The agent's proxy for a worker that is a Ray actor, which is the default kind of worker.
 
-The agent owns the actor, so Ray ends it when the agent dies.
+This module runs in the agent. The code of the actor itself is in `rank/worker_actor.py`. The agent owns the actor, so
+Ray kills the actor if the agent dies.
 """
 
 from __future__ import annotations
@@ -29,21 +30,26 @@ from raylaunch.core.system.env import startup_env
 from raylaunch.errors import Ending, EndKind
 from raylaunch.options import RunSpec
 
+#: Ray counts resources in steps of 1/10,000.
+_RESOURCE_PRECISION = 1e4
+
 
 class ActorWorker(NodeWorker):
-    """A worker whose actor becomes the rank."""
+    """Creates a `WorkerActor` in a bundle, and forwards the agent's calls to it."""
 
-    def __init__(self, command: StartWorker, group: PlacementGroup, config: WorkerConfig) -> None:
+    def __init__(self, command: StartWorker, placement_group: PlacementGroup, config: WorkerConfig) -> None:
         super().__init__(command.worker, config)
         self._command = command
-        self._group = group
+        self._placement_group = placement_group
         self._actor: Any = None
 
     async def start(self) -> Process | Ending:
-        """See `NodeWorker`."""
-        self._actor = await self._in_thread(self._create)  # Ray 2.60 blocks on the GCS for a named actor
-        if self._closed:
+        """Create the actor, and return its process once its constructor has finished."""
+        # In Ray 2.60, creating a named actor blocks until the GCS replies, so it can't be done on the event loop.
+        self._actor = await self._in_thread(self._create_actor)
+        if self._closed:  # The worker was closed before there was an actor to kill.
             self.close()
+
         try:
             self._process, devices = await self._actor.identify.remote()
         except ray.exceptions.RayActorError as error:
@@ -51,78 +57,100 @@ class ActorWorker(NodeWorker):
                 raise
             output = printed(self._directory, self._log) or str(error)
             return Ending(EndKind.KILLED, message="its actor ended while it started", traceback=output)
-        if self._config.spec.bounds.unit > 1 and self._config.spec.gpus_per_worker >= 1:
+
+        spec = self._config.spec
+        bundle_has_several_workers = spec.bounds.unit > 1
+        if bundle_has_several_workers and spec.gpus_per_worker >= 1:
             self.own_devices = devices
         return self._process
 
     async def prepare(self) -> int | Ending:
-        """See `NodeWorker`."""
-        port: int | Ending = await self._reply(self._actor.prepare.remote())
+        """Prepare the actor as a spare, and return the port of its store."""
+        port: int | Ending = await self._future_reply(self._actor.prepare.remote())
         return port
 
     async def import_early(self, record: Path) -> tuple[str, ...] | Ending:
-        """See `NodeWorker`."""
-        pinned: tuple[str, ...] | Ending = await self._reply(self._actor.import_early.remote(record))
+        """Make the actor import the libraries in an import record. See `NodeWorker.import_early`."""
+        pinned: tuple[str, ...] | Ending = await self._future_reply(self._actor.import_early.remote(record))
         return pinned
 
     async def answer(self) -> None:
-        """See `NodeWorker`."""
-        await self._reply(self._actor.answer.remote())
+        """Ping the actor, and wait for its reply."""
+        await self._future_reply(self._actor.answer.remote())
 
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
-        """See `NodeWorker`. Also calls `run`, so that train_fn starts right after joining."""
-        shards = [run.shards]  # in a list, or Ray would wait for them before the call
-        joined = self._reply(self._actor.join.remote(self._rank(assignment, run), run.function, shards))
-        name = f"{run.run_id} rank {assignment.rank} of {assignment.world_size}"  # for `ps` and `ray list tasks`
-        self._ended = self._reply(self._actor.run.options(name=name).remote())
-        log_path(self._directory, self._log).unlink(missing_ok=True)  # the rank has logs of its own
+        """Promote the actor to a rank, and wait until it has joined the process group.
+
+        The actor's `run` call is queued right behind `join`, so that train_fn starts without another round trip.
+        """
+        # Ray would wait for an ObjectRef argument before making the call, but not for an ObjectRef inside a list.
+        shards = [run.shards]
+        settings = self._rank(assignment, run)
+        joined = self._future_reply(self._actor.join.remote(settings, run.function, shards))
+
+        # `ps` and `ray list tasks` show this name.
+        task_name = f"{run.run_id} rank {assignment.rank} of {assignment.world_size}"
+        self._ended = self._future_reply(self._actor.run.options(name=task_name).remote())
+
+        # The startup log is obsolete, because a rank writes to its own log files.
+        log_path(self._directory, self._log).unlink(missing_ok=True)
         failed: Ending | None = await joined
         return failed
 
     async def result(self) -> Any:
-        """See `NodeWorker`."""
-        problem, value = self._actor.collect.options(num_returns=2).remote()
+        """Return an ObjectRef for train_fn's return value. See `NodeWorker.result`."""
+        # With two references, the agent can check for a failure without fetching the value, which may be large.
+        failure_ref, value_ref = self._actor.collect.options(num_returns=2).remote()
         try:
-            failed = await self._reply(problem)
-        except ray.exceptions.RayTaskError as error:  # Ray's object store is full
-            failed = cannot_send(error.cause)
-        if failed is not None:
-            return failed
-        await self._finish(self._reply(self._actor.finish.remote()))
-        return value
+            failure = await self._future_reply(failure_ref)
+        except ray.exceptions.RayTaskError as error:  # Ray's object store is full.
+            failure = cannot_send(error.cause)
+        if failure is not None:
+            return failure
+
+        await self._finish(self._future_reply(self._actor.finish.remote()))
+        return value_ref
 
     def close(self) -> None:
-        """See `NodeWorker`. Ray kills an actor that isn't a rank yet, because the agent may not watch its process."""
+        """Release the proxy's resources, and kill the actor if it is still a spare.
+
+        A spare is killed through Ray, because the agent may not know its process yet.
+        """
         super().close()
-        if self._ended is None:
+        is_spare = self._ended is None
+        if is_spare:
             self.kill_actor()
 
     def kill_actor(self) -> None:
-        """Have Ray kill the actor. Ray 2.60 frees its resources after 5 s, even if its process doesn't end.
+        """Kill the actor with `ray.kill`. Ray 2.60 frees its resources after 5 s, even if the process doesn't exit.
 
-        Ray also kills its children, including those that would free shared memory, so ranks get a signal first.
+        Ray also kills the actor's children, including the processes that clean up shared memory. For a rank, the
+        agent therefore tries a signal first, and uses this method as a last resort.
         """
         if self._actor is not None:
             ray.kill(self._actor)
 
-    def _create(self) -> Any:
-        config, command = self._config, self._command
+    def _create_actor(self) -> Any:
+        config = self._config
+        command = self._command
         options = actor_resources(config.spec)
         # Ray's prestarted processes can only serve actors without a runtime_env of their own.
         if variables := startup_env(config.worker_env(), os.environ):
             options["runtime_env"] = {"env_vars": variables}
         actor_class = _actor_class().options(
             name=actor_name(config.spec.run_id, command),
-            namespace=f"raylaunch-{config.token[:8]}",  # an earlier run with this id may have actors on a lost node
-            scheduling_strategy=PlacementGroupSchedulingStrategy(self._group, command.bundle),
+            # An earlier run with the same id may still have actors with the same names on a lost node.
+            namespace=f"raylaunch-{config.token[:8]}",
+            scheduling_strategy=PlacementGroupSchedulingStrategy(self._placement_group, command.bundle),
             **options,
         )
         return actor_class.remote(command.worker, config, str(log_path(self._directory, self._log)))
 
-    def _reply(self, reference: Any) -> asyncio.Future[Any]:
-        """Return a future of a call's result. It raises `WorkerGoneError` if the process has died.
+    def _future_reply(self, reference: Any) -> asyncio.Future[Any]:
+        """Wrap the ObjectRef of an actor call in a future that raises `WorkerGoneError` if the process has died.
 
-        `Deaths` gets the exit status from the kernel. Ray's error adds information only for its own OOM kills.
+        Ray's error about a dead actor is discarded, because `Deaths` learns the exact cause from the kernel. The error
+        is kept if Ray's memory monitor killed the actor, since the kernel then reports nothing but SIGKILL.
         """
 
         async def wait() -> Any:
@@ -130,13 +158,20 @@ class ActorWorker(NodeWorker):
                 return await reference
             except ray.exceptions.RayError as error:
                 with Watch(self._process) as watch:
-                    if is_loss(error) and watch.exiting() and ending_from(error).kind is not EndKind.OUT_OF_MEMORY:
+                    has_died = is_loss(error) and watch.exiting()
+                    if has_died and ending_from(error).kind is not EndKind.OUT_OF_MEMORY:
                         raise WorkerGoneError from None
                 raise
 
         reply = asyncio.get_running_loop().create_task(wait())
-        reply.add_done_callback(lambda done: done.cancelled() or done.exception())  # asyncio logs unretrieved ones
+        reply.add_done_callback(_mark_exception_retrieved)
         return reply
+
+
+def _mark_exception_retrieved(future: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the exception of a future that nobody awaits."""
+    if not future.cancelled():
+        future.exception()
 
 
 def actor_name(run_id: str, command: StartWorker) -> str:
@@ -151,17 +186,30 @@ def actor_name(run_id: str, command: StartWorker) -> str:
 
 
 def actor_resources(spec: RunSpec) -> dict[str, Any]:
-    """Return the actor's share of its bundle, as Ray's options. With spares, a rank and its spare take half each.
+    """Return the `num_cpus` and `num_gpus` options with which a worker actor claims its share of the bundle.
 
-    Ray packs fractions onto as few GPUs as possible. In a bundle with several GPUs it would name the same GPU to
-    different ranks, so there an actor takes whole GPUs or none. The bundle reserves them in any case.
+    If the run uses spares, a rank and its spare live in the same slot, so each claims half of the slot's resources.
+
+    Ray packs fractional requests onto as few GPUs as possible. In a bundle with several GPUs, it would assign the same
+    GPU to different ranks. In such a bundle, an actor therefore claims either whole GPUs or no GPU at all. The bundle
+    keeps the GPUs reserved in both cases.
     """
-    cpus, gpus = spec.resources_per_worker.get("CPU", 0.0), spec.gpus_per_worker
-    if gpus * spec.bounds.unit > 1 and (spec.spares or gpus < 1):
+    cpus = spec.resources_per_worker.get("CPU", 0.0)
+    gpus = spec.gpus_per_worker
+
+    bundle_has_several_gpus = gpus * spec.bounds.unit > 1
+    claims_fraction = spec.spares or gpus < 1
+    if bundle_has_several_gpus and claims_fraction:
         gpus = 0.0
     if spec.spares:
-        cpus, gpus = (math.floor(amount / 2 * 1e4) / 1e4 for amount in (cpus, gpus))  # Ray's precision
+        cpus = _halve(cpus)
+        gpus = _halve(gpus)
     return {"num_cpus": cpus, "num_gpus": gpus}
+
+
+def _halve(amount: float) -> float:
+    """Return half of an amount of a resource, rounded down to Ray's precision."""
+    return math.floor(amount / 2 * _RESOURCE_PRECISION) / _RESOURCE_PRECISION
 
 
 @functools.cache

@@ -1,9 +1,42 @@
-"""The node agent: one small actor on every node of a run, which starts, watches, stops and reports the node's workers.
+"""The node agent: the Ray actor that starts, monitors and kills the workers of one run on one node.
 
-The driver sends it command batches, and the agent reports events (`driver_link.py`). It makes no decisions about ranks
-or generations, and imports neither torch nor the user's code.
+The driver forwards the coordinator's commands to the agent in batches, and collects the resulting events
+(`driver_link.py`). The agent makes no decisions about ranks or generations. It imports neither torch nor the user's
+code, so it starts quickly and stays responsive whatever the training program does.
 
-Its workers don't outlive it: the reaper kills actors and stray processes. Plugins add to its work through `hooks.py`.
+The life of a worker
+--------------------
+
+Each stage begins with a command, and the agent reports its outcome with events:
+
+    command        the agent ...                              events
+    StartWorker    starts a process, which imports torch      WorkerStarted, WorkerReady
+    ImportEarly    lets the spare import more libraries       WorkerReady
+    PingWorkers    checks that the spare still responds       WorkerAnswered
+    Promote        turns the spare into a rank, and runs it   WorkerJoined, WorkerReturned
+    Notify         asks the rank to save, and perhaps exit    NoticeIgnored, if the program doesn't check
+    StopWorkers    sends the rank a signal such as SIGTERM
+    KillWorkers    kills the process                          WorkerLost
+
+The agent is an async actor, and its state belongs to one event loop. A command handler never waits: it starts a
+background task for any slow work, so that a stuck worker can't delay the command that kills it. A worker may die at any
+time, so a command can name a worker that no longer exists. The handlers skip such workers, because their loss has
+already been reported.
+
+How failures are reported
+-------------------------
+
+1. The worker is alive and describes its own failure, such as an exception in train_fn, with an `Ending`. The agent
+   emits `WorkerFailed`. If the failure precedes training, the `Ending` reaches the agent in a `WorkerFailedError`.
+2. The worker's process dies. `deaths.py` determines the cause, and the agent emits `WorkerLost`.
+3. A call to the worker raises any other exception. This is usually a side effect of case 2, which gives the more
+   precise cause. `_handle_call_error` decides whether the exception needs a report of its own.
+
+If the agent itself dies, its reaper kills the processes that remain (`reaper.py`). The driver may then start another
+agent on the node. The successive agents of a node are called incarnations.
+
+Start reading at `_execute_batch`, then follow `_start_and_prepare`, `_run_rank` and `_kill_workers`. Plugins extend
+these steps through the hooks in `hooks.py`.
 """
 
 from __future__ import annotations
@@ -17,7 +50,7 @@ import time
 import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -36,12 +69,32 @@ from raylaunch.core.node.rank_requests import HeartbeatRelay, RankRequests
 from raylaunch.core.node.ray_errors import ending_from
 from raylaunch.core.node.reaper import claim_folder, end_earlier_agents, start_reaper
 from raylaunch.core.node.steps import StepWatch
-from raylaunch.core.node.worker import NodeWorker, WorkerGoneError
+from raylaunch.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, check_reply
 from raylaunch.core.plugin_loader import plugin_modules
-from raylaunch.core.protocol import commands as do
-from raylaunch.core.protocol import events as e
+from raylaunch.core.protocol.commands import (
+    Assignment,
+    Command,
+    ImportEarly,
+    KillWorkers,
+    Notify,
+    PingWorkers,
+    Process,
+    Promote,
+    StartWorker,
+    StopWorkers,
+)
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.control_page import RankSteps, control_page_path, write_notice
+from raylaunch.core.protocol.events import (
+    NoticeIgnored,
+    WorkerAnswered,
+    WorkerFailed,
+    WorkerJoined,
+    WorkerLost,
+    WorkerReady,
+    WorkerReturned,
+    WorkerStarted,
+)
 from raylaunch.core.protocol.exit_record import REPLACED
 from raylaunch.core.protocol.messages import AgentEvent, AgentReport, CommandBatch, UserMessage
 from raylaunch.core.protocol.worker_calls import own_process
@@ -54,66 +107,106 @@ from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.options import excluded_as
 from raylaunch.version import versions
 
-#: Warn the user after a rank has waited this many seconds for its slot's previous process to exit.
-NOTICE_SECONDS = 5.0
-#: An actor that outlives SIGKILL by this many seconds is given up, so that its successor gets its resources.
-GIVE_UP_SECONDS = 5.0
+#: The user is warned when a rank has waited this many seconds for the previous process in its slot to exit.
+GPU_WAIT_WARNING_SECONDS = 5.0
+#: If an actor survives SIGKILL for this many seconds, the agent calls `ray.kill`, which frees the actor's resources.
+RAY_KILL_DELAY = 5.0
+#: The value of `WorkerFailed.generation` for a worker that was never promoted.
+_NO_GENERATION = 0
+
+
+@dataclass(frozen=True)
+class _FailedRank:
+    """The exception of a failed rank, which the agent keeps in case the driver asks for it."""
+
+    generation: int
+    pickled_exception: bytes | None
 
 
 class NodeAgent:
-    """One node's agent. The driver calls its public methods remotely."""
+    """The agent of one node. The driver calls the public methods through Ray.
+
+    Args:
+        config: The settings that all workers of the run share.
+        node: Ray's id of this node.
+        incarnation: The number of this agent. Numbers start at 1, and a replacement agent has a higher number.
+    """
 
     def __init__(self, config: WorkerConfig, node: str, incarnation: int) -> None:
         shared_folders.trust(config.driver_user)
-        # Each incarnation has its own folder and token, so that it can't mistake another's processes for its own.
-        tokens = [f"{config.token}.{number}" for number in range(1, incarnation)]
-        self._earlier_folders = [run_folder_path(config.spec.run_id, token) for token in tokens]
-        actor, own = config.coordinator, own_process()
-        self._config = config = _for_this_node(config, node, f"{config.token}.{incarnation}")
-        self._directory, raylet, timeouts = config.directory, config.raylet, config.spec.timeouts
-        claim_folder(self._directory, own)
-        self._driver = DriverLink(self._execute)
+        coordinator = config.coordinator
+        agent_process = own_process()
+
+        # Processes are recognized by the agent's token and directory. Both differ between incarnations, so that an
+        # agent can't mistake the processes of another incarnation for its own.
+        earlier_tokens = [f"{config.token}.{number}" for number in range(1, incarnation)]
+        self._earlier_directories = [run_folder_path(config.spec.run_id, token) for token in earlier_tokens]
+        config = _make_node_config(config, node, token=f"{config.token}.{incarnation}")
+        self._config = config
+        self._directory = config.directory
+        self._node = node
+        self._host = config.host
+        claim_folder(self._directory, agent_process)
+
+        self._driver = DriverLink(self._execute_batch)
         self._output = OutputReader()
         self._workers: dict[int, NodeWorker] = {}
-        self._node, self._host = node, config.host
-        with ThreadPoolExecutor(1) as executor:  # each start takes 0.1 s of CPU time, and ranks wait for both
-            reaper = executor.submit(start_reaper, config, own)
+
+        # The reaper and a plugin's helper process each need 0.1 s of CPU time to start. The first ranks wait for
+        # both, so they start in parallel.
+        with ThreadPoolExecutor(1) as executor:
+            reaper = executor.submit(start_reaper, config, agent_process)
             try:
                 self._plugins = self._start_plugins()
                 requests = {name: handler for plugin in self._plugins for name, handler in plugin.requests.items()}
                 self._requests = RankRequests(
-                    actor, config, self._emit, heartbeat=self._heartbeat, plugin_handlers=requests
+                    coordinator, config, self._emit, heartbeat=self._handle_heartbeat, plugin_handlers=requests
                 )
                 reaper.result()
             finally:
-                if reaper.exception() is not None:
-                    shutil.rmtree(self._directory, ignore_errors=True)  # nothing else would remove it
-        self._deaths = Deaths(config.token, self._directory, self._plugins, self._lost, exiting=self._exiting)
-        self._relay = HeartbeatRelay(actor, config.coordinator_node, timeouts.unreachable, self._deaths.end_all)
-        self._devices = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))
+                if reaper.exception() is not None:  # Without a reaper, nothing else would remove the directory.
+                    shutil.rmtree(self._directory, ignore_errors=True)
+
+        timeouts = config.spec.timeouts
+        self._deaths = Deaths(
+            config.token, self._directory, self._plugins, on_lost=self._report_lost, on_exiting=self._report_exiting
+        )
+        self._relay = HeartbeatRelay(
+            coordinator,
+            address=config.coordinator_node,
+            unreachable_timeout=timeouts.unreachable,
+            kill_workers=self._deaths.kill_all_with_reason,
+        )
+        self._device_probes = DeviceProbes(config.spec.bundle_resources.get("GPU", 0.0))
         self._initial_env = _initial_env()
-        self._earlier: asyncio.Task[None] | None = None
+        self._earlier_agents_cleanup: asyncio.Task[None] | None = None
         self._cuda_probe: asyncio.Future[int] | None = None
-        #: The generation and the pickled exception of each worker whose rank has failed.
-        self._failed: dict[int, tuple[int, bytes | None]] = {}
+        #: The failed ranks of the current and the previous generation, by worker id.
+        self._failed_ranks: dict[int, _FailedRank] = {}
         self._run: RunConfig | None = None
         after_poll = [plugin.steps_polled for plugin in self._plugins if plugin.steps_polled is not None]
         self._steps = StepWatch(timeouts.hang, self._emit, after_poll)
         self._background = Background()
-        self._handlers: dict[type[do.Command], Callable[[Any, CommandBatch], None]] = {
-            do.StartWorker: self._start,
-            do.ImportEarly: self._import_early,
-            do.PingWorkers: self._ping,
-            do.Promote: self._promote,
-            do.Notify: self._notify,
-            do.StopWorkers: self._stop,
-            do.KillWorkers: self._kill,
+
+        self._handlers: dict[type[Command], Callable[[Any, CommandBatch], None]] = {
+            StartWorker: self._start_worker,
+            ImportEarly: self._import_early,
+            PingWorkers: self._ping_workers,
+            Promote: self._promote,
+            Notify: self._notify,
+            StopWorkers: self._stop_workers,
+            KillWorkers: self._kill_workers,
         }
         self._plugin_handlers = {kind: handler for plugin in self._plugins for kind, handler in plugin.commands.items()}
-        self._versions = versions()  # while the plugins' helper processes import
-        threading.Thread(target=_end_with, args=(raylet,), name="raylaunch-raylet", daemon=True).start()
+
+        # Looking up the versions comes last, so that it overlaps with the imports of the plugins' helper processes.
+        self._versions = versions()
+        threading.Thread(
+            target=_exit_when_raylet_dies, args=(config.raylet,), name="raylaunch-raylet", daemon=True
+        ).start()
 
     def _start_plugins(self) -> list[AgentHooks]:
+        """Load the run's plugins, call their `start` hooks, and return the hooks of each plugin."""
         services = AgentServices(
             config=self._config,
             node=self._node,
@@ -121,9 +214,9 @@ class NodeAgent:
             driver=self._driver,
             output=self._output,
             emit=self._emit,
-            call_failed=self._call_failed,
-            report_exiting=self._exiting,
-            free_slot=self._free_slot,
+            call_failed=self._handle_call_error,
+            report_exiting=self._report_exiting,
+            free_slot=self._wait_for_gpu_release,
         )
         modules = plugin_modules(self._config.spec.plugins, "agent")
         plugins: list[AgentHooks] = [module.hooks(services) for module in modules]
@@ -135,161 +228,210 @@ class NodeAgent:
     # -- called by the driver ----------------------------------------------------------------------------------------
 
     async def apply(self, batch: CommandBatch, run: RunConfig | None) -> None:
-        """See `DriverLink.apply`."""
+        """Execute a batch of commands. See `DriverLink.apply`."""
         self._driver.apply(batch, run)
 
     async def last_applied(self) -> int:
         """Return the number of the last batch that was applied."""
         return self._driver.last_applied
 
-    async def next_report(self, received: int, first: Sequence[tuple[CommandBatch, RunConfig | None]]) -> AgentReport:
-        """See `DriverLink.next_report`. `first`: the first batches, which saves the driver one call for each node."""
-        for batch, run in first:
+    async def next_report(
+        self, received: int, initial_batches: Sequence[tuple[CommandBatch, RunConfig | None]]
+    ) -> AgentReport:
+        """Wait for new events, and return them. See `DriverLink.next_report`.
+
+        The driver passes its first commands in `initial_batches`, which saves one call of `apply` per node.
+        """
+        for batch, run in initial_batches:
             self._driver.apply(batch, run)
         return await self._driver.next_report(received)
 
     async def result(self, worker: int) -> Any:
-        """Return a rank's value as `[ObjectRef]`, an `Ending` if it has failed, or None if the worker is gone."""
+        """Collect the return value of a rank.
+
+        Returns:
+            A list with the ObjectRef of the value as its only item, or an `Ending` if the value can't be sent, or None
+            if the worker is gone.
+        """
         if worker not in self._workers:
             return None
         try:
             result = await self._workers[worker].result()
         except Exception as error:
-            self._call_failed(worker, error)
+            self._handle_call_error(worker, error)
             return None
         return result if isinstance(result, Ending) else [result]
 
     async def exception(self, worker: int) -> bytes | None:
-        """Return the pickled exception of a rank of the last two generations, if there is one."""
-        return self._failed.get(worker, (0, None))[1]
+        """Return the pickled exception of a rank that failed in the current or previous generation, or None."""
+        failed_rank = self._failed_ranks.get(worker)
+        return None if failed_rank is None else failed_rank.pickled_exception
 
-    async def next_output(self, shown: int) -> Output | None:
-        """Wait for output of the ranks that the console shows. See `OutputReader.next`."""
-        return await self._output.next(shown)
+    async def next_output(self, batches_shown: int) -> Output | None:
+        """Wait for the next batch of rank output for the driver's console. See `OutputReader.next`."""
+        return await self._output.next(batches_shown)
 
     async def end(self, seconds: float, *, at_once: bool) -> list[int]:
-        """Kill all of the run's processes on this node. Returns the pids that are still alive after `seconds`.
+        """Kill all processes of the run on this node, and remove the agent's directory.
 
-        The processes of a command get `timeouts.stop` after SIGTERM, unless `at_once` is set.
+        Args:
+            seconds: How long to wait for a process to exit after SIGKILL.
+            at_once: Whether to kill scripts immediately. Otherwise they have `timeouts.stop` to exit after SIGTERM.
+
+        Returns:
+            The pids of the processes that are still alive.
         """
         loop = asyncio.get_running_loop()
         for worker in self._workers.values():
             worker.close()
-        left = await self._deaths.end_workers(seconds)
+        surviving_pids = await self._deaths.kill_workers_and_wait(seconds)
         await asyncio.gather(*(plugin.close(at_once) for plugin in self._plugins if plugin.close is not None))
-        left += await self._deaths.end_others(seconds)
+        surviving_pids += await self._deaths.kill_descendants_and_wait(seconds)
+
         shutil.rmtree(self._directory, ignore_errors=True)
         self._output.end()
-        # If Ray ends this actor gracefully, asyncio would report each pending task on the driver's console.
+        # If Ray shuts this actor down gracefully, asyncio would log each pending task on the driver's console.
         loop.set_exception_handler(lambda *_: None)
-        return left
+        return surviving_pids
 
     # -- commands ----------------------------------------------------------------------------------------------------
 
-    def _execute(self, batch: CommandBatch, run: RunConfig | None) -> None:
-        if run is not None and run.function is None and self._run is not None:
-            self._run.function = None  # the run has ended, but tracebacks of failed calls still refer to this object
+    def _execute_batch(self, batch: CommandBatch, run: RunConfig | None) -> None:
+        """Call the handler of each command in a batch. `run` is None unless the run's settings have changed."""
+        run_has_finished = run is not None and run.function is None
+        if run_has_finished and self._run is not None:
+            # Release the pickled function explicitly, because tracebacks of failed calls keep the old config alive.
+            self._run.function = None
             for plugin in self._plugins:
                 if plugin.run_ended is not None:
                     plugin.run_ended()
         self._run = run or self._run
+
         for command in batch.commands:
             try:
                 if type(command) in self._handlers:
                     self._handlers[type(command)](command, batch)
                 else:
                     self._plugin_handlers[type(command)](command)
-            except Exception:  # the batch counts as applied, and a later command may have to kill ranks
-                failed = f"the agent on {socket.gethostname()} can't carry out {type(command).__name__}"
-                self._emit(UserMessage(f"{failed}:\n{traceback.format_exc()}"))
+            except Exception:
+                # Continue, because the driver won't resend the batch, and a later command may have to kill ranks.
+                summary = f"the agent on {socket.gethostname()} failed to execute {type(command).__name__}"
+                self._emit(UserMessage(f"{summary}:\n{traceback.format_exc()}"))
 
-    def _start(self, command: do.StartWorker, batch: CommandBatch) -> None:
+    def _start_worker(self, command: StartWorker, batch: CommandBatch) -> None:
         worker: NodeWorker
-        group = batch.groups[command.group]
+        placement_group = batch.groups[command.group]
         if self._config.actors:
-            worker = ActorWorker(command, group, self._config)
+            worker = ActorWorker(command, placement_group, self._config)
         else:
             (create_worker,) = [plugin.create_worker for plugin in self._plugins if plugin.create_worker is not None]
             worker = create_worker(command)
         self._workers[command.worker] = worker
-        self._background.start(self._prepare(command, worker, group))
+        self._background.start(self._start_and_prepare(command, worker, placement_group))
 
-    async def _prepare(self, command: do.StartWorker, worker: NodeWorker, group: Any) -> None:
-        number = command.worker
+    async def _start_and_prepare(self, command: StartWorker, worker: NodeWorker, placement_group: Any) -> None:
+        """Start a worker's process, and prepare the worker as a spare."""
+        worker_id = command.worker
         try:
-            if self._earlier is None:
-                end = end_earlier_agents(self._earlier_folders, self._config.spec.timeouts.stop)
-                self._earlier = asyncio.get_running_loop().create_task(end)
-            await asyncio.shield(self._earlier)
+            await self._clean_up_earlier_agents()
             await self._requests.serve()
-            # Before an actor takes its share: the probe needs all GPUs of the bundle.
-            devices = await self._devices.of(group, command.group, command.bundle)
-            process = await worker.start()
-            if isinstance(process, Ending):
-                return self._lost(number, process)
-            self._deaths.watch(number, process)
-            for plugin in self._plugins:
-                if plugin.worker_started is not None:
-                    plugin.worker_started()
-            started = e.WorkerStarted(
-                worker=number,
-                node=self._node,
-                host=self._host,
-                pid=process.pid,
-                pid_started=process.started,
-                versions=self._versions,
-                devices=devices,
-                own_devices=worker.own_devices,
-                device_order=device_order(self._initial_env) if devices else (),
-                cpus=usable_cpus(),
-            )
-            self._emit(started)
-            port, unhealthy = await asyncio.gather(worker.prepare(), self._why_unhealthy(command, process, devices))
+            # The probe claims all GPUs of the bundle, so it must run before the actor claims its share.
+            devices = await self._device_probes.bundle_devices(placement_group, command.group, command.bundle)
+            process = check_reply(await worker.start())
+            self._register_process(worker_id, worker, process, devices)
+        except WorkerFailedError as failure:
+            self._report_lost(worker_id, failure.ending)
+            return
         except Exception as error:
-            return self._call_failed(number, error)
-        if unhealthy is not None:
-            return self._emit(e.WorkerFailed(worker=number, generation=0, ending=unhealthy))
-        if isinstance(port, Ending):
-            return self._emit(e.WorkerFailed(worker=number, generation=0, ending=port))
-        worker.port = port
-        return self._emit(e.WorkerReady(worker=number, port=port))
+            self._handle_call_error(worker_id, error)
+            return
 
-    def _import_early(self, command: do.ImportEarly, _: CommandBatch) -> None:
-        if command.worker in self._workers:  # otherwise its exit has already been reported
-            records = [plugin.import_record(command) for plugin in self._plugins if plugin.import_record is not None]
-            record = records[0] if records else None
-            self._background.start(self._import(command.worker, self._workers[command.worker], record))
-
-    async def _import(self, number: int, worker: NodeWorker, record: Path | None) -> None:
-        """Have a spare import the libraries in a record. The coordinator needs an answer even if there is no record."""
         try:
-            pinned = () if record is None else await worker.import_early(record)
+            reply, node_problem = await asyncio.gather(worker.prepare(), self._diagnose_node(command, process, devices))
+            # An unhealthy node takes precedence, because it may be the reason why the worker failed to prepare.
+            worker.port = check_reply(reply if node_problem is None else node_problem)
+        except WorkerFailedError as failure:
+            self._emit(WorkerFailed(worker=worker_id, generation=_NO_GENERATION, ending=failure.ending))
         except Exception as error:
-            return self._call_failed(number, error)
-        if isinstance(pinned, Ending):
-            return self._emit(e.WorkerFailed(worker=number, generation=0, ending=pinned))
-        return self._emit(e.WorkerReady(worker=number, port=worker.port, pinned=pinned))
+            self._handle_call_error(worker_id, error)
+        else:
+            self._emit(WorkerReady(worker=worker_id, port=worker.port))
 
-    async def _why_unhealthy(
-        self, command: do.StartWorker, process: do.Process, devices: tuple[str, ...]
-    ) -> Ending | None:
-        """Return why this node must not be used: `exclude_nodes`, its GPU masks, CUDA, or a plugin's check."""
-        config, where = self._config, f"node {short_id(self._node)} ({self._host})"
-        name = excluded_as(config.spec.exclude_nodes, self._node, self._host, socket.gethostname())
-        if name:  # it has joined after the run began
-            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=f"{where} is in exclude_nodes, as {name}")
-        if conflict := rocm_conflict(self._initial_env, devices):
-            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=f"{where} {conflict}", fatal=True)
-        if error := await self._cuda_error(devices):
-            message = f"on {where}, {cuda_driver.describe(error)}; {cuda_driver.remedy(error)}"
+    async def _clean_up_earlier_agents(self) -> None:
+        """Wait until the processes of earlier incarnations are gone. All callers share one cleanup task."""
+        if self._earlier_agents_cleanup is None:
+            cleanup = end_earlier_agents(self._earlier_directories, self._config.spec.timeouts.stop)
+            self._earlier_agents_cleanup = asyncio.get_running_loop().create_task(cleanup)
+        await asyncio.shield(self._earlier_agents_cleanup)
+
+    def _register_process(self, worker_id: int, worker: NodeWorker, process: Process, devices: tuple[str, ...]) -> None:
+        """Begin to watch a worker's new process, and report it to the plugins and the coordinator."""
+        self._deaths.watch(worker_id, process)
+        for plugin in self._plugins:
+            if plugin.worker_started is not None:
+                plugin.worker_started()
+
+        event = WorkerStarted(
+            worker=worker_id,
+            node=self._node,
+            host=self._host,
+            pid=process.pid,
+            pid_started=process.started,
+            versions=self._versions,
+            devices=devices,
+            own_devices=worker.own_devices,
+            device_order=device_order(self._initial_env) if devices else (),
+            cpus=usable_cpus(),
+        )
+        self._emit(event)
+
+    def _import_early(self, command: ImportEarly, _: CommandBatch) -> None:
+        if command.worker not in self._workers:
+            return
+        records = [plugin.import_record(command) for plugin in self._plugins if plugin.import_record is not None]
+        record = records[0] if records else None
+        self._background.start(self._run_early_imports(command.worker, self._workers[command.worker], record))
+
+    async def _run_early_imports(self, worker_id: int, worker: NodeWorker, record: Path | None) -> None:
+        """Make a spare import the libraries in an import record, and report that the spare is ready again.
+
+        The coordinator waits for this report even if there is no record.
+        """
+        try:
+            pinned_fields = () if record is None else check_reply(await worker.import_early(record))
+        except WorkerFailedError as failure:
+            self._emit(WorkerFailed(worker=worker_id, generation=_NO_GENERATION, ending=failure.ending))
+        except Exception as error:
+            self._handle_call_error(worker_id, error)
+        else:
+            self._emit(WorkerReady(worker=worker_id, port=worker.port, pinned=pinned_fields))
+
+    async def _diagnose_node(self, command: StartWorker, process: Process, devices: tuple[str, ...]) -> Ending | None:
+        """Return an `Ending` that explains why the run must not use this node, or None if the node is usable."""
+        node_label = f"node {short_id(self._node)} ({self._host})"
+
+        # A node in `exclude_nodes` can receive workers if it joined the cluster after the run began.
+        excluded_name = excluded_as(self._config.spec.exclude_nodes, self._node, self._host, socket.gethostname())
+        if excluded_name:
+            message = f"{node_label} is in exclude_nodes, as {excluded_name}"
             return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message)
+
+        conflict = rocm_conflict(self._initial_env, devices)
+        if conflict:
+            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=f"{node_label} {conflict}", fatal=True)
+
+        error_code = await self._cuda_error(devices)
+        if error_code:
+            message = f"on {node_label}, {cuda_driver.describe(error_code)}; {cuda_driver.remedy(error_code)}"
+            return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message)
+
         for plugin in self._plugins:
             if plugin.check_node is not None and (ending := await plugin.check_node(command, process, devices)):
                 return ending
         return None
 
     async def _cuda_error(self, devices: tuple[str, ...]) -> int:
-        """Return the error of `cuInit` on this node, or 0. It is probed once, so that no recovery waits for it."""
+        """Return the error code of `cuInit` on this node, or 0. The result is cached to keep recoveries fast."""
         if not devices or os.environ.get(FAKE_GPUS):
             return 0
         if self._cuda_probe is None:
@@ -297,202 +439,247 @@ class NodeAgent:
             self._cuda_probe = asyncio.get_running_loop().run_in_executor(None, cuda_driver.probe, environ)
         return await asyncio.shield(self._cuda_probe)
 
-    def _ping(self, command: do.PingWorkers, _: CommandBatch) -> None:
-        for number in command.workers:
-            if number in self._workers:
-                self._background.start(self._answer(number, command.ping))
+    def _ping_workers(self, command: PingWorkers, _: CommandBatch) -> None:
+        for worker_id in command.workers:
+            if worker_id in self._workers:
+                self._background.start(self._await_ping_reply(worker_id, command.ping))
 
-    async def _answer(self, number: int, ping: int) -> None:
+    async def _await_ping_reply(self, worker_id: int, ping: int) -> None:
         try:
-            await self._workers[number].answer()
+            await self._workers[worker_id].answer()
         except Exception as error:
-            return self._call_failed(number, error)
-        return self._emit(e.WorkerAnswered(worker=number, ping=ping))
+            self._handle_call_error(worker_id, error)
+        else:
+            self._emit(WorkerAnswered(worker=worker_id, ping=ping))
 
-    def _promote(self, command: do.Promote, _: CommandBatch) -> None:
-        assert self._run is not None, "a run is going on"
-        config, generation, run = self._config, command.first.generation, self._run
-        self._failed = {number: one for number, one in self._failed.items() if one[0] >= generation - 1}
+    def _promote(self, command: Promote, _: CommandBatch) -> None:
+        """Turn spares into the ranks of a new generation, and discard the exceptions and logs of old generations."""
+        assert self._run is not None, "workers are promoted only during a run"
+        run = self._run
+        generation = command.first.generation
+        self._failed_ranks = {
+            worker_id: rank for worker_id, rank in self._failed_ranks.items() if rank.generation >= generation - 1
+        }
+
         for plugin in self._plugins:
             if plugin.generation_begins is not None:
                 plugin.generation_begins(generation, run)
-        root = config.log_dir
-        for number, assignment in command.assignments():
-            if number in self._workers:  # otherwise its exit has already been reported
-                self._background.start(self._run_rank(number, self._workers[number], assignment, run))
-        self._background.start(asyncio.to_thread(remove_old_logs, root, run.run_id, generation, config.log_generations))
+        for worker_id, assignment in command.assignments():
+            if worker_id in self._workers:
+                self._background.start(self._run_rank(worker_id, self._workers[worker_id], assignment, run))
 
-    async def _run_rank(self, number: int, worker: NodeWorker, assignment: do.Assignment, run: RunConfig) -> None:
+        config = self._config
+        log_cleanup = asyncio.to_thread(remove_old_logs, config.log_dir, run.run_id, generation, config.log_generations)
+        self._background.start(log_cleanup)
+
+    async def _run_rank(self, worker_id: int, worker: NodeWorker, assignment: Assignment, run: RunConfig) -> None:
+        """Promote one worker, wait until its function or script has finished, and report the outcome."""
         generation = assignment.generation
         try:
-            rank = f"rank {assignment.rank} on {socket.gethostname()}"
-            failed = await self._free_slot(assignment.predecessors, rank) or await worker.join(assignment, run)
-            if failed is None:
-                self._emit(e.WorkerJoined(worker=number, generation=generation))
-                self._follow(number, worker, assignment, run)
-                ending = await worker.run()
-            else:
-                ending = failed
+            rank_label = f"rank {assignment.rank} on {socket.gethostname()}"
+            check_reply(await self._wait_for_gpu_release(assignment.predecessors, rank_label))
+            check_reply(await worker.join(assignment, run))
+            self._emit(WorkerJoined(worker=worker_id, generation=generation))
+            self._monitor_rank(worker_id, worker, assignment, run)
+            ending = await worker.run()
+        except WorkerFailedError as failure:
+            ending = failure.ending
         except Exception as error:
-            return self._call_failed(number, error)
-        steps = self._forget_rank(number)
+            self._handle_call_error(worker_id, error)
+            return
+
+        steps = self._forget_rank(worker_id)
         if ending.kind is EndKind.RETURNED:
-            return self._emit(e.WorkerReturned(worker=number, generation=generation, left=steps.left))
-        self._failed[number] = generation, worker.exception
-        return self._emit(e.WorkerFailed(worker=number, generation=generation, ending=ending))
+            self._emit(WorkerReturned(worker=worker_id, generation=generation, left=steps.left))
+        else:
+            self._failed_ranks[worker_id] = _FailedRank(generation=generation, pickled_exception=worker.exception)
+            self._emit(WorkerFailed(worker=worker_id, generation=generation, ending=ending))
 
-    async def _free_slot(self, predecessors: Sequence[do.Process], waiting: str) -> Ending | None:
-        """Wait for the slot's previous processes to exit. Returns an `Ending` on timeout, otherwise None.
+    async def _wait_for_gpu_release(self, predecessors: Sequence[Process], waiter: str) -> Ending | None:
+        """Wait until the processes that previously used a slot's GPUs have exited.
 
-        They may hold GPU memory for a while even after SIGKILL, and a new rank could run out of it.
+        A process may hold its GPU memory for a while even after SIGKILL, so a new rank could run out of memory.
+
+        Args:
+            predecessors: The earlier processes of the slot.
+            waiter: The subject of the messages to the user, such as "rank 3 on host-a".
+
+        Raises:
+            WorkerFailedError: A process is still alive when the timeout expires.
         """
         if not self._config.use_gpu:
             return None
-        until = time.monotonic() + self._config.slot_seconds
+
+        deadline = time.monotonic() + self._config.slot_seconds
         for process in predecessors:
-            if not await ended_within(process, min(NOTICE_SECONDS, until - time.monotonic())):
-                self._emit(
-                    UserMessage(f"{waiting} waits until process {process.pid} has ended: it may hold memory of its GPU")
-                )
-                if not await ended_within(process, until - time.monotonic()):
-                    message = (
-                        f"{waiting} can't start: process {process.pid}, which had its GPU, doesn't end after SIGKILL"
-                    )
-                    return Ending(EndKind.CANNOT_WORK, message=message)
+            seconds_until_warning = min(GPU_WAIT_WARNING_SECONDS, deadline - time.monotonic())
+            if await ended_within(process, seconds_until_warning):
+                continue
+
+            warning = f"{waiter} waits until process {process.pid} has ended: it may hold memory of its GPU"
+            self._emit(UserMessage(warning))
+            if not await ended_within(process, deadline - time.monotonic()):
+                message = f"{waiter} can't start: process {process.pid}, which had its GPU, doesn't end after SIGKILL"
+                return Ending(EndKind.CANNOT_WORK, message=message)
         return None
 
-    def _notify(self, command: do.Notify, _: CommandBatch) -> None:
-        files = [self._deaths.exit_record(number) for number in command.workers]
-        delivered = [write_notice(control_page_path(file), command) for file in files if file is not None]
+    def _notify(self, command: Notify, _: CommandBatch) -> None:
+        """Write a notice to the control page of each rank, and report if a rank never checks for notices."""
+        exit_records = [self._deaths.exit_record(worker_id) for worker_id in command.workers]
+        pages = [control_page_path(record) for record in exit_records if record is not None]
+        delivered = [write_notice(page, command) for page in pages]
         if not all(delivered):
-            self._emit(e.NoticeIgnored(generation=command.generation, leaves=command.leaves))
+            self._emit(NoticeIgnored(generation=command.generation, leaves=command.leaves))
 
-    def _stop(self, command: do.StopWorkers, _: CommandBatch) -> None:
-        for number in command.workers:
-            if number in self._workers:
-                self._workers[number].stop(command.seconds, command.signal)
+    def _stop_workers(self, command: StopWorkers, _: CommandBatch) -> None:
+        for worker_id in command.workers:
+            if worker_id in self._workers:
+                self._workers[worker_id].stop(command.seconds, command.signal)
 
-    def _kill(self, command: do.KillWorkers, _: CommandBatch) -> None:
+    def _kill_workers(self, command: KillWorkers, _: CommandBatch) -> None:
+        """Kill workers. A plugin may delay the kill of a worker, for example to record its stack first."""
         hooks = [plugin.before_kill for plugin in self._plugins if plugin.before_kill is not None]
-        at_once = []
-        for number in command.workers:
-            pending = [work for hook in hooks if (work := hook(number, command.collect_errors)) is not None]
+        ready_to_kill = []
+        for worker_id in command.workers:
+            hook_results = [hook(worker_id, command.collect_errors) for hook in hooks]
+            pending = [work for work in hook_results if work is not None]
             if pending:
-                self._background.start(self._kill_after(pending, number, collect_errors=command.collect_errors))
+                self._background.start(self._kill_after(pending, worker_id, collect_errors=command.collect_errors))
             else:
-                at_once.append(number)
-        self._kill_now(at_once, collect_errors=command.collect_errors)
+                ready_to_kill.append(worker_id)
+        self._kill_now(ready_to_kill, collect_errors=command.collect_errors)
 
-    async def _kill_after(self, pending: Sequence[Awaitable[None]], number: int, *, collect_errors: bool) -> None:
+    async def _kill_after(self, pending: Sequence[Awaitable[None]], worker_id: int, *, collect_errors: bool) -> None:
+        """Kill a worker once the plugins' pending work has finished or failed."""
         try:
             for work in pending:
                 await work
         finally:
-            self._kill_now([number], collect_errors=collect_errors)
+            self._kill_now([worker_id], collect_errors=collect_errors)
 
     def _kill_now(self, workers: list[int], *, collect_errors: bool) -> None:
-        for number in workers:
-            if number in self._workers and number not in self._deaths:  # its process may not have started yet
-                self._workers[number].close()
-            elif number in self._workers and not self._config.calls_function:
-                # Terminate the command now, without waiting for its store process to exit.
-                self._workers[number].stop(self._config.spec.timeouts.stop)
-        self._background.start(self._end_processes(workers, collect_errors=collect_errors))
+        for worker_id in workers:
+            worker = self._workers.get(worker_id)
+            if worker is None:
+                continue
+            if worker_id not in self._deaths:  # The worker is still starting, so there is no process to signal yet.
+                worker.close()
+            elif not self._config.calls_function:
+                # A script runs in a separate process. Terminate it now, without waiting for the worker to exit.
+                worker.stop(self._config.spec.timeouts.stop)
+        self._background.start(self._kill_processes(workers, collect_errors=collect_errors))
 
-    async def _end_processes(self, workers: list[int], *, collect_errors: bool) -> None:
-        """Kill the workers' processes. Ray keeps the resources of an actor that is stuck in the kernel (state D)."""
-        await self._deaths.kill(workers, ask=collect_errors)
-        await asyncio.sleep(GIVE_UP_SECONDS)
-        for number in workers:
-            if isinstance(worker := self._workers.get(number), ActorWorker):
+    async def _kill_processes(self, workers: list[int], *, collect_errors: bool) -> None:
+        """Send SIGKILL to the workers' processes, and later release the resources of any actor that survives."""
+        await self._deaths.kill(workers, collect_errors=collect_errors)
+
+        # A process that is stuck in the kernel (state D) survives SIGKILL, and Ray would keep its resources reserved.
+        await asyncio.sleep(RAY_KILL_DELAY)
+        for worker_id in workers:
+            worker = self._workers.get(worker_id)
+            if isinstance(worker, ActorWorker):
                 worker.kill_actor()
 
     # -- events ------------------------------------------------------------------------------------------------------
 
     def _emit(self, event: AgentEvent) -> None:
-        """Queue an event for the driver. The end of a rank may end the run, so the plugins' messages come before it."""
-        if isinstance(event, (e.WorkerReturned, e.WorkerFailed, e.WorkerLost)):
+        """Queue an event for the driver."""
+        # These events may finish the run, after which the driver would miss any messages that plugins have buffered.
+        if isinstance(event, (WorkerReturned, WorkerFailed, WorkerLost)):
             for plugin in self._plugins:
                 if plugin.flush is not None:
                     plugin.flush()
         self._driver.emit(event)
 
-    def _lost(self, number: int, ending: Ending, killed: bool | None = None) -> None:
-        """Report that a worker's process has ended."""
-        self._forget_rank(number)
-        if number in self._workers:
-            self._workers.pop(number).close()
-        self._emit(e.WorkerLost(worker=number, ending=ending, killed=killed))
+    def _report_lost(self, worker_id: int, ending: Ending, killed: bool | None = None) -> None:
+        """Remove a worker whose process has exited, and report the loss. See `WorkerLost.killed` for `killed`."""
+        self._forget_rank(worker_id)
+        if worker_id in self._workers:
+            self._workers.pop(worker_id).close()
+        self._emit(WorkerLost(worker=worker_id, ending=ending, killed=killed))
 
-    def _exiting(self, number: int, ending: Ending) -> None:
-        """Report why a process is exiting by itself. Its end may come too late for the root cause analysis."""
-        self._emit(e.WorkerLost(worker=number, ending=ending, killed=False, certain=False))
+    def _report_exiting(self, worker_id: int, ending: Ending) -> None:
+        """Report why a process has begun to exit. The exit may complete too late for the root cause analysis."""
+        self._emit(WorkerLost(worker=worker_id, ending=ending, killed=False, certain=False))
 
-    def _call_failed(self, number: int, error: Exception) -> None:
-        """Handle a failed call to a worker. The failure may arrive before `Deaths` notices the exit."""
+    def _handle_call_error(self, worker_id: int, error: Exception) -> None:
+        """Report the exception from a call to a worker, unless `Deaths` will report the same failure more precisely.
+
+        The exception may arrive before or after `Deaths` notices that the process has exited.
+        """
         ending = ending_from(error)
-        watched = number in self._deaths
-        if number in self._workers and not watched:
-            self._lost(number, ending)
-        # The process may still run. Or Ray's memory monitor has killed it, of which the kernel reports only SIGKILL.
-        elif (watched and not isinstance(error, WorkerGoneError)) or ending.kind is EndKind.OUT_OF_MEMORY:
-            self._emit(e.WorkerLost(worker=number, ending=ending, certain=False))
+        is_watched = worker_id in self._deaths
+        if worker_id in self._workers and not is_watched:
+            self._report_lost(worker_id, ending)
+            return
+
+        may_still_run = is_watched and not isinstance(error, WorkerGoneError)
+        # Only Ray's error reveals a kill by Ray's memory monitor. The kernel reports a plain SIGKILL.
+        if may_still_run or ending.kind is EndKind.OUT_OF_MEMORY:
+            self._emit(WorkerLost(worker=worker_id, ending=ending, certain=False))
 
     # -- heartbeats --------------------------------------------------------------------------------------------------
 
-    async def _heartbeat(self, number: int) -> bool:
-        """Relay a worker's heartbeat to the coordinator, and kill the worker if it has been replaced.
+    async def _handle_heartbeat(self, worker_id: int) -> bool:
+        """Relay a worker's heartbeat to the coordinator, and return True, which renews the worker's lease.
 
-        The reply may overtake `KillWorkers`, which first collects evidence for the root cause. So that gets its time.
+        If the coordinator replies that the worker has been replaced, the worker is killed after a delay. The reply may
+        overtake the `KillWorkers` command, and that command needs a live worker to collect evidence for the root cause.
         """
-        if await self._relay.beat(number):
-            asyncio.get_running_loop().call_later(LONGEST_WINDOW, self._deaths.end, number, REPLACED)
+        reply = await self._relay.send_heartbeat(worker_id)
+        if reply.is_replaced:
+            asyncio.get_running_loop().call_later(LONGEST_WINDOW, self._deaths.kill_with_reason, worker_id, REPLACED)
         return True
 
     # -- running ranks -----------------------------------------------------------------------------------------------
 
-    def _follow(self, number: int, worker: NodeWorker, assignment: do.Assignment, run: RunConfig) -> None:
-        """Start to follow the output and the steps of a rank that has joined."""
+    def _monitor_rank(self, worker_id: int, worker: NodeWorker, assignment: Assignment, run: RunConfig) -> None:
+        """Begin to read the output and the steps of a rank that has joined its process group."""
         rank = JoinedRank(
-            number=number,
+            number=worker_id,
             worker=worker,
             assignment=assignment,
             run_id=run.run_id,
             folder=rank_folder(self._config.log_dir, run.run_id, assignment.generation, assignment.rank),
-            exit_record=self._deaths.exit_record(number),
+            exit_record=self._deaths.exit_record(worker_id),
         )
         self._follow_output(rank)
         if rank.exit_record is not None:
             self._steps.watch(
-                number, rank.exit_record, generation=assignment.generation, node_rank=assignment.node_rank
+                worker_id, rank.exit_record, generation=assignment.generation, node_rank=assignment.node_rank
             )
         for plugin in self._plugins:
             if plugin.rank_joined is not None:
                 plugin.rank_joined(rank)
 
     def _follow_output(self, rank: JoinedRank) -> None:
-        """Follow the files of the streams that the console shows, unless a plugin captures them."""
-        shown = sources(self._config.logs, self._config.command.role, rank.assignment, socket.gethostname())
-        captured: list[Source] = []
+        """Forward a rank's log files to the driver's console, except for streams that a plugin forwards itself."""
+        console_sources = sources(self._config.logs, self._config.command.role, rank.assignment, socket.gethostname())
+        captured_sources: list[Source] = []
         for plugin in self._plugins:
             if plugin.capture_output is not None:
-                captured += plugin.capture_output(rank, shown)
-        for source in shown:
-            if source not in captured:
+                captured_sources += plugin.capture_output(rank, console_sources)
+        for source in console_sources:
+            if source not in captured_sources:
                 self._output.follow(source, os.path.join(rank.folder, f"{source.stream}.log"))
 
-    def _forget_rank(self, number: int) -> RankSteps:
-        """Stop following a rank, and return its steps. Call this before reporting that the rank has ended."""
-        steps = self._steps.forget(number)
+    def _forget_rank(self, worker_id: int) -> RankSteps:
+        """Stop monitoring a rank, and return its final progress. Call this before reporting the rank's outcome."""
+        steps = self._steps.forget(worker_id)
         for plugin in self._plugins:
             if plugin.rank_ended is not None:
-                plugin.rank_ended(number)
+                plugin.rank_ended(worker_id)
         return steps
 
 
-def _for_this_node(config: WorkerConfig, node: str, token: str) -> WorkerConfig:
-    """Create the agent's folder, and return this node's config, which can be unpickled without importing Ray."""
-    home_env = config.home_env if config.home == (node, os.getuid()) else {}
+def _make_node_config(config: WorkerConfig, node: str, token: str) -> WorkerConfig:
+    """Create the agent's directory, and return a copy of the config with this node's details filled in.
+
+    The copy contains no Ray objects, so that a process can unpickle it without importing Ray.
+    """
+    # Variables such as PATH and HOME are valid only on the driver's node, and only for the driver's user.
+    shares_node_and_user_with_driver = config.home == (node, os.getuid())
+    home_env = config.home_env if shares_node_and_user_with_driver else {}
     return replace(
         config,
         token=token,
@@ -503,20 +690,23 @@ def _for_this_node(config: WorkerConfig, node: str, token: str) -> WorkerConfig:
         log_dir=config.log_dir or log_root(),
         directory=run_folder(config.spec.run_id, token),
         host=ray.util.get_node_ip_address(),
-        raylet=do.Process(os.getppid(), start_time(os.getppid()) or 0),
+        raylet=Process(os.getppid(), start_time(os.getppid()) or 0),
     )
 
 
 def _initial_env() -> dict[str, str]:
-    """Return the environment with the node's GPU masks. Ray 2.55 empties them in an actor that has no GPUs."""
+    """Return the environment with which this process was started, which includes the node's GPU masks.
+
+    `os.environ` is unsuitable, because Ray 2.55 empties CUDA_VISIBLE_DEVICES there in an actor that has no GPUs.
+    """
     try:
         return dict(psutil.Process().environ())
-    except psutil.AccessDenied:  # the process isn't dumpable, as when its Python has file capabilities
+    except psutil.AccessDenied:  # The process isn't dumpable, for example because Python has file capabilities.
         return dict(os.environ)
 
 
-def _end_with(raylet: do.Process) -> None:
-    """Exit when the raylet dies, which Ray 2.60's async actors don't do by themselves. The reaper cleans up."""
+def _exit_when_raylet_dies(raylet: Process) -> None:
+    """Wait until the raylet dies, and then exit. In Ray 2.60, an async actor would otherwise outlive its raylet."""
     with Watch(raylet) as watch:
         while not watch.wait(3600):
             pass

@@ -1,7 +1,33 @@
-"""Detects the exit of a worker's process, determines the cause, and kills the processes that it leaves behind.
+"""Detects that a worker's process has died, determines why, and kills the processes that it left behind.
 
-A pidfd signals the end of the process. The cause comes from the exit record, or else from the exit status. Both exist
-from the beginning of the exit, which may take seconds (ADR 27).
+This module runs in the agent. The agent isn't the parent of its workers, so it can't call `waitpid`, and Ray doesn't
+report how an actor died. Instead, the agent opens a pidfd for each worker, which becomes readable when the process
+exits. It then takes the cause from the first of these sources that has an answer:
+
+1. The worker's exit record (`protocol/exit_record.py`). A worker writes to this file when it crashes or calls
+   `os._exit`. If torch's NCCL watchdog aborted the process, the reason is added from the rank's stderr.
+2. A plugin's `explain_death` hook.
+3. The wait status, which Linux provides through /proc or the pidfd.
+
+If there is no answer, the cause is presumed to be SIGKILL.
+
+Killing workers without destroying evidence
+-------------------------------------------
+
+When one rank fails, the coordinator has all ranks killed, and then looks for the root cause. The first failure that it
+hears of is often not the first that happened. A dying process closes its sockets early, so its peers fail at once,
+while the process itself may need seconds to free its GPU memory and finish exiting.
+
+`kill` therefore checks each process first. A process that is already exiting died of its own cause, so it doesn't count
+as killed by the agent. Its exit record and wait status are available from the beginning of the exit, so the cause is
+reported immediately (ADR 27).
+
+Cleaning up
+-----------
+
+A dead worker may leave descendants behind, such as DataLoader workers. They are found by a scan of /proc and killed.
+
+To follow one death, read `watch`, `_on_exit`, `_determine_ending` and `_clean_up`, in this order.
 """
 
 from __future__ import annotations
@@ -38,9 +64,8 @@ LOG_READ_TIMEOUT = 1.0
 REPORT_TIMEOUT = 0.1
 #: Timeout for a dead worker's children to exit after SIGKILL, in seconds.
 KILL_TIMEOUT = 3.0
-#: Deaths within this window share one scan of /proc for stray processes, in seconds.
+#: Workers that die within this many seconds share one scan of /proc for their descendants.
 SCAN_DELAY = 0.05
-
 
 #: The raylet reaps an actor at once, and Linux before 6.15 then forgets its exit status. Exits and crashes leave an
 #: exit record, so a process without one was almost certainly killed by SIGKILL.
@@ -50,9 +75,14 @@ NO_STATUS = Ending(EndKind.SIGNALED, signal=int(signal.SIGKILL), message="presum
 class Deaths:
     """Watches the processes of the node's workers. Runs on the agent's event loop.
 
-    `lost(worker, ending, killed)` is called when a process has ended.
-    `killed`: the agent killed it on the coordinator's command.
-    `exiting(worker, ending)` is called before that if `kill` finds the process already exiting by itself.
+    Args:
+        token: The agent's token, by which the workers' descendants are recognized.
+        directory: The agent's directory, which contains the exit records.
+        plugins: The hooks of the run's plugins.
+        on_lost: Called as `on_lost(worker, ending, killed)` when a process has exited. `killed` is True if the agent
+            killed the process on the coordinator's command.
+        on_exiting: Called as `on_exiting(worker, ending)` if `kill` finds that a process is already exiting.
+            `on_lost` is still called when the exit is complete.
     """
 
     def __init__(
@@ -60,52 +90,55 @@ class Deaths:
         token: str,
         directory: str,
         plugins: Sequence[AgentHooks],
-        lost: Callable[[int, Ending, bool], None],
+        on_lost: Callable[[int, Ending, bool], None],
         *,
-        exiting: Callable[[int, Ending], None],
+        on_exiting: Callable[[int, Ending], None],
     ) -> None:
         self._token = token
         self._directory = directory
         self._plugins = plugins
-        self._lost = lost
-        self._exiting = exiting
+        self._on_lost = on_lost
+        self._on_exiting = on_exiting
         self._watches: dict[int, Watch] = {}
         self._processes: dict[int, Process] = {}
+        #: The watched workers for which `on_lost` hasn't been called yet.
         self._unreported: set[int] = set()
+        #: The workers that were still running when `kill` sent them SIGKILL.
         self._killed: set[int] = set()
-        self._ended = asyncio.Event()
-        #: Dead workers whose child processes may still run, each with the task that finds out how the worker ended.
-        self._dead: dict[Process, asyncio.Task[None]] = {}
-        self._logs = ThreadPoolExecutor(1, "raylaunch-logs")
+        self._exit_occurred = asyncio.Event()
+        #: Dead workers whose descendants may still run. Each value is the task that reports the worker's death.
+        self._awaiting_cleanup: dict[Process, asyncio.Task[None]] = {}
+        self._log_reader = ThreadPoolExecutor(1, "raylaunch-logs")
         self._background = Background()
 
     def __contains__(self, worker: object) -> bool:
-        """Whether a worker's process is watched, so that `lost` will be called for it."""
+        """Return whether a worker is being watched, which guarantees that its death will be reported."""
         return worker in self._unreported
 
     def exit_record(self, worker: int) -> Path | None:
-        """Return the path of a live worker's exit record."""
+        """Return the path of a worker's exit record, or None if the worker has no running process."""
         process = self._processes.get(worker)
         return None if process is None else exit_record_path(self._directory, process)
 
     def watch(self, worker: int, process: Process) -> None:
         """Watch a worker's process. Raises OSError if the agent is out of file descriptors."""
         watch = Watch(process)
-        self._watches[worker], self._processes[worker] = watch, process
+        self._watches[worker] = watch
+        self._processes[worker] = process
         self._unreported.add(worker)
-        if watch.fileno() < 0:
-            self._on_exit(worker)
-        else:
+        if watch.has_pidfd:
             asyncio.get_running_loop().add_reader(watch.fileno(), self._on_exit, worker)
+        else:
+            self._on_exit(worker)
 
-    async def kill(self, workers: Sequence[int], *, ask: bool) -> None:
-        """Send SIGKILL to workers. Those that are already exiting are reported instead: one may be the root cause.
+    async def kill(self, workers: Sequence[int], *, collect_errors: bool) -> None:
+        """Send SIGKILL to workers. A worker that is already exiting may be the root cause, and is reported instead.
 
-        `ask`: let each worker report its own error first, if it has one.
+        If `collect_errors` is set, each worker first has `REPORT_TIMEOUT` to record a pending exception and exit.
         """
-        if ask:
-            asked = [w for w in workers if w in self._watches and not self._watches[w].exiting()]
-            await self._wait([w for w in asked if request_exit(self._directory, self._processes[w])])
+        if collect_errors:
+            await self._request_exits(workers)
+
         for worker in workers:
             watch = self._watches.get(worker)
             if watch is None or worker in self._killed:
@@ -116,107 +149,142 @@ class Deaths:
                 self._killed.add(worker)
                 watch.kill(signal.SIGKILL)
 
-    def end(self, worker: int, reason: str) -> None:
-        """Kill a worker, and record `reason` as the cause."""
+    def kill_with_reason(self, worker: int, reason: str) -> None:
+        """Kill a worker, and write `reason` to its exit record, so that it is reported as the cause."""
         if worker in self._watches:
-            with contextlib.suppress(OSError):  # a full disk must not prevent the kill
+            with contextlib.suppress(OSError):  # A full disk must not prevent the kill.
                 write_exit_record(self._directory, self._processes[worker], reason)
             self._watches[worker].kill()
 
-    def end_all(self, reason: str) -> None:
-        """Kill all workers and their ranks at once."""
+    def kill_all_with_reason(self, reason: str) -> None:
+        """Immediately kill all workers and the processes that plugins own, and record `reason` as the cause."""
         for worker in self._watches:
-            self.end(worker, reason)
+            self.kill_with_reason(worker, reason)
         for plugin in self._plugins:
             if plugin.kill_processes is not None:
                 plugin.kill_processes()
 
-    async def end_workers(self, seconds: float) -> list[int]:
-        """Kill all workers. Returns the pids of those that have not ended within `seconds`."""
-        return await self._end_processes(list(self._processes.values()), seconds)
+    async def kill_workers_and_wait(self, seconds: float) -> list[int]:
+        """Kill all workers, and return the pids that are still alive after `seconds`."""
+        return await self._kill_and_wait(list(self._processes.values()), seconds)
 
-    async def end_others(self, seconds: float) -> list[int]:
-        """Kill all other processes of the run on this node. Returns the pids that have not ended within `seconds`."""
-        found = await asyncio.get_running_loop().run_in_executor(None, strays, self._token, self._directory)
-        return await self._end_processes([process for process, _ in found], seconds)
+    async def kill_descendants_and_wait(self, seconds: float) -> list[int]:
+        """Kill all processes that the workers have started, and return the pids that are alive after `seconds`."""
+        descendants = await asyncio.get_running_loop().run_in_executor(None, strays, self._token, self._directory)
+        return await self._kill_and_wait([process for process, _ in descendants], seconds)
 
-    async def _end_processes(self, processes: list[Process], seconds: float) -> list[int]:
+    async def _kill_and_wait(self, processes: list[Process], seconds: float) -> list[int]:
         loop = asyncio.get_running_loop()
-        ended = await asyncio.gather(*(loop.run_in_executor(None, end_process, one, seconds) for one in processes))
-        return [process.pid for process, gone in zip(processes, ended, strict=True) if not gone]
+        kills = [loop.run_in_executor(None, end_process, process, seconds) for process in processes]
+        outcomes = await asyncio.gather(*kills)
+        return [process.pid for process, has_exited in zip(processes, outcomes, strict=True) if not has_exited]
 
-    async def _wait(self, workers: list[int]) -> None:
-        """Wait until these workers have ended, at most `REPORT_TIMEOUT`."""
+    async def _request_exits(self, workers: Sequence[int]) -> None:
+        """Ask each running worker to record its pending exception and exit, and wait briefly for the exits."""
+        # Check all workers before asking any of them, because the exit of one rank makes its peers fail.
+        running_workers = [
+            worker for worker in workers if worker in self._watches and not self._watches[worker].exiting()
+        ]
+        asked_workers = [worker for worker in running_workers if request_exit(self._directory, self._processes[worker])]
+        await self._wait_for_exits(asked_workers)
+
+    async def _wait_for_exits(self, workers: list[int]) -> None:
+        """Wait up to `REPORT_TIMEOUT` for these workers to exit."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + REPORT_TIMEOUT
-        while any(worker in self._watches for worker in workers) and loop.time() < until:
-            self._ended.clear()
+        deadline = loop.time() + REPORT_TIMEOUT
+        while any(worker in self._watches for worker in workers) and loop.time() < deadline:
+            self._exit_occurred.clear()
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._ended.wait(), until - loop.time())
+                await asyncio.wait_for(self._exit_occurred.wait(), deadline - loop.time())
 
     def _on_exit(self, worker: int) -> None:
-        """Handle the exit of a watched process."""
-        watch, process = self._watches.pop(worker), self._processes.pop(worker)
-        self._ended.set()
+        """Stop watching a process that has exited, and schedule its report and its cleanup."""
+        watch = self._watches.pop(worker)
+        process = self._processes.pop(worker)
+        self._exit_occurred.set()
         loop = asyncio.get_running_loop()
-        if watch.fileno() >= 0:
+        if watch.has_pidfd:
             loop.remove_reader(watch.fileno())
-        if not self._dead:
+
+        cleanup_is_running = bool(self._awaiting_cleanup)
+        if not cleanup_is_running:
             self._background.start(self._clean_up())
-        self._dead[process] = loop.create_task(self._report_lost(worker, process, watch.exit_status()))
+        self._awaiting_cleanup[process] = loop.create_task(self._report_lost(worker, process, watch.exit_status()))
         watch.close()
 
     async def _report_exiting(self, worker: int, process: Process, status: int | None) -> None:
-        ending = await self._explain(worker, process, status)
-        if ending is not None and ending.message != REPLACED and worker in self._unreported:
-            self._exiting(worker, ending)
+        ending = await self._determine_ending(worker, process, status)
+        if ending is None or ending.message == REPLACED:  # The cause is unknown, or the agent requested the exit.
+            return
+        if worker in self._unreported:
+            self._on_exiting(worker, ending)
 
     async def _report_lost(self, worker: int, process: Process, status: int | None) -> None:
-        ending = await self._explain(worker, process, status) or NO_STATUS
+        ending = await self._determine_ending(worker, process, status) or NO_STATUS
         self._unreported.discard(worker)
-        self._lost(worker, ending, worker in self._killed or ending.message == REPLACED)
+        killed_by_agent = worker in self._killed or ending.message == REPLACED
+        self._on_lost(worker, ending, killed_by_agent)
         self._killed.discard(worker)
 
-    async def _explain(self, worker: int, process: Process, status: int | None) -> Ending | None:
-        """Return why a process exits, or None if there is neither an exit record nor a wait status."""
+    async def _determine_ending(self, worker: int, process: Process, status: int | None) -> Ending | None:
+        """Return the cause of a worker's exit, or None if it is unknown. `status` is the wait status, if available."""
         ending = read_exit_record(self._directory, process)
         if ending is not None:
-            stderr, loop = recorded_stderr(self._directory, process), asyncio.get_running_loop()
-            with contextlib.suppress(asyncio.TimeoutError):  # the file system of the logs hangs
-                reading = loop.run_in_executor(self._logs, watchdog_ending, ending, stderr)
-                ending = await asyncio.wait_for(reading, LOG_READ_TIMEOUT) or ending
+            return await self._add_watchdog_reason(ending, process)
+
         for plugin in self._plugins:
-            if ending is None and plugin.explain_death is not None:
+            if plugin.explain_death is not None:
                 ending = plugin.explain_death()
-        if ending is None and status is not None:
-            ending = ending_from_status(status)
-            if ending.kind is not EndKind.SIGNALED:
-                # An exit by train_fn would have left an exit record, so Ray or a library called exit().
-                code = os.waitstatus_to_exitcode(status)
-                output = printed(self._directory, worker_log(worker))
-                message = f"its process exited unexpectedly with code {code}"
-                ending = Ending(EndKind.KILLED, message=message, traceback=output)
-        return ending
+                if ending is not None:
+                    return ending
+
+        if status is None:
+            return None
+        ending = ending_from_status(status)
+        if ending.kind is EndKind.SIGNALED:
+            return ending
+
+        # An exit by train_fn would have left an exit record, so Ray or a C library must have called exit().
+        code = os.waitstatus_to_exitcode(status)
+        output = printed(self._directory, worker_log(worker))
+        message = f"its process exited unexpectedly with code {code}"
+        return Ending(EndKind.KILLED, message=message, traceback=output)
+
+    async def _add_watchdog_reason(self, ending: Ending, process: Process) -> Ending:
+        """Return `ending`, extended by the message of torch's NCCL watchdog if the watchdog aborted the process."""
+        stderr_path = recorded_stderr(self._directory, process)
+        search = asyncio.get_running_loop().run_in_executor(self._log_reader, watchdog_ending, ending, stderr_path)
+        try:
+            return await asyncio.wait_for(search, LOG_READ_TIMEOUT) or ending
+        except asyncio.TimeoutError:  # The file system with the logs hangs.
+            return ending
 
     def _belongs_to_plugin(self, process: Process) -> bool:
         return any(plugin.owns_process(process) for plugin in self._plugins if plugin.owns_process is not None)
 
     async def _clean_up(self) -> None:
-        """Kill the stray processes of dead workers. Workers that die together share one scan of /proc."""
+        """Kill the descendants of dead workers and remove the workers' files, until no dead worker remains."""
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(SCAN_DELAY)
-            dead = dict(self._dead)
+            dead_workers = dict(self._awaiting_cleanup)
             try:
-                found = await loop.run_in_executor(None, strays, self._token, self._directory)
-            except OSError:  # no file descriptors are left
+                descendants = await loop.run_in_executor(None, strays, self._token, self._directory)
+            except OSError:  # The agent is out of file descriptors.
                 continue
-            ours = [process for process, parent in found if parent in dead and not self._belongs_to_plugin(process)]
-            await self._end_processes(ours, KILL_TIMEOUT)
-            await asyncio.wait(dead.values())
-            for process in dead:
+            orphans = [
+                process
+                for process, worker in descendants
+                if worker in dead_workers and not self._belongs_to_plugin(process)
+            ]
+            await self._kill_and_wait(orphans, KILL_TIMEOUT)
+
+            # The tasks that report the deaths still need the files.
+            await asyncio.wait(dead_workers.values())
+            for process in dead_workers:
                 remove_progress_files(exit_record_path(self._directory, process))
-                remove_exit_record(self._directory, process)  # last: `strays` identifies the worker's forks by it
-                del self._dead[process]
-            if not self._dead:
+                # The exit record is removed last, because `strays` recognizes the worker's forks by this file.
+                remove_exit_record(self._directory, process)
+                del self._awaiting_cleanup[process]
+            if not self._awaiting_cleanup:
                 return

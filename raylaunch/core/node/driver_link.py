@@ -1,7 +1,11 @@
-"""The agent's end of its channels to the driver: commands and events, and the ranks' output for the console.
+"""The agent's side of its two channels to the driver.
 
-`DriverLink` applies command batches in order, and buffers events. The driver long-polls `next_report`, and detects the
-agent's death by the failure of that call. `OutputReader` serves a second long poll, so that output can't delay events.
+The driver isn't an actor, so the agent can't call it. Instead, the driver uses long polling: it keeps a call to the
+agent open until the agent has something to return. If that call fails, the driver also learns that the agent may be
+dead. A Ray call can fail even though it was executed, so all messages are numbered and can safely be repeated.
+
+`DriverLink` carries commands and events. `OutputReader` carries the ranks' output in a separate long poll, so that a
+flood of output can't delay events.
 """
 
 from __future__ import annotations
@@ -17,25 +21,31 @@ from raylaunch.core.protocol.messages import AgentEvent, AgentReport, CommandBat
 
 
 class DriverLink:
-    """Runs on the agent's event loop. `execute(batch, run)` is called once for each batch, in order."""
+    """Receives commands from the driver, and buffers events for it. Runs on the agent's event loop.
+
+    The callback `execute(batch, run)` is called exactly once for each batch of commands, in the driver's order.
+    """
 
     def __init__(self, execute: Callable[[CommandBatch, RunConfig | None], None]) -> None:
         self._execute = execute
         #: Batches received out of order. Ray 2.60 doesn't order the calls to an async actor.
-        self._pending: dict[int, tuple[CommandBatch, RunConfig | None]] = {}
+        self._early_batches: dict[int, tuple[CommandBatch, RunConfig | None]] = {}
         self.last_applied = 0
         #: Unacknowledged events. The first one has the number `_acknowledged + 1`.
         self._events: list[AgentEvent] = []
         self._acknowledged = 0
-        self._emitted = asyncio.Event()
+        self._event_added = asyncio.Event()
 
     def apply(self, batch: CommandBatch, run: RunConfig | None) -> None:
-        """Execute a batch once all earlier ones have been. `run`: the current run, if it has changed."""
+        """Execute a batch as soon as all earlier batches have been executed, and ignore a duplicate.
+
+        `run` contains the settings of the current run, or is None if they haven't changed.
+        """
         if batch.number > self.last_applied:
-            self._pending[batch.number] = batch, run
-        while self.last_applied + 1 in self._pending:
+            self._early_batches[batch.number] = batch, run
+        while self.last_applied + 1 in self._early_batches:
             self.last_applied += 1
-            self._execute(*self._pending.pop(self.last_applied))
+            self._execute(*self._early_batches.pop(self.last_applied))
 
     @property
     def is_idle(self) -> bool:
@@ -45,24 +55,24 @@ class DriverLink:
     def emit(self, event: AgentEvent) -> None:
         """Queue an event for the driver."""
         self._events.append(event)
-        self._emitted.set()
+        self._event_added.set()
 
     async def next_report(self, received: int) -> AgentReport:
-        """Wait for events after number `received`, which acknowledges the earlier ones."""
+        """Discard the events up to number `received`, which the driver has, and wait for later events to return."""
         if received > self._acknowledged:
             del self._events[: received - self._acknowledged]
             self._acknowledged = received
         while not self._events:
-            self._emitted.clear()
-            await self._emitted.wait()
-        return AgentReport(self.last_applied, self._acknowledged + 1, tuple(self._events))
+            self._event_added.clear()
+            await self._event_added.wait()
+        return AgentReport(last_applied=self.last_applied, first=self._acknowledged + 1, events=tuple(self._events))
 
 
 # -- the ranks' output ------------------------------------------------------------------------------------------------
 
 #: Poll interval for new output, in seconds. Not all file systems support inotify. torchrun polls too, every 0.1 s.
 POLL_INTERVAL = 0.05
-#: Timeout for the final read, after all ranks have ended, in seconds.
+#: Timeout for the final read, after all ranks have exited, in seconds.
 FINAL_READ_TIMEOUT = 10.0
 
 
@@ -72,42 +82,48 @@ class OutputReader:
     def __init__(self) -> None:
         self._followers = Followers()
         self._thread = ThreadPoolExecutor(1, "raylaunch-output")
-        self._is_over = False
-        self._reading = asyncio.Lock()
-        #: The number of the last batch, and the batch.
-        self._batch: tuple[int, Output | None] = (0, None)
+        self._ranks_have_exited = False
+        self._read_lock = asyncio.Lock()
+        self._batches_read = 0
+        self._last_batch: Output | None = None
 
     def follow(self, source: Source, path: str) -> None:
-        """Start to follow a file."""
+        """Begin to read a rank's log file as it grows, like `tail -f`."""
         self._thread.submit(self._followers.follow, source, path)
 
     def add(self, source: Source, reader: Reader) -> None:
-        """Start to read a source that isn't a file."""
+        """Begin to read output that doesn't come from a file, but for example from a pseudo-terminal."""
         self._thread.submit(self._followers.add, source, reader)
 
     def end(self) -> None:
-        """Record that all ranks have ended. `next` then returns the rest."""
-        self._is_over = True
+        """Record that all ranks have exited, so that `next` returns the remaining output and then None."""
+        self._ranks_have_exited = True
 
-    async def next(self, shown: int) -> Output | None:
-        """Wait for the batch of output after the first `shown` ones. None: there will be no more.
+    async def next(self, batches_shown: int) -> Output | None:
+        """Wait for the next batch of output and return it, or return None if there will be no more output.
 
-        After a broken connection, the driver asks for the same batch again. The earlier call may still wait here.
+        `batches_shown` is the number of batches that the driver has received. After a broken connection, the driver
+        repeats its call, possibly while the original call is still waiting. Both calls return the same batch.
         """
-        async with self._reading:
-            if self._batch[0] == shown:
-                self._batch = shown + 1, await self._read()
-            return self._batch[1]
+        async with self._read_lock:
+            if self._batches_read == batches_shown:
+                self._last_batch = await self._read()
+                self._batches_read += 1
+            return self._last_batch
 
     async def _read(self) -> Output | None:
+        """Poll the files until there is new output. Return None if the ranks have exited and nothing can be read."""
         while True:
-            ended = self._is_over  # before the files are read for the last time
-            read = functools.partial(self._followers.read, ended=ended)
-            reading = asyncio.get_running_loop().run_in_executor(self._thread, read)
-            while not (await asyncio.wait({reading}, timeout=FINAL_READ_TIMEOUT))[0]:
-                if self._is_over:
+            # Check this before reading. Otherwise a rank could write its last lines between the read and the check.
+            is_final_read = self._ranks_have_exited
+            read = functools.partial(self._followers.read, ended=is_final_read)
+            pending_read = asyncio.get_running_loop().run_in_executor(self._thread, read)
+            while not pending_read.done():
+                await asyncio.wait({pending_read}, timeout=FINAL_READ_TIMEOUT)
+                if not pending_read.done() and self._ranks_have_exited:  # The file system hangs.
                     return None
-            output = reading.result()
-            if output or ended:
+
+            output = pending_read.result()
+            if output or is_final_read:
                 return output or None
             await asyncio.sleep(POLL_INTERVAL)

@@ -1,4 +1,8 @@
-"""Finds the GPUs of a placement group's bundle. In Ray 2.60, only a task or an actor in the bundle can query them."""
+"""Finds out which GPUs Ray has reserved for a bundle of a placement group.
+
+In Ray 2.60, only a task or an actor inside the bundle can query its GPUs. The agent therefore runs a short task, called
+a probe, in the bundle before it starts the first worker there.
+"""
 
 from __future__ import annotations
 
@@ -13,32 +17,36 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 class DeviceProbes:
     """Finds the GPUs of a node's bundles. Each bundle is probed once, for all workers that start in it."""
 
-    def __init__(self, gpus: float) -> None:
-        self._gpus = gpus
-        self._found: dict[tuple[int, int], asyncio.Future[tuple[str, ...]]] = {}
+    def __init__(self, gpus_per_bundle: float) -> None:
+        self._gpus_per_bundle = gpus_per_bundle
+        #: The running and finished probes, by placement group id and bundle index.
+        self._probes: dict[tuple[int, int], asyncio.Future[tuple[str, ...]]] = {}
 
-    async def of(self, group: PlacementGroup, number: int, bundle: int) -> tuple[str, ...]:
-        """Return the indices of the GPUs that a bundle of group `number` holds."""
-        if not self._gpus:
+    async def bundle_devices(self, placement_group: PlacementGroup, group_id: int, bundle: int) -> tuple[str, ...]:
+        """Return the ids of a bundle's GPUs. `group_id` is the coordinator's id of the placement group."""
+        if not self._gpus_per_bundle:
             return ()
-        if (number, bundle) not in self._found:
-            self._found[number, bundle] = asyncio.wrap_future(probe_devices(group, bundle, self._gpus).future())
+
+        key = (group_id, bundle)
+        if key not in self._probes:
+            reference = probe_devices(placement_group, bundle, self._gpus_per_bundle)
+            self._probes[key] = asyncio.wrap_future(reference.future())
         try:
-            return await asyncio.shield(self._found[number, bundle])
+            return await asyncio.shield(self._probes[key])
         except Exception:
-            self._found.pop((number, bundle), None)  # so that the next worker tries again
+            self._probes.pop(key, None)  # Let the next worker try again.
             raise
 
 
-def probe_devices(group: PlacementGroup, bundle: int, gpus: float) -> Any:
-    """Start a short task in a bundle. Returns a reference to its result, the indices of the GPUs.
+def probe_devices(placement_group: PlacementGroup, bundle: int, gpus: float) -> Any:
+    """Start a probe in a bundle, and return an ObjectRef for the ids of the bundle's GPUs.
 
-    A bundle keeps its GPUs as long as it stays on its node.
+    The result remains valid as long as the bundle stays on its node.
     """
-    task = ray.remote(_my_devices)
-    where = PlacementGroupSchedulingStrategy(group, bundle)
-    return task.options(num_cpus=0, num_gpus=gpus, scheduling_strategy=where, max_retries=3).remote()
+    task = ray.remote(_assigned_devices)
+    strategy = PlacementGroupSchedulingStrategy(placement_group, bundle)
+    return task.options(num_cpus=0, num_gpus=gpus, scheduling_strategy=strategy, max_retries=3).remote()
 
 
-def _my_devices() -> tuple[str, ...]:
+def _assigned_devices() -> tuple[str, ...]:
     return tuple(str(index) for index in ray.get_runtime_context().get_accelerator_ids().get("GPU", ()))

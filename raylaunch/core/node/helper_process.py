@@ -1,7 +1,13 @@
-"""Plain Python processes that a node's agent starts and that may outlive it: the forkserver and the reaper.
+"""Starts the agent's helper processes, such as the reaper and the forkserver.
 
-The agent calls `start_helper`. The new process runs its module's `main`, which calls `detach` and `report_started`.
-Its output goes to a file in the run's folder, for error messages.
+A helper is a plain Python process that Ray doesn't know about, so it can outlive the agent. It starts in three steps:
+
+1. The agent calls `start_helper`, which runs the `main` function of a module in a new interpreter.
+2. `main` calls `detach`, which forks a daemon and reads the helper's settings from stdin.
+3. The daemon calls `report_started`, which sends its pid to the agent. `start_helper` then returns.
+
+The helper's stderr goes to a log file in the agent's directory, from which error messages can quote. A worker has such
+a log file too, called its startup log, until it is promoted.
 """
 
 from __future__ import annotations
@@ -20,8 +26,8 @@ from raylaunch.core.system import shared_folders
 from raylaunch.core.system.linux import set_title, start_time
 from raylaunch.errors import TRACEBACK_LIMIT, RaylaunchError, signal_name
 
-#: A helper's bootstrap code. The package's folder is on sys.path only for this import, so that a forkserver's
-#: ranks get the sys.path of a fresh interpreter.
+#: The code that a helper executes. raylaunch's parent directory is on sys.path only during the import, so that ranks
+#: forked from the forkserver inherit the sys.path of a fresh interpreter.
 _BOOTSTRAP = "import sys; sys.path.insert(0, {path!r}); import {name} as helper; del sys.path[0]; helper.main()"
 
 
@@ -30,18 +36,31 @@ class HelperError(RaylaunchError):
 
 
 def start_helper(
-    name: str, module: str, settings: Any, directory: str, environ: Mapping[str, str], *options: str
+    name: str, module: str, settings: Any, directory: str, environ: Mapping[str, str], *python_options: str
 ) -> tuple[Process, IO[bytes]]:
-    """Start a process that runs `main` of a module, with these options of Python. Returns it and its stdin.
+    """Start a helper process, and wait until it reports its pid.
 
-    Raises `HelperError`, OSError.
+    Args:
+        name: The helper's name in its process title, its log file and error messages.
+        module: The name of the module whose `main` function the helper runs.
+        settings: A picklable object, which `detach` returns in the helper.
+        directory: The agent's directory.
+        environ: The helper's environment.
+        *python_options: Command-line options for the interpreter.
+
+    Returns:
+        The helper's process, and the pipe to its stdin.
+
+    Raises:
+        HelperError: The helper exited during its start.
+        OSError: The process or its log file can't be created.
     """
     shared_folders.make_folder(directory)
     bootstrap = _BOOTSTRAP.format(path=str(Path(__file__).parents[3]), name=module)
-    log_path(directory, name).unlink(missing_ok=True)  # an earlier helper may still write to it
+    log_path(directory, name).unlink(missing_ok=True)  # An earlier helper may still be writing to the old file.
     with log_path(directory, name).open("xb") as log:
         starter = subprocess.Popen(
-            [sys.executable, *options, "-c", bootstrap],
+            [sys.executable, *python_options, "-c", bootstrap],
             bufsize=0,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -52,21 +71,32 @@ def start_helper(
         )
     assert starter.stdin is not None
     assert starter.stdout is not None
-    with contextlib.suppress(BrokenPipeError):  # it has already ended
-        starter.stdin.write(pickle.dumps((f"{os.path.basename(directory)} {name}", settings)))
+
+    title = f"{os.path.basename(directory)} {name}"
+    with contextlib.suppress(BrokenPipeError):  # The process has already exited, which is reported below.
+        starter.stdin.write(pickle.dumps((title, settings)))
     with starter.stdout as pipe:
         fields = pipe.readline().split()
+
     code = starter.wait()
     if code or not fields:
         starter.stdin.close()
-        how = f"killed by {signal_name(-code)}" if code < 0 else f"exit code {code}" if code else "its fork has ended"
-        raise HelperError(f"the {name} process can't start: {how}\n{printed(directory, name)}")
+        raise HelperError(f"the {name} process can't start: {_describe_failed_start(code)}\n{printed(directory, name)}")
     pid, started = fields
     return Process(int(pid), int(started)), starter.stdin
 
 
+def _describe_failed_start(returncode: int) -> str:
+    """Describe a failed start, given the return code of the process that should have forked the daemon."""
+    if returncode < 0:
+        return f"killed by {signal_name(-returncode)}"
+    if returncode > 0:
+        return f"exit code {returncode}"
+    return "its fork has ended"
+
+
 def printed(directory: str, name: str) -> str:
-    """Return the end of the output of this node's newest process of this name."""
+    """Return the last part of a helper's log or a worker's startup log, or "" if the file can't be read."""
     try:
         with log_path(directory, name).open("rb") as log:
             log.seek(max(0, os.fstat(log.fileno()).st_size - TRACEBACK_LIMIT))
@@ -76,11 +106,15 @@ def printed(directory: str, name: str) -> str:
 
 
 def detach() -> Any:
-    """Daemonize, and return the settings. Ray 2.60 kills a worker's direct children when the worker exits."""
+    """Turn this process into a daemon, and return the settings that were passed to `start_helper`.
+
+    A helper can't remain the agent's child, because Ray 2.60 kills an actor's direct children when the actor exits.
+    """
     if os.fork():
         os._exit(0)
-    with open(0, "rb", closefd=False) as given:  # arguments would be visible to all users
-        title, settings = pickle.load(given)  # noqa: S301 - by the node's agent
+    # The settings arrive on stdin, because command-line arguments would be visible to all users.
+    with open(0, "rb", closefd=False) as stdin:
+        title, settings = pickle.load(stdin)  # noqa: S301 - the data comes from the agent
     set_title(title)
     return settings
 
@@ -88,9 +122,9 @@ def detach() -> Any:
 def report_started() -> None:
     """Report this process's pid and start time to `start_helper`, on stdout."""
     os.write(1, f"{os.getpid()} {start_time(os.getpid())}\n".encode())
-    null = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(null, 1)
-    os.close(null)
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, 1)
+    os.close(devnull)
 
 
 def worker_log(worker: int) -> str:
@@ -99,5 +133,5 @@ def worker_log(worker: int) -> str:
 
 
 def log_path(directory: str, name: str) -> Path:
-    """Return the file with the output of a process in the run's folder."""
+    """Return the path of a helper's log or a worker's startup log in the agent's directory."""
     return Path(directory) / f"{name}.log"

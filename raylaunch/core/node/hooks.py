@@ -25,26 +25,28 @@ from raylaunch.errors import Ending
 class AgentServices:
     """The parts of the agent that plugins may use."""
 
-    #: The node's copy of the config, and Ray's id of the node.
+    #: The workers' config, with the details of this node filled in.
     config: WorkerConfig
+    #: Ray's id of this node.
     node: str
-    #: The node's current workers, by number.
+    #: The node's current workers, by worker id.
     workers: Mapping[int, NodeWorker]
-    #: The channels to the driver, for events and for the ranks' output.
+    #: The channel that carries events to the driver.
     driver: DriverLink
+    #: The channel that carries the ranks' output to the driver.
     output: OutputReader
     #: Queues an event or a message for the driver.
     emit: Callable[[AgentEvent], None]
-    #: Handles the exception of a call to the worker with this number.
+    #: Reports that a call to a worker has raised an exception. The arguments are the worker id and the exception.
     call_failed: Callable[[int, Exception], None]
-    #: Reports why the process of the worker with this number is exiting by itself.
+    #: Reports that a worker's process has begun to exit. The arguments are the worker id and the cause.
     report_exiting: Callable[[int, Ending], None]
-    #: Waits until these earlier processes of a slot have released its GPUs. The string names the waiter in messages.
-    #: Returns an `Ending` on timeout.
+    #: Waits until the given earlier processes of a slot have released its GPUs. The second argument describes the
+    #: caller in messages, as in "rank 3 on host-a". Raises `WorkerFailedError` on timeout.
     free_slot: Callable[[Sequence[Process], str], Awaitable[Ending | None]]
 
     def take_settings(self, plugin: str) -> Any:
-        """Return a plugin's settings or None, and remove them from the config, so that the workers get no copy."""
+        """Remove a plugin's settings from the config, so that workers don't receive them. Return them, or None."""
         return self.config.plugin_settings.pop(plugin, None)
 
 
@@ -52,62 +54,66 @@ class AgentServices:
 class JoinedRank:
     """A worker that has become a rank."""
 
+    #: The worker id, which is unrelated to the rank.
     number: int
     worker: NodeWorker
     assignment: Assignment
     run_id: str
-    #: The folder of the rank's logs.
+    #: The directory with the rank's log files.
     folder: str
-    #: The path of the worker's exit record. None: its process has already ended.
+    #: The path of the worker's exit record, or None if the process has already exited.
     exit_record: Path | None
 
 
 @dataclass(frozen=True, kw_only=True)
 class AgentHooks:
-    """The functions of one plugin that the agent calls."""
+    """The callbacks that one plugin registers with the agent. All of them are optional."""
 
     #: Called once in the agent's constructor, to start helper processes. An exception fails the agent's start.
     start: Callable[[], None] | None = None
     #: The handlers of the driver's commands, by the type of the command.
     commands: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
-    #: The handlers of the ranks' requests on the agent's socket, by name. They get the payload, and return the reply.
+    #: The handlers of requests on the agent's socket, by request name. A handler takes the payload and returns a reply.
     requests: Mapping[str, Callable[[Any], bool]] = field(default_factory=dict)
 
     #: Called for each new worker if the run's workers aren't actors. Exactly one plugin must then have this hook.
     create_worker: Callable[[StartWorker], NodeWorker] | None = None
-    #: Called when a worker's process has started, before the agent reports that.
+    #: Called when a worker's process has started, before the agent emits `WorkerStarted`.
     worker_started: Callable[[], None] | None = None
-    #: Called with a new worker's process and GPUs while the worker prepares. Returns why the node is unusable, or None.
+    #: Called with a new worker's process and GPUs while the worker is being prepared. Returns an `Ending` that explains
+    #: why the node is unusable, or None if the node is healthy.
     check_node: Callable[[StartWorker, Process, tuple[str, ...]], Awaitable[Ending | None]] | None = None
-    #: Called when a spare is to import early. Returns the file that lists the imports. Only one plugin may have it.
+    #: Returns the path of the file that lists the early imports for a spare. At most one plugin may define this hook.
     import_record: Callable[[ImportEarly], Path] | None = None
 
     #: Called with the number of a new generation, before the node's workers join it.
     generation_begins: Callable[[int, RunConfig], None] | None = None
-    #: Called when a rank has joined, with its streams that the console shows. Returns the streams that the plugin
-    #: delivers to `AgentServices.output` itself. The agent reads the other streams from their files.
+    #: Called when a rank has joined, with the output streams that should appear on the console. Returns the streams
+    #: that the plugin passes to `AgentServices.output` itself. The agent reads the other streams from the log files.
     capture_output: Callable[[JoinedRank, Sequence[Source]], Sequence[Source]] | None = None
-    #: Called when a rank has joined, after `capture_output`. A command starts only after this call.
+    #: Called when a rank has joined, after `capture_output`. A script starts only after this call.
     rank_joined: Callable[[JoinedRank], None] | None = None
-    #: Called each time that the agent has polled the ranks' steps (`steps.py`). The next poll waits for it.
+    #: Called after each poll of the ranks' steps (`steps.py`). The next poll waits until the hook has finished.
     steps_polled: Callable[[], Awaitable[None]] | None = None
-    #: Called with a worker's number when its rank or its process has ended, so possibly twice, and also for spares.
+    #: Called with the worker id when a rank finishes, and when a worker's process exits. The hook may therefore be
+    #: called twice for a rank, and is also called for spares.
     rank_ended: Callable[[int], None] | None = None
-    #: Called before the agent reports that a worker has returned, has failed or is lost. That report may end the run,
-    #: so a plugin sends its pending messages now.
+    #: Called before the agent emits `WorkerReturned`, `WorkerFailed` or `WorkerLost`. These events may finish the run,
+    #: so the plugin must send its buffered messages now.
     flush: Callable[[], None] | None = None
-    #: Called when a launcher's run has ended, and its workers remain for the next run.
+    #: Called when a run of a `Launcher` has finished, and the agent stays for the next run.
     run_ended: Callable[[], None] | None = None
 
-    #: Called with a worker's number, and with whether a peer has failed, when the coordinator has the worker killed.
-    #: The agent awaits the result before it kills that worker. None: it kills the worker at once.
+    #: Called for each worker in a `KillWorkers` command, with the worker id and a flag that is True if a peer has
+    #: failed. Returns an awaitable that must finish before the kill, or None if the worker can be killed immediately.
     before_kill: Callable[[int, bool], Awaitable[None] | None] | None = None
     #: Called when a worker has died without an exit record. Returns the cause, if the plugin knows it.
     explain_death: Callable[[], Ending | None] | None = None
-    #: Called for each process that a dead worker has left behind. True: the plugin ends it, so the agent doesn't.
+    #: Called for each process that a dead worker has left behind. If the hook returns True, the plugin is responsible
+    #: for terminating the process, and the agent leaves it alone.
     owns_process: Callable[[Process], bool] | None = None
     #: Called when the node has lost contact with the coordinator. The plugin kills the processes that it owns.
     kill_processes: Callable[[], None] | None = None
-    #: Called at the agent's end, after the workers were killed, and before all remaining processes are. The argument
-    #: says whether the plugin's processes must end at once.
+    #: Called when the agent shuts down, after it has killed the workers and before it kills their descendants. The
+    #: argument is True if the plugin must kill its processes without a grace period.
     close: Callable[[bool], Awaitable[None]] | None = None

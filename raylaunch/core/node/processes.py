@@ -1,4 +1,9 @@
-"""Finds, watches and ends the processes that a run's workers have started on this node."""
+"""Finds, watches and kills processes that aren't children of the caller. The agent and its reaper use this module.
+
+Linux reuses pids, so a process is always identified by a `Process`, which combines the pid with the start time.
+`Watch` is a handle for one such process. `strays` finds the processes that workers have started, even
+after the workers have died.
+"""
 
 from __future__ import annotations
 
@@ -36,33 +41,38 @@ from raylaunch.core.system.linux import (
 from raylaunch.errors import Ending, EndKind
 
 _PF_EXITING = 0x4  # linux/sched.h
-#: The name of an exit record: pid and start time.
+#: The value of `Watch.fileno` if there is no open pidfd.
+_NO_PIDFD = -1
+#: The bit for SIGKILL in the signal masks of /proc/PID/status.
+_SIGKILL_BIT = 1 << (_signal.SIGKILL - 1)
+#: The file name of an exit record consists of the worker's pid and start time.
 _EXIT_RECORD = re.compile(r"(\d+)-(\d+)\.txt")
 #: The name of the process that frees the tensors of torch's `file_system` sharing strategy.
 _SHM_MANAGER = "torch_shm_manager"
 #: The code with which multiprocessing starts its resource tracker. joblib has a copy of the tracker in another package.
 _RESOURCE_TRACKER = re.compile(r"from [\w.]+\.resource_tracker import main")
-#: A process that outlives SIGKILL by this many seconds gets another one at each poll.
+#: If a killed process is still alive after this many seconds, SIGKILL is repeated at each poll.
 KILL_AGAIN_SECONDS = 0.3
 #: Poll interval while waiting for a process to exit, in seconds.
 END_POLL_INTERVAL = 0.005
-#: Poll interval for detecting a stopped process, in seconds. Only its parent is notified of that.
+#: Poll interval for detecting a stopped process, in seconds. Linux notifies only the parent when a process stops.
 POLL_INTERVAL = 1.0
 
 
 class Watch:
-    """A handle for one process: wait for it, signal it, or ask how it ended. It is safe against reuse of the pid.
+    """A pidfd-based handle with which to wait for a process, signal it, and read its exit status.
 
-    For a process that has ended before, fileno() is -1. Close the Watch, or use it in a `with`.
+    The handle never refers to another process that reuses the pid. It may be created for a process that no longer
+    exists, and then reports that the process has exited. Call `close`, or use the handle as a context manager.
     """
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        self._fd = -1
+        self._fd = _NO_PIDFD
         try:
             fd = open_pidfd(process.pid)
         except OSError as error:
-            # No such process, or the pid is now that of a thread (EINVAL; ENOENT since Linux 6.15).
+            # The process doesn't exist (ESRCH), or its pid now belongs to a thread (EINVAL; ENOENT since Linux 6.15).
             if error.errno not in (errno.ESRCH, errno.EINVAL, errno.ENOENT):
                 raise
             return
@@ -71,71 +81,82 @@ class Watch:
         else:
             os.close(fd)
 
+    @property
+    def has_pidfd(self) -> bool:
+        """False if the process was already gone when the handle was created, or if the handle is closed."""
+        return self._fd != _NO_PIDFD
+
     def fileno(self) -> int:
-        """The pidfd, for pollers: readable when the process has ended, reaped or not. -1: it had ended before."""
+        """Return the pidfd, or -1 if there is none. It becomes readable when the process exits, even as a zombie."""
         return self._fd
 
     def alive(self) -> bool:
-        """Whether the process still runs. A zombie doesn't: its memory and GPU are free."""
+        """Return whether the process is running. A zombie counts as dead, because it has freed its memory and GPU."""
         return not self.wait(0)
 
     def exiting(self) -> bool:
-        """Whether the process has ended or is ending: it is in its exit, or SIGKILL is pending.
+        """Return whether the process has exited, is in the middle of exiting, or has a pending SIGKILL.
 
-        A large process closes its sockets, which its peers notice, up to 0.2 s before it has ended (busy machine, Linux
-        6.18). Freeing GPU memory or pinned memory may take seconds.
+        Exiting takes time. A large process closes its sockets, which its peers notice, up to 0.2 s before its exit is
+        complete (measured on a busy host with Linux 6.18). Freeing GPU memory or pinned memory may take seconds.
         """
         fields = stat_fields(self._process.pid)
         if not self.alive() or not fields or int(fields[FLAGS]) & _PF_EXITING:
             return True
         with contextlib.suppress(OSError, StopIteration):
             lines = Path(f"/proc/{self._process.pid}/status").read_text().splitlines()
-            pending = [int(line.split()[1], 16) for line in lines if line.startswith(("SigPnd", "ShdPnd"))]
-            return any(mask & 1 << (_signal.SIGKILL - 1) for mask in pending)
+            pending_masks = [int(line.split()[1], 16) for line in lines if line.startswith(("SigPnd", "ShdPnd"))]
+            return any(mask & _SIGKILL_BIT for mask in pending_masks)
         return True
 
     def wait(self, seconds: float) -> bool:
-        """Wait for the end of the process. Returns whether it has ended."""
-        if self._fd < 0:
+        """Wait up to `seconds` for the process to exit, and return whether it has exited."""
+        if not self.has_pidfd:
             return True
         poller = select.poll()
         poller.register(self._fd, select.POLLIN)
         return bool(poller.poll(max(0.0, seconds) * 1000))
 
     def kill(self, signal: int = _signal.SIGKILL) -> None:
-        """Send a signal if the process still runs, and if it isn't another user's, such as sudo's."""
-        if self._fd >= 0:
+        """Send a signal. Do nothing if the process is gone, or if it belongs to another user, as it may under sudo."""
+        if self.has_pidfd:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 send_signal(self._fd, signal)
 
     def exit_status(self) -> int | None:
-        """Return the wait status, as os.wait does, or None if the process runs or Linux has forgotten it.
+        """Return the wait status in the format of `os.wait`, or None if it isn't available yet or anymore.
 
-        /proc has the status from the beginning of the exit, so that of a failed process is known before it has ended.
+        /proc shows the status from the beginning of the exit, so a failure is visible before the exit is complete.
         """
-        if self._fd < 0 or not self.exiting():
+        if not self.has_pidfd or not self.exiting():
             return None
-        ended, fields = not self.alive(), stat_fields(self._process.pid)
+
+        has_exited = not self.alive()
+        fields = stat_fields(self._process.pid)
         if fields and int(fields[STARTED]) == self._process.started:
             status = int(fields[EXIT_CODE])
-            return status if status or ended else None  # until then, 0 may mean that it isn't set yet
+            if status == 0 and not has_exited:  # Linux may not have set the field yet.
+                return None
+            return status
         return reaped_status(self._fd)
 
     def close(self) -> None:
         """Close the pidfd."""
-        if self._fd >= 0:
+        if self.has_pidfd:
             os.close(self._fd)
-            self._fd = -1
+            self._fd = _NO_PIDFD
 
     def __enter__(self) -> Watch:  # noqa: PYI034 - typing.Self came with Python 3.11
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         self.close()
 
 
 def ending_from_status(status: int) -> Ending:
-    """Convert a raw exit status into an `Ending`: returned (0), exited, or ended by a signal."""
+    """Convert a wait status into an `Ending`. Exit code 0 counts as a normal return."""
     code = os.waitstatus_to_exitcode(status)
     if code < 0:
         return Ending(EndKind.SIGNALED, signal=-code)
@@ -143,62 +164,69 @@ def ending_from_status(status: int) -> Ending:
 
 
 def end_process(process: Process, seconds: float) -> bool:
-    """Send SIGKILL to a process. Returns whether it has exited within `seconds`."""
+    """Send SIGKILL to a process, and return whether it exits within `seconds`."""
     with Watch(process) as watch:
         watch.kill()
         return watch.wait(seconds)
 
 
 async def ended_within(process: Process, seconds: float) -> bool:
-    """Wait for a killed process to exit. Returns whether it did within `seconds`."""
-    until = time.monotonic() + seconds
+    """Return whether a process that was killed exits within `seconds`. SIGKILL is repeated if the exit is slow."""
+    started_at = time.monotonic()
+    deadline = started_at + seconds
     with Watch(process) as watch:
-        while watch.alive() and time.monotonic() < until:
-            if time.monotonic() > until - seconds + KILL_AGAIN_SECONDS:
+        while watch.alive() and time.monotonic() < deadline:
+            if time.monotonic() > started_at + KILL_AGAIN_SECONDS:
                 watch.kill()
             await asyncio.sleep(END_POLL_INTERVAL)
         return not watch.alive()
 
 
 def wait_for_end(process: Process, longest_stop: float) -> None:
-    """Wait for the end of a process. Kill it if it stays stopped (SIGSTOP) for `longest_stop` seconds."""
-    polls = 0  # counted, not timed: this process may have been stopped and continued together with the other
+    """Wait until a process exits. Kill the process if it stays stopped (SIGSTOP) for `longest_stop` seconds."""
+    # Count polls instead of reading a clock, so that time in which the caller was stopped as well doesn't count.
+    polls_while_stopped = 0
     with Watch(process) as watch:
         while not watch.wait(POLL_INTERVAL):
             fields = stat_fields(process.pid)
-            polls = polls + 1 if fields and fields[STATE] == b"T" else 0
-            if polls * POLL_INTERVAL >= longest_stop:
+            is_stopped = bool(fields) and fields[STATE] == b"T"
+            polls_while_stopped = polls_while_stopped + 1 if is_stopped else 0
+            if polls_while_stopped * POLL_INTERVAL >= longest_stop:
                 watch.kill()
 
 
 def strays(token: str, directory: str) -> list[tuple[Process, Process]]:
-    """Return the living processes that a run's workers have started on this node, each with its worker.
+    """Return a pair `(process, worker)` for each live process that one of an agent's workers has started.
 
-    A process belongs to a worker if one of these holds:
+    Parent pids are of no use here, because Linux reparents the children of a dead worker. Instead, a process belongs to
+    a worker if any of these conditions holds:
 
-    - Its initial environment has the worker's RAYLAUNCH_TOKEN. This finds programs, but no forks: /proc shows the
-    environment of the last exec, and a worker sets the variable later.
-    - It has the worker's exit record open, as forks have.
-    - It is in the session of the worker's rank or, if that is an actor, in its process group.
+    - Its initial environment contains the worker's RAYLAUNCH_TOKEN. This misses plain forks, because /proc shows the
+      environment at the last exec, and a worker sets the variable after that.
+    - It has the worker's exit record open. Forks inherit this file descriptor.
+    - It is in the session of the worker's rank, or in the Unix process group of a worker actor.
 
-    Cleaners of shared memory are excluded: see `is_cleaner`.
+    Processes that clean up shared memory are omitted: see `is_cleaner`.
     """
-    found = []
+    descendants = []
     sessions = {session: worker for worker in workers_in(directory) for session in recorded_sessions(directory, worker)}
     for pid in psutil.pids():
         started = start_time(pid)
-        worker = _started_by(pid, token) or _forked_from(pid, directory) or _in_session(pid, sessions)
+        worker = (
+            _worker_by_token(pid, token) or _worker_by_open_file(pid, directory) or _worker_by_session(pid, sessions)
+        )
         if worker is None or pid in (worker.pid, os.getpid()) or is_cleaner(pid):
             continue
+        # The process may have exited during these checks, and another process may have taken its pid.
         if started is not None and started == start_time(pid):
-            found.append((Process(pid, started), worker))
-    return found
+            descendants.append((Process(pid, started), worker))
+    return descendants
 
 
 def is_cleaner(pid: int) -> bool:
     """Return whether a process is torch's shm manager or a resource tracker of multiprocessing.
 
-    A cleaner waits until the processes that use it have ended, removes their files from /dev/shm, and exits. The shm
+    A cleaner waits until the processes that use it have exited, removes their files from /dev/shm, and exits. The shm
     manager of torch 2.13 waits for another 2 s. Killing a cleaner would leak those files. A stopped cleaner doesn't
     count, because it would never exit.
     """
@@ -206,7 +234,7 @@ def is_cleaner(pid: int) -> bool:
         process = psutil.Process(pid)
         arguments = process.cmdline()
         is_stopped = process.status() == psutil.STATUS_STOPPED
-    except (psutil.Error, OSError):  # the process has ended
+    except (psutil.Error, OSError):  # The process has exited.
         return False
     if is_stopped or not arguments:
         return False
@@ -215,49 +243,59 @@ def is_cleaner(pid: int) -> bool:
     return is_shm_manager or is_resource_tracker
 
 
-def _started_by(pid: int, token: str) -> Process | None:
+def _worker_by_token(pid: int, token: str) -> Process | None:
+    """Return the worker whose RAYLAUNCH_TOKEN a process has inherited, or None."""
     try:
-        inherited = psutil.Process(pid).environ().get("RAYLAUNCH_TOKEN", "")
-    except (psutil.Error, OSError):  # it has ended, or belongs to another user
+        inherited_token = psutil.Process(pid).environ().get("RAYLAUNCH_TOKEN", "")
+    except (psutil.Error, OSError):  # The process has exited, or belongs to another user.
         return None
-    found = re.fullmatch(rf"{re.escape(token)}-(\d+)-(\d+)", inherited)
-    return Process(int(found[1]), int(found[2])) if found else None
+    match = re.fullmatch(rf"{re.escape(token)}-(\d+)-(\d+)", inherited_token)
+    return Process(int(match[1]), int(match[2])) if match else None
 
 
-def _forked_from(pid: int, directory: str) -> Process | None:
+def _worker_by_open_file(pid: int, directory: str) -> Process | None:
+    """Return the worker whose exit record a process has open, or None."""
     for path in open_files(pid):
-        folder, _, name = path.removesuffix(" (deleted)").rpartition("/")  # Linux adds this to a deleted file's name
-        found = _EXIT_RECORD.fullmatch(name)
-        if folder == directory and found:
-            return Process(int(found[1]), int(found[2]))
+        # Linux appends " (deleted)" to the path of a file that has been removed.
+        parent, _, name = path.removesuffix(" (deleted)").rpartition("/")
+        match = _EXIT_RECORD.fullmatch(name)
+        if parent == directory and match:
+            return Process(int(match[1]), int(match[2]))
     return None
 
 
-def _in_session(pid: int, sessions: Mapping[Process, Process]) -> Process | None:
-    """Return the worker whose rank has the session or process group of `pid`, or None."""
+def _worker_by_session(pid: int, sessions: Mapping[Process, Process]) -> Process | None:
+    """Return the worker whose session or Unix process group contains a process, or None.
+
+    `sessions` maps the leader of each session or Unix process group to its worker.
+    """
     fields = stat_fields(pid)
-    for leader, worker in sessions.items() if fields and fields[STATE] not in (b"Z", b"X") else ():
-        # As long as either has processes, Linux gives its leader's pid to no new process.
-        if leader.pid in (int(fields[SESSION]), int(fields[GROUP])) and start_time(leader.pid) in (
-            None,
-            leader.started,
-        ):
+    is_dead = not fields or fields[STATE] in (b"Z", b"X")
+    if is_dead:
+        return None
+
+    leader_pids = (int(fields[SESSION]), int(fields[GROUP]))
+    for leader, worker in sessions.items():
+        # The leader itself may be gone. Linux doesn't reuse its pid as long as its session or group has members.
+        if leader.pid in leader_pids and start_time(leader.pid) in (None, leader.started):
             return worker
     return None
 
 
 def workers_in(directory: str) -> list[Process]:
-    """Return the processes that have an exit record in this folder, running or not."""
+    """Return all processes, alive or dead, that have an exit record in an agent's directory."""
     try:
-        with shared_folders.own_folder(directory) as folder:  # after its removal, any user can create it again
-            names = os.listdir(folder)
+        # Check the owner, because any user can recreate the directory after it has been removed.
+        with shared_folders.own_folder(directory) as checked_directory:
+            names = os.listdir(checked_directory)
     except OSError:
         return []
-    return [Process(int(found[1]), int(found[2])) for name in names if (found := _EXIT_RECORD.fullmatch(name))]
+    matches = [_EXIT_RECORD.fullmatch(name) for name in names]
+    return [Process(int(match[1]), int(match[2])) for match in matches if match]
 
 
 def register_process(directory: str) -> None:
     """Create an empty exit record, so that `workers_in` finds this process."""
-    own = Process(os.getpid(), start_time(os.getpid()) or 0)
+    process = Process(os.getpid(), start_time(os.getpid()) or 0)
     shared_folders.make_folder(directory)
-    exit_record_path(directory, own).touch(0o600)
+    exit_record_path(directory, process).touch(0o600)

@@ -1,7 +1,10 @@
-"""Reads the ranks' output from their files, and merges it for one console: whole lines, prefixes, filters.
+"""Reads the ranks' output from their log files, and merges it into one console.
 
-The files are the buffer. A node reads more only after the console has taken the last batch, so memory use is bounded
-and no output is lost. This module has no Ray, no threads and no clock.
+Each rank writes its stdout and stderr to files. In the agent, `Followers` reads new data from these files in
+batches. In the driver, `Merger` writes the batches to the console, adding prefixes and keeping lines apart.
+
+The files themselves serve as the buffer. An agent reads the next batch only after the driver has taken the previous
+batch, so memory use is bounded and no output is lost. This module uses no Ray, no threads and no clock.
 """
 
 from __future__ import annotations
@@ -18,14 +21,16 @@ from raylaunch.core.protocol.command import Logs, Streams
 from raylaunch.core.protocol.commands import Assignment
 from raylaunch.core.system import shared_folders
 
-#: The largest read from one file, and the longest line that is held back until it is complete, in bytes.
+#: The maximum size of one read from one file, in bytes. A longer line is forwarded in pieces.
 CHUNK = 1 << 16
-#: The most that a node reads from all its files at a time, in bytes.
+#: A batch is complete once it contains this many bytes.
 BATCH = 1 << 20
-#: A new line begins after each of these, also after a carriage return, which progress bars use to redraw a line.
+#: Matches the position after each line. A lone carriage return counts too, because progress bars redraw with it.
 _LINE_ENDS = re.compile(rb"(?<=\n)|(?<=\r)(?!\n)")
-#: Escape sequences that print nothing: colours, and modes such as the cursor's. They are looked for in this many bytes.
-_STYLES, _STYLES_BYTES = re.compile(rb"\x1b\[[0-9;?]*[mhl]"), 256
+#: Matches escape sequences that print nothing, such as those that set a color or hide the cursor.
+_STYLES = re.compile(rb"\x1b\[[0-9;?]*[mhl]")
+#: Only this many bytes at the start and at the end of a chunk are searched for such sequences.
+_STYLES_BYTES = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,11 +40,11 @@ class Source:
     generation: int
     rank: int
     stream: str  # "stdout" or "stderr"
-    #: Written before each line. None: lines are shown unchanged.
+    #: The text to write before each line, or None to show the output unchanged.
     prefix: str | None = None
 
 
-#: Data read from sources, in order.
+#: A batch of output: chunks of data with their sources, in the order in which they were read.
 Output = list[tuple[Source, bytes]]
 
 
@@ -47,118 +52,141 @@ STREAM_NAMES = {Streams.OUT: "stdout", Streams.ERR: "stderr"}
 
 
 def sources(logs: Logs, role: str, assignment: Assignment, hostname: str) -> list[Source]:
-    """Return the sources of a rank's output that the console shows."""
-    rank, local_rank = assignment.rank, assignment.local_rank
-    plain, teed = logs.plain(rank, local_rank, assignment.world_size), logs.teed(local_rank)
+    """Return a `Source` for each stream of a rank that should appear on the console."""
+    rank = assignment.rank
+    local_rank = assignment.local_rank
+    plain_streams = logs.plain(rank, local_rank, assignment.world_size)
+    prefixed_streams = logs.teed(local_rank)
     prefix = string.Template(logs.prefix).safe_substitute(
         role_name=role, rank=rank, local_rank=local_rank, hostname=hostname
     )
     return [
-        Source(assignment.generation, rank, name, prefix if stream & teed else None)
+        Source(
+            generation=assignment.generation,
+            rank=rank,
+            stream=name,
+            prefix=prefix if stream & prefixed_streams else None,
+        )
         for stream, name in STREAM_NAMES.items()
-        if stream & (plain | teed)
+        if stream & (plain_streams | prefixed_streams)
     ]
 
 
 class Reader(Protocol):
-    """Where a source's output comes from: a `Follower`, or a pseudo-terminal."""
+    """Reads the output of one source, either from a log file or from a pseudo-terminal."""
 
     def read(self, *, ended: bool) -> bytes:
-        """Return new data, at most one chunk."""
+        """Return at most one chunk of new data. `ended` is True if the rank will write nothing more."""
 
     def close(self) -> None:
-        """Release what the reader holds."""
+        """Close the reader's file descriptors."""
 
 
 class Follower:
-    """Reads a growing file from where the last read ended. The file may not exist yet."""
+    """Reads a file as it grows, like `tail -f`. The file doesn't have to exist yet."""
 
     def __init__(self, path: str, *, whole_lines: bool, offset: int = 0) -> None:
         self._path = path
         self._whole_lines = whole_lines
         self._offset = offset
-        self._fd = -1
+        self._fd: int | None = None
 
     def read(self, *, ended: bool) -> bytes:
-        """Return new data, at most one chunk. An incomplete line is held back until it fills a chunk or `ended`."""
+        """Return at most one chunk of new data.
+
+        With `whole_lines`, an incomplete last line is left for a later read, unless it fills a whole chunk or `ended`
+        indicates that the rank will write nothing more.
+        """
         try:
-            if self._fd < 0:
+            if self._fd is None:
                 self._fd = shared_folders.opener(self._path, os.O_RDONLY)
             data = os.pread(self._fd, CHUNK, self._offset)
-        except OSError:  # it doesn't exist yet, or its file system has a problem that may pass
+        except OSError:  # The file doesn't exist yet, or the file system has a problem that may be temporary.
             self.close()
             return b""
+
+        after_newline = data.rfind(b"\n") + 1
+        # Ignore a carriage return in the last byte, because it may be the first half of "\r\n".
+        after_carriage_return = data.rfind(b"\r", 0, -1) + 1
         if self._whole_lines and len(data) < CHUNK and not ended:
-            # A carriage return at the very end may be the first half of "\r\n".
-            data = data[: max(data.rfind(b"\n"), data.rfind(b"\r", 0, -1)) + 1]
-        elif len(data) == CHUNK:  # end with a line, so that another source can follow
-            data = data[: data.rfind(b"\n") + 1] or data[: data.rfind(b"\r", 0, -1) + 1] or data
+            data = data[: max(after_newline, after_carriage_return)]
+        elif len(data) == CHUNK:
+            # Cut the chunk at the end of a line if possible, so that output from another source can follow it.
+            length = after_newline or after_carriage_return or CHUNK
+            data = data[:length]
         self._offset += len(data)
         return data
 
     def close(self) -> None:
         """Close the file."""
-        if self._fd >= 0:
+        if self._fd is not None:
             os.close(self._fd)
-            self._fd = -1
+            self._fd = None
 
 
 class Followers:
-    """All files that a node follows."""
+    """Reads the output of several ranks in batches, giving each source a fair share."""
 
     def __init__(self) -> None:
-        self._followers: dict[Source, Reader] = {}
-        self._newest = 0
-        self._kept_waiting: Sequence[Source] = ()  # those that the last batch had no room for
+        self._readers: dict[Source, Reader] = {}
+        self._newest_generation = 0
+        #: The sources that were still queued when the last batch became full. The next batch begins with them.
+        self._unfinished_sources: Sequence[Source] = ()
 
     def follow(self, source: Source, path: str, offset: int = 0) -> None:
-        """Follow a file."""
+        """Add a source whose output is in a file, starting at byte `offset`."""
         self.add(source, Follower(path, whole_lines=source.prefix is not None, offset=offset))
 
     def add(self, source: Source, reader: Reader) -> None:
-        """Add a source. Those of generations before the previous one are closed once they are read."""
-        self._newest = max(self._newest, source.generation)
-        self._followers[source] = reader
+        """Add a source. Once a source is two generations old, it is read to its end and then removed."""
+        self._newest_generation = max(self._newest_generation, source.generation)
+        self._readers[source] = reader
 
     def read(self, *, ended: bool) -> Output:
-        """Return new data, at most one batch, oldest generation first.
+        """Return at most one batch of new output, beginning with the oldest generation.
 
-        Sources take turns, and a turn ends with a line, so that one source can't block the others. A rank's stdout
-        comes before its stderr, since an error is usually the last thing that a rank writes.
+        The sources are read round-robin, so that a talkative rank can't starve the others. The reader moves to the next
+        source only after a complete line, or when no data is left. A rank's stdout is read before its stderr, because
+        an error is usually the last thing that a rank writes.
 
-        `ended`: nothing is written any more. The files are closed once they are read, so that their disk can be
-        unmounted.
+        Pass `ended=True` when the ranks will write nothing more. The files are then closed after the last read, so that
+        their file system can be unmounted.
         """
         output: Output = []
         size = 0
-        for generation in sorted({source.generation for source in self._followers}):
-            over = generation < self._newest - 1
-            sources = deque(self._by_turn(generation))
-            while sources:
-                data = self._followers[sources[0]].read(ended=ended or over)
+        for generation in sorted({source.generation for source in self._readers}):
+            is_old_generation = generation < self._newest_generation - 1
+            queue = deque(self._reading_order(generation))
+            while queue:
+                source = queue[0]
+                data = self._readers[source].read(ended=ended or is_old_generation)
                 if not data:
-                    sources.popleft()
+                    queue.popleft()
                     continue
-                output.append((sources[0], data))
+                output.append((source, data))
                 size += len(data)
-                if data.endswith(b"\n"):  # not after a carriage return: another line would overwrite the progress bar
-                    sources.rotate(-1)
+                # Don't switch after a carriage return, because the next source would overwrite a progress bar.
+                if data.endswith(b"\n"):
+                    queue.rotate(-1)
                 if size >= BATCH:
-                    self._kept_waiting = tuple(sources)
+                    self._unfinished_sources = tuple(queue)
                     return output
-            if over:
-                for source in self._by_turn(generation):
-                    self._followers.pop(source).close()
-        self._kept_waiting = ()
+            if is_old_generation:
+                for source in self._reading_order(generation):
+                    self._readers.pop(source).close()
+
+        self._unfinished_sources = ()
         if ended and not output:
-            for follower in self._followers.values():
-                follower.close()
+            for reader in self._readers.values():
+                reader.close()
         return output
 
-    def _by_turn(self, generation: int) -> list[Source]:
-        sources = [source for source in self._followers if source.generation == generation]
+    def _reading_order(self, generation: int) -> list[Source]:
+        """Return a generation's sources: first those left over from the last batch, then the others by rank."""
+        sources = [source for source in self._readers if source.generation == generation]
         sources.sort(key=lambda source: (source.rank, source.stream != "stdout"))
-        return list(dict.fromkeys([one for one in self._kept_waiting if one in sources] + sources))
+        unfinished = [source for source in self._unfinished_sources if source in sources]
+        return unfinished + [source for source in sources if source not in unfinished]
 
 
 class Merger:
@@ -166,54 +194,66 @@ class Merger:
 
     def __init__(self, write: Callable[[bytes], None]) -> None:
         self._write = write
-        self._open: Source | None = None  # the source of the last line, if that is incomplete
+        #: The source that wrote the console's last line, if that line is incomplete.
+        self._open_line_source: Source | None = None
 
     def show(self, source: Source, data: bytes) -> None:
-        """Write data of a source to the console."""
+        """Write a chunk of output to the console."""
         if source.prefix is None:
-            # Output that first moves the cursor needs no new line. So the ranks' bars share rows, as under torchrun.
-            moves = _STYLES.sub(b"", data[:_STYLES_BYTES]).startswith((b"\r", b"\n", b"\x1b["))
-            if not moves or (self._open is not None and self._open.prefix):
-                self._close_line(source)
-            self._write(data)
+            self._show_unchanged(source, data)
         else:
-            prefix = source.prefix.encode(errors="surrogateescape")
-            parts = _LINE_ENDS.split(data)
-            self._close_line(source)
-            begun = self._open is source or self._open == source
-            shown = [
-                part if (begun and not number) or part in (b"", b"\r") else prefix + part
-                for number, part in enumerate(parts)
-            ]
-            self._write(b"".join(shown))
-        if end := _STYLES.sub(b"", data[-_STYLES_BYTES:]):
-            self._open = None if end.endswith((b"\n", b"\r")) else source
+            self._show_with_prefix(source, data, source.prefix.encode(errors="surrogateescape"))
+
+        visible_tail = _STYLES.sub(b"", data[-_STYLES_BYTES:])
+        if visible_tail:
+            self._open_line_source = None if visible_tail.endswith((b"\n", b"\r")) else source
+
+    def _show_unchanged(self, source: Source, data: bytes) -> None:
+        # Output that begins by moving the cursor needs no line break before it. As a result, the progress bars of
+        # several ranks share their rows, as they do under torchrun.
+        visible_head = _STYLES.sub(b"", data[:_STYLES_BYTES])
+        moves_cursor = visible_head.startswith((b"\r", b"\n", b"\x1b["))
+        open_line_has_prefix = self._open_line_source is not None and self._open_line_source.prefix
+        if not moves_cursor or open_line_has_prefix:
+            self._end_line_of_other_source(source)
+        self._write(data)
+
+    def _show_with_prefix(self, source: Source, data: bytes, prefix: bytes) -> None:
+        self._end_line_of_other_source(source)
+        lines = []
+        for index, line in enumerate(_LINE_ENDS.split(data)):
+            continues_open_line = index == 0 and self._open_line_source == source
+            if continues_open_line or line in (b"", b"\r"):
+                lines.append(line)
+            else:
+                lines.append(prefix + line)
+        self._write(b"".join(lines))
 
     def end_line(self) -> None:
-        """End the last line if it is incomplete, also one of a source without a prefix."""
-        if self._open is not None:
+        """Write a newline if the console's last line is incomplete."""
+        if self._open_line_source is not None:
             self._write(b"\n")
-            self._open = None
+            self._open_line_source = None
 
     def finish(self) -> None:
-        """End the last line."""
-        self._close_line(None)
+        """Complete the last line if it has a prefix. Output without a prefix stays exactly as the rank wrote it."""
+        if self._open_line_source is not None and self._open_line_source.prefix:
+            self.end_line()
 
-    def _close_line(self, source: Source | None) -> None:
-        if self._open is not None and self._open != source and (self._open.prefix or source is not None):
-            self._write(b"\n")
-            self._open = None
+    def _end_line_of_other_source(self, source: Source) -> None:
+        if self._open_line_source != source:
+            self.end_line()
 
 
 class Filter:
-    """Copies the lines that contain one of the given words."""
+    """Passes each line that contains any of `words` to `write`, like `grep`."""
 
     def __init__(self, words: Iterable[str], write: Callable[[bytes], None]) -> None:
         self._words = [word.encode(errors="surrogateescape") for word in words]
         self._write = write
 
     def copy(self, source: Source, data: bytes) -> None:
-        """Copy the matching lines of this data."""
+        """Write the matching lines of a chunk, each with the prefix of its source."""
         prefix = (source.prefix or "").encode(errors="surrogateescape")
         for line in _LINE_ENDS.split(data):
             if any(word in line for word in self._words):

@@ -1,8 +1,13 @@
-"""The reaper: a companion process of each node agent, which kills the processes that the run leaves behind.
+"""The reaper: a helper process that cleans up a node after the node's agent has died.
 
-It waits for the agent to exit. If the agent stays stopped (SIGSTOP) for a lease, the reaper kills it, so that a new
-agent can start. Then it kills the worker actors, and the stray processes of each worker that has exited. If the raylet
-dies, it kills the forked workers too. It exits when no process of the run remains, and uses neither Ray nor threads.
+An agent that is killed can't clean up after itself, and leftover processes could hold the node's GPUs indefinitely.
+Each agent therefore starts a reaper, which uses neither Ray nor threads. The reaper takes these steps:
+
+1. It waits for the agent to exit. If the agent stays stopped (SIGSTOP) for `timeouts.lease`, the reaper kills it, so
+   that a new agent can start.
+2. It kills the worker actors. Forked workers exit by themselves, and are killed only if the raylet has died too.
+3. Whenever a worker has exited, it kills the worker's descendants.
+4. When no worker remains, it removes the agent's directory and exits.
 
 A new agent on the same node waits for this cleanup before it starts workers (`end_earlier_agents`).
 """
@@ -16,7 +21,7 @@ import select
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raylaunch.core.node.helper_process import detach, report_started, start_helper
 from raylaunch.core.node.processes import Watch, end_process, strays, wait_for_end, workers_in
@@ -27,92 +32,142 @@ from raylaunch.core.system import shared_folders
 if TYPE_CHECKING:
     from raylaunch.core.protocol.config import WorkerConfig
 
-#: How long a process may take to end after SIGKILL, in seconds.
-END_SECONDS = 3.0
+#: How long a process may take to exit after SIGKILL, in seconds.
+KILL_TIMEOUT = 3.0
+
+
+class _ReaperSettings(NamedTuple):
+    """The settings that an agent passes to its reaper."""
+
+    token: str
+    directory: str
+    raylet: Process
+    agent: Process
+    lease: float
+    workers_are_actors: bool
 
 
 def start_reaper(config: WorkerConfig, agent: Process) -> None:
-    """Start the reaper of an agent. Raises `HelperError`, OSError."""
-    settings = config.token, config.directory, config.raylet, agent, config.spec.timeouts.lease, config.actors
-    # The run's variables would mark the reaper as a process of the run.
+    """Start the reaper of an agent. Raises `HelperError` or OSError if the process can't be started."""
+    settings = _ReaperSettings(
+        token=config.token,
+        directory=config.directory,
+        raylet=config.raylet,
+        agent=agent,
+        lease=config.spec.timeouts.lease,
+        workers_are_actors=config.actors,
+    )
+    # With these variables, the reaper could be mistaken for a descendant of a worker, and be killed.
     environ = {name: value for name, value in os.environ.items() if not name.startswith("RAYLAUNCH_")}
     _, stdin = start_helper("reaper", __name__, settings, config.directory, environ)
     stdin.close()
 
 
 def reap(token: str, directory: str, raylet: Process) -> None:
-    """Kill a run's stray processes on this node, and remove its folder once all workers have exited."""
-    with Watch(raylet) as ray_lives, contextlib.ExitStack() as held:
+    """Kill the descendants of each worker that exits, and remove the agent's directory when no worker remains."""
+    with Watch(raylet) as raylet_watch, contextlib.ExitStack() as stack:
         watches: dict[Process, Watch] = {}
         while True:
-            found = strays(token, directory)  # first, so that `workers_in` has the workers of all of them
+            # List the descendants before the workers, so that the worker of every descendant is listed too.
+            descendants = strays(token, directory)
             for worker in workers_in(directory):
                 if worker not in watches:
-                    watches[worker] = held.enter_context(Watch(worker))
-            if not ray_lives.alive():
+                    watches[worker] = stack.enter_context(Watch(worker))
+
+            if not raylet_watch.alive():
                 for watch in watches.values():
                     watch.kill()
-            gone = {worker for worker, watch in watches.items() if watch.wait(0 if ray_lives.alive() else END_SECONDS)}
-            for process, worker in found:
-                with Watch(worker) as watch:  # may be a worker of another node: several nodes can share a machine
-                    ended = not watch.alive()
-                if ended:
-                    end_process(process, END_SECONDS)
-            for worker in gone:
+            dead_workers = _find_dead_workers(watches, raylet_watch)
+            _kill_orphans(descendants)
+            for worker in dead_workers:
                 remove_exit_record(directory, worker)
                 watches.pop(worker).close()
+
             if not watches:
                 break
-            poller = select.poll()
-            for watch in (*watches.values(), *([ray_lives] if ray_lives.alive() else [])):
-                poller.register(watch.fileno(), select.POLLIN)
-            poller.poll()
+            _wait_for_next_exit(watches, raylet_watch)
     shutil.rmtree(directory, ignore_errors=True)
 
 
+def _find_dead_workers(watches: dict[Process, Watch], raylet_watch: Watch) -> list[Process]:
+    """Return the workers that have exited. If the raylet is dead, the workers were just killed, so wait for them."""
+    dead_workers = []
+    for worker, watch in watches.items():
+        timeout = 0 if raylet_watch.alive() else KILL_TIMEOUT
+        if watch.wait(timeout):
+            dead_workers.append(worker)
+    return dead_workers
+
+
+def _kill_orphans(descendants: Sequence[tuple[Process, Process]]) -> None:
+    """Kill each descendant whose worker has exited."""
+    for process, worker in descendants:
+        # Open a new handle, because the worker may belong to another Ray node on the same host.
+        with Watch(worker) as watch:
+            is_orphan = not watch.alive()
+        if is_orphan:
+            end_process(process, KILL_TIMEOUT)
+
+
+def _wait_for_next_exit(watches: dict[Process, Watch], raylet_watch: Watch) -> None:
+    """Block until a worker or the raylet exits."""
+    poller = select.poll()
+    for watch in watches.values():
+        poller.register(watch.fileno(), select.POLLIN)
+    if raylet_watch.alive():
+        poller.register(raylet_watch.fileno(), select.POLLIN)
+    poller.poll()
+
+
 def main() -> None:
-    """Run the reaper."""
-    token, directory, raylet, agent, lease, actors = detach()
+    """Run the reaper. This is the entry point of its process."""
+    settings: _ReaperSettings = detach()
     report_started()
-    wait_for_end(agent, lease)
-    for worker in workers_in(directory) if actors else ():  # Ray 2.60 would let them run for another 5 s
-        end_process(worker, END_SECONDS)
-    reap(token, directory, raylet)
+    wait_for_end(settings.agent, settings.lease)
+
+    if settings.workers_are_actors:  # Ray 2.60 would let the actors run for another 5 s.
+        for worker in workers_in(settings.directory):
+            end_process(worker, KILL_TIMEOUT)
+    reap(settings.token, settings.directory, settings.raylet)
 
 
 # -- called by a new agent --------------------------------------------------------------------------------------------
 
-#: The file in an agent's folder that names its process.
+#: The file in an agent's directory that contains the agent's pid and start time.
 AGENT_FILE = "agent"
-#: How long the processes of an earlier agent may take to end, in addition to `timeouts.stop`, in seconds.
-EARLIER_SECONDS = 10.0
+#: How long the processes of an earlier agent may take to exit, in addition to `timeouts.stop`, in seconds.
+EARLIER_AGENT_TIMEOUT = 10.0
 
 
-def claim_folder(folder: str, agent: Process) -> None:
-    """Record which process owns the folder, for the next agent."""
-    Path(folder, AGENT_FILE).write_text(f"{agent.pid} {agent.started}")
+def claim_folder(directory: str, agent: Process) -> None:
+    """Record which agent owns a directory, so that a later agent on this node can kill it."""
+    Path(directory, AGENT_FILE).write_text(f"{agent.pid} {agent.started}")
 
 
-async def end_earlier_agents(folders: Sequence[str], stop_seconds: float) -> None:
-    """Kill the agents that owned these folders, and all processes that they started."""
+async def end_earlier_agents(directories: Sequence[str], stop_seconds: float) -> None:
+    """Kill the agents that own these directories, and wait until their processes have been cleaned up."""
     loop = asyncio.get_running_loop()
-    until = loop.time() + stop_seconds + EARLIER_SECONDS
-    for folder in folders:
-        if not shared_folders.is_own_folder(folder):  # it was removed, and another user may have created it again
+    deadline = loop.time() + stop_seconds + EARLIER_AGENT_TIMEOUT
+    for directory in directories:
+        # Skip a directory that has been removed, even if another user has created a new one with the same name.
+        if not shared_folders.is_own_folder(directory):
             continue
-        await loop.run_in_executor(None, _end_agent, folder)
-        # Its reaper removes the folder when nothing is left.
-        while shared_folders.is_own_folder(folder) and loop.time() < until:  # noqa: ASYNC110
+        await loop.run_in_executor(None, _kill_agent, directory)
+
+        # The reaper of that agent removes the directory when it has finished.
+        while shared_folders.is_own_folder(directory) and loop.time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
-        for process in workers_in(folder):
-            await loop.run_in_executor(None, end_process, process, EARLIER_SECONDS)
-        shutil.rmtree(folder, ignore_errors=True)
+
+        # Finish the cleanup here in case the reaper has died or timed out.
+        for process in workers_in(directory):
+            await loop.run_in_executor(None, end_process, process, EARLIER_AGENT_TIMEOUT)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
-def _end_agent(folder: str) -> None:
-    """End the agent that has this folder. It may be stopped (SIGSTOP), or have lost its connection to Ray."""
+def _kill_agent(directory: str) -> None:
+    """Kill the agent that owns a directory. It may still exist if it was stopped or lost its connection to Ray."""
     try:
-        pid, started = shared_folders.read_bytes(Path(folder, AGENT_FILE)).split()
+        pid, started = shared_folders.read_bytes(Path(directory, AGENT_FILE)).split()
     except (OSError, ValueError):
         return
-    end_process(Process(int(pid), int(started)), EARLIER_SECONDS)
+    end_process(Process(int(pid), int(started)), EARLIER_AGENT_TIMEOUT)

@@ -1,7 +1,8 @@
-"""Reads the steps of a node's ranks from their control pages, and reports them to the coordinator.
+"""Reads the training progress of a node's ranks, and reports it to the coordinator. This module runs in the agent.
 
-The coordinator needs the steps for its decisions: a generation that has made progress renews the restart budget, for
-example. A rank only writes to shared memory, so that a step costs it no system call.
+A rank writes its step count to its control page, a small memory-mapped file, so that counting costs no system call. The
+agent polls these pages and emits two kinds of event. `FirstStep` marks the completion of a start or a recovery.
+`StepReached` reports further progress, which the coordinator uses, for example, to renew the restart budget.
 """
 
 from __future__ import annotations
@@ -20,27 +21,33 @@ logger = logging.getLogger("raylaunch")
 
 #: The longest interval between two polls, in seconds.
 POLL_INTERVAL = 10.0
-#: Until a generation's first step, control pages are read at this interval in seconds, or this share of the wait.
-FIRST_STEP_POLL_INTERVAL, FIRST_STEP_POLL_SHARE = 0.02, 0.001
-#: All ranks take the same steps, so only the first node reports every new step. The others report after this many
-#: seconds, and when a rank ends. Otherwise a month on 64 nodes would add 2 GB of steps to the journal.
+#: The shortest interval between two polls while the agent waits for a generation's first step, in seconds.
+FIRST_STEP_POLL_INTERVAL = 0.02
+#: During a long wait for the first step, the interval grows to this fraction of the time waited so far.
+FIRST_STEP_POLL_SHARE = 0.001
+#: All ranks take the same steps, so only the first node reports after every poll. The other nodes report at this
+#: interval, and when a rank finishes. Otherwise a month on 64 nodes would add 2 GB of steps to the journal.
 OTHERS_REPORT_SECONDS = 600.0
 
 
 @dataclass(frozen=True)
-class _Rank:
+class _MonitoredRank:
     generation: int
     node_rank: int
     exit_record: Path
+
+    def read_progress(self) -> RankSteps:
+        """Read the rank's control page, which is stored next to its exit record."""
+        return read_steps(control_page_path(self.exit_record))
 
 
 class StepWatch:
     """Reports the first step of each generation, and the step of its most advanced rank. Runs on the event loop.
 
     Args:
-        hang_timeout: `timeouts.hang`. A short timeout shortens the interval between the polls.
-        emit: sends an event to the coordinator.
-        after_poll: functions to await after each poll, when the step has been reported.
+        hang_timeout: The value of `timeouts.hang`. A short timeout shortens the interval between polls.
+        emit: Sends an event to the coordinator.
+        after_poll: Coroutine functions that are called after each poll, once the step has been reported.
     """
 
     def __init__(
@@ -52,69 +59,79 @@ class StepWatch:
         self._interval = min(POLL_INTERVAL, hang_timeout / 8) if isinstance(hang_timeout, float) else POLL_INTERVAL
         self._emit = emit
         self._after_poll = after_poll
-        self._ranks: dict[int, _Rank] = {}
-        #: The step of this generation's most advanced rank, and the last one that was sent to the driver.
-        self._step: StepReached | None = None
-        self._reported: StepReached | None = None
+        self._ranks: dict[int, _MonitoredRank] = {}
+        #: The step of the most advanced rank in the current generation.
+        self._latest_step: StepReached | None = None
+        #: The last step that was sent to the coordinator.
+        self._reported_step: StepReached | None = None
         self._generation = 0
         self._reported_at = time.monotonic()
-        self._task: asyncio.Task[None] | None = None
-        #: Polls for this generation's first step. None: that has been reported.
-        self._first_step: asyncio.Task[None] | None = None
+        self._poll_task: asyncio.Task[None] | None = None
+        #: The task that polls for the generation's first step, or None once that step has been reported.
+        self._first_step_task: asyncio.Task[None] | None = None
 
     def watch(self, worker: int, exit_record: Path, *, generation: int, node_rank: int = 0) -> None:
         """Start to read the steps of a rank."""
-        self._ranks[worker] = _Rank(generation=generation, node_rank=node_rank, exit_record=exit_record)
-        if generation > self._generation:  # a launcher's next run begins at step 0 again
+        self._ranks[worker] = _MonitoredRank(generation=generation, node_rank=node_rank, exit_record=exit_record)
+        if generation > self._generation:  # A new generation may begin at a lower step, as a launcher's next run does.
             self._generation = generation
-            self._step = None
-            self._reported = None
-            if self._first_step is not None:
-                self._first_step.cancel()
-            self._first_step = asyncio.get_running_loop().create_task(self._poll_first_step())
-        if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._poll_loop())
+            self._latest_step = None
+            self._reported_step = None
+            if self._first_step_task is not None:
+                self._first_step_task.cancel()
+            self._first_step_task = asyncio.get_running_loop().create_task(self._poll_first_step())
+        if self._poll_task is None:
+            self._poll_task = asyncio.get_running_loop().create_task(self._poll_loop())
 
     def forget(self, worker: int) -> RankSteps:
-        """Report a rank's last steps, and return them. Call this before reporting that the rank has ended."""
+        """Stop monitoring a rank, and report and return its final progress. Call this before reporting its outcome."""
         if worker not in self._ranks:
             return RankSteps()
         self._report_first_step()
         rank = self._ranks.pop(worker)
-        steps = read_steps(control_page_path(rank.exit_record))
+        steps = rank.read_progress()
         self._record_step(rank, steps)
-        self._poll(list(self._ranks.values()))  # another rank may have gone further
+        self._poll(list(self._ranks.values()))  # Another rank may be further ahead.
         self._report_step()
         return steps
 
-    def _poll(self, ranks: Sequence[_Rank]) -> None:
+    def _poll(self, ranks: Sequence[_MonitoredRank]) -> None:
         for rank in ranks:
-            self._record_step(rank, read_steps(control_page_path(rank.exit_record)))
+            self._record_step(rank, rank.read_progress())
 
-    def _record_step(self, rank: _Rank, steps: RankSteps) -> None:
+    def _record_step(self, rank: _MonitoredRank, steps: RankSteps) -> None:
+        """Update the latest step, unless the rank belongs to an old generation or is behind another rank."""
         step = _step_reached(steps, rank.generation)
-        if rank.generation == self._generation and step is not None and not (self._step and self._step.is_beyond(step)):
-            self._step = step
+        if step is None or rank.generation != self._generation:
+            return
+        if self._latest_step is None or not self._latest_step.is_beyond(step):
+            self._latest_step = step
 
     def _report_step(self) -> None:
-        if self._step is not None and (self._reported is None or self._step.is_beyond(self._reported)):
-            self._reported, self._reported_at = self._step, time.monotonic()
-            self._emit(self._step)
+        """Emit `StepReached` if training has advanced since the last report."""
+        if self._latest_step is None:
+            return
+        if self._reported_step is None or self._latest_step.is_beyond(self._reported_step):
+            self._reported_step = self._latest_step
+            self._reported_at = time.monotonic()
+            self._emit(self._latest_step)
 
     def _report_first_step(self) -> None:
-        if self._first_step is None:
+        """Emit `FirstStep` if a rank has finished a step, but only once per generation."""
+        if self._first_step_task is None:
             return
-        ranks = [rank for rank in self._ranks.values() if rank.generation == self._generation]
-        if times := [at for rank in ranks if (at := read_steps(control_page_path(rank.exit_record)).first_step_at)]:
-            self._first_step.cancel()
-            self._first_step = None
-            self._emit(FirstStep(generation=self._generation, ago=time.monotonic() - min(times)))
+        progress = [rank.read_progress() for rank in self._ranks.values() if rank.generation == self._generation]
+        first_step_times = [steps.first_step_at for steps in progress if steps.first_step_at]
+        if first_step_times:
+            self._first_step_task.cancel()
+            self._first_step_task = None
+            self._emit(FirstStep(generation=self._generation, ago=time.monotonic() - min(first_step_times)))
 
     async def _poll_first_step(self) -> None:
-        """Poll, so that a rank needs no system call in its optimizer's hook. Cancelled at the first step."""
-        began = time.monotonic()
+        """Poll frequently until `_report_first_step` finds a step and cancels this task."""
+        started_at = time.monotonic()
         while True:
-            interval = max(FIRST_STEP_POLL_INTERVAL, FIRST_STEP_POLL_SHARE * (time.monotonic() - began))
+            interval = max(FIRST_STEP_POLL_INTERVAL, FIRST_STEP_POLL_SHARE * (time.monotonic() - started_at))
             await asyncio.sleep(min(interval, POLL_INTERVAL))
             self._report_first_step()
 
@@ -123,7 +140,7 @@ class StepWatch:
             await asyncio.sleep(self._interval)
             try:
                 await asyncio.get_running_loop().run_in_executor(None, self._poll, list(self._ranks.values()))
-            except Exception:  # no file descriptors, for example
+            except Exception:  # For example, the agent is out of file descriptors.
                 logger.exception("can't read the progress of this node's ranks; trying again")
                 continue
             is_first_node = any(rank.node_rank == 0 for rank in self._ranks.values())
@@ -134,8 +151,12 @@ class StepWatch:
 
 
 def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
-    """Return how far a rank is: by its program's reports, or else by its optimizer. None: it has made no step."""
-    if steps.reached >= 0:
+    """Convert the contents of a control page into an event, or return None if the rank has taken no step.
+
+    Steps that the program reports itself take precedence over the count of optimizer steps.
+    """
+    program_reports_steps = steps.reached >= 0
+    if program_reports_steps:
         report = StepReached(
             step=steps.reached,
             generation=generation,
@@ -146,10 +167,12 @@ def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
         )
         report.saved = None if steps.saved is None else StateReport(*steps.saved)
         return report
+
     if not steps.made:
         return None
     source = StepSource.OPTIMIZER if steps.state_first else StepSource.COUNT
-    loaded, seconds = max(0, steps.state_first - 1), steps.last_at - steps.first_step_at
+    loaded = max(0, steps.state_first - 1)
+    seconds = steps.last_at - steps.first_step_at
     return StepReached(
         step=loaded + steps.made,
         generation=generation,

@@ -1,4 +1,14 @@
-"""The agent's interface to a worker. It is a Ray actor (`actor_worker.py`), or a process that a plugin starts."""
+"""The interface through which the agent controls one worker.
+
+`NodeWorker` hides which kind of process the worker is. By default, a worker is a Ray actor (`actor_worker.py`). The
+`scripts` plugin provides workers that are forked processes. The agent calls the methods in this order, where the calls
+in parentheses are optional:
+
+    start -> prepare -> (import_early, answer) -> join -> run -> result -> close
+
+A worker's process reports a failure by replying with an `Ending`, which is plain data and can cross any process
+boundary. Within the agent, `check_reply` turns such a reply into a `WorkerFailedError`.
+"""
 
 from __future__ import annotations
 
@@ -24,50 +34,78 @@ class WorkerGoneError(Exception):
     """The worker exited or was closed before a call completed."""
 
 
+class WorkerFailedError(Exception):
+    """The worker can't become a rank, for the reason that `ending` describes. This error never leaves the agent."""
+
+    def __init__(self, ending: Ending) -> None:
+        super().__init__(ending)
+        self.ending = ending
+
+
+def check_reply(reply: T | Ending) -> T:
+    """Return the reply from a worker's process, or raise `WorkerFailedError` if the reply is an `Ending`."""
+    if isinstance(reply, Ending):
+        raise WorkerFailedError(reply)
+    return reply
+
+
 class NodeWorker(abc.ABC):
-    """A proxy for a worker's process (`rank/worker_process.py`). Once that exits, calls raise `WorkerGoneError`."""
+    """The agent's proxy for a worker's process. Calls raise `WorkerGoneError` once the process has exited."""
 
     def __init__(self, worker: int, config: WorkerConfig) -> None:
         self._worker = worker
         self._config = config
         self._directory = config.directory
-        #: The name of the process's log until it becomes a rank.
+        #: The name of the startup log, which receives the worker's output until its promotion.
         self._log = worker_log(worker)
-        self._process = Process(0, 0)
-        #: The pickled exception that has ended the rank, if there is one.
+        #: The worker's process. The pid is 0 until the process has started.
+        self._process = Process(pid=0, started=0)
+        #: The pickled exception that train_fn raised, if any.
         self.exception: bytes | None = None
-        #: The GPUs that Ray has chosen for it among those of its bundle. Empty: the coordinator chooses.
+        #: The GPUs of the bundle that Ray has assigned to this worker. If this is empty, the coordinator assigns them.
         self.own_devices: tuple[str, ...] = ()
-        #: The reply to a function's `run` call, which `join` sends: how the rank ended, and its pickled exception.
+        #: The future outcome of train_fn: its `Ending` and its pickled exception. `join` sets this attribute.
         self._ended: asyncio.Future[tuple[Ending, bytes | None]] | None = None
-        #: The port of its store, once it is prepared.
+        #: The port of the worker's TCPStore, or 0 until the worker is prepared.
         self.port = 0
         self._closed = False
         self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
 
     @abc.abstractmethod
     async def start(self) -> Process | Ending:
-        """Start its process."""
+        """Start the worker's process and return it. Raises `WorkerFailedError` if the process can't start."""
 
     @abc.abstractmethod
     async def prepare(self) -> int | Ending:
-        """Prepare it as a spare: import what a rank needs, and open a store. Returns the store's port."""
+        """Make the worker import the modules that a rank needs, and open a TCPStore.
+
+        Returns:
+            The worker's reply, which is the port of the store or an `Ending`. The agent passes the reply to
+            `check_reply` only when the concurrent health check of the node has finished.
+        """
 
     @abc.abstractmethod
     async def import_early(self, record: Path) -> tuple[str, ...] | Ending:
-        """Import the libraries that a rank of this node has recorded. Returns `WorkerReady.pinned`."""
+        """Make the spare import the libraries in `record`, a file that lists the imports of a rank on this node.
+
+        Returns:
+            The names of the `Assignment` fields on which the imports depend. See `WorkerReady.pinned`.
+
+        Raises:
+            WorkerFailedError: The imports have made the process unfit to become a rank.
+        """
 
     @abc.abstractmethod
     async def answer(self) -> None:
-        """Return when the process has answered a ping."""
+        """Ping the worker's process, and wait for its reply."""
 
     @abc.abstractmethod
     async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
-        """Turn it into a rank that has joined its process group. Returns why that failed, or None."""
+        """Promote the worker to a rank, and wait until it has joined. Raises `WorkerFailedError` if that fails."""
 
     async def run(self) -> Ending:
-        """Wait until the rank's function or command has ended. Returns how it ended."""
-        assert self._ended is not None, "it has joined"
+        """Wait until the rank's function or script has finished, and return the outcome."""
+        assert self._ended is not None, "join must be called first"
         ending, self.exception = await self._ended
         return ending
 
@@ -76,41 +114,45 @@ class NodeWorker(abc.ABC):
         return self._process.pid
 
     def at_prompt(self) -> bool:
-        """Return whether the rank waits for the user's input."""
+        """Return whether the rank is waiting for input from the user, for example in a debugger."""
         return False
 
     @abc.abstractmethod
     async def result(self) -> Any:
-        """Return a reference to a tuple with the function's value, or an `Ending` if the process has failed since."""
+        """Return an ObjectRef for a 1-tuple with the rank's return value.
 
-    def stop(self, seconds: float, signal: int = SIGTERM) -> None:  # noqa: ARG002 - the coordinator kills it
-        """Send a signal to the rank. It has this many seconds to end."""
+        If the rank can't deliver its value, the result is an `Ending`, which the agent forwards to the driver.
+        """
+
+    def stop(self, seconds: float, signal: int = SIGTERM) -> None:  # noqa: ARG002 - subclasses use `seconds`
+        """Send a signal that asks the rank to exit within `seconds`. By default, the coordinator enforces that time."""
         with Watch(self._process) as watch:
             watch.kill(signal)
 
     def close(self) -> None:
-        """Release the worker's resources. Its process exits by itself, or the agent kills it."""
+        """Release the proxy's resources. The process either exits by itself or is killed separately by the agent."""
         self._closed = True
         self._thread.shutdown(wait=False)
         log_path(self._directory, self._log).unlink(missing_ok=True)
 
     async def _in_thread(self, call: Callable[..., T], *arguments: Any) -> T:
-        """Run a call in this worker's own thread, because it may block indefinitely, on a file system or on Ray."""
+        """Call a function in this proxy's own thread. Use this for calls that may block on a file system or on Ray."""
         if self._closed:
             raise WorkerGoneError
         return await asyncio.get_running_loop().run_in_executor(self._thread, call, *arguments)
 
     async def _finish(self, finished: asyncio.Future[None]) -> None:
-        """Wait for a function's exit handlers, at most `timeouts.stop`: they may wait for processes that don't end."""
+        """Wait up to `timeouts.stop` for the rank's exit handlers, which may wait for a child that never exits."""
         await asyncio.wait({finished}, timeout=self._config.spec.timeouts.stop)
         if finished.done():
-            finished.result()  # raises if a handler has ended the process
+            finished.result()  # This raises if an exit handler has terminated the process.
 
-    def _cpu_binding(self, assignment: Assignment) -> tuple[tuple[int, ...], str]:  # noqa: ARG002 - forks use it
-        """Return the CPUs to which the rank is bound, or () for all, and a message for the rank's stderr."""
+    def _cpu_binding(self, assignment: Assignment) -> tuple[tuple[int, ...], str]:  # noqa: ARG002 - for subclasses
+        """Return the CPUs to bind the rank to, and a message for its stderr. By default, both are empty."""
         return (), ""
 
     def _rank(self, assignment: Assignment, run: RunConfig) -> RankSettings:
+        """Return the settings that the worker's process needs in order to become a rank."""
         cpus, note = self._cpu_binding(assignment)
         return RankSettings(
             assignment=assignment,

@@ -1,4 +1,12 @@
-"""Recognises the errors that a rank raises because a peer has ended: as exceptions, and as printed text."""
+"""Recognizes collateral failures, which are errors that a rank raises only because one of its peers has failed.
+
+When one rank dies, the other ranks fail in their next collective, with errors such as "Connection closed by peer".
+These errors are marked as collateral, so that the coordinator can show the user the root cause instead. torch has no
+dedicated exception type for them, so this module also inspects the messages.
+
+A rank calls `is_collateral` with an exception object. If only printed output is available, as for a script or a crashed
+process, `is_collateral_text` and `watchdog_ending` apply the same rules to that text.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +18,7 @@ from dataclasses import replace
 from raylaunch.core.system import shared_folders
 from raylaunch.errors import Ending, RaylaunchError, signal_name
 
-#: Messages of gloo (torch 2.13) for a lost peer. gloo raises RuntimeErrors that name its source file.
+#: Phrases with which gloo reports a lost peer (torch 2.13). gloo raises RuntimeErrors that name its source file.
 _GLOO_COLLATERAL = (
     "Connection closed by peer",
     "Connection reset by peer",
@@ -22,8 +30,9 @@ _GLOO_COLLATERAL = (
 )
 #: Messages of the NCCL backend of torch 2.16, which raises RuntimeErrors instead of DistBackendErrors.
 _NCCL_RUNTIME_ERROR = ("NCCL Last Error: ", "NCCL operation timed out", "NCCL communicator was aborted after")
-#: Errors of the backends that a lost peer can't cause. torch 2.16 passes on NCCL's text instead of the error's name.
-_OWN_FAULTS = {
+#: Phrases that identify backend errors which a lost peer can't cause. NCCL errors have two phrases each, because torch
+#: 2.16 prints NCCL's description instead of the error's name.
+_LOCAL_FAULTS = {
     "invalid use of NCCL": ("ncclInvalidUsage", "invalid usage (run with"),  # such as two ranks on one GPU
     "invalid argument of NCCL": ("ncclInvalidArgument", "invalid argument (run with"),
     "CUDA error in NCCL": ("ncclUnhandledCudaError", "unhandled cuda error"),
@@ -32,92 +41,106 @@ _OWN_FAULTS = {
 }
 #: A StateError that quotes the `repr` of an error from the user's `state_dict` or `load_state_dict`.
 _QUOTED_BY_STATE = re.compile(r"(?:raylaunch\.errors\.)?StateError: .*?\b(RuntimeError|Dist\w*Error)\((.*)")
-#: How many exceptions of a chain `is_collateral` checks.
+#: The maximum number of chained exceptions that `is_collateral` inspects.
 _CHAIN_LIMIT = 32
 
 
 class JoinError(RaylaunchError):
-    """This rank could not join the process group: a peer is missing, or the endpoint can't be reached."""
+    """This rank could not join the process group, because a peer is missing or rank 0's store is unreachable."""
 
 
-#: The last message of torch's NCCL watchdog: its fixed text, and the pattern of the rest, whose group is the reason.
-_WATCHDOG = {
+#: The messages that torch's NCCL watchdog prints before it aborts a process. Each key is the fixed start of a message,
+#: and its value is a regular expression that captures the reason from the rest.
+_WATCHDOG_MESSAGES = {
     "watchdog thread terminated with exception: ": r"(?s:(.+?))(?=\nException raised from|\n\n|\Z)",  # torch 2.13
     "Aborting process on rank ": r"\d+ due to (.+(?:\nNCCL Last Error: .*)?)",  # torch 2.16
 }
-#: How much of stderr to search for it, in bytes. The stacks of all signal handlers come after it.
-_WATCHDOG_LIMIT = 200_000
+#: The size of the tail of stderr that is searched. It is large because stack dumps follow the watchdog's message.
+_WATCHDOG_SEARCH_BYTES = 200_000
 
 
 def is_collateral(error: BaseException) -> bool:
-    """Whether an exception is usually only a consequence of another worker's end.
+    """Return whether an exception is most likely the consequence of another worker's failure.
 
-    That is true for torch's errors about a lost peer or store, and for errors that user code raised while it handled
-    such an error. It is false for errors of the user's own sockets, whatever their text.
+    This applies to torch's errors about a lost peer or store, and to any exception that is chained to such an error.
+    It doesn't apply to errors from the user's own sockets, even if they have the same message.
     """
-    seen: list[BaseException] = []
-    left: list[BaseException | None] = [error]
-    while left and len(seen) < _CHAIN_LIMIT:
-        one = left.pop()
-        if one is None or any(one is other for other in seen):
+    visited: list[BaseException] = []
+    to_visit: list[BaseException | None] = [error]
+    while to_visit and len(visited) < _CHAIN_LIMIT:
+        exception = to_visit.pop()
+        if exception is None or any(exception is earlier for earlier in visited):
             continue
-        if _follows_a_peer(one):
+        if _is_caused_by_peer(exception):
             return True
-        seen.append(one)
-        left += [one.__context__, one.__cause__]
+        visited.append(exception)
+        to_visit += [exception.__context__, exception.__cause__]
     return False
 
 
 def is_collateral_text(text: str) -> bool:
-    """Do the check of `is_collateral` for the printed type and message of an exception.
+    """Return whether a printed exception of the form `Type: message` is collateral. See `is_collateral`.
 
-    torch's `@record` (2.13) writes the type without its module.
+    The module of the type is optional, because torch's `@record` omits it (torch 2.13).
     """
     if quoted := _QUOTED_BY_STATE.match(text):
         text = f"{quoted[1]}: {quoted[2]}"
     if re.match(r"(torch\.distributed\.)?Dist\w*Error:", text):
-        return not _is_own_fault(text)
+        return not _is_local_fault(text)
     return text.startswith("RuntimeError:") and _is_collateral_runtime_error(text)
 
 
-def _follows_a_peer(error: BaseException) -> bool:
+def _is_caused_by_peer(error: BaseException) -> bool:
+    """Return whether a single exception reports a lost peer, regardless of the exceptions chained to it."""
     if isinstance(error, JoinError):
         return True
-    # Only torch raises these types. If it isn't imported, there can't be any.
+
+    # Avoid importing torch. If torch hasn't been imported, the error can't be a DistError.
     dist = sys.modules.get("torch.distributed")
     dist_error = getattr(dist, "DistError", ())
     if type(error) is not RuntimeError and not isinstance(error, dist_error):
         return False
     try:
         text = str(error)
-    except Exception:  # an argument's __str__ raises: not an error of torch
+    except Exception:  # An argument has a broken __str__, so the error doesn't come from torch.
         return False
-    return not _is_own_fault(text) if isinstance(error, dist_error) else _is_collateral_runtime_error(text)
+
+    if isinstance(error, dist_error):
+        return not _is_local_fault(text)
+    return _is_collateral_runtime_error(text)
 
 
 def _is_collateral_runtime_error(text: str) -> bool:
-    if any(words in text for words in _NCCL_RUNTIME_ERROR):
-        return not _is_own_fault(text)
-    return "/gloo/" in text and any(words in text for words in _GLOO_COLLATERAL)
+    if any(phrase in text for phrase in _NCCL_RUNTIME_ERROR):
+        return not _is_local_fault(text)
+    return "/gloo/" in text and any(phrase in text for phrase in _GLOO_COLLATERAL)
 
 
-def _is_own_fault(text: str) -> bool:
-    return any(words in text for texts in _OWN_FAULTS.values() for words in texts)
+def _is_local_fault(text: str) -> bool:
+    return any(phrase in text for phrases in _LOCAL_FAULTS.values() for phrase in phrases)
 
 
-def watchdog_ending(ending: Ending, stderr: str) -> Ending | None:
-    """Return `ending` with the reason of torch's watchdog, which prints it to stderr and raises SIGABRT, or None."""
+def watchdog_ending(ending: Ending, stderr_path: str) -> Ending | None:
+    """Return a copy of `ending` that says why torch's NCCL watchdog aborted the process, or None if it didn't.
+
+    The watchdog raises no Python exception. It prints its reason to stderr, and then aborts the process with SIGABRT.
+    """
     if signal_name(ending.signal) != "SIGABRT":
         return None
     try:
-        with open(stderr, "rb", opener=shared_folders.opener) as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - _WATCHDOG_LIMIT))
+        with open(stderr_path, "rb", opener=shared_folders.opener) as file:
+            file.seek(max(0, os.fstat(file.fileno()).st_size - _WATCHDOG_SEARCH_BYTES))
             text = file.read().decode(errors="replace")
     except OSError:
         return None
-    found = [reason for start, rest in _WATCHDOG.items() for reason in re.findall(start + rest, text)]
-    if not found:
+
+    reasons = []
+    for prefix, pattern in _WATCHDOG_MESSAGES.items():
+        reasons += re.findall(prefix + pattern, text)
+    if not reasons:
         return None
+
+    reason = reasons[-1]
     error_type = "torch.distributed.DistBackendError"
-    collateral = is_collateral_text(f"{error_type}: {found[-1]}")
-    return replace(ending, error_type=error_type, message=f"torch's watchdog: {found[-1]}", collateral=collateral)
+    collateral = is_collateral_text(f"{error_type}: {reason}")
+    return replace(ending, error_type=error_type, message=f"torch's watchdog: {reason}", collateral=collateral)

@@ -1,6 +1,6 @@
 """Pickles a rank's return value or exception so that its tensors are loaded on the CPU.
 
-The driver may have no GPU, and the rank's `cuda:1` would be another GPU there.
+The driver may have no GPU at all. Even if it has GPUs, `cuda:1` on the driver isn't the rank's `cuda:1`.
 """
 
 from __future__ import annotations
@@ -16,38 +16,42 @@ from raylaunch.core.pickling.main_module import Returning
 
 
 def dump(pickler: ModuleType, value: Any, file: IO[bytes]) -> None:
-    """Pickle a value into a file. `pickler`: cloudpickle, or Ray's copy of it."""
+    """Pickle a value into a file. `pickler` is the module `cloudpickle` or `ray.cloudpickle`."""
     torch: Any = sys.modules.get("torch")
 
-    class Returner(Returning, pickler.CloudPickler):  # type: ignore[misc, name-defined]
+    class ResultPickler(Returning, pickler.CloudPickler):  # type: ignore[misc, name-defined]
         pass
 
     if torch is None or not torch.cuda.is_initialized():
-        return Returner(file).dump(value)  # type: ignore[no-any-return]
-    load = functools.partial(torch.load, map_location="cpu", weights_only=False)
+        ResultPickler(file).dump(value)
+        return
 
-    def with_cpu(part: Any) -> Any:
+    load_on_cpu = functools.partial(torch.load, map_location="cpu", weights_only=False)
+
+    def replace_devices(part: Any) -> Any:
+        """Replace each `torch.device` in a nested tuple by the CPU."""
         if type(part) is tuple:
-            return tuple(map(with_cpu, part))
+            return tuple(map(replace_devices, part))
         return torch.device("cpu") if isinstance(part, torch.device) else part
 
-    class Pickler(Returner):
+    class CpuTensorPickler(ResultPickler):
         def reducer_override(self, obj: Any) -> Any:
-            if torch.is_storage(obj):  # so tensors keep their class, their attributes and requires_grad
-                saved = io.BytesIO()
-                torch.save(obj, saved)
-                saved.seek(0)
-                return load, (saved,)
-            # A tensor that wraps others, as DTensor does, has no storage: its device is an argument of its constructor.
+            # Move storages instead of tensors, so that tensors keep their class, their attributes and requires_grad.
+            if torch.is_storage(obj):
+                buffer = io.BytesIO()
+                torch.save(obj, buffer)
+                buffer.seek(0)
+                return load_on_cpu, (buffer,)
+            # A wrapper such as DTensor has no storage of its own. Its device is an argument of its constructor.
             if torch.is_tensor(obj) and obj.is_cuda and hasattr(obj, "__tensor_flatten__"):
-                return with_cpu(obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL))
+                return replace_devices(obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL))
             return super().reducer_override(obj)
 
-    return Pickler(file).dump(value)  # type: ignore[no-any-return]
+    CpuTensorPickler(file).dump(value)
 
 
 def dumps(pickler: ModuleType, value: Any) -> bytes:
-    """Return a pickled value. See `dump`."""
+    """Pickle a value as `dump` does, and return the bytes."""
     file = io.BytesIO()
     dump(pickler, value, file)
     return file.getvalue()

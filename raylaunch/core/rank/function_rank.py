@@ -1,12 +1,26 @@
-"""The lifecycle of a worker whose rank calls a function.
+"""The life of a worker that runs a training function, as seen from inside its process.
 
-The node's agent calls the methods of `FunctionRank` one after the other:
+The node's agent drives a `FunctionRank` by calling these methods, one at a time:
 
-    prepare -> (import_early, answer) -> join -> run -> collect -> finish
+1. `prepare` does the slow work that doesn't depend on the rank. It imports the modules in `preload`, and opens a
+   TCPStore in case this worker becomes rank 0. The worker is now a spare, and may remain one for hours.
+2. `import_early` is optional. It imports the libraries that a running rank has turned out to need.
+3. `join` promotes the spare. It sets up the rank's environment, unpickles train_fn and joins the process group. The
+   function is unpickled only now, because unpickling imports the user's modules, which may read RANK or start CUDA.
+4. `run` calls train_fn, and reports whether it returned or raised. The return value stays in this process.
+5. `collect` waits for the threads that train_fn has started, and then pickles the return value.
+6. `finish` destroys the process group and runs the `atexit` handlers.
 
-They run on the main thread, so signal handlers and asyncio.run work in train_fn. The process is a Ray actor
-(`worker_actor.py`) or, with `isolation="process"`, a fork that gets the calls over a socket
-(`plugins/scripts/rank_function.py`).
+The agent finally kills the process, so the interpreter never shuts down normally. Steps 5 and 6 make up for that by
+doing the parts of a normal shutdown on which programs rely.
+
+All methods run on the main thread, so train_fn can install signal handlers and call `asyncio.run`. Their return values
+are replies to the agent. An expected failure is therefore returned as an `Ending` instead of being raised, because the
+agent can't unpickle the user's exceptions without importing the user's code.
+
+`join` and `collect` depend on how data reaches the process, so subclasses define them on top of `_join` and
+`_dump_value`. The default subclass is a Ray actor (`worker_actor.py`). With `isolation="process"`, the worker is a
+forked process that receives the calls over a socket (`plugins/scripts/rank_function.py`).
 """
 
 from __future__ import annotations
@@ -26,7 +40,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import FrameType, ModuleType
-from typing import IO, Any, NoReturn
+from typing import IO, Any, NamedTuple, NoReturn
 
 from raylaunch.context import context_in, enter_context
 from raylaunch.core.pickling.pickled_call import Dumps, NoRetry, PayloadError, load
@@ -45,77 +59,108 @@ from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 from raylaunch.exception_pickling import pickle_exception
 
 #: Warn the user if train_fn's threads are still running this many seconds after it has returned.
-NOTICE_SECONDS = 10.0
+THREAD_WARNING_SECONDS = 10.0
 
 
 class FunctionRank(WorkerProcess):
-    """train_fn in a process: its imports, its process group, its call and its value.
+    """A worker that prepares as a spare, joins a process group, and calls train_fn.
 
-    `pickler`: the cloudpickle module with which the driver has pickled the call.
+    Args:
+        worker_id: The coordinator's id of this worker.
+        config: The settings that all workers on this node share.
+        pickler: The cloudpickle module with which the driver pickled train_fn.
     """
 
-    def __init__(self, number: int, config: WorkerConfig, pickler: ModuleType) -> None:
-        super().__init__(number, config)
+    def __init__(self, worker_id: int, config: WorkerConfig, pickler: ModuleType) -> None:
+        super().__init__(worker_id, config)
         self._pickler = pickler
         self._hooks = load_rank_hooks(config.spec.plugins)
         add_code_path(config.code_path)
         if sys.version_info >= (3, 14):
-            # A DataLoader's workers come from multiprocessing's forkserver, which gets torch by importing the script.
-            # A function has no script, so each worker would import torch again, in each epoch.
+            # Since Python 3.14, DataLoader workers are forked from multiprocessing's forkserver. That server normally
+            # imports torch by importing the main script, but this process has no such script. Without the preload,
+            # every DataLoader worker would import torch again in every epoch.
             multiprocessing.set_forkserver_preload(["__main__", "torch"])
         self._exit_record.serve_exit_requests(self._pending_error)
+
+        #: train_fn with its arguments bound, or None until the worker has joined the process group.
         self._call: Callable[[], Any] | None = None
         self._no_retry: NoRetry = ()
         self._value: Any = None
-        #: See `Context.dataset_shard`. Only an actor has shards.
+        #: The function behind `Context.dataset_shard`. It is set only in an actor whose run has datasets.
         self._shards: ShardGetter | None = None
-        self._training = False
-        #: The default process group, if train_fn has made a step.
-        self._group: Any = None
+        self._is_training = False
+        #: The default process group, or None before the first optimizer step. See `_keep_process_group_alive`.
+        self._process_group: Any = None
 
     def prepare(self) -> int | Ending:
-        """Import `preload`, and open a store for the group. Returns its port. Does not use a GPU."""
+        """Import the modules in `preload` and open a TCPStore, without using a GPU.
+
+        Returns:
+            The port of the store, or an `Ending` if this process can't become a rank.
+        """
         sys.argv = list(self._config.argv)
-        with contextlib.suppress(OSError):  # `enter_driver_directory` tells the user.
+        with contextlib.suppress(OSError):  # If this fails, `enter_driver_directory` warns the user at the promotion.
             os.chdir(self._config.cwd)
+
         try:
             with gc_paused():
-                spoilt = [problem for name in self._config.preload if (problem := self._preload(name))]
-        except BaseException as error:  # a module may raise anything, also SystemExit
-            text, trace = cannot_import(self._config.preload, error), traceback.format_exc()
-            return Ending(EndKind.CANNOT_WORK, message=text, traceback=trace, fatal=True)
-        if spoilt:
-            message = f"preload: {', '.join(spoilt)}, so each rank imports it itself. Remove it from preload"
+                rank_dependencies = self._import_preload_modules()
+        except BaseException as error:  # A module may raise anything, including SystemExit.
+            message = cannot_import(self._config.preload, error)
+            return Ending(EndKind.CANNOT_WORK, message=message, traceback=traceback.format_exc(), fatal=True)
+        if rank_dependencies:
+            details = ", ".join(f"{module} reads {variable}" for module, variable in rank_dependencies.items())
+            message = f"preload: {details}, so each rank imports it itself. Remove it from preload"
             return Ending(EndKind.CANNOT_WORK, message=message)
-        port = self._open_store()  # imports torch, if `preload` doesn't
+
+        port = self._open_store()  # This imports torch if `preload` hasn't done so.
         rank_setup.publish_progress(self._exit_record.path, self._hooks)
-        after_each_step(self._keep_group)
+        after_each_step(self._keep_process_group_alive)
         return port
 
-    def _preload(self, name: str) -> str:
-        """Import a module, unless it needs a rank. Returns why this process is spoilt, or ""."""
-        needs_rank = Path(self._config.directory, f"needs-rank-{name}")  # for the node's later workers
-        if needs_rank.exists() or not (variable := import_without_rank(name)):
-            return ""
-        needs_rank.touch()
-        return f"{name} reads {variable}"
+    def _import_preload_modules(self) -> dict[str, str]:
+        """Import the modules in `preload`. Return each module that read a variable such as RANK, with that variable.
+
+        Such a module has seen a missing or wrong value, so this process must not become a rank. A marker file tells
+        later workers on this node to skip the module.
+        """
+        rank_dependencies = {}
+        for module in self._config.preload:
+            marker = Path(self._config.directory, f"needs-rank-{module}")
+            if marker.exists():
+                continue
+            variable = import_without_rank(module)
+            if variable:
+                marker.touch()
+                rank_dependencies[module] = variable
+        return rank_dependencies
 
     def import_early(self, record: Path) -> tuple[str, ...] | Ending:
-        """Import what a rank has recorded. Returns `WorkerReady.pinned`, or why this process can't become a rank."""
-        pinned: set[str] = set()
+        """Import the libraries in `record`, a file that lists the imports of a running rank.
+
+        Returns:
+            The names of the `Assignment` fields on which the imports depend (see `WorkerReady.pinned`), or an `Ending`
+            if the imports have made this process unfit to become a rank.
+        """
+        pinned_fields: set[str] = set()
         for plugin in self._hooks:
             if plugin.import_early is not None:
                 outcome = plugin.import_early(record)
                 if isinstance(outcome, Ending):
                     return outcome
-                pinned.update(outcome)
-        return tuple(sorted(pinned))
+                pinned_fields.update(outcome)
+        return tuple(sorted(pinned_fields))
 
     def _join(
         self, rank: RankSettings, pickled: IO[bytes], references: Sequence[Any] = (), buffers: Sequence[Any] = ()
     ) -> Ending | None:
-        """Set environment, device and function, and join the process group. Returns why that failed, or None."""
-        config, assignment = self._config, rank.assignment
+        """Set this process up as a rank, unpickle train_fn, and join the process group.
+
+        Returns:
+            The reply for the agent, which is None on success and an `Ending` on failure.
+        """
+        config = self._config
         try:
             files = self._set_up(rank)
             self._redirect(files.stdout, files.stderr)
@@ -123,22 +168,25 @@ class FunctionRank(WorkerProcess):
             return unhealthy(config.host, no_logs(config.log_dir, error))
         self._exit_record.record_stderr()
         rank_setup.bind_to_cpus(rank.cpus)
+
         driver = rank.driver
-        assert driver is not None, "the run calls a function"
+        assert driver is not None, "a run with a function always has the driver's settings"
         sys.argv = list(driver.argv)
         rank_setup.enter_driver_directory(config, driver.cwd, fallback=rank.ray_cwd)
         log_settings.set_levels(driver.logs)
         log_settings.install_handler(driver.logs)
+
         enter_context(replace(context_in(os.environ), _shards=self._shards))
         for plugin in self._hooks:
             if plugin.before_function_loads is not None:
                 plugin.before_function_loads(config.directory)
+
         try:
             call, self._no_retry = load(pickled, references, buffers)
-            # Loading has imported modules that set their levels. In the driver, the script had the last word.
+            # Unpickling imports modules, which may set their own log levels. The driver's levels take precedence.
             log_settings.set_levels(driver.logs)
             process_group.join(
-                assignment,
+                rank.assignment,
                 backend=config.spec.backend,
                 use_gpu=config.use_gpu,
                 virtual_local_rank=config.spec.virtual_local_rank,
@@ -146,71 +194,95 @@ class FunctionRank(WorkerProcess):
             )
         except BaseException as error:
             return ending_before_call(error)
-        self._call = call  # set last: `run` is called even if joining has failed
+
+        # The agent calls `run` even if joining has failed, so train_fn becomes available only on success.
+        self._call = call
         return None
 
     def run(self) -> tuple[Ending, bytes | None]:
-        """Run train_fn. Returns how it ended, and its pickled exception, if there is one that can be pickled."""
+        """Call train_fn, and return its `Ending` and its pickled exception. See `FunctionOutcome`."""
         if self._call is None:
             return Ending(EndKind.KILLED, message="it did not join the process group"), None
-        rank = os.getpid()
-        self._training = True
+
+        rank_pid = os.getpid()
+        self._is_training = True
         dumps = functools.partial(cpu_pickler.dumps, self._pickler)
-        ending, self._value, pickled = run_function(self._call, no_retry=self._no_retry, dumps=dumps)
-        self._training = False
+        outcome = run_function(self._call, no_retry=self._no_retry, dumps=dumps)
+        self._value = outcome.value
+        self._is_training = False
+
+        ending = outcome.ending
         if ending.traceback:
-            _print(ending.traceback)
-        if os.getpid() != rank:  # this is a child that train_fn has forked
-            os._exit(0 if ending.kind is EndKind.RETURNED else ending.exit_code or 1)
-        return ending, pickled
+            _print_to_log(ending.traceback)
+        # If train_fn called os.fork, the child process arrives here too. Only the rank may reply to the agent.
+        if os.getpid() != rank_pid:
+            if ending.kind is EndKind.RETURNED:
+                os._exit(0)
+            os._exit(ending.exit_code or 1)
+        return ending, outcome.pickled_exception
 
     def _dump_value(self, file: IO[bytes]) -> Ending | None:
-        """Wait for train_fn's threads, as Python does at exit: they may still write a checkpoint. Pickle its value."""
-        notice = threading.Timer(NOTICE_SECONDS, _name_threads, (self._config.directory,))
-        notice.daemon = True
-        notice.start()
+        """Wait for train_fn's non-daemon threads, and then pickle its return value into a file.
+
+        Python waits for such threads at exit too. They may still be writing a checkpoint.
+
+        Returns:
+            None on success, or the `Ending` to send to the agent if the value can't be pickled.
+        """
+        warning_timer = threading.Timer(THREAD_WARNING_SECONDS, _warn_about_threads, (self._config.directory,))
+        warning_timer.daemon = True
+        warning_timer.start()
         threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
-        notice.cancel()
+        warning_timer.cancel()
+
         try:
             cpu_pickler.dump(self._pickler, self._value, file)
             file.flush()
-        except Exception as error:  # a pickler may raise anything
+        except Exception as error:  # Pickling runs the user's code, which may raise anything.
             return cannot_send(error)
         return None
 
     def finish(self) -> None:
-        """Leave the process group, and run the program's exit handlers. The agent then kills this process.
+        """Destroy the process group, and run the program's exit handlers. The agent then kills this process.
 
-        Peers that still wait for this rank fail when it leaves the process group. It leaves only here, when the
-        coordinator knows that it has returned, so that the coordinator can name the cause of their failure.
+        Destroying the process group fails any peer that is still waiting for this rank in a collective. By now the
+        coordinator knows that this rank has returned, so it can report the early return as the cause of such failures.
         """
         process_group.leave()
-        self._group = None
+        self._process_group = None
         atexit._run_exitfuncs()  # noqa: SLF001 - as multiprocessing does
 
     def _redirect(self, stdout: str, stderr: str) -> None:
-        """Redirect stdout and stderr of this process to files, also for its C libraries."""
+        """Redirect this process's stdout and stderr to files, including the output of C libraries."""
         sys.stdout.flush()
         sys.stderr.flush()
         rank_setup.redirect_output(stdout, stderr)
 
-    def _keep_group(self) -> None:
-        """Hold a reference to the process group until train_fn has ended.
+    def _keep_process_group_alive(self) -> None:
+        """Keep a reference to the default process group until `finish`.
 
         Otherwise freeing the last DDP model may run the group's destructor, which deadlocks if one of gloo's threads
         needs the GIL at that moment (torch 2.13).
         """
-        self._group = process_group.current() or self._group
+        self._process_group = process_group.current() or self._process_group
 
     def _pending_error(self) -> Ending | None:
-        """Return the pending error of a train_fn that has left its process group, else None.
+        """Return the failure to record if the agent is about to kill this rank while train_fn is cleaning up.
 
-        In `try: ... finally: destroy_process_group(); finish_slowly()` peers fail while the exception still propagates.
+        Consider `try: ... finally: destroy_process_group(); slow_cleanup()`. After an exception, the peers fail as
+        soon as the process group is destroyed, while the exception itself is still waiting for the cleanup. Killing
+        the rank now would lose the root cause, so a background thread calls this method to inspect the main thread.
+
+        The result is None if train_fn hasn't destroyed its process group, or if its exception is collateral.
         """
-        if not self._training or self._config.spec.backend is None or process_group.is_joined():
+        expects_process_group = self._is_training and self._config.spec.backend is not None
+        if not expects_process_group or process_group.is_joined():
             return None
-        found: Any = sys._current_exceptions().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
-        error = found[1] if isinstance(found, tuple) else found  # a tuple of three before Python 3.12
+
+        main_thread_id = threading.main_thread().ident or 0
+        error: Any = sys._current_exceptions().get(main_thread_id)  # noqa: SLF001 - a documented function
+        if isinstance(error, tuple):  # Before Python 3.12, the entry is (type, exception, traceback).
+            error = error[1]
         if error is None:
             return Ending(EndKind.LEFT)
         if is_collateral(error):
@@ -218,54 +290,76 @@ class FunctionRank(WorkerProcess):
         return ending_of(error, fatal=isinstance(error, self._no_retry))
 
 
-def _print(text: str) -> None:
-    """Write to the rank's own log. The disk may be full, and train_fn may have closed or replaced sys.stderr."""
+def _print_to_log(text: str) -> None:
+    """Print to stderr and ignore errors. The disk may be full, or train_fn may have closed or replaced the stream."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
         print(text, file=sys.stderr, flush=True)  # noqa: T201
 
 
-def _name_threads(directory: str) -> None:
-    """Warn the user about the threads that the run waits for."""
+def _warn_about_threads(directory: str) -> None:
+    """Tell the user which of train_fn's threads are keeping the run from finishing."""
     main = threading.main_thread()
     names = [thread.name for thread in threading.enumerate() if not thread.daemon and thread is not main]
-    where = f"rank {os.environ['RANK']} on {socket.gethostname()}"
-    text = f"{where}: train_fn has returned, but the run waits for its threads: {', '.join(names)}"
+    rank_label = f"rank {os.environ['RANK']} on {socket.gethostname()}"
+    text = f"{rank_label}: train_fn has returned, but the run waits for its threads: {', '.join(names)}"
     ask_agent(directory, f"{NOTICE} {json.dumps(text)}", 0)
 
 
 class Terminated(SystemExit):
-    """Raised in train_fn by SIGTERM. Like sys.exit, it ends the function."""
+    """Raised inside train_fn when the process receives SIGTERM. It unwinds the stack as `sys.exit` does."""
 
 
-def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dumps) -> tuple[Ending, Any, bytes | None]:
-    """Make the call. Returns how it ended, its value, and its pickled exception if that can be sent. Never raises.
+class FunctionOutcome(NamedTuple):
+    """The outcome of calling train_fn."""
 
-    SIGTERM raises `Terminated` in it, so that it can clean up.
+    ending: Ending
+    #: The return value, or None if train_fn raised an exception.
+    value: Any = None
+    #: The exception that train_fn raised, or None if there is no exception or if it can't be pickled.
+    pickled_exception: bytes | None = None
+
+
+def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dumps) -> FunctionOutcome:
+    """Call train_fn, and return its outcome. This function never raises.
+
+    During the call, SIGTERM raises `Terminated`, so that train_fn can clean up.
+
+    Args:
+        call: train_fn with its arguments bound.
+        no_retry: The exception types that fail the run without a restart.
+        dumps: The function with which to pickle an exception.
     """
-    terminated = False
+    received_sigterm = False
 
-    def terminate(number: int, _: FrameType | None) -> NoReturn:
-        nonlocal terminated
-        terminated = True
-        raise Terminated(128 + number)
+    def terminate(signal_number: int, _: FrameType | None) -> NoReturn:
+        nonlocal received_sigterm
+        received_sigterm = True
+        raise Terminated(128 + signal_number)
 
-    before = signal.signal(signal.SIGTERM, terminate)
+    previous_handler = signal.signal(signal.SIGTERM, terminate)
     try:
-        return Ending(EndKind.RETURNED), call(), None
-    except BaseException as raised:  # also SystemExit and KeyboardInterrupt
-        error, own_frames = raised, 1
+        return FunctionOutcome(Ending(EndKind.RETURNED), value=call())
+    except BaseException as raised:  # This includes SystemExit and KeyboardInterrupt.
+        error = raised
+        skip_frames = 1  # Hide this function in the user's traceback.
         if isinstance(raised, Terminated) and raised.__context__ is not None:
-            # SIGTERM came while another exception propagated: report that one. It was raised below this frame.
-            error, own_frames = raised.__context__, 0
+            # SIGTERM arrived while train_fn was handling another exception, which is the real failure. That exception
+            # never reached this function, so its traceback has no frame to hide.
+            error = raised.__context__
+            skip_frames = 0
+
         collateral = is_collateral(error)
-        # gloo's errors about a lost peer are RuntimeErrors, but not those that the user means by `no_retry`.
+        # gloo reports a lost peer as a RuntimeError. That must not be fatal even if `no_retry` lists RuntimeError.
         fatal = isinstance(error, no_retry) and not collateral
-        ending = ending_of(error, collateral=collateral, fatal=fatal, skip_frames=own_frames)
-        if terminated and ending.kind is EndKind.EXITED:
+        ending = ending_of(error, collateral=collateral, fatal=fatal, skip_frames=skip_frames)
+        if received_sigterm and ending.kind is EndKind.EXITED:
             ending = Ending(EndKind.SIGNALED, signal=signal.SIGTERM)
-        return ending, None, None if ending.kind is EndKind.RETURNED else pickle_exception(error, dumps)
+
+        if ending.kind is EndKind.RETURNED:  # train_fn called sys.exit(0).
+            return FunctionOutcome(ending)
+        return FunctionOutcome(ending, pickled_exception=pickle_exception(error, dumps))
     finally:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL if before is None else before)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL if previous_handler is None else previous_handler)
 
 
 def ending_before_call(error: BaseException) -> Ending:
@@ -273,5 +367,9 @@ def ending_before_call(error: BaseException) -> Ending:
     ending = ending_of(error, collateral=is_collateral(error))
     if not isinstance(error, (PayloadError, CannotJoinError, DeviceError)):
         return ending
+
+    # A broken GPU affects only this node. The other errors would recur after a restart.
     fatal = not isinstance(error, DeviceError)
-    return Ending(EndKind.CANNOT_WORK, None, None, UNHEALTHY, ending.message, ending.traceback, fatal=fatal)
+    return Ending(
+        EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=ending.message, traceback=ending.traceback, fatal=fatal
+    )

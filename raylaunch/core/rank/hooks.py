@@ -1,10 +1,10 @@
-"""The hooks that a plugin can have in a worker's process.
+"""The interface between a worker's process and the plugins.
 
 A plugin's `rank.py` defines `hooks() -> RankHooks`. The function is called once in each process that becomes a rank,
 so the hooks may share the state of that process.
 
-That module is imported before the user's program in every rank, also in a script's. It must therefore import neither
-Ray nor torch, and as few other modules as possible: a script can see them in `sys.modules`.
+Every rank imports the plugin's `rank.py` before the user's program starts. A script can see these imports in
+`sys.modules`, so `rank.py` must import neither Ray nor torch, and as few other modules as possible.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ ShardGetter = Callable[[str, int], Any]
 
 @dataclass(frozen=True, kw_only=True)
 class RankHooks:
-    """The functions of one plugin that a worker's process calls. All calls are made on the main thread."""
+    """The callbacks that one plugin registers in a worker's process. All of them are called on the main thread."""
 
-    #: Called with the worker's exit record when the process starts to publish its progress. A function's worker does so
-    #: before its promotion, and a script's rank just before the script starts.
+    #: Called with the path of the worker's exit record when the process begins to publish its progress. For a function,
+    #: this happens before the promotion. For a script, it happens just before the script starts.
     progress_published: Callable[[Path], None] | None = None
-    #: Called in a function's spare, with the import record of the rank in its slot. Returns `WorkerReady.pinned`, or
-    #: the reason why the process can't become a rank anymore.
+    #: Called in a spare that will run a function, with the path of a file that lists the imports of a running rank.
+    #: Returns the reply for the agent: see `FunctionRank.import_early`.
     import_early: Callable[[Path], tuple[str, ...] | Ending] | None = None
     #: Called with `RunConfig.shards` when an actor becomes a rank of a run that has datasets. Returns the function
     #: behind `Context.dataset_shard`. At most one plugin has this hook.
     open_shards: Callable[[Any], ShardGetter] | None = None
-    #: Called with the agent's folder when the process has become a function's rank, just before it loads train_fn.
+    #: Called with the agent's directory during the promotion, just before train_fn is unpickled.
     before_function_loads: Callable[[str], None] | None = None
 
 
 @functools.cache
 def import_rank_modules(plugins: tuple[str, ...]) -> list[ModuleType]:
-    """Import the plugins' `rank.py`. The result is cached, so that forks of this process needn't search for files."""
+    """Import the `rank.py` of each plugin. The result is cached, so that forks needn't search for the files again."""
     return plugin_modules(plugins, "rank")
 
 
 def load_rank_hooks(plugins: tuple[str, ...]) -> list[RankHooks]:
-    """Return the hooks of these plugins for this process."""
+    """Create the hooks of each of these plugins for the current process."""
     return [module.hooks() for module in import_rank_modules(plugins)]

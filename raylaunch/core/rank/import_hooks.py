@@ -1,4 +1,9 @@
-"""Import hooks that observe how modules are executed, and change neither their specs nor the type of their loaders."""
+"""Import hooks that run code around the import of a module.
+
+A rank uses these hooks to set up step counting as soon as the program imports torch, and the `early_imports` plugin
+uses them to record a program's imports. Libraries inspect module specs, so the hooks neither replace a spec nor change
+the type of its loader.
+"""
 
 from __future__ import annotations
 
@@ -9,62 +14,80 @@ from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoade
 from types import ModuleType
 from typing import Any
 
-Around = Callable[[], contextlib.AbstractContextManager[Any]]
+ContextFactory = Callable[[], contextlib.AbstractContextManager[Any]]
 
 
 class Observer:
-    """A finder that shows `found` each spec that the finders after it return. It observes from its creation on."""
+    """A meta path finder that calls `on_spec` with every module spec that the remaining finders produce.
 
-    def __init__(self, found: Callable[[ModuleSpec], None]) -> None:
-        self._found = found
-        sys.meta_path = [self, *sys.meta_path]  # a new list: another thread may be iterating over the old one
+    The constructor installs the finder at the front of `sys.meta_path`.
+    """
+
+    def __init__(self, on_spec: Callable[[ModuleSpec], None]) -> None:
+        self._on_spec = on_spec
+        # Build a new list, because another thread may be iterating over the current list.
+        sys.meta_path = [self, *sys.meta_path]
 
     def close(self) -> None:
-        """Stop observing."""
+        """Remove the finder from `sys.meta_path`."""
         sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """See `importlib.abc.MetaPathFinder`."""
         finders = list(sys.meta_path)
-        for finder in finders[finders.index(self) + 1 :] if self in finders else ():
-            if not hasattr(finder, "find_spec"):  # a finder of before Python 3.4, which importlib calls itself
+        if self not in finders:
+            return None
+
+        remaining_finders = finders[finders.index(self) + 1 :]
+        for finder in remaining_finders:
+            if not hasattr(finder, "find_spec"):  # Leave a legacy finder (from before Python 3.4) to importlib.
                 break
-            if (spec := finder.find_spec(name, path, target)) is not None:
-                self._found(spec)
+            spec = finder.find_spec(name, path, target)
+            if spec is not None:
+                self._on_spec(spec)
                 return spec
         return None
 
 
-def load_within(spec: ModuleSpec, around: Around) -> None:
-    """Have a module's code run within `around()`, if the module is imported. A spec may also be a mere query."""
-    # These loaders are created for one module. Others, such as those of zip files and of PEP 302 hooks, are shared.
+def load_within(spec: ModuleSpec, make_context: ContextFactory) -> None:
+    """Arrange for a module's code to be executed inside a `with make_context():` block.
+
+    Nothing happens if the spec is never loaded, as when a program only checks whether the module exists.
+    """
+    # Only these loaders can be patched safely, because each instance serves a single module. Other loaders, such as
+    # those for zip files and PEP 302 hooks, are shared between modules.
     if type(spec.loader) is ExtensionFileLoader:
-        _wrap_once(spec.loader, "create_module", around)
+        _wrap_once(spec.loader, "create_module", make_context)
     if type(spec.loader) in (SourceFileLoader, SourcelessFileLoader, ExtensionFileLoader):
-        _wrap_once(spec.loader, "exec_module", around)
+        _wrap_once(spec.loader, "exec_module", make_context)
 
 
-def _wrap_once(loader: Any, method: str, around: Around) -> None:
+def _wrap_once(loader: Any, method: str, make_context: ContextFactory) -> None:
+    """Patch a method of a loader so that its next call, and only that call, runs inside `make_context()`."""
     original = getattr(loader, method)
 
     def wrapped(argument: Any) -> Any:
         vars(loader).pop(method, None)
-        with around():
+        with make_context():
             return original(argument)
 
     setattr(loader, method, wrapped)
 
 
-def when_imported(name: str, call: Callable[[], None]) -> None:
-    """Call a function as soon as a module has been imported, or at once if it already is."""
+def when_imported(name: str, callback: Callable[[], None]) -> None:
+    """Call `callback` right after the named module is imported, or immediately if it has already been imported."""
     if name in sys.modules:
-        call()
+        callback()
         return
 
     @contextlib.contextmanager
-    def then_call() -> Iterator[None]:
+    def call_afterwards() -> Iterator[None]:
         yield
         observer.close()
-        call()
+        callback()
 
-    observer = Observer(lambda spec: load_within(spec, then_call) if spec.name == name else None)
+    def on_spec(spec: ModuleSpec) -> None:
+        if spec.name == name:
+            load_within(spec, call_afterwards)
+
+    observer = Observer(on_spec)

@@ -1,11 +1,11 @@
-"""Gives a function's ranks the driver's log levels, and shows the lines that the driver would show.
+"""Copies the driver's logging configuration to the ranks, so that logging in train_fn behaves as in the driver.
 
 A child of `torch.multiprocessing.spawn` configures logging by running the top of the script again. A rank doesn't run
 the script, and handlers can't be pickled. So the driver describes its configuration, and the rank imitates the driver's
 handlers with one `_DriverHandler`.
 
-That handler isn't in the `handlers` of any of the program's loggers, because `logging.basicConfig` does nothing if the
-root logger has a handler. It is silent for records that one of the rank's own handlers shows.
+That handler isn't attached to any of the program's loggers, because `logging.basicConfig` in train_fn would do nothing
+if the root logger already had a handler. To avoid duplicates, it skips records that the rank's own handlers print.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from collections.abc import Iterator
 
 from raylaunch.core.protocol.driver_settings import LogOutput, LogSettings
 
-#: Libraries that take their levels from a variable. If a rank has another value than the driver, the variable decides.
+#: Libraries that read their log level from an environment variable. If the variable differs between a rank and the
+#: driver, the rank keeps the level from its own variable.
 _LEVEL_VARIABLES = {
     "torch": "TORCH_LOGS",
     "transformers": "TRANSFORMERS_VERBOSITY",
@@ -27,7 +28,7 @@ _LEVEL_VARIABLES = {
     "diffusers": "DIFFUSERS_VERBOSITY",
     "huggingface_hub": "HF_HUB_VERBOSITY",
 }
-#: A user who lowers the levels of these packages wants to follow the driver, and not every rank.
+#: Verbose levels of these packages aren't copied. The user wants details from the driver, not from every rank.
 _DRIVER_PACKAGES = ("ray", "raylaunch")
 
 
@@ -41,6 +42,7 @@ def current_log_settings() -> LogSettings:
             continue
         if name.partition(".")[0] in _DRIVER_PACKAGES and logger.level < logging.WARNING:
             continue
+
         default_level = logging.NOTSET if name else logging.WARNING
         is_configured_root = not name and bool(logger.handlers)
         if logger.level != default_level or is_configured_root:
@@ -48,7 +50,7 @@ def current_log_settings() -> LogSettings:
         if name and type(logger) is not logging.Logger:
             custom_loggers.add(str(name))
         if logger.handlers or not logger.propagate:
-            outputs[str(name)] = _output_of(logger)
+            outputs[str(name)] = _describe_output(logger)
     return LogSettings(
         levels=levels,
         custom_loggers=frozenset(custom_loggers),
@@ -59,30 +61,32 @@ def current_log_settings() -> LogSettings:
 
 
 def set_levels(settings: LogSettings) -> None:
-    """Give the loggers of this process the driver's levels."""
-    overridden = {
+    """Apply the driver's log levels to the loggers of this process."""
+    overridden_packages = {
         package
         for package, variable in _LEVEL_VARIABLES.items()
         if os.environ.get(variable) != settings.variables[package]
     }
     for name, level in settings.levels.items():
         exists = isinstance(logging.root.manager.loggerDict.get(name), logging.Logger)
+        # Creating the logger here would give it the standard class, instead of the subclass that its library uses.
         if name in settings.custom_loggers and not exists:
             continue
         logger = logging.getLogger(name)
         # Each call of `setLevel` visits all loggers, and torch has hundreds.
-        if logger.level != level and name.partition(".")[0] not in overridden:
+        if logger.level != level and name.partition(".")[0] not in overridden_packages:
             logger.setLevel(level)
     if settings.disabled_level:
         logging.disable(settings.disabled_level)
 
 
 def install_handler(settings: LogSettings) -> None:
-    """Show the records of this process as the driver's handlers would."""
+    """Install a handler that prints this process's log records as the driver's handlers would."""
     handler = _DriverHandler(settings.outputs)
-    if "" in settings.outputs:
-        # Python uses `lastResort` only if a record meets no handler at all, not even a library's `NullHandler`.
-        # A handler above the root logger gets the same records as a handler of the root logger (ADR 22).
+    driver_has_root_handler = "" in settings.outputs
+    if driver_has_root_handler:
+        # `lastResort` isn't enough, because Python skips it if a record reaches any handler, even a `NullHandler`.
+        # A handler on a parent of the root logger receives the same records as a root handler (ADR 22).
         above_root = logging.RootLogger(logging.NOTSET)
         above_root.addHandler(handler)
         logging.root.parent = above_root
@@ -98,8 +102,8 @@ class _DriverHandler(logging.Handler):
         self._formatters: dict[bytes, logging.Formatter] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Return whether the driver would show a record that none of the rank's own handlers shows."""
-        is_shown_by_rank = any(map(_is_console, _handlers_of(logging.getLogger(record.name))))
+        """Accept a record if the driver would print it, unless one of the rank's own handlers already prints it."""
+        is_shown_by_rank = any(map(_is_console, _effective_handlers(logging.getLogger(record.name))))
         return record.levelno >= self._output_for(record).level and not is_shown_by_rank
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -112,37 +116,40 @@ class _DriverHandler(logging.Handler):
             self.handleError(record)
 
     def _output_for(self, record: logging.LogRecord) -> LogOutput:
+        """Return the driver's output settings for the record's logger, or for its nearest configured ancestor."""
         name = record.name
         while name and name not in self._outputs:
             name = name.rpartition(".")[0]
         return self._outputs.get(name, LogOutput())
 
-    def _format(self, record: logging.LogRecord, pickled: bytes | None) -> str:
-        if pickled is not None:
-            with contextlib.suppress(Exception):  # The format may need a field that only a filter of the driver adds.
-                if pickled not in self._formatters:
-                    self._formatters[pickled] = pickle.loads(pickled)  # noqa: S301 - by the run's driver
-                return self._formatters[pickled].format(record)
+    def _format(self, record: logging.LogRecord, pickled_formatter: bytes | None) -> str:
+        if pickled_formatter is not None:
+            with contextlib.suppress(Exception):  # The format may use a field that only a filter in the driver adds.
+                if pickled_formatter not in self._formatters:
+                    formatter = pickle.loads(pickled_formatter)  # noqa: S301 - the data comes from the driver
+                    self._formatters[pickled_formatter] = formatter
+                return self._formatters[pickled_formatter].format(record)
         return self.format(record)
 
 
-def _handlers_of(logger: logging.Logger | None) -> Iterator[logging.Handler]:
-    """Yield the program's handlers that get the records of a logger, and that don't discard them."""
+def _effective_handlers(logger: logging.Logger | None) -> Iterator[logging.Handler]:
+    """Yield the program's handlers that receive the records of a logger, except for `NullHandler` instances."""
     while logger is not None:
-        yield from (
-            handler for handler in logger.handlers if not isinstance(handler, logging.NullHandler | _DriverHandler)
-        )
+        for handler in logger.handlers:
+            if not isinstance(handler, logging.NullHandler | _DriverHandler):
+                yield handler
         logger = logger.parent if logger.propagate else None
 
 
 def _is_console(handler: logging.Handler) -> bool:
-    """Return whether a handler may write to the console. Those of rich and tqdm do, without being stream handlers."""
+    """Return whether a handler may write to the console."""
+    # A check for `StreamHandler` would miss the console handlers of rich and tqdm.
     return not isinstance(handler, logging.FileHandler)
 
 
-def _output_of(logger: logging.Logger) -> LogOutput:
-    """Describe the most verbose console handler of a logger, or its most verbose file handler if it has only those."""
-    handlers = list(_handlers_of(logger))
+def _describe_output(logger: logging.Logger) -> LogOutput:
+    """Describe a logger's most verbose console handler, or else its most verbose file handler."""
+    handlers = list(_effective_handlers(logger))
     if not handlers:
         return LogOutput()
     handler = min(handlers, key=lambda handler: (not _is_console(handler), handler.level))

@@ -1,8 +1,11 @@
-"""Finds the network interface for gloo: the one with the address that Ray uses for the node.
+"""Chooses the network interface that gloo uses to connect the ranks. Each worker does this before its promotion.
 
-gloo (torch 2.13) uses the first address of the interface in GLOO_SOCKET_IFNAME. Without that variable it uses the
-address of the host's name, which is 127.0.1.1 on Debian. Only this variable affects all groups of a rank, also those
-that a script creates.
+By default, gloo (torch 2.13) uses the address to which the hostname resolves. On Debian that is 127.0.1.1, which other
+nodes can't reach. The address that Ray uses for the node is known to work, so raylaunch sets GLOO_SOCKET_IFNAME to the
+interface with that address. This variable is the only setting that also applies to process groups that the user's
+program creates.
+
+One difficulty remains: gloo always takes the first address of an interface, which may not be the address that Ray uses.
 """
 
 from __future__ import annotations
@@ -12,57 +15,72 @@ import socket
 
 import psutil
 
-Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
+InterfaceAddress = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
 
 def gloo_interface(host: str, *, nodes: int) -> str:
-    """Return the GLOO_SOCKET_IFNAME with which gloo can connect ranks on different nodes.
+    """Return the value for GLOO_SOCKET_IFNAME. An empty value selects gloo's default.
 
     Args:
-        host: the address that Ray uses for this node.
-        nodes: the number of nodes in the group.
+        host: The address that Ray uses for this node.
+        nodes: The number of nodes in the process group.
     """
-    address = ipaddress.ip_address(socket.getaddrinfo(host, None)[0][4][0])
+    address = _resolve(host)
     if address.is_loopback:
         return "lo"
-    known = addresses()
-    name = next((name for name, own in known if own.ip == address), "")
-    if not name:
-        return ""  # no store can listen at this address either, and that error says why
-    first = next(own for other, own in known if other == name)
-    if nodes == 1 or address in first.network:  # nodes that reach one address reach the other
+
+    host_addresses = addresses()
+    name = next((interface for interface, candidate in host_addresses if candidate.ip == address), None)
+    if name is None:
+        return ""  # The TCPStore can't listen on this address either, and its error will explain the problem.
+
+    first_address = next(candidate for interface, candidate in host_addresses if interface == name)
+    # If both addresses are in the same subnet, a node that can reach Ray's address can also reach gloo's address.
+    if nodes == 1 or address in first_address.network:
         return name
-    by_name = _address_of_own_name()
-    if by_name == address:
-        return ""  # gloo's default works
-    # No interface is known to work. gloo's error message contains the variable's value, so the value explains the
-    # problem. Only groups that use gloo fail. The text has no comma, which would separate two interfaces.
-    here = socket.gethostname()
+
+    default_address = _address_of_own_name()
+    if default_address == address:
+        return ""
+
+    # No interface is known to work. Raising here would also fail programs that never use gloo. Instead, the variable is
+    # set to an explanation, which gloo quotes in its own error message. The explanation must not contain a comma,
+    # because gloo would split it into several interface names.
+    hostname = socket.gethostname()
+    first_ip = first_address.ip
     return (
-        f"{here}. Ray uses its address {address} but gloo can only use {first.ip} (the first address of {name}) or"
-        f" {by_name} (the address of the name {here}). Start Ray there with --node-ip-address={first.ip}; or map the"
-        f" name to {address} in its /etc/hosts; or set GLOO_SOCKET_IFNAME={name} if all nodes reach {first.ip}"
+        f"{hostname}. Ray uses its address {address} but gloo can only use {first_ip} (the first address of {name}) or"
+        f" {default_address} (the address of the name {hostname}). Start Ray there with --node-ip-address={first_ip};"
+        f" or map the name to {address} in its /etc/hosts; or set GLOO_SOCKET_IFNAME={name} if all nodes reach"
+        f" {first_ip}"
     )
 
 
-def addresses() -> list[tuple[str, Interface]]:
-    """Return this machine's addresses with the names of their interfaces. An interface's come in gloo's order.
+def addresses() -> list[tuple[str, InterfaceAddress]]:
+    """Return a pair `(interface name, address)` for each IP address of this host.
 
-    An IPv4 address may have a label (`eth0:1`), which counts as an interface.
+    The addresses of an interface are in the order in which gloo sees them. The label of an IPv4 address, such as
+    `eth0:1`, counts as a separate interface.
     """
-    found = []
+    interface_addresses = []
     for name, entries in psutil.net_if_addrs().items():
         for entry in entries:
             if entry.family in (socket.AF_INET, socket.AF_INET6) and entry.netmask:
-                address = entry.address.partition("%")[0]  # without IPv6's zone
+                address = entry.address.partition("%")[0]  # Remove the IPv6 zone, as in "fe80::1%eth0".
                 prefix_length = int(ipaddress.ip_address(entry.netmask)).bit_count()
-                found.append((name, ipaddress.ip_interface((address, prefix_length))))
-    return found
+                interface_addresses.append((name, ipaddress.ip_interface((address, prefix_length))))
+    return interface_addresses
 
 
 def _address_of_own_name() -> ipaddress.IPv4Address | ipaddress.IPv6Address:
-    """Return the address of this machine's name, or the loopback address if it has none, as torch 2.13 does."""
+    """Return the address to which the hostname resolves. Fall back to the loopback address, as torch 2.13 does."""
     try:
-        return ipaddress.ip_address(socket.getaddrinfo(socket.gethostname(), None)[0][4][0])
+        return _resolve(socket.gethostname())
     except OSError:
         return ipaddress.ip_address("127.0.0.1")
+
+
+def _resolve(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    """Return the first IP address of a host."""
+    *_, socket_address = socket.getaddrinfo(host, None)[0]
+    return ipaddress.ip_address(socket_address[0])

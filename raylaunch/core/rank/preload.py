@@ -1,4 +1,8 @@
-"""Helpers for importing `preload`: in the node's forkserver, or in a worker that isn't a fork of it."""
+"""Helpers for importing modules before a process has a rank. Spares and the forkserver use them for `preload`.
+
+Importing ahead of time is safe only if a module doesn't depend on the rank. A module that reads RANK during its import,
+for example, would keep a wrong value. To detect this, the reads of `os.environ` are counted during the import.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +16,10 @@ from collections.abc import Iterator, Sequence
 
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 
-#: No library asks for this variable, which every worker has. So each read of it is a copy of the whole environment.
+#: Every worker has this variable, but no library looks it up. Its read count therefore equals the number of times that
+#: the whole environment was copied.
 _CANARY = "RAYLAUNCH_RUN_ID"
-#: A program may replace `os.environ`, as `mock.patch` does.
+#: The original `os.environ`. A program may replace that attribute, for example with `mock.patch`.
 _ENVIRON = os.environ
 
 
@@ -25,7 +30,7 @@ def gc_paused() -> Iterator[None]:
     try:
         yield
     finally:
-        gc.freeze()  # otherwise a collection in a fork would copy every page
+        gc.freeze()  # Otherwise a collection in a forked child would touch, and thereby copy, every memory page.
         gc.enable()
 
 
@@ -35,25 +40,27 @@ def add_code_path(paths: Sequence[str]) -> None:
 
 
 def cannot_import(preload: Sequence[str], error: BaseException) -> str:
-    """Return the message for a failed import."""
+    """Return the error message for a module in `preload` that failed to import."""
     return f"preload={list(preload)!r} can't be imported there: {type(error).__name__}: {error}"
 
 
-def import_without_rank(name: str) -> str:
-    """Import a module in a process that has no rank yet. Returns a rank's variable that it has read, or "".
+def import_without_rank(name: str) -> str | None:
+    """Import a module, and return the name of a rank-specific variable that it read, or None if it read none.
 
-    CUDA_VISIBLE_DEVICES doesn't count: torch reads it whenever a module asks whether there are GPUs.
+    CUDA_VISIBLE_DEVICES is ignored, because torch reads it whenever a module asks whether GPUs are available.
     """
     watch_environ(True)
     try:
         importlib.import_module(name)
     finally:
-        read = watch_environ(False)
-    return min(read & GENERATION_VARIABLES.union(RANK_VARIABLES) - {"CUDA_VISIBLE_DEVICES"}, default="")
+        variables_read = watch_environ(False)
+
+    rank_specific_variables = GENERATION_VARIABLES.union(RANK_VARIABLES) - {"CUDA_VISIBLE_DEVICES"}
+    return min(variables_read & rank_specific_variables, default=None)
 
 
 class _WatchedEnviron(type(os.environ)):  # type: ignore[misc]
-    """The class of `os.environ` while its reads are counted (ADR 22). `get`, `in` and `os.getenv` also end here."""
+    """The class of `os.environ` while reads are counted (ADR 22). `get`, `in` and `os.getenv` use `__getitem__` too."""
 
     reads: Counter[str]
 
@@ -64,11 +71,17 @@ class _WatchedEnviron(type(os.environ)):  # type: ignore[misc]
 
 
 def watch_environ(watch: bool) -> set[str]:
-    """Start or stop counting the reads of `os.environ`. Returns the variables that were read since the last call.
+    """Start or stop counting the reads of `os.environ`, and return the variables that were read since the last call.
 
-    A copy of the whole environment is no read of a variable: `datasets` 4 makes one, and doesn't use the rank.
+    Copying the whole environment doesn't count as reading its variables. For example, version 4 of the `datasets`
+    library makes such a copy, but doesn't depend on the rank.
     """
-    reads, vars(_ENVIRON)["reads"] = vars(_ENVIRON).get("reads", Counter()), Counter()
+    reads = vars(_ENVIRON).get("reads", Counter())
+    vars(_ENVIRON)["reads"] = Counter()
     _ENVIRON.__class__ = _WatchedEnviron if watch else _WatchedEnviron.__base__
+
+    # Iterate over a copy, because other threads may still be adding to the counter.
     counts = [(name, count) for name, count in list(reads.items()) if isinstance(name, str)]
-    return {name for name, count in counts if count > reads[_CANARY] or os.fsencode(name) not in os.environb}
+    copies = reads[_CANARY]
+    # Copying reads only the variables that are set, so every read of an unset variable is deliberate.
+    return {name for name, count in counts if count > copies or os.fsencode(name) not in os.environb}

@@ -1,6 +1,9 @@
-"""The process group of a generation: opens its store, joins it and leaves it.
+"""Creates and destroys the torch process group of a generation.
 
-A spare calls `open_store`; a rank calls `join` and later `leave`. torch is imported inside the functions.
+Every spare calls `open_store`, because any spare may become rank 0. The coordinator announces the address and port of
+rank 0's store as MASTER_ADDR and MASTER_PORT. Each rank then calls `join`, and calls `leave` after train_fn returns.
+
+torch is imported inside the functions, because the agent imports this module too and must not load torch.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import socket
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from raylaunch import torch_private
 from raylaunch.core.protocol.commands import Assignment
@@ -23,7 +26,7 @@ from raylaunch.errors import RaylaunchError
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
 
-#: gloo's message (torch 2.13) if GLOO_SOCKET_IFNAME is no interface or has no address. The value follows.
+#: gloo's error message (torch 2.13) if GLOO_SOCKET_IFNAME names no usable interface. gloo appends the variable's value.
 _NO_ADDRESS = "Unable to find address for: "
 
 
@@ -32,25 +35,25 @@ class CannotJoinError(RaylaunchError):
 
 
 class DeviceError(RaylaunchError):
-    """CUDA fails or hangs when it starts on this node. Another node may work."""
+    """CUDA failed or hung during its initialization on this node. Another node may work."""
 
 
 def open_store(host: str, port: int = 0) -> tuple[TCPStore, int]:
-    """Open a store. Returns it and its port. The server runs as long as the object exists.
+    """Start a TCPStore server, and return the store and its port. The server runs as long as the store object exists.
 
-    It listens only on `host`; with a port that the user has chosen, on all addresses, as torchrun's store does, since
-    scripts may connect to localhost.
+    By default, the server listens on a free port, and only on the address `host`. If the user has chosen a `port`, the
+    server listens on all addresses, as torchrun's store does, because scripts may connect to localhost.
 
-    For a command, a process of its own holds the store.
-
-    If rank 0 runs in this process, `env://` with MASTER_PORT=port uses the same server: torch shares servers with
-    multi_tenant=True by port. So no other process can take the port between its announcement and its use.
+    If this process becomes rank 0, `init_process_group` reuses this server, because torch shares a `multi_tenant`
+    server between stores with the same port. The port thus stays bound, and no other process can take it between its
+    announcement and its use. For a script, the store lives in a separate process, and all ranks are clients.
     """
     import torch.distributed as dist
 
     family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     with socket.socket(family, kind) as listener:
-        if port:  # connections of the previous generation may remain
+        if port:
+            # Connections from the previous generation may still be lingering on this port.
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             address = ("", port)
         listener.bind(address)
@@ -62,13 +65,13 @@ def open_store(host: str, port: int = 0) -> tuple[TCPStore, int]:
             is_master=True,
             wait_for_workers=False,
             multi_tenant=True,
-            master_listen_fd=listener.detach(),  # the server owns and closes it (torch 2.13)
+            master_listen_fd=listener.detach(),  # The server takes ownership of the socket (torch 2.13).
         )
     return store, port
 
 
 def device_of(assignment: Assignment, *, use_gpu: bool, virtual_local_rank: bool) -> str:
-    """Return the rank's device as torch names it: `cuda:1`, or `cpu`."""
+    """Return the rank's torch device as a string, such as `cuda:1` or `cpu`."""
     index, _ = visible_devices(assignment, virtual_local_rank=virtual_local_rank)
     return f"cuda:{index}" if use_gpu else "cpu"
 
@@ -76,82 +79,104 @@ def device_of(assignment: Assignment, *, use_gpu: bool, virtual_local_rank: bool
 def join(
     assignment: Assignment, *, backend: str | None, use_gpu: bool, virtual_local_rank: bool, timeout: float
 ) -> None:
-    """Select the device, then join the process group that the environment (`env.rank_env`) describes.
+    """Select the rank's device, and join the process group that the environment variables describe.
 
-    With gloo, all ranks are connected to each other afterwards. NCCL connects at the first collective: here it only
-    needs the store. `backend=None`: train_fn will initialise the group itself.
+    With gloo, all ranks are connected when this function returns. NCCL only contacts the store here, and connects the
+    ranks at the first collective. If `backend` is None, train_fn is expected to call `init_process_group` itself.
 
-    All of this may take `timeout` seconds, and the initialisation of CUDA half of that: a rank whose GPU hangs must
-    fail before its peers give up. A thread enforces these timeouts, because the `timeout` of init_process_group (torch
-    2.13) can't:
+    The whole call may take `timeout` seconds. Initializing CUDA may take only half as long, so that a rank with a hung
+    GPU fails before its peers time out. To enforce these timeouts, the work runs in a separate thread. The `timeout`
+    argument of `init_process_group` is unsuitable for three reasons (torch 2.13):
 
-    - It also becomes the timeout of the user's collectives.
-    - It applies to each phase. An endpoint that refuses connections takes 2.3 times as long, a failing full mesh 5
-    times.
-    - It has no effect if rank 0 is stopped: TCPStore then waits forever.
+    - It would also become the timeout of the user's collectives.
+    - It applies to each phase separately. Failing takes 2.3 times the timeout if the store refuses connections, and 5
+      times the timeout if gloo can't connect all pairs of ranks.
+    - It has no effect if rank 0 is stopped (SIGSTOP), because TCPStore then waits forever.
 
-    After a timeout the thread keeps running. The worker is then replaced, and its process ends.
+    The thread keeps running after a timeout. That is harmless, because the failed worker is killed and replaced.
+
+    Raises:
+        JoinError: A peer is missing or unreachable.
+        DeviceError: CUDA failed or hung on this node.
+        CannotJoinError: The installation or configuration is wrong, so a restart would not help.
     """
     import torch.distributed as dist
 
-    # torch 2.13 also accepts several backends, such as cpu:gloo,cuda:nccl.
+    # A value with a colon lists several backends, such as "cpu:gloo,cuda:nccl" (torch 2.13), and isn't checked here.
     if backend is not None and ":" not in backend and not dist.is_backend_available(backend):
         raise CannotJoinError(f"backend={backend!r}: torch on {socket.gethostname()} doesn't have it")
+
     device = device_of(assignment, use_gpu=use_gpu, virtual_local_rank=virtual_local_rank)
     errors: list[BaseException] = []
-    tried_device = threading.Event()
+    device_selection_finished = threading.Event()
 
     def initialise() -> None:
         try:
             try:
-                _take_device(device)  # per thread in CUDA; otherwise NCCL of every rank would use memory on cuda:0
+                # CUDA's current device is per thread. Without this call, NCCL would use cuda:0 in every rank.
+                _select_device(device)
             finally:
-                tried_device.set()
+                device_selection_finished.set()
             if backend is not None:
                 dist.init_process_group(backend, init_method="env://")
-                if len(assignment.own_devices) == 1:  # a rank with several GPUs may use any of them
+                if len(assignment.own_devices) == 1:  # A rank with several GPUs may use any of them.
                     bind_device(device)
         except BaseException as error:
             errors.append(error)
 
     thread = threading.Thread(target=initialise, name="raylaunch-join", daemon=True)
-    until = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     thread.start()
-    if not tried_device.wait(timeout / 2):
+    if not device_selection_finished.wait(timeout / 2):
         raise DeviceError(
             f"{device} on {socket.gethostname()} doesn't answer: CUDA has not started after {timeout / 2:g} s. Reset"
             " the GPU, or restart the node"
         )
-    thread.join(until - time.monotonic())
+    thread.join(deadline - time.monotonic())
     if thread.is_alive():
         raise _join_error(assignment, f"not finished after {timeout:g} s")
-    if errors and _NO_ADDRESS in str(errors[0]):
-        reason = str(errors[0]).partition(_NO_ADDRESS)[2]
-        raise CannotJoinError(f"gloo finds no address for {reason}") from errors[0]
-    if errors and is_collateral(errors[0]):
-        first_line = str(errors[0]).partition("\n")[0]
-        detail = str(errors[0]).partition("\nLast error:\n")[2].partition("\n")[0]  # NCCL's reason
-        raise _join_error(assignment, f"{first_line}: {detail}" if detail else first_line) from errors[0]
     if errors:
-        raise errors[0]
-    _take_device(device)
+        _raise_with_explanation(errors[0], assignment)
+
+    # Select the device for the calling thread too, which will run train_fn.
+    _select_device(device)
+
+
+def _raise_with_explanation(error: BaseException, assignment: Assignment) -> NoReturn:
+    """Raise a more helpful exception for a known error of `init_process_group`, or else raise `error` itself."""
+    text = str(error)
+    if _NO_ADDRESS in text:
+        interface = text.partition(_NO_ADDRESS)[2]
+        raise CannotJoinError(f"gloo finds no address for {interface}") from error
+    if is_collateral(error):
+        first_line = text.partition("\n")[0]
+        nccl_details = text.partition("\nLast error:\n")[2]
+        nccl_reason = nccl_details.partition("\n")[0]
+        reason = f"{first_line}: {nccl_reason}" if nccl_reason else first_line
+        raise _join_error(assignment, reason) from error
+    raise error
 
 
 def bind_device(device: str) -> None:
-    """Bind the default group's NCCL backend to the rank's device, if torch would guess another one.
+    """Bind the NCCL backend of the default process group to the rank's device, if torch would guess the wrong device.
 
-    For a barrier that is the first collective, torch up to 2.14 guesses `rank % device_count`. That is wrong on nodes
-    with different numbers of ranks, and the next collective deadlocks. ADR 26 says why `device_id` isn't the remedy.
+    If the first collective is a barrier, torch up to 2.14 runs it on device `rank % device_count`. That guess is wrong
+    if nodes have different numbers of ranks, and the next collective then deadlocks. ADR 26 explains why passing
+    `device_id` to `init_process_group` isn't a solution.
     """
     import torch
     import torch.distributed as dist
 
     if device == "cpu" or "cuda:nccl" not in dist.get_backend_config():
         return
-    own, group = torch.device(device), dist.group.WORLD
-    # torch 2.16 binds the group itself.
-    if group.bound_device_id is None and own.index != dist.get_rank() % torch.cuda.device_count():
-        torch_private.bind_backend(group, own)
+
+    rank_device = torch.device(device)
+    group = dist.group.WORLD
+    if group.bound_device_id is not None:  # torch 2.16 binds the process group itself.
+        return
+    guessed_index = dist.get_rank() % torch.cuda.device_count()
+    if rank_device.index != guessed_index:
+        torch_private.bind_backend(group, rank_device)
 
 
 def current() -> Any:
@@ -160,21 +185,21 @@ def current() -> Any:
 
 
 def is_joined() -> bool:
-    """Whether this process has joined a process group."""
+    """Return whether this process has a default process group, without importing torch."""
     dist = sys.modules.get("torch.distributed")
     return dist is not None and dist.is_available() and dist.is_initialized()
 
 
 def leave(seconds: float = 10.0) -> None:
-    """Leave the process group, if there is one. Peers that wait for this rank then fail at once.
+    """Destroy the process group, if there is one. Peers that are waiting for this rank then fail immediately.
 
-    Takes at most `seconds`, since NCCL waits for its peers here. Never raises.
+    NCCL may block here while it waits for the peers, so this function gives up after `seconds`. It never raises.
     """
     if not is_joined():
         return
 
     def destroy() -> None:
-        with contextlib.suppress(Exception):  # the group may be broken
+        with contextlib.suppress(Exception):  # The process group may be broken.
             sys.modules["torch.distributed"].destroy_process_group()
 
     thread = threading.Thread(target=destroy, name="raylaunch-leave", daemon=True)
@@ -182,10 +207,12 @@ def leave(seconds: float = 10.0) -> None:
     thread.join(seconds)
 
 
-def _take_device(device: str) -> None:
+def _select_device(device: str) -> None:
+    """Initialize CUDA, check that it works, and make `device` the current device of this thread."""
     if device == "cpu" or os.environ.get(FAKE_GPUS):
         return
-    # torch (2.13) holds the GIL while CUDA starts. If the driver hung there, no thread could report it.
+
+    # torch 2.13 holds the GIL while it initializes CUDA, so no other thread could report a hang. This call releases it.
     error = cuda_driver.initialise()
     import torch
 
@@ -201,13 +228,15 @@ def _take_device(device: str) -> None:
             f"use_gpu=True, but torch sees no GPU here: is torch {torch.__version__} built for this node's driver? "
             f"CUDA_VISIBLE_DEVICES={os.environ.get('CUDA_VISIBLE_DEVICES')!r}"
         )
+
     mask = os.environ.get("CUDA_VISIBLE_DEVICES", "")
-    if cuda_driver.device_count() > len(mask.split(",")):  # torch's count is NVML's, which follows the new mask
+    # Ask CUDA itself. torch counts devices through NVML, which follows the current mask even if CUDA ignores it.
+    if cuda_driver.device_count() > len(mask.split(",")):
         raise CannotJoinError(
             f"CUDA shows more GPUs on {socket.gethostname()} than this run's, which are {mask}: a module in preload has"
             f" initialised CUDA before the rank had its GPUs. Remove that module from preload"
         )
-    torch.cuda.set_device(device)  # creates the context
+    torch.cuda.set_device(device)  # This creates the CUDA context.
 
 
 def _join_error(assignment: Assignment, reason: str) -> JoinError:

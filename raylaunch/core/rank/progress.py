@@ -1,4 +1,12 @@
-"""How a rank shows its progress to its node's agent: the steps of its optimizers, and deliberate waits."""
+"""Counts a rank's optimizer steps, so that the agent can see progress without any change to the user's program.
+
+A global torch optimizer hook writes the count to the rank's control page, which the agent polls (`node/steps.py`). If
+the program reports its steps itself (`step_loop.py`), those reports take precedence. See ADR 30.
+
+A program may have several optimizers, as a GAN does, so only one optimizer is tracked: the first that takes a step.
+Optimizers such as Adam keep a `step` counter in their state. That counter is saved in checkpoints, so it also reveals
+the step from which the program has resumed.
+"""
 
 from __future__ import annotations
 
@@ -23,103 +31,119 @@ def count_steps(path: Path) -> None:
     _register_hook(StepCounter(page).after_step)
 
 
-def after_each_step(call: Callable[[], None]) -> None:
-    """Call a function after each step of a torch optimizer. torch.compile sees nothing of it."""
-    _register_hook(lambda _optimizer: call())
+def after_each_step(callback: Callable[[], None]) -> None:
+    """Call `callback` after each step of any torch optimizer. The callback is hidden from `torch.compile`."""
+    _register_hook(lambda _optimizer: callback())
 
 
-def _register_hook(call: Callable[[object], None]) -> None:
+def _register_hook(callback: Callable[[object], None]) -> None:
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
-    register_optimizer_step_post_hook(torch_private.hidden_from_dynamo(call))
+    register_optimizer_step_post_hook(torch_private.hidden_from_dynamo(callback))
 
 
-# If a program doesn't report its steps, a hook of its torch optimizers counts them (ADR 30).
-#
-# One optimizer is counted: the first that makes a step. If its state has a `step`, as Adam's has, that also says which
-# step the program has loaded from a checkpoint.
-
-#: Another optimizer is counted instead once it has made this many steps, and the counted one none.
+#: Tracking switches to another optimizer once that optimizer has taken this many steps while the tracked one took none.
 SUCCESSION_STEPS = 100
-#: Until this step, the state may have been replaced: some programs create it by one step, and then load it.
+#: During this many initial steps, a jump of the optimizer's `step` counter means that a checkpoint was loaded. Some
+#: programs take one dummy step to create the optimizer's state, and only then load the checkpoint.
 LOADING_STEPS = 2
-#: Under a `GradScaler`, a `step` on the GPU is read again after this many steps. Reading it waits for the GPU.
+#: With a `GradScaler`, a `step` counter on the GPU is read at this interval, in steps. Each read synchronizes the GPU.
 REREAD_STEPS = 1000
 
 
 class StepCounter:
-    """Writes the number of steps, and the loaded step, to a rank's control page."""
+    """Writes the number of optimizer steps, and the step from which training resumed, to a rank's control page."""
 
     def __init__(self, page: ControlPage) -> None:
         self._page = page
-        self._counted: weakref.ref[Any] | None = None
-        self._calls = 0
-        #: The steps of other optimizers since the last counted one, by their ids.
-        self._others: Counter[int] = Counter()
-        #: The `step` that was last read. None: the state doesn't say how far training is.
+        self._tracked_optimizer: weakref.ref[Any] | None = None
+        self._hook_calls = 0
+        #: The number of steps that each other optimizer has taken since the last tracked step, by `id(optimizer)`.
+        self._untracked_steps: Counter[int] = Counter()
+        #: The last value of the optimizer's `step` counter, or None if that counter is missing or unreliable.
         self._state_step: int | None = 0
-        self._captured = False
+        self._uses_cuda_graph = False
 
     def after_step(self, optimizer: Any) -> None:
         """Record a step. Never raises."""
         if torch_private.step_only_creates_state():
             return
         self._page.stepped()
-        with contextlib.suppress(Exception):  # the optimizer may be of any class
-            self._captured = self._captured or _is_captured()
-            if self._captured:  # replays of a CUDA graph call no hook, so any count would be too low
+        with contextlib.suppress(Exception):  # A custom optimizer may behave in unexpected ways.
+            self._uses_cuda_graph = self._uses_cuda_graph or _is_capturing_cuda_graph()
+            if self._uses_cuda_graph:  # Replaying a CUDA graph calls no hooks, so any count would be too low.
                 self._page.made = 0
-            elif self._is_counted(optimizer):
+                return
+            self._update_tracked_optimizer(optimizer)
+            if optimizer is self._get_tracked_optimizer():
+                self._untracked_steps.clear()
                 self._count(optimizer)
 
-    def _is_counted(self, optimizer: Any) -> bool:
-        counted = self._counted and self._counted()
-        if optimizer is not counted:
-            self._others[id(optimizer)] += 1
-            if counted is not None and self._others[id(optimizer)] < SUCCESSION_STEPS:
-                return False
-            if self._counted is not None:  # a new phase of training, whose state counts from 0
-                self._page.made += self._others[id(optimizer)] - 1
-                self._distrust_state()
-            self._counted = weakref.ref(optimizer)
-        self._others.clear()
-        return True
+    def _get_tracked_optimizer(self) -> Any:
+        """Return the tracked optimizer, or None if there is none yet or it has been garbage-collected."""
+        return None if self._tracked_optimizer is None else self._tracked_optimizer()
+
+    def _update_tracked_optimizer(self, optimizer: Any) -> None:
+        """Begin to track the optimizer that just took a step, if the tracked optimizer is gone or no longer in use."""
+        tracked_optimizer = self._get_tracked_optimizer()
+        if optimizer is tracked_optimizer:
+            return
+
+        self._untracked_steps[id(optimizer)] += 1
+        steps = self._untracked_steps[id(optimizer)]
+        if tracked_optimizer is not None and steps < SUCCESSION_STEPS:
+            return
+
+        if self._tracked_optimizer is not None:
+            # A new phase of training has begun. Add its earlier steps, and ignore its counter, which restarted at 0.
+            self._page.made += steps - 1
+            self._stop_using_optimizer_state()
+        self._tracked_optimizer = weakref.ref(optimizer)
 
     def _count(self, optimizer: Any) -> None:
+        """Count one step of the tracked optimizer, and correct the count with the optimizer's own `step` counter."""
         page = self._page
         page.made += 1
-        self._calls += 1
+        self._hook_calls += 1
         if self._state_step is None:
             return
-        loading = self._calls <= LOADING_STEPS
-        # A GradScaler calls a fused optimizer also for the steps that it skips, and sets `found_inf` (torch 2.13).
-        drifts = self._calls % REREAD_STEPS == 0 and hasattr(optimizer, "found_inf")
-        step = _step_in_state(optimizer, may_wait=loading or drifts)
-        if step is None and not loading:
+
+        may_be_loading = self._hook_calls <= LOADING_STEPS
+        # A GradScaler calls a fused optimizer even for skipped steps, so the count drifts away from the true step. The
+        # scaler sets the attribute `found_inf` on such an optimizer (torch 2.13).
+        correction_is_due = self._hook_calls % REREAD_STEPS == 0 and hasattr(optimizer, "found_inf")
+        step = _step_in_state(optimizer, may_synchronize=may_be_loading or correction_is_due)
+        if step is None and not may_be_loading:
             return
         if step is None or step < self._state_step:
-            self._distrust_state()
+            self._stop_using_optimizer_state()
             return
-        if self._calls == 1 or (loading and step > self._state_step + 1):
+
+        has_loaded_checkpoint = may_be_loading and step > self._state_step + 1
+        if self._hook_calls == 1 or has_loaded_checkpoint:
             page.state_first = max(1, step)
         self._state_step = step
         page.made = max(1, step - page.state_first + 1)
 
-    def _distrust_state(self) -> None:
-        self._state_step, self._page.state_first = None, 0
+    def _stop_using_optimizer_state(self) -> None:
+        self._state_step = None
+        self._page.state_first = 0
 
 
-def _step_in_state(optimizer: Any, *, may_wait: bool) -> int | None:
-    """Return the `step` of the optimizer's first parameter, or None. One on a GPU is read only if `may_wait`."""
+def _step_in_state(optimizer: Any, *, may_synchronize: bool) -> int | None:
+    """Return the optimizer's `step` counter for its first parameter, or None if the counter is unavailable.
+
+    Reading a counter on a GPU waits for that GPU, so such a counter is read only if `may_synchronize` is set.
+    """
     with contextlib.suppress(Exception):
         step = next(iter(optimizer.state.values()))["step"]
-        if isinstance(step, int | float) or step.is_cpu or (step.is_cuda and may_wait):
+        if isinstance(step, int | float) or step.is_cpu or (step.is_cuda and may_synchronize):
             return int(step)
     return None
 
 
-def _is_captured() -> bool:
-    """Return whether this step is being recorded in a CUDA graph, in which nothing may wait for the GPU."""
+def _is_capturing_cuda_graph() -> bool:
+    """Return whether a CUDA graph is being captured. Synchronizing with the GPU is forbidden during a capture."""
     cuda = sys.modules["torch"].cuda
     return bool(cuda.is_initialized() and cuda.is_current_stream_capturing())
 
@@ -131,9 +155,11 @@ POLL_INTERVAL = 0.02
 def wait_until(condition: Callable[[], bool], timeout: float = math.inf) -> bool:
     """Poll `condition` for at most `timeout` seconds, and return its last value.
 
-    A rank that waits here does so on purpose, so it doesn't count as idle (`plugins/hangs/rank.py`).
+    Hang detection recognizes this function as a deliberate wait, and not as a hang (`plugins/hangs/rank.py`).
     """
     deadline = time.monotonic() + timeout
-    while not (holds := condition()) and time.monotonic() < deadline:
+    while not condition():
+        if time.monotonic() >= deadline:
+            return False
         time.sleep(POLL_INTERVAL)
-    return holds
+    return True

@@ -1,8 +1,9 @@
-"""The steps by which a process becomes a rank: its output, CPUs, variables, working directory and progress.
+"""Functions that set up a new rank's log files, CPU affinity, environment, working directory and progress reporting.
 
-A function's rank takes these steps in `FunctionRank` (`function_rank.py`). A command's rank is a fork, which takes them
-in `plugins/scripts/rank_fork.py`. The fork's log files and variables are prepared by its store process, and its
-working directory is chosen there too, so that the fork only has to apply the results.
+Both kinds of rank share these functions. A worker that runs a function calls them in its own process
+(`function_rank.py`). For a script, the work is split between two processes. The worker, which hosts the TCPStore,
+prepares the log files, the environment and the working directory. The forked process that runs the script then applies
+these settings (`plugins/scripts/rank_fork.py`).
 """
 
 from __future__ import annotations
@@ -33,37 +34,40 @@ DELIVERY_TIMEOUT = 10.0
 
 
 def create_log_files(config: WorkerConfig, rank: RankSettings) -> RankFiles:
-    """Create the folder with the rank's log files. Raises OSError."""
+    """Create the rank's log directory and log files, and write `rank.note` to its stderr. Raises OSError."""
     files = make_rank_folder(config.log_dir, rank.run_id, rank.assignment.generation, rank.assignment.rank)
     if rank.note:
-        with contextlib.suppress(OSError):  # the disk is full
+        with contextlib.suppress(OSError):  # The disk may be full.
             shared_folders.write_text(files.stderr, f"{rank.note}\n")
     return files
 
 
 def redirect_output(stdout: str, stderr: str) -> None:
-    """Redirect stdout and stderr of this process to files or pseudo-terminals, also for its C libraries."""
+    """Redirect this process's stdout and stderr to files or pseudo-terminals, including the output of C libraries."""
     redirect(1, stdout, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     redirect(2, stderr, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
 
 def redirect(descriptor: int, path: str, flags: int) -> None:
-    """Open a file in place of a standard stream. As under torchrun, a rank gets no controlling terminal."""
-    opened = shared_folders.opener(path, flags | os.O_NOCTTY)
-    os.dup2(opened, descriptor)
-    os.close(opened)
+    """Make a file descriptor refer to the file at `path`.
+
+    If the file is a terminal, it doesn't become the controlling terminal. A rank has none under torchrun either.
+    """
+    new_descriptor = shared_folders.opener(path, flags | os.O_NOCTTY)
+    os.dup2(new_descriptor, descriptor)
+    os.close(new_descriptor)
 
 
 def bind_to_cpus(cpus: Sequence[int]) -> None:
     """Bind all threads of this process to these CPUs. An empty sequence changes nothing.
 
-    Linux binds single threads, and a spare's libraries may have started their thread pools already.
+    CPU affinity is a property of each thread, and libraries may have started thread pools before the promotion.
     """
     if not cpus:
         return
-    for thread in os.listdir("/proc/self/task"):
-        with contextlib.suppress(ProcessLookupError):  # the thread has ended meanwhile
-            os.sched_setaffinity(int(thread), cpus)
+    for thread_id in os.listdir("/proc/self/task"):
+        with contextlib.suppress(ProcessLookupError):  # The thread has exited in the meantime.
+            os.sched_setaffinity(int(thread_id), cpus)
 
 
 def set_rank_variables(config: WorkerConfig, rank: RankSettings, *, error_file: str, gloo_interface: str) -> None:
@@ -92,8 +96,11 @@ def replace_environ(environ: Mapping[str, str]) -> None:
 
 
 def enter_driver_directory(config: WorkerConfig, directory: str, *, fallback: str) -> None:
-    """Enter the driver's working directory. Enter `fallback` if `directory` is "", or can't be entered here."""
-    if not can_enter(fallback):  # Ray may have been started in another user's folder.
+    """Change to `directory`, which is the driver's working directory.
+
+    If `directory` is empty, change to `fallback`. If it is inaccessible on this node, do the same and warn the user.
+    """
+    if not can_enter(fallback):  # Ray may have been started in another user's directory.
         fallback = os.sep
     try:
         os.chdir(directory or fallback)
@@ -111,16 +118,19 @@ def enter_driver_directory(config: WorkerConfig, directory: str, *, fallback: st
 
 
 def publish_progress(exit_record: Path, hooks: Sequence[RankHooks]) -> None:
-    """Let the agent read this process's steps and stacks, through files next to its worker's `exit_record`.
+    """Make this process's step count and stack traces available to the agent.
 
-    Steps are counted by a hook of torch, once the program has imported torch.
+    The data is exchanged through files next to the worker's `exit_record`. This function doesn't import torch. Step
+    counting begins when the program imports it.
     """
     faulthandler.register(STACKS_SIGNAL, 2, all_threads=True)
     for plugin in hooks:
         if plugin.progress_published is not None:
             plugin.progress_published(exit_record)
+
     path = control_page_path(exit_record)
-    step_loop(path)  # now: this process is the rank, and forks of it don't take part in its agreements
+    # Create the StepLoop now, so that it records this process as the rank, and not a child that is forked later.
+    step_loop(path)
     when_imported("torch", lambda: _hook_into_torch(path))
 
 

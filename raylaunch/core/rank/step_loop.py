@@ -1,7 +1,30 @@
-"""Implements `Context.between_steps`: all ranks save, or leave, after the same step.
+"""Implements `Context.between_steps`, which makes all ranks save, and perhaps exit, after the same training step.
 
-A notice reaches each rank at a different time. If a rank acted on it at once, its peers might already be blocked in a
-collective of the next step. So the ranks agree on their notices between two steps.
+The problem
+-----------
+
+Before a planned change or a stop, the coordinator sends the ranks a notice, which asks them to save and usually to
+exit. Each agent writes the notice to the control pages of its ranks, so the ranks receive it at slightly different
+times. Suppose that rank 0 sees the notice after step 10 and starts to save, while rank 1 has just missed it and entered
+the all-reduce of step 11. The two ranks would wait for each other forever.
+
+The protocol
+------------
+
+A rank therefore never acts on its own control page alone. Between two steps, each rank casts a vote that contains the
+newest notice it has seen. An all-reduce takes the maximum of the votes. Every rank receives the same result, so all
+ranks act after the same step, even if only one of them has seen the notice.
+
+A blocking all-reduce would slow down every step. Instead, each call of `between_steps` starts an asynchronous
+all-reduce, and the next call reads its result. The communication overlaps with the training step, at the price of
+acting on a notice one step later. Only two votes block: the first vote, and the vote after a save, which ensures that
+no rank exits before all ranks have saved.
+
+The protocol requires all ranks to call `between_steps` at the same steps. A vote also contains the rank's step, so that
+a program that breaks this rule receives a clear error.
+
+Read `StepLoop.between` first, then `_Vote` and `MaxReducer`. The other methods of `StepLoop` write the steps that the
+program reports to the control page, from which the agent reads them.
 """
 
 from __future__ import annotations
@@ -11,79 +34,110 @@ import multiprocessing
 import os
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from raylaunch.core.protocol.control_page import ControlPage
 
-#: Timeout of the all-reduce, in seconds. It is long because peers may be saving; a dead peer fails it at once.
+#: Timeout of the all-reduce, in seconds. It is long because peers may be saving. A dead peer causes an error at once.
 AGREEMENT_TIMEOUT = 86_400.0
-#: The description of its process group, by which the flight recorder's entries are told from the program's.
+#: The `group_desc` of the process group for votes. It distinguishes their flight recorder entries from the program's.
 AGREEMENT_GROUP = "between_steps"
 
 
-class Agreement:
-    """The element-wise maximum of a few integers over all ranks.
+class _Vote(NamedTuple):
+    """One rank's input to the all-reduce, or the result. Each field is encoded so that its maximum is meaningful."""
 
-    The all-reduce uses a separate gloo group, whatever the training's backend. It is asynchronous and overlaps with a
-    step, so it has usually completed when its result is read.
+    #: `step * world_size + rank`. The maximum identifies both the highest step and a rank at that step.
+    position: int
+    #: `-position`. The maximum identifies the lowest step in the same way.
+    negated_position: int
+    #: Twice the number of the newest notice, plus 1 if that notice asks the ranks to exit.
+    notice_code: int
+
+    @property
+    def requests_exit(self) -> bool:
+        """Whether the notice asks the ranks to exit after they have saved."""
+        return self.notice_code % 2 == 1
+
+
+class _FirstReport(NamedTuple):
+    """The first step that a program reported, and the number of optimizer steps that it had taken by then."""
+
+    step: int
+    optimizer_steps: int
+
+
+class MaxReducer:
+    """Computes the element-wise maximum of a few integers over all ranks.
+
+    The all-reduce uses a separate gloo process group, regardless of the backend that training uses. Creating that
+    process group waits for all ranks, so the methods take a function, `get_values`, and call it afterwards.
     """
 
     def __init__(self) -> None:
-        self._group: Any = None
+        self._process_group: Any = None
+        #: The tensor and the work handle of the asynchronous all-reduce that is in progress.
         self._pending: tuple[Any, Any] | None = None
 
-    def begin(self, numbers: Callable[[], Sequence[int]]) -> None:
-        """Start an agreement whose result is read after the next step."""
-        if (group := self._find_group()) is not None:
-            import torch.distributed as dist
+    def start(self, get_values: Callable[[], Sequence[int]]) -> None:
+        """Start an asynchronous all-reduce. Do nothing if there are no peers."""
+        group = self._ensure_process_group()
+        if group is None:
+            return
+        import torch.distributed as dist
 
-            tensor = _tensor(numbers())
-            self._pending = tensor, dist.all_reduce(tensor, op=dist.ReduceOp.MAX, group=group, async_op=True)
+        tensor = _tensor(get_values())
+        work = dist.all_reduce(tensor, op=dist.ReduceOp.MAX, group=group, async_op=True)
+        self._pending = (tensor, work)
 
-    def result(self) -> list[int] | None:
-        """Return the result of the last `begin`; None if there is none."""
+    def finish(self) -> list[int] | None:
+        """Wait for the asynchronous all-reduce and return its result, or return None if none was started."""
         if self._pending is None:
             return None
-        (tensor, work), self._pending = self._pending, None
+        tensor, work = self._pending
+        self._pending = None
         work.wait()
         return list(tensor.tolist())
 
-    def now(self, numbers: Callable[[], Sequence[int]]) -> Sequence[int]:
-        """Agree, and wait for the result."""
-        if (group := self._find_group()) is None:
-            return numbers()
+    def reduce(self, get_values: Callable[[], Sequence[int]]) -> Sequence[int]:
+        """Run a blocking all-reduce, and return its result. If there are no peers, return this rank's values."""
+        group = self._ensure_process_group()
+        if group is None:
+            return get_values()
         import torch.distributed as dist
 
-        tensor = _tensor(numbers())
+        tensor = _tensor(get_values())
         dist.all_reduce(tensor, op=dist.ReduceOp.MAX, group=group)
         return list(tensor.tolist())
 
-    def _find_group(self) -> Any:
-        """Return the group, which all ranks create in their first call. None without a process group."""
+    def _ensure_process_group(self) -> Any:
+        """Return the gloo process group, creating it on first use. Return None if this rank has no peers to talk to."""
         dist = sys.modules.get("torch.distributed")
         if dist is None or not (dist.is_available() and dist.is_initialized()):
             return None
-        if self._group is not None:
+
+        if self._process_group is not None:
             try:
-                dist.get_backend(self._group)
-            except ValueError:  # the program has destroyed its groups, and created another default group
-                self._group = None
-        if self._group is None and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+                dist.get_backend(self._process_group)
+            except ValueError:  # The program has destroyed all process groups, and then initialized a new default.
+                self._process_group = None
+        if self._process_group is None and int(os.environ.get("WORLD_SIZE", "1")) > 1:
             timeout = dt.timedelta(seconds=AGREEMENT_TIMEOUT)
-            self._group = dist.new_group(backend="gloo", timeout=timeout, group_desc=AGREEMENT_GROUP)
-        return self._group
+            self._process_group = dist.new_group(backend="gloo", timeout=timeout, group_desc=AGREEMENT_GROUP)
+        return self._process_group
 
 
 class StepLoop:
-    """Reports a rank's steps, and acts on its notices."""
+    """Writes the steps that a program reports to the rank's control page, and acts on notices between steps."""
 
     def __init__(self, page: ControlPage) -> None:
         self.page = page
-        self._agreement = Agreement()
-        self._last_notice = 0
-        #: The first reported step, and the optimizer's steps before it, until a higher one is reported.
-        self._first_report: tuple[int, int] | None = None
-        self._has_left = False  # `page.left` won't do: `Context.notice` also sets it
+        self._reducer = MaxReducer()
+        self._last_handled_notice = 0
+        #: The program's first report. It is kept until a second report allows `_refine_resumed_step` to use it.
+        self._first_report: _FirstReport | None = None
+        #: Whether `between` has returned False. The similar flag on the control page is also set by `Context.notice`.
+        self._has_exited_loop = False
         self._pid = os.getpid()
         self._is_child = multiprocessing.parent_process() is not None
 
@@ -99,80 +153,109 @@ class StepLoop:
         self.page.reported += 1
 
     def reached(self, step: int, total: int | None = None, *, before_step: bool = False) -> None:
-        """Report a step, and the total number if it is known. `before_step`: the first report follows no step."""
+        """Record that the program has reached a step, and infer the step from which it resumed.
+
+        Args:
+            step: The number of finished steps, as the program counts them.
+            total: The planned number of steps, if it is known.
+            before_step: Whether the program reports before each step. Otherwise it reports after each step.
+        """
         page = self.page
         if total is not None:
             page.total = total
-        if not page.reached:
-            page.loaded = step - bool(page.made or (step and not before_step))
-            self._first_report = step, page.made
-        elif self._first_report is not None and step > self._first_report[0]:
-            # A program may report only every hundredth step, or epochs. Now the optimizer tells how it counts.
-            (first, made), self._first_report = self._first_report, None
-            if page.made > made:
-                page.loaded = first - round(made * (step - first) / (page.made - made))
+
+        is_first_report = not page.reached
+        if is_first_report:
+            has_taken_step = page.made > 0 or (step != 0 and not before_step)
+            page.loaded = step - 1 if has_taken_step else step
+            self._first_report = _FirstReport(step=step, optimizer_steps=page.made)
+        elif self._first_report is not None and step > self._first_report.step:
+            self._refine_resumed_step(self._first_report, step)
+            self._first_report = None
+
         if step > page.loaded:
             page.stepped()
         else:
             page.moved()
-        if not page.reached or page.first_at < page.first_step_at:  # the first step is part of the set-up
-            page.first, page.first_at = step, page.last_at
-        page.reached = step + 1
+
+        # The first step includes warm-up, so the speed is measured from the first report after that step.
+        if is_first_report or page.first_at < page.first_step_at:
+            page.first = step
+            page.first_at = page.last_at
+        page.reached = step + 1  # The offset lets 0 mean that nothing has been reported.
         page.reported = page.count
 
+    def _refine_resumed_step(self, first_report: _FirstReport, step: int) -> None:
+        """Improve the estimate of the step from which the program resumed, now that it has reported a second step.
+
+        A program may report only every hundredth step, or count epochs. Two reports reveal the ratio between reported
+        steps and optimizer steps, which allows extrapolating back to the start of this process.
+        """
+        reported_steps = step - first_report.step
+        optimizer_steps = self.page.made - first_report.optimizer_steps
+        if optimizer_steps > 0:
+            steps_before_first_report = round(first_report.optimizer_steps * reported_steps / optimizer_steps)
+            self.page.loaded = first_report.step - steps_before_first_report
+
     def loaded(self, step: int, total: int | None) -> None:
-        """Report the step that the program has loaded, so that it isn't inferred from the optimizer's steps."""
+        """Record the exact step from which the program resumed. This has no effect after the first reported step."""
         if not self.page.reached:
             self.reached(step, total, before_step=True)
-            self.page.loaded, self._first_report = step, None
+            self.page.loaded = step
+            self._first_report = None
 
     def between(self, step: int, save: Callable[[], Any] | None, rank: int, world_size: int) -> bool:
-        """Act on notices. Return whether training continues. See `Context.between_steps`.
+        """Call `save` if any rank has received a new notice, and return whether training should continue.
 
-        Must not be called in a fork.
+        This is a collective operation. Every rank must call it with the same `step`, and not from a child process.
         """
-        if self._has_left:
+        if self._has_exited_loop:
             return False
         self.page.asks = 1
-        # Step and rank in one integer, so that the all-reduce also finds the ranks at the highest and the lowest step.
         position = step * world_size + rank
 
-        def own_view() -> list[int]:
-            return [position, -position, self._newest_notice()]
+        def cast_vote() -> _Vote:
+            notice_code = int(2 * self.page.notice + self.page.leaves)
+            return _Vote(position, -position, notice_code)
 
-        agreed = self._agreement.result() or self._agreement.now(own_view)
+        # Use the vote that the previous call started. The first call has to vote now.
+        maxima = self._reducer.finish() or self._reducer.reduce(cast_vote)
         while True:
-            highest, lowest, notice = agreed
-            if highest != -lowest:
-                _check_equal(divmod(highest, world_size), divmod(-lowest, world_size))
-            if notice <= self._last_notice:
-                self._agreement.begin(own_view)
+            result = _Vote(*maxima)
+            _check_same_step(result, world_size)
+            if result.notice_code <= self._last_handled_notice:
+                self._reducer.start(cast_vote)
                 return True
+
             if save is not None:
                 save()
-            self._last_notice = notice
-            agreed = self._agreement.now(own_view)  # also a barrier: all ranks have saved
-            if notice % 2:
+            self._last_handled_notice = result.notice_code
+
+            # This vote waits until all ranks have saved. It also picks up any notice that arrived during the save.
+            maxima = self._reducer.reduce(cast_vote)
+            if result.requests_exit:
                 self.page.left = 1
-                self._has_left = True
+                self._has_exited_loop = True
                 return False
 
-    def _newest_notice(self) -> int:
-        """Return twice the number of this rank's newest notice, plus one if the ranks must leave."""
-        return int(2 * self.page.notice + self.page.leaves)
 
+def _check_same_step(result: _Vote, world_size: int) -> None:
+    """Raise RuntimeError if the result of a vote shows that the ranks are at different steps."""
+    lowest_position = -result.negated_position
+    if result.position == lowest_position:  # Only one rank has voted.
+        return
 
-def _check_equal(highest: tuple[int, int], lowest: tuple[int, int]) -> None:
-    """Raise an error if the ranks are at different steps. The arguments are steps, each with a rank."""
-    (most, ahead), (least, behind) = highest, lowest
-    if most != least:
+    highest_step, leading_rank = divmod(result.position, world_size)
+    lowest_step, trailing_rank = divmod(lowest_position, world_size)
+    if highest_step != lowest_step:
         raise RuntimeError(
-            f"rank {ahead} has called between_steps({most}), and rank {behind} between_steps({least}). All ranks must"
-            " call it once before each step, with the same number of finished steps"
+            f"rank {leading_rank} has called between_steps({highest_step}), and rank {trailing_rank}"
+            f" between_steps({lowest_step}). All ranks must call it once before each step, with the same number of"
+            " finished steps"
         )
 
 
-def _tensor(numbers: Sequence[int]) -> Any:
+def _tensor(values: Sequence[int]) -> Any:
     import torch
 
-    return torch.tensor(numbers, dtype=torch.int64, device="cpu")
+    return torch.tensor(values, dtype=torch.int64, device="cpu")

@@ -1,6 +1,8 @@
 """The worker actor: a `FunctionRank` in a process that Ray has started in the worker's bundle.
 
-It is a plain actor, so Ray executes its methods on the main thread. `node/actor_worker.py` creates and calls it.
+The actor is neither async nor threaded, so Ray runs its methods on the main thread. Most of this module undoes Ray's
+changes to the process, so that signals and output behave as they do under torchrun. The node's agent creates and calls
+the actor through `node/actor_worker.py`.
 """
 
 from __future__ import annotations
@@ -31,71 +33,84 @@ from raylaunch.errors import Ending
 
 
 class WorkerActor(FunctionRank):
-    """A worker's Ray actor. `log`: the file for its output until it becomes a rank."""
+    """The Ray actor of a worker. Until its promotion, it writes its output to the file `startup_log`."""
 
-    def __init__(self, number: int, config: WorkerConfig, log: str) -> None:
-        self._actor_logs = os.dup(1), os.dup(2)
-        self._redirect(log, log)
+    def __init__(self, worker_id: int, config: WorkerConfig, startup_log: str) -> None:
+        self._ray_log_descriptors = (os.dup(1), os.dup(2))
+        self._redirect(startup_log, startup_log)
         _unbuffer_output()
-        cluster = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}  # for programs that train_fn starts
-        replace_environ({**set_by_ray(os.environ), **cluster, **config.worker_env()})
-        # Ray 2.60 blocks SIGINT, and its handler of SIGTERM aborts the process after 3 s, perhaps during a checkpoint.
+
+        # RAY_ADDRESS lets programs that train_fn starts connect to the same cluster.
+        cluster_env = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
+        replace_environ({**set_by_ray(os.environ), **cluster_env, **config.worker_env()})
+
+        # Ray 2.60 blocks SIGINT, and its SIGTERM handler aborts the process after 3 s, perhaps during a checkpoint.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        leader = _enter_new_process_group()
-        atexit.unregister(ray.shutdown)  # `finish` runs the exit handlers, and still needs Ray to return
-        super().__init__(number, config, ray.cloudpickle)
+        leader = _enter_new_unix_process_group()
+        # `finish` runs the exit handlers, but afterwards it still needs Ray to send its reply.
+        atexit.unregister(ray.shutdown)
+
+        super().__init__(worker_id, config, ray.cloudpickle)
         record_session(self._exit_record.path, leader)
 
     def identify(self) -> tuple[Process, tuple[str, ...]]:
-        """Return this process, and the GPUs that Ray has assigned to it."""
+        """Return this process's pid and start time, and the GPUs that Ray has assigned to the actor."""
         return own_process(), tuple(ray.get_runtime_context().get_accelerator_ids()["GPU"])
 
     def join(self, rank: RankSettings, call: PickledCall, shards: list[Any]) -> Ending | None:
-        """Become a rank. Returns why that failed, or None. `shards` has one item: `RunConfig.shards`."""
+        """Become a rank, and reply with None on success or with an `Ending` on failure.
+
+        `shards` is `RunConfig.shards`, wrapped in a list so that Ray doesn't resolve it before the call.
+        """
         for plugin in self._hooks:
             if plugin.open_shards is not None and shards[0] is not None:
                 self._shards = plugin.open_shards(shards[0])
         return self._join(rank, io.BytesIO(call.data), call.references, call.buffers)
 
     def collect(self) -> tuple[Ending | None, tuple[PickledValue] | None]:
-        """Return two objects: why train_fn's value can't be sent, and the value. One of them is None."""
+        """Reply with `(None, value)`, or with `(ending, None)` if train_fn's return value can't be pickled."""
         file = io.BytesIO()
-        failed = self._dump_value(file)
-        return failed, None if failed else (PickledValue(file.getbuffer()),)
+        failure = self._dump_value(file)
+        if failure is not None:
+            return failure, None
+        return None, (PickledValue(file.getbuffer()),)
 
     def _redirect(self, stdout: str, stderr: str) -> None:
-        """Redirect the output, and leave the new paths in the actor's own logs, which Ray's dashboard shows."""
+        """Redirect the output, and note the new paths in Ray's logs of this actor, which the dashboard shows."""
         super()._redirect(stdout, stderr)
-        for log, path in zip(self._actor_logs, (stdout, stderr), strict=True):
-            with contextlib.suppress(OSError):  # the disk is full
-                os.write(
-                    log, os.fsencode(f"{ray_private.UNFORWARDED}raylaunch writes this worker's output to {path}\n")
-                )
+        for descriptor, path in zip(self._ray_log_descriptors, (stdout, stderr), strict=True):
+            note = f"{ray_private.UNFORWARDED}raylaunch writes this worker's output to {path}\n"
+            with contextlib.suppress(OSError):  # The disk may be full.
+                os.write(descriptor, os.fsencode(note))
 
 
-def _enter_new_process_group() -> Process:
-    """Move this process into a new process group whose id isn't its pid. Returns the group's leader, which has ended.
+def _enter_new_unix_process_group() -> Process:
+    """Move this process into a new Unix process group that Ray doesn't know, and return the leader of that group.
 
-    Ray 2.55 starts a worker in the raylet's group, which may get the driver's Ctrl-C. Ray 2.60 starts it as a group
-    leader, and sends SIGKILL to that group 0.2 s after giving the worker up. That may be too soon for multiprocessing's
-    resource tracker, which frees the rank's shared memory. The agent ends the new group, and spares the tracker.
+    Ray 2.55 starts a worker in the raylet's group, which may receive the driver's Ctrl-C. Ray 2.60 makes the worker a
+    group leader, and sends SIGKILL to the whole group 0.2 s after it considers the worker dead. That can kill
+    multiprocessing's resource tracker before it has freed the rank's shared memory.
+
+    The new group therefore needs an id other than this process's pid. A short-lived child creates the group and lends
+    it its pid. Later, the agent kills the members of the group, except for the resource tracker.
     """
     pid = os.posix_spawn(sys.executable, [sys.executable, "-Sc", "import time; time.sleep(5)"], {}, setpgroup=0)
     leader = Process(pid, start_time(pid) or 0)
     os.setpgid(0, pid)
     os.kill(pid, signal.SIGKILL)
-    with contextlib.suppress(ChildProcessError):  # Ray's subreaper option makes workers ignore SIGCHLD
+    with contextlib.suppress(ChildProcessError):  # With Ray's subreaper option, workers ignore SIGCHLD.
         os.waitpid(pid, 0)
     return leader
 
 
 def _unbuffer_output() -> None:
-    """Do what `python -u` does, as under torchrun. A rank ends by SIGKILL, which loses what is still in a buffer."""
-    for name, number in (("stdout", 1), ("stderr", 2)):
-        raw = io.FileIO(number, "wb", closefd=False)
+    """Make stdout and stderr unbuffered, like torchrun's `python -u`. Otherwise the final SIGKILL would lose output."""
+    for name, descriptor in (("stdout", 1), ("stderr", 2)):
+        raw = io.FileIO(descriptor, "wb", closefd=False)
         stream = io.TextIOWrapper(raw, encoding="utf-8", errors="backslashreplace", write_through=True)
         setattr(sys, name, stream)
         setattr(sys, f"__{name}__", stream)
+
     libc = ctypes.CDLL(None)
     libc.setbuf(ctypes.c_void_p.in_dll(libc, "stdout"), None)

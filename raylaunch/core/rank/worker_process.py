@@ -1,6 +1,11 @@
-"""The base class of all worker processes, and their heartbeat. The agent's side is `node/worker.py`.
+"""The base class of all workers, and the heartbeat that each worker sends.
 
-The subclasses are in `function_rank.py` and `plugins/scripts/rank_store.py`.
+The subclasses are in `function_rank.py` and `plugins/scripts/rank_store.py`. The agent calls them through the proxy in
+`node/worker.py`.
+
+A heartbeat shows the coordinator that the worker is alive, and the reply shows the worker that the coordinator is
+alive. The worker sends its heartbeat to the node's agent, which replies after it has relayed the heartbeat. Each reply
+renews the worker's lease. If the lease expires, the worker exits, because the run has probably continued without it.
 """
 
 from __future__ import annotations
@@ -23,60 +28,61 @@ from raylaunch.core.system.paths import RankFiles
 
 
 class WorkerProcess:
-    """Sends heartbeats, holds a store for the process group, and sets up a rank's variables and files."""
+    """Sends heartbeats, hosts a TCPStore, and sets up the environment and log files of a rank."""
 
-    def __init__(self, number: int, config: WorkerConfig) -> None:
+    def __init__(self, worker_id: int, config: WorkerConfig) -> None:
         self._config = config
         shared_folders.trust(config.driver_user)
         os.environ["RAYLAUNCH_TOKEN"] = token_of(config.token, own_process())
         self._exit_record = ExitRecord(config.directory)
-        start_heartbeat(number, config.directory, config.spec.timeouts.lease, self._exit_record)
+        start_heartbeat(worker_id, config.directory, config.spec.timeouts.lease, self._exit_record)
         self._stores: list[Any] = []
-        #: gloo's interface, by whether the group has several nodes. Computed before the promotion.
-        self._interfaces: dict[bool, str] = {}
+        #: The values of GLOO_SOCKET_IFNAME for both kinds of generation. `_open_store` computes them in advance, to
+        #: keep the promotion fast.
+        self._single_node_interface = ""
+        self._multi_node_interface = ""
 
     def answer(self) -> None:
-        """Answer a ping."""
+        """Reply to the agent's ping. The reply itself proves that the process is responsive."""
 
     def _open_store(self, port: int = 0) -> int:
-        """Open a store, and return its port."""
+        """Start a TCPStore server that lives as long as this process, and return its port."""
         store, port = process_group.open_store(self._config.host, port)
         self._stores.append(store)
-        self._interfaces = {nodes > 1: gloo_interface(self._config.host, nodes=nodes) for nodes in (1, 2)}
+        self._single_node_interface = gloo_interface(self._config.host, nodes=1)
+        self._multi_node_interface = gloo_interface(self._config.host, nodes=2)
         return port
 
     def _set_up(self, rank: RankSettings) -> RankFiles:
-        """Create the rank's log files, and set its variables in this process. Raises OSError."""
+        """Create the rank's log files, and set its environment variables in this process. Raises OSError."""
         files = rank_setup.create_log_files(self._config, rank)
-        interface = self._interfaces[rank.assignment.num_nodes > 1]
+        interface = self._multi_node_interface if rank.assignment.num_nodes > 1 else self._single_node_interface
         rank_setup.set_rank_variables(self._config, rank, error_file=files.error, gloo_interface=interface)
         return files
 
 
-# The worker and the coordinator use heartbeats to check that the other process is alive.
-#
-# The worker sends a request to its node's agent, and the next one after each answer. The agent sends one heartbeat for
-# all workers of the node. A worker that gets no reply before its lease expires exits.
-
-#: The delay before reconnecting, in seconds.
+#: The delay before the heartbeat thread reconnects to the agent, in seconds.
 RECONNECT_DELAY = 0.5
 
 
 def start_heartbeat(worker: int, directory: str, lease: float, exit_record: ExitRecord) -> None:
-    """Start the heartbeat thread. It exits the process when the lease expires."""
+    """Start a thread that sends heartbeats, and that exits the process after `lease` seconds without a reply."""
 
-    def beat() -> None:
-        answered_at = time.monotonic()
+    def send_heartbeats() -> None:
+        last_reply_at = time.monotonic()
         while True:
-            expired = time.monotonic() - answered_at > lease
+            # Try once more even if the lease has expired, because this process may merely have been suspended.
+            lease_expired = time.monotonic() - last_reply_at > lease
             with contextlib.suppress(OSError), agent_connection(directory, lease / 2) as ask:
                 while ask(f"{HEARTBEAT} {worker}"):
-                    answered_at, expired = time.monotonic(), False
-            if expired:  # after one more try: the process may have been stopped meanwhile
+                    last_reply_at = time.monotonic()
+                    lease_expired = False
+
+            if lease_expired:
                 reason = f"its lease of {lease:g} s without contact to the coordinator is over"
-                with contextlib.suppress(OSError, ValueError):  # the disk is full, or stderr is closed
+                with contextlib.suppress(OSError, ValueError):  # The disk may be full, or stderr may be closed.
                     print(f"raylaunch: this worker ends itself: {reason}", file=sys.stderr, flush=True)  # noqa: T201
                 exit_record.exit(1, reason)
             time.sleep(min(RECONNECT_DELAY, lease / 4))
 
-    threading.Thread(target=beat, name="raylaunch-heartbeat", daemon=True).start()
+    threading.Thread(target=send_heartbeats, name="raylaunch-heartbeat", daemon=True).start()

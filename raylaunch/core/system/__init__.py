@@ -1,1 +1,12 @@
-"""The calls to Linux and to the CUDA driver, and the files and variables of a node."""
+"""Low-level access to the host: environment variables, directories, Linux system calls and the CUDA driver.
+
+The driver, the agents and the workers all use these modules. None of the modules imports torch, or loads Ray at import
+time, so they are cheap to use in any process. They cover three independent topics:
+
+- Environment variables. `user_env.py` decides which variables are copied from the driver or may be set by the user.
+  `env.py` builds on it to compute the environment of a worker and a rank.
+- Files. `paths.py` defines where a run stores its files on a node. Other users can often write to these locations, so
+  the files are opened through `shared_folders.py`.
+- Thin wrappers. `linux.py` wraps system calls and /proc, `cuda_driver.py` wraps libcuda, and `background.py` wraps
+  asyncio tasks.
+"""

@@ -1,4 +1,4 @@
-"""Background tasks on an event loop. Used by the driver and by the node agents."""
+"""Runs asyncio tasks that no caller awaits. The driver and the node agents use this module."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ logger = logging.getLogger("raylaunch")
 
 
 class Background:
-    """Keeps references to its tasks, as asyncio requires, and logs their exceptions."""
+    """A set of background tasks. It protects the tasks from garbage collection, and logs their exceptions."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work` as a task. An exception in it is a bug in raylaunch."""
+        """Run a coroutine as a task. The coroutine must handle its errors, so any exception is logged as a bug."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
     def cancel(self) -> None:
         """Cancel all tasks."""
@@ -28,11 +28,11 @@ class Background:
             task.cancel()
 
     async def finish(self, seconds: float) -> None:
-        """Wait until all tasks have ended, at most `seconds`."""
+        """Wait up to `seconds` for the current tasks to finish."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=seconds)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and task.exception() is not None:
             logger.error("a background task of raylaunch failed; please report this bug", exc_info=task.exception())

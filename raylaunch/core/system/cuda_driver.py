@@ -1,7 +1,8 @@
-"""Calls NVIDIA's driver library directly, for what torch doesn't report.
+"""Calls NVIDIA's driver library directly, to detect problems that torch doesn't report.
 
-torch counts GPUs with NVML, which lists them even if CUDA can't start. And it doesn't know whether another library has
-initialised CUDA.
+torch counts GPUs through NVML, which lists them even if CUDA can't be initialized. torch also doesn't know whether
+another library has already initialized CUDA. The agent uses this module to check its node, and a rank uses it before
+selecting its device.
 """
 
 from __future__ import annotations
@@ -13,12 +14,14 @@ import sys
 from collections.abc import Mapping
 
 LIBRARY = "libcuda.so.1"
-#: Timeout for `cuInit` in a new process, in seconds. Not measured.
+#: The code that driver functions return on success.
+CUDA_SUCCESS = 0
+#: Timeout for `cuInit` in a new process, in seconds. The value was chosen, not measured.
 PROBE_TIMEOUT = 20.0
 
-_PROBE = f"import ctypes; print(ctypes.CDLL({LIBRARY!r}).cuInit(0))"
+_PROBE_SCRIPT = f"import ctypes; print(ctypes.CDLL({LIBRARY!r}).cuInit(0))"
 _DEFAULT_REMEDY = "look at `nvidia-smi` and `dmesg` there; reset the GPUs, or restart the node"
-#: The name and the remedy of the usual errors of `cuInit`, by their codes in cuda.h.
+#: The name and the remedy for each common error code of `cuInit`. The codes are defined in cuda.h.
 _ERRORS = {
     3: ("CUDA_ERROR_NOT_INITIALIZED", _DEFAULT_REMEDY),
     34: ("CUDA_ERROR_STUB_LIBRARY", "remove CUDA's stubs folder from LD_LIBRARY_PATH there"),
@@ -31,42 +34,55 @@ _ERRORS = {
 
 
 def initialise() -> int:
-    """Call `cuInit` in this process, without holding the GIL. Returns its error code; 0 also if there is no driver."""
+    """Call `cuInit` without holding the GIL, and return its error code. A missing driver library counts as success."""
     try:
         return int(ctypes.CDLL(LIBRARY).cuInit(0))
     except OSError:
-        return 0
+        return CUDA_SUCCESS
 
 
 def probe(environ: Mapping[str, str]) -> int:
-    """Call `cuInit` in a new process. Returns its error code; 0 also if there is no driver, or no answer in time."""
-    line = [sys.executable, "-I", "-S", "-c", _PROBE]
+    """Call `cuInit` in a new process with the given environment, and return its error code.
+
+    An inconclusive probe counts as success, for example if the driver library is missing or the call times out.
+    """
+    command_line = [sys.executable, "-I", "-S", "-c", _PROBE_SCRIPT]
     try:
-        process = subprocess.Popen(line, env=dict(environ), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        process = subprocess.Popen(command_line, env=dict(environ), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     except OSError:
-        return 0
+        return CUDA_SUCCESS
+
     try:
-        return int(process.communicate(timeout=PROBE_TIMEOUT)[0])
+        output, _ = process.communicate(timeout=PROBE_TIMEOUT)
+        return int(output)
     except (subprocess.TimeoutExpired, ValueError):
-        process.kill()  # without waiting: it may be stuck in the kernel
-        return 0
+        process.kill()  # Don't wait for the process, because it may be stuck in the kernel.
+        return CUDA_SUCCESS
 
 
 def device_count() -> int:
-    """Return the number of GPUs with which CUDA was initialised in this process, or 0. Doesn't load the driver."""
+    """Return the number of GPUs that CUDA sees, or 0 if CUDA isn't initialized. This never loads the driver library."""
     try:
         driver = ctypes.CDLL(LIBRARY, mode=os.RTLD_NOLOAD)
     except OSError:
         return 0
     count = ctypes.c_int()
-    return 0 if driver.cuDeviceGetCount(ctypes.byref(count)) else count.value  # it fails until cuInit has run
+    error = driver.cuDeviceGetCount(ctypes.byref(count))  # This call fails unless `cuInit` has been called.
+    return count.value if error == CUDA_SUCCESS else 0
 
 
 def describe(error: int) -> str:
-    """Return a clause that names an error of `cuInit`."""
-    return f"CUDA can't start: cuInit returns {error}" + (f" ({_ERRORS[error][0]})" if error in _ERRORS else "")
+    """Describe an error code of `cuInit`, for use in a message."""
+    description = f"CUDA can't start: cuInit returns {error}"
+    if error not in _ERRORS:
+        return description
+    name, _ = _ERRORS[error]
+    return f"{description} ({name})"
 
 
 def remedy(error: int) -> str:
-    """Return what to do on a node with this error of `cuInit`."""
-    return _ERRORS[error][1] if error in _ERRORS else _DEFAULT_REMEDY
+    """Return advice on how to repair a node on which `cuInit` returns this error code."""
+    if error not in _ERRORS:
+        return _DEFAULT_REMEDY
+    _, advice = _ERRORS[error]
+    return advice

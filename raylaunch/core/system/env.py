@@ -1,7 +1,8 @@
-"""The environment variables of workers. Nothing here changes os.environ.
+"""Computes the environment variables of workers and ranks. No function in this module modifies `os.environ`.
 
-`process_env` gives the environment of a worker's process, and `rank_env` the variables that make it a rank. Together
-they set everything that torchrun sets.
+A worker starts before its rank is known, so its environment is built in two stages. `process_env` returns the variables
+that the worker has from its start. `rank_env` returns the variables that are added at its promotion, such as RANK and
+MASTER_ADDR. Together, they include every variable that torchrun sets.
 """
 
 from __future__ import annotations
@@ -15,28 +16,38 @@ from raylaunch.core.system.user_env import NEVER_COPIED, is_rays_debugger, match
 if TYPE_CHECKING:  # keeps `import raylaunch` fast
     from raylaunch.core.protocol.commands import Assignment
 
-#: Set on nodes with fake GPUs (`raylaunch.testing`): ranks there don't use CUDA.
+#: `raylaunch.testing` sets this variable on nodes with fake GPUs. Ranks on such nodes don't use CUDA.
 FAKE_GPUS = "RAYLAUNCH_FAKE_GPUS"
-#: The variables that a rank gets at its promotion, each with the fields of its `Assignment` that decide the value.
+#: The variables that are set at a promotion, each with the `Assignment` fields on which its value depends. The special
+#: name "run" means that the value depends on the run. A spare whose early imports have read one of these variables can
+#: only be promoted with the same values of those fields.
 RANK_VARIABLES = {
-    **dict.fromkeys(("RANK", "ROLE_RANK"), ("rank",)),
-    **dict.fromkeys(("WORLD_SIZE", "ROLE_WORLD_SIZE"), ("world_size",)),
-    **dict.fromkeys(("GROUP_RANK", "NODE_RANK"), ("node_rank",)),
-    **dict.fromkeys(("GROUP_WORLD_SIZE", "GLOO_SOCKET_IFNAME"), ("num_nodes",)),
-    **dict.fromkeys(("WANDB_RUN_ID", "WANDB_RUN_GROUP"), ("rank", "run")),
-    **dict.fromkeys(("TORCHELASTIC_RUN_ID", "TORCHELASTIC_MAX_RESTARTS"), ("run",)),
-    **dict.fromkeys(("ROLE_NAME", "TORCHELASTIC_USE_AGENT_STORE"), ()),
+    "RANK": ("rank",),
+    "ROLE_RANK": ("rank",),
+    "WORLD_SIZE": ("world_size",),
+    "ROLE_WORLD_SIZE": ("world_size",),
+    "GROUP_RANK": ("node_rank",),
+    "NODE_RANK": ("node_rank",),
+    "GROUP_WORLD_SIZE": ("num_nodes",),
+    "GLOO_SOCKET_IFNAME": ("num_nodes",),
+    "WANDB_RUN_ID": ("rank", "run"),
+    "WANDB_RUN_GROUP": ("rank", "run"),
+    "TORCHELASTIC_RUN_ID": ("run",),
+    "TORCHELASTIC_MAX_RESTARTS": ("run",),
+    "ROLE_NAME": (),
+    "TORCHELASTIC_USE_AGENT_STORE": (),
     "LOCAL_RANK": ("local_rank",),
     "LOCAL_WORLD_SIZE": ("local_world_size",),
     "MASTER_ADDR": ("master_addr",),
     "CUDA_VISIBLE_DEVICES": ("devices", "own_devices"),
 }
-#: Those that are new in each generation.
+#: The variables that are set at a promotion, and whose values can change with every generation.
 GENERATION_VARIABLES = frozenset(
     {"MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "RAYLAUNCH_GENERATION"}
 )
-#: Read before an actor's constructor runs: by the loader, libc, Python, Ray, and by numpy and pyarrow, which Ray 2.60
-#: imports. Only these go into a runtime_env, because `ps` and Ray's dashboard show that, and others may be secrets.
+#: The variables that are read before an actor's constructor can set them. The readers are the dynamic loader, libc,
+#: Python, Ray, numpy and pyarrow (Ray 2.60 imports the last two). Only these variables are passed in a runtime_env,
+#: because a runtime_env is visible in `ps` and in Ray's dashboard, and other variables may contain secrets.
 _READ_AT_START = (
     *("LD_*", "MALLOC_*", "GLIBC_TUNABLES", "LANG", "LC_*", "TZ", "TMPDIR", "PYTHON*", "RAY_[a-z]*"),
     *("OMP_*", "GOMP_*", "KMP_*", "MKL_*", "OPENBLAS_*", "NPY_*", "NUMPY_*", "ARROW_*"),
@@ -44,21 +55,22 @@ _READ_AT_START = (
 
 
 def without_values(text: str, env: Mapping[str, Any]) -> str:
-    """Replace the values of these variables in a text by `***`.
+    """Return `text` with every value from `env` replaced by `***`, so that a message can't leak a secret.
 
-    Values of up to three characters stay: they are no secrets, and are part of many words.
+    Values of up to three characters are kept, because they aren't secrets and occur inside many words.
     """
     for value in sorted(map(str, env.values()), key=len, reverse=True):
-        text = text.replace(value, "***") if len(value) > 3 else text
+        if len(value) > 3:
+            text = text.replace(value, "***")
     return text
 
 
 def import_env(*, use_gpu: bool) -> dict[str, str]:
     """Return variables that keep imports from using GPUs while the rank's GPUs are not known yet.
 
-    CUDA reads CUDA_VISIBLE_DEVICES only once, when it is initialised. If a module did that during its import, the
-    rank's own value would have no effect. With PYTORCH_NVML_BASED_CUDA_CHECK torch (2.13) counts GPUs by NVML, without
-    initialising CUDA; but not if CUDA_VISIBLE_DEVICES names MIG instances, as a raylet's may.
+    CUDA reads CUDA_VISIBLE_DEVICES only once, during its initialization. If an import initialized CUDA, the value that
+    the rank sets later would have no effect. PYTORCH_NVML_BASED_CUDA_CHECK makes torch 2.13 count GPUs through NVML
+    instead. This doesn't help if CUDA_VISIBLE_DEVICES lists MIG instances, as the value inherited from the raylet may.
     """
     return {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"} if use_gpu else {"CUDA_VISIBLE_DEVICES": ""}
 
@@ -75,34 +87,56 @@ def process_env(
 ) -> dict[str, str]:
     """Return the environment of a worker's process, without the variables that `rank_env` adds.
 
-    The base is `node`, the environment of a Ray worker on the node, without variables of Ray, a batch system or another
-    launcher. The variables copied from the driver override it, and the user's `env` overrides both. `cwd` is the rank's
-    working directory. The forkserver has another one, so PYTHONPATH=. must become absolute.
+    Args:
+        node: The environment of a Ray worker on this node, which serves as the base. Variables that belong to Ray, to
+            a batch system or to another launcher are removed.
+        run_id: The id of the run.
+        copied: The variables that were copied from the driver. They override `node`.
+        env: The user's `env` option. It overrides both `node` and `copied`.
+        cpus_per_worker: The number of CPUs per worker, which determines the default for OMP_NUM_THREADS.
+        use_gpu: Whether the ranks use GPUs.
+        cwd: The rank's working directory. Relative entries of PYTHONPATH are resolved against it, because the
+            forkserver runs in a different directory.
     """
     defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
     if not use_gpu:
-        defaults["ACCELERATE_USE_CPU"] = "true"  # without it accelerate runs each CPU rank as a job of its own
-    kept = ("HOSTNAME", FAKE_GPUS)
-    given = {name: value for name, value in node.items() if name in kept or not matches(name, NEVER_COPIED)}
-    if is_rays_debugger("PYTHONBREAKPOINT", given.get("PYTHONBREAKPOINT", "")):
-        del given["PYTHONBREAKPOINT"]
-    # torch reads it when it is imported. The node's value is Ray's: 2.60 sets it for every worker.
-    given["OMP_NUM_THREADS"] = str(max(1, int(cpus_per_worker)))
-    whole = {**defaults, **given, **copied, **env, "RAYLAUNCH_RUN_ID": run_id}
-    # Ray adds the folders of runtime_env to its workers' PYTHONPATH: keep them, in front of the driver's.
-    paths = [path for part in (node, whole) for path in part.get("PYTHONPATH", "").split(os.pathsep) if path]
-    if paths:
-        whole["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(os.path.join(cwd, path) for path in paths))
-    return whole
+        # Without this variable, accelerate treats each CPU rank as an independent job.
+        defaults["ACCELERATE_USE_CPU"] = "true"
+
+    always_inherited = ("HOSTNAME", FAKE_GPUS)
+    node_env = {
+        name: value for name, value in node.items() if name in always_inherited or not matches(name, NEVER_COPIED)
+    }
+    if is_rays_debugger("PYTHONBREAKPOINT", node_env.get("PYTHONBREAKPOINT", "")):
+        del node_env["PYTHONBREAKPOINT"]
+    # torch reads this variable on import. The inherited value is meaningless, because Ray 2.60 sets it in every worker.
+    node_env["OMP_NUM_THREADS"] = str(max(1, int(cpus_per_worker)))
+
+    environ = {**defaults, **node_env, **copied, **env, "RAYLAUNCH_RUN_ID": run_id}
+
+    # Ray adds the directories of the runtime_env to the node's PYTHONPATH. Keep them, ahead of the driver's entries.
+    paths = node.get("PYTHONPATH", "").split(os.pathsep) + environ.get("PYTHONPATH", "").split(os.pathsep)
+    absolute_paths = [os.path.join(cwd, path) for path in paths if path]
+    if absolute_paths:
+        unique_paths = dict.fromkeys(absolute_paths)
+        environ["PYTHONPATH"] = os.pathsep.join(unique_paths)
+    return environ
 
 
-def startup_env(wanted: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
-    """Return the wanted variables that an actor can't set for itself, unless Ray's workers have them anyway."""
-    return {name: value for name, value in wanted.items() if matches(name, _READ_AT_START) and given.get(name) != value}
+def startup_env(worker_env: Mapping[str, str], node_env: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of `worker_env` that must be passed in an actor's runtime_env.
+
+    These are the variables that are read at process start, unless the actor inherits the same value from `node_env`.
+    """
+    return {
+        name: value
+        for name, value in worker_env.items()
+        if matches(name, _READ_AT_START) and node_env.get(name) != value
+    }
 
 
 def set_by_ray(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of a Ray worker that `process_env` leaves out, and that Ray needs in an actor."""
+    """Return Ray's own variables from an environment. `process_env` removes them, but an actor must keep them."""
     return {name: value for name, value in environ.items() if name.startswith("RAY_") or is_rays_debugger(name, value)}
 
 
@@ -117,13 +151,14 @@ def rank_env(
     role: str = "default",
     agent_store: bool = False,
 ) -> dict[str, str]:
-    """Return the variables that make a process a rank: those of torchrun (torch 2.13), and the generation.
+    """Return the variables that identify a rank: torchrun's variables (torch 2.13), the run id and the generation.
 
-    LOCAL_RANK is always an index into CUDA_VISIBLE_DEVICES: see `visible_devices`. `agent_store`: whether a process
-    other than rank 0 holds the store at the master endpoint.
+    LOCAL_RANK is always an index into CUDA_VISIBLE_DEVICES (see `visible_devices`). Set `agent_store` if the TCPStore
+    at MASTER_ADDR is hosted by a process other than rank 0.
     """
     local_rank, devices = visible_devices(assignment, virtual_local_rank=virtual_local_rank)
-    rank, world_size = str(assignment.rank), str(assignment.world_size)
+    rank = str(assignment.rank)
+    world_size = str(assignment.world_size)
     return {
         "RANK": rank,
         "WORLD_SIZE": world_size,
@@ -140,10 +175,10 @@ def rank_env(
         "TORCHELASTIC_RESTART_COUNT": str(assignment.restart_count),
         "TORCHELASTIC_MAX_RESTARTS": str(max_restarts),
         "TORCHELASTIC_RUN_ID": run_id,
-        # With "True", every rank is a client of each tcp:// endpoint. So it is "False" if rank 0 holds the store.
+        # "True" makes every rank a client, even of tcp:// endpoints. It must be "False" if rank 0 hosts the store.
         "TORCHELASTIC_USE_AGENT_STORE": str(agent_store),
         "TORCHELASTIC_ERROR_FILE": error_file,
-        # Empty for CPU ranks: without the variable they would see all GPUs of the node, also those of other runs.
+        # CPU ranks need an empty value. Without the variable they would see all GPUs, including those of other runs.
         "CUDA_VISIBLE_DEVICES": ",".join(devices) if use_gpu else "",
         "RAYLAUNCH_RUN_ID": run_id,
         "RAYLAUNCH_GENERATION": str(assignment.generation),
@@ -151,66 +186,77 @@ def rank_env(
 
 
 def tracker_env(environ: Mapping[str, str], run_id: str, rank: int) -> dict[str, str]:
-    """Return variables with which Weights & Biases continues a rank's curve after the group was formed again.
+    """Return the variables that make Weights & Biases continue the same W&B run after a restart.
 
-    They are for WANDB_RESUME=allow without an id, with which each generation would begin a new curve. Every rank has an
-    id of its own: two processes with one id spoil its data, and any rank may be the one that logs.
+    This applies only if the user has set WANDB_RESUME=allow without WANDB_RUN_ID, in which case every generation would
+    start a new W&B run. Each rank receives its own id, because any rank may log, and two processes that share an id
+    corrupt its data.
     """
     if environ.get("WANDB_RESUME") != "allow" or environ.get("WANDB_RUN_ID"):
         return {}
     group = environ.get("WANDB_RUN_GROUP") or run_id
-    return {"WANDB_RUN_ID": f"{run_id}-rank{rank}" if rank else run_id, "WANDB_RUN_GROUP": group}
+    wandb_run_id = run_id if rank == 0 else f"{run_id}-rank{rank}"
+    return {"WANDB_RUN_ID": wandb_run_id, "WANDB_RUN_GROUP": group}
 
 
 def rank_title(program: str, environ: Mapping[str, str]) -> str:
-    """Return what `ps` shows for a rank with this environment, such as `train.py rank 1 of 8`."""
+    """Return the process title for a rank with this environment, such as `train.py rank 1 of 8`."""
     return f"{program} rank {environ['RANK']} of {environ['WORLD_SIZE']}"
 
 
 def visible_devices(assignment: Assignment, *, virtual_local_rank: bool) -> tuple[int, tuple[str, ...]]:
-    """Return a rank's LOCAL_RANK and the devices that it sees. LOCAL_RANK is an index into them.
+    """Return a rank's LOCAL_RANK and its visible devices. LOCAL_RANK is an index into these devices.
 
-    Usually a rank sees the devices of all workers on its node, as with torchrun. In three cases it sees only its own,
-    and LOCAL_RANK is 0:
+    Usually a rank sees the devices of all ranks on its node, as under torchrun. In three cases it sees only its own
+    devices, and LOCAL_RANK is 0:
 
     - `virtual_local_rank` is set.
-    - Workers share GPUs. There are fewer devices than ranks then, and `cuda:LOCAL_RANK`, which frameworks use, could be
-    another rank's device or none.
-    - The devices are MIG instances. CUDA (13) shows a process only the first.
+    - Ranks share GPUs, so there are fewer devices than ranks. Frameworks use `cuda:LOCAL_RANK`, which could then be the
+      wrong device or not exist.
+    - The devices are MIG instances. CUDA 13 lets a process use only the first visible instance.
     """
-    shared = 0 < len(assignment.devices) < assignment.local_world_size
-    if virtual_local_rank or shared or any(device.startswith("MIG-") for device in assignment.devices):
+    ranks_share_gpus = 0 < len(assignment.devices) < assignment.local_world_size
+    uses_mig = any(device.startswith("MIG-") for device in assignment.devices)
+    if virtual_local_rank or ranks_share_gpus or uses_mig:
         return 0, tuple(assignment.devices[position] for position in assignment.own_devices)
     return assignment.local_rank, assignment.devices
 
 
 # A GPU mask is an environment variable, such as CUDA_VISIBLE_DEVICES, that limits a process to some GPUs.
 #
-# Ray assigns GPUs from the mask with which a node's Ray was started. The mask of a driver has no effect on that.
+# Ray assigns GPUs from the mask that was set when Ray was started on the node. The driver's mask has no effect.
 
-CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
+CUDA = "CUDA_VISIBLE_DEVICES"
+HIP = "HIP_VISIBLE_DEVICES"
+ROCR = "ROCR_VISIBLE_DEVICES"
 
 
 def device_order(environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the GPUs of the mask from which Ray assigns them, in its order, or () if there is no mask."""
-    return _devices(environ.get(CUDA) or environ.get(HIP, ""))
+    """Return the GPUs in the order in which a node's GPU mask lists them, or () if the node has no mask."""
+    return _parse_mask(environ.get(CUDA) or environ.get(HIP, ""))
 
 
 def violated_mask(environ: Mapping[str, str], devices: Sequence[str], names: Sequence[str] = (CUDA, HIP, ROCR)) -> str:
-    """Return the first of these masks that lacks one of `devices`, as `NAME=value`, or "". Empty masks don't count."""
+    """Return the first GPU mask that excludes any of `devices`, as `NAME=value`, or "" if no mask does.
+
+    `names` lists the variables to check. Variables that are empty or unset are ignored.
+    """
     for name in names:
-        if (mask := _devices(environ.get(name, ""))) and not set(devices) <= set(mask):
+        allowed_devices = _parse_mask(environ.get(name, ""))
+        if allowed_devices and not set(devices).issubset(allowed_devices):
             return f"{name}={environ[name]}"
     return ""
 
 
 def rocm_conflict(environ: Mapping[str, str], devices: Sequence[str]) -> str:
-    """Return why ranks can't use these GPUs on a node whose Ray has this environment, or "".
+    """Describe a conflict between a node's ROCm masks and the GPUs that Ray assigned, or return "" if there is none.
 
-    A rank gets Ray's ids in CUDA_VISIBLE_DEVICES, which ROCm reads too, and none of ROCm's masks. So the ids must be
-    indices of the whole machine. They aren't if they count within ROCR_VISIBLE_DEVICES, which Ray 2.60 doesn't read.
+    A rank receives Ray's GPU ids in CUDA_VISIBLE_DEVICES, which ROCm also reads, and doesn't inherit ROCm's own masks.
+    Ray's ids must therefore be indices among all GPUs of the host. That isn't the case if Ray was started with
+    ROCR_VISIBLE_DEVICES, because Ray 2.60 ignores this variable and numbers the remaining GPUs from 0.
     """
-    mask = violated_mask(environ, [device for device in devices if device.isdigit()], (ROCR, HIP))
+    indices = [device for device in devices if device.isdigit()]
+    mask = violated_mask(environ, indices, names=(ROCR, HIP))
     if not mask:
         return ""
     return (
@@ -219,5 +265,5 @@ def rocm_conflict(environ: Mapping[str, str], devices: Sequence[str]) -> str:
     )
 
 
-def _devices(mask: str) -> tuple[str, ...]:
+def _parse_mask(mask: str) -> tuple[str, ...]:
     return tuple(mask.split(",")) if mask else ()

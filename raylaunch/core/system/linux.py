@@ -1,9 +1,9 @@
-"""What psutil and `os` don't provide on Linux: pidfds, exact start times, raw fields of /proc, titles, holes in files.
+"""Wrappers for Linux features that psutil and the `os` module don't provide, or don't provide in every Python build.
 
-A pidfd is a file descriptor that refers to one process, even if its pid is reused, and becomes readable when the
-process ends. conda's Python has no `os.pidfd_open` and `signal.pidfd_send_signal`, because it is built with the headers
-of an older Linux. So this module makes both system calls directly, with every Python. Older builds, such as
-conda-forge's 3.11.7, also lack `os.memfd_create`.
+The most important feature is the pidfd: a file descriptor that refers to one process even if its pid is reused, and
+that becomes readable when the process exits. conda's Python lacks `os.pidfd_open` and `signal.pidfd_send_signal`,
+because it is built against old kernel headers. Older builds, such as conda-forge's 3.11.7, also lack `os.memfd_create`.
+This module therefore always makes these calls through ctypes.
 """
 
 from __future__ import annotations
@@ -20,32 +20,41 @@ from pathlib import Path
 from setproctitle import setproctitle
 
 #: The numbers of the system calls, which are the same on every architecture that torch supports.
-_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
-#: From Linux's headers.
-_MFD_CLOEXEC, _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 1, 0xC040FF0B, 1 << 3
-_FALLOC_FL_KEEP_SIZE, _FALLOC_FL_PUNCH_HOLE = 1, 2
-#: `struct pidfd_info`: its mask and its exit code.
+_PIDFD_SEND_SIGNAL = 424
+_PIDFD_OPEN = 434
+
+# Constants from the Linux headers.
+_MFD_CLOEXEC = 1
+_PIDFD_GET_INFO = 0xC040FF0B
+_PIDFD_INFO_EXIT = 1 << 3
+_FALLOC_FL_KEEP_SIZE = 1
+_FALLOC_FL_PUNCH_HOLE = 2
+
+#: The fields `mask` and `exit_code` of `struct pidfd_info`. The fields between them are skipped.
 _PIDFD_INFO = struct.Struct("Q52xi")
+#: The lowest number that `high_descriptor` returns.
 _HIGH_DESCRIPTOR = 100
+
 _libc = ctypes.CDLL(None, use_errno=True)
 _syscall = _libc.syscall
 _syscall.restype = ctypes.c_long
 
 
 def open_pidfd(pid: int) -> int:
-    """Return a pidfd of a process. Programs that this process executes don't inherit it. Raises OSError."""
-    return _call(_PIDFD_OPEN, pid, 0)
+    """Open a pidfd for a process, with close-on-exec set. Raises OSError."""
+    return _system_call(_PIDFD_OPEN, pid, 0)
 
 
 def send_signal(pidfd: int, signal: int) -> None:
-    """Send a signal to the process. Raises OSError."""
-    _call(_PIDFD_SEND_SIGNAL, pidfd, signal, 0, 0)
+    """Send a signal to the process to which a pidfd refers. Raises OSError."""
+    _system_call(_PIDFD_SEND_SIGNAL, pidfd, signal, 0, 0)
 
 
 def reaped_status(pidfd: int) -> int | None:
-    """Return the wait status of a process that its parent has reaped, or None. Linux keeps it since 6.15."""
+    """Return the wait status of a process that has been reaped, or None if it is unavailable, as before Linux 6.15."""
+    request = _PIDFD_INFO.pack(_PIDFD_INFO_EXIT, 0)
     try:
-        mask, status = _PIDFD_INFO.unpack(fcntl.ioctl(pidfd, _PIDFD_GET_INFO, _PIDFD_INFO.pack(_PIDFD_INFO_EXIT, 0)))
+        mask, status = _PIDFD_INFO.unpack(fcntl.ioctl(pidfd, _PIDFD_GET_INFO, request))
     except OSError:
         return None
     return int(status) if mask & _PIDFD_INFO_EXIT else None
@@ -53,89 +62,101 @@ def reaped_status(pidfd: int) -> int | None:
 
 def open_memory_file(name: str) -> int:
     """Return the descriptor of a new file in memory, like `os.memfd_create`. Raises OSError."""
-    return _checked(_libc.memfd_create(name.encode(), _MFD_CLOEXEC))
+    return _check_errno(_libc.memfd_create(name.encode(), _MFD_CLOEXEC))
 
 
 def punch_hole(path: Path, size: int) -> None:
-    """Free the space of a file's first `size` bytes. The offsets of the rest don't change. Raises OSError."""
+    """Deallocate the first `size` bytes of a file. The remaining data keeps its offsets. Raises OSError."""
     mode = _FALLOC_FL_KEEP_SIZE | _FALLOC_FL_PUNCH_HOLE
     with path.open("r+b") as file:
-        _checked(_libc.fallocate(file.fileno(), mode, ctypes.c_int64(0), ctypes.c_int64(size)))
+        _check_errno(_libc.fallocate(file.fileno(), mode, ctypes.c_int64(0), ctypes.c_int64(size)))
 
 
-def _call(number: int, *arguments: int) -> int:
-    return _checked(_syscall(*map(ctypes.c_long, (number, *arguments))))
+def _system_call(number: int, *arguments: int) -> int:
+    c_arguments = [ctypes.c_long(argument) for argument in arguments]
+    return _check_errno(_syscall(ctypes.c_long(number), *c_arguments))
 
 
-def _checked(result: int) -> int:
+def _check_errno(result: int) -> int:
+    """Return the result of a libc call, or raise OSError if the result indicates a failure."""
     if result < 0:
         error = ctypes.get_errno()
         raise OSError(error, os.strerror(error))
     return result
 
 
-#: Indices of fields in /proc/PID/stat after the command's name (`man proc`: fields 3 to 6, 9, 22 and 52).
-STATE, PARENT, GROUP, SESSION, FLAGS, STARTED, EXIT_CODE = 0, 1, 2, 3, 6, 19, 49
+# Indices into the result of `stat_fields`. Add 3 to obtain the number of the field in `man proc`.
+STATE = 0
+PARENT = 1
+GROUP = 2
+SESSION = 3
+FLAGS = 6
+STARTED = 19
+EXIT_CODE = 49
+
 #: `struct ucred`: pid, uid, gid.
 _UCRED = struct.Struct("iII")
 
 
 def start_time(pid: int) -> int | None:
-    """Return when a process started, in clock ticks after boot, or None. With the pid it identifies the process."""
+    """Return the start time of a process in clock ticks since boot, or None if the process doesn't exist."""
     fields = stat_fields(pid)
     return int(fields[STARTED]) if fields else None
 
 
 def stat_fields(pid: int) -> list[bytes]:
-    """Return the fields of /proc/PID/stat from the third on, or an empty list if there is no such process."""
+    """Return the fields of /proc/PID/stat that follow the command name, or [] if the process doesn't exist."""
     try:
-        file = os.open(f"/proc/{pid}/stat", os.O_RDONLY)  # less than half as slow as Path.read_bytes
+        file = os.open(f"/proc/{pid}/stat", os.O_RDONLY)  # This is more than twice as fast as Path.read_bytes.
     except OSError:
         return []
     try:
         data = os.read(file, 4096)
-    except OSError:  # it has just ended
+    except OSError:  # The process has just exited.
         return []
     finally:
         os.close(file)
-    return data[data.rindex(b")") + 2 :].split()  # the command's name may contain spaces and parentheses
+
+    # The command name is in parentheses, and may itself contain spaces and parentheses.
+    end_of_name = data.rindex(b")")
+    return data[end_of_name + 2 :].split()
 
 
 def open_files(pid: int) -> Iterator[str]:
-    """Iterate over the paths of a process's open files. If it has ended or belongs to another user, there are none.
+    """Yield the paths of a process's open files. Yield nothing if the process has exited or belongs to another user.
 
-    psutil's `open_files` omits deleted files, and its stat calls block on a file system that doesn't answer.
+    psutil's `open_files` is unsuitable, because it omits deleted files, and blocks if a file system hangs.
     """
     with contextlib.suppress(OSError):
         for descriptor in os.listdir(f"/proc/{pid}/fd"):
-            with contextlib.suppress(OSError):  # it was closed
+            with contextlib.suppress(OSError):  # The file was closed in the meantime.
                 yield os.readlink(f"/proc/{pid}/fd/{descriptor}")
 
 
-def high_descriptor(opened: int) -> int:
-    """Move an open file to a high descriptor: programs may expect low numbers to be free."""
-    high = fcntl.fcntl(opened, fcntl.F_DUPFD_CLOEXEC, _HIGH_DESCRIPTOR)
-    os.close(opened)
-    return high
+def high_descriptor(descriptor: int) -> int:
+    """Move a file descriptor to a high number and return that number. Programs may expect low numbers to be free."""
+    new_descriptor = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, _HIGH_DESCRIPTOR)
+    os.close(descriptor)
+    return new_descriptor
 
 
 @contextlib.contextmanager
 def short_path(path: Path) -> Iterator[str]:
     """Yield an equivalent of `path` that fits into the 107 bytes of a Unix socket's address. Raises OSError."""
-    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    directory_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        yield f"/proc/self/fd/{folder}/{path.name}"
+        yield f"/proc/self/fd/{directory_fd}/{path.name}"
     finally:
-        os.close(folder)
+        os.close(directory_fd)
 
 
 def set_title(title: str) -> None:
     """Set the title that `ps` and `top` show for this process. It is cut to the length of the original command line.
 
-    The first call in an interpreter must precede changes to existing environment variables: setproctitle (1.3) locates
-    the command line through the first one.
+    The first call in a process must come before any change to an existing environment variable. setproctitle 1.3 uses
+    the address of the first variable to locate the command line in memory.
     """
-    # Without SPT_NOENV, setproctitle overwrites /proc/PID/environ, by which a run's processes are found.
+    # Without SPT_NOENV, setproctitle overwrites /proc/PID/environ, which the agent needs to recognize the process.
     was_set = "SPT_NOENV" in os.environ
     os.environ.setdefault("SPT_NOENV", "1")
     setproctitle(title)
@@ -150,19 +171,28 @@ def is_own_user(connection: socket.socket) -> bool:
 
 
 def free_memory() -> tuple[int, int]:
-    """Return the available and the total memory in bytes: of the machine, or of the container if that has less left."""
+    """Return the available and the total memory, in bytes.
+
+    The figures describe the host or the container, whichever has less memory available.
+    """
+    meminfo = {}
     with open("/proc/meminfo", encoding="ascii") as file:
-        machine = {name: int(value) * 1024 for name, value, *_ in map(str.split, file)}
-    found = [(machine["MemAvailable:"], machine["MemTotal:"])]
-    for folder, limit, usage, cache in (
-        ("/sys/fs/cgroup", "memory.max", "memory.current", "inactive_file"),
-        ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),  # v1
-    ):
-        with contextlib.suppress(OSError, ValueError, KeyError):  # the limit may be "max"
-            total, used, stat = (Path(folder, name).read_text() for name in (limit, usage, "memory.stat"))
-            reclaimable = dict(map(str.split, stat.splitlines()))[cache]
-            found.append((int(total) - int(used) + int(reclaimable), int(total)))
-    return min(found)
+        for line in file:
+            name, kibibytes, *_ = line.split()
+            meminfo[name] = int(kibibytes) * 1024
+    candidates = [(meminfo["MemAvailable:"], meminfo["MemTotal:"])]
+
+    cgroup_v2 = ("/sys/fs/cgroup", "memory.max", "memory.current", "inactive_file")
+    cgroup_v1 = ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
+    for directory, limit_file, usage_file, cache_key in (cgroup_v2, cgroup_v1):
+        with contextlib.suppress(OSError, ValueError, KeyError):  # The files may be missing, or the limit may be "max".
+            limit = int(Path(directory, limit_file).read_text())
+            usage = int(Path(directory, usage_file).read_text())
+            stat_lines = Path(directory, "memory.stat").read_text().splitlines()
+            statistics = dict(line.split() for line in stat_lines)
+            reclaimable_cache = int(statistics[cache_key])
+            candidates.append((limit - usage + reclaimable_cache, limit))
+    return min(candidates)
 
 
 def usable_cpus(cgroups: str = "/sys/fs/cgroup") -> int:

@@ -1,4 +1,9 @@
-"""The folders on a node: the run's own folder, and the folder of the logs."""
+"""Defines and creates the two kinds of directory that a run uses on each node.
+
+- The agent's directory contains sockets, exit records and control pages. It is private, and is removed with the agent.
+- The log directory outlives the run. A rank's files are in `<root>/<run id>/generation_<n>/<rank>/`, where the root is
+  the `log_dir` option or, by default, a directory in Ray's session directory.
+"""
 
 from __future__ import annotations
 
@@ -17,133 +22,154 @@ from raylaunch.core.system import shared_folders
 
 
 def run_folder(name: str, token: str) -> str:
-    """Return the run's folder on this node, and create it if needed. It holds sockets and exit records.
+    """Create the agent's directory for the run called `name`, if necessary, and return its path. Raises OSError.
 
-    Only the user that runs Ray can enter it. Other users can neither rename it nor create it first, since its name is
-    derived from the run's token. It is not below Ray's folder, to which Ray 2.61 lets all users write. Raises OSError.
+    Only the user who runs Ray can enter the directory. Other users can't create it first, because its name is derived
+    from the secret `token`.
     """
     return make_private(run_folder_path(name, token))
 
 
 def run_folder_path(name: str, token: str) -> str:
-    """Return the path of the run's folder. It is in /tmp if other users could rename it beside Ray's folder.
+    """Return the path of the agent's directory, in a location where other users can't rename it.
 
-    With `image_uri` each agent has a container of its own. Ray 2.61 lets podman share only Ray's folder with them.
+    Ray 2.61 lets all users write to its temporary directory, so the agent's directory is placed next to that directory,
+    or in /tmp if that location isn't safe either. The exception is a runtime_env with `image_uri`. Each agent then runs
+    in its own podman container, and Ray 2.61 shares only its temporary directory with the containers.
     """
-    context = _ray()
-    shared = context.get_temp_dir()
-    place = os.path.dirname(shared)
-    # Several nodes can share a machine.
-    known = hashlib.sha256(f"{token}-{context.get_node_id()}".encode()).hexdigest()[:16]
-    if "container" not in os.environ:  # podman sets it
-        shared = place if is_safe(place) else "/tmp"  # noqa: S108
-    return os.path.join(shared, f"raylaunch-{name}-{known}")
+    context = _ray_context()
+    ray_temp_dir = context.get_temp_dir()
+    if "container" in os.environ:  # podman sets this variable.
+        parent = ray_temp_dir
+    elif is_safe(os.path.dirname(ray_temp_dir)):
+        parent = os.path.dirname(ray_temp_dir)
+    else:
+        parent = "/tmp"  # noqa: S108
+
+    # The node id is included because several Ray nodes can share a host.
+    digest = hashlib.sha256(f"{token}-{context.get_node_id()}".encode()).hexdigest()[:16]
+    return os.path.join(parent, f"raylaunch-{name}-{digest}")
 
 
 def make_private(path: str) -> str:
-    """Create a folder that only this user can enter, if it doesn't exist. Raises OSError."""
+    """Create a directory that only this user can enter, or verify an existing one. Return `path`, or raise OSError."""
     shared_folders.make_folder(path)
-    found = os.lstat(path)
-    permissions = found.st_mode & 0o777  # A folder inherits the set-group-ID bit, as on a volume with an fsGroup.
-    if found.st_uid != os.geteuid() or permissions != 0o700 or not stat.S_ISDIR(found.st_mode):
+    status = os.lstat(path)
+    # Ignore the set-group-ID bit, which a directory may inherit, for example on a Kubernetes volume with an fsGroup.
+    permissions = status.st_mode & 0o777
+    is_private = status.st_uid == os.geteuid() and permissions == 0o700
+    if not is_private or not stat.S_ISDIR(status.st_mode):
         raise PermissionError(f"{path}: must be a folder that only user {os.geteuid()} can enter; remove it")
     return path
 
 
-def is_safe(folder: str) -> bool:
-    """Whether files of this user in this folder are safe from being renamed by other users."""
-    path = Path(folder).resolve()
+def is_safe(directory: str) -> bool:
+    """Return whether this user can create files in a directory that no other user can then rename."""
+    path = Path(directory).resolve()
     if not os.access(path, os.W_OK):
         return False
-    found = [one.stat() for one in (path, *path.parents)]
-    open_to_others = stat.S_IWGRP | stat.S_IWOTH
-    return all(
-        one.st_uid in (0, os.geteuid()) and (one.st_mode & stat.S_ISVTX or not one.st_mode & open_to_others)
-        for one in found
-    )
+
+    for ancestor in (path, *path.parents):
+        status = ancestor.stat()
+        has_trusted_owner = status.st_uid in (0, os.geteuid())
+        is_writable_by_others = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+        is_sticky = status.st_mode & stat.S_ISVTX
+        if not has_trusted_owner or (is_writable_by_others and not is_sticky):
+            return False
+    return True
 
 
 def log_root() -> str:
-    """Return the default folder of logs and journals on this node. Ray's dashboard lists the files there."""
+    """Return the default directory for logs and journals on this node. Ray's dashboard lists the files in it."""
     return os.path.join(session_folder(), "logs", "raylaunch")
 
 
-def make_as_rays_user(session: str, *folders: str, private: bool = False) -> None:
-    """Create folders as the user that owns this Ray session, if this driver runs as root and Ray doesn't.
+def make_as_rays_user(session: str, *directories: str, private: bool = False) -> None:
+    """Create directories in the name of the user who runs Ray, so that agents and ranks can write to them.
 
-    Agents and ranks write to them too. Does nothing if that user can't create them.
-    `private`: whether the folders, but not their parents, get mode 700.
+    This function acts only if the driver runs as root and Ray doesn't. It ignores a failure to create a directory.
+
+    Args:
+        session: Ray's session directory, whose owner is taken to be the user who runs Ray.
+        *directories: The directories to create.
+        private: Whether to create the directories, but not their parents, with mode 700.
     """
-    user = os.stat(session)
-    if os.geteuid() == 0 and user.st_uid != 0:
-        identity: dict[str, Any] = {"user": user.st_uid, "group": user.st_gid, "extra_groups": ()}
+    status = os.stat(session)
+    if os.geteuid() == 0 and status.st_uid != 0:
+        identity: dict[str, Any] = {"user": status.st_uid, "group": status.st_gid, "extra_groups": ()}
         mode = ["-m", "700"] if private else []
-        subprocess.call(["mkdir", "-p", *mode, "--", *folders], stderr=subprocess.DEVNULL, **identity)
+        subprocess.call(["mkdir", "-p", *mode, "--", *directories], stderr=subprocess.DEVNULL, **identity)
 
 
 def session_folder() -> str:
-    """Return Ray's session folder on this node."""
-    context = _ray()
-    folder: str = os.path.join(context.get_temp_dir(), context.get_session_name())
-    return folder
+    """Return Ray's session directory on this node."""
+    context = _ray_context()
+    directory: str = os.path.join(context.get_temp_dir(), context.get_session_name())
+    return directory
 
 
-def _ray() -> Any:
-    import ray  # `raylaunch report` needs only the names of the folders
+def _ray_context() -> Any:
+    import ray  # The import is lazy, because `raylaunch report` uses this module without needing Ray.
 
     return ray.get_runtime_context()
 
 
 @dataclass(frozen=True)
 class RankFiles:
-    """The files that a rank writes."""
+    """The paths of the files that a rank writes."""
 
     stdout: str
     stderr: str
-    #: TORCHELASTIC_ERROR_FILE.
+    #: The value of TORCHELASTIC_ERROR_FILE, to which torch's `@record` writes an exception.
     error: str
 
 
 def make_rank_folder(root: str, run_id: str, generation: int, rank: int) -> RankFiles:
-    """Create a rank's folder. Rename the files of an earlier run with the same id. Raises OSError."""
-    folder = rank_folder(root, run_id, generation, rank)
+    """Create a rank's log directory with empty log files, and return their paths. Raises OSError.
+
+    Files from an earlier run with the same id are renamed instead of being overwritten.
+    """
+    directory = rank_folder(root, run_id, generation, rank)
     names = ("stdout.log", "stderr.log", "error.json")
-    files = RankFiles(*(os.path.join(folder, name) for name in names))
+    files = RankFiles(*(os.path.join(directory, name) for name in names))
     shared_folders.make_log_folder(os.path.join(root, run_id))
-    with shared_folders.own_folder(folder, create=0o777) as checked:
+    with shared_folders.own_folder(directory, create=0o777) as checked_directory:
         for name in names:
-            _set_aside(checked / name)
-    for path in (files.stdout, files.stderr):  # messages name these files, even if the rank fails before it writes
+            _archive_old_file(checked_directory / name)
+
+    # Create the files now, because error messages refer to them even if the rank fails before it writes anything.
+    for path in (files.stdout, files.stderr):
         open(path, "xb", opener=shared_folders.opener).close()
     return files
 
 
-def _set_aside(path: Path) -> None:
-    """Add the time to the name of an earlier run's file. Remove an empty file or a link."""
+def _archive_old_file(path: Path) -> None:
+    """Append the modification time to the name of a file. An empty file or a symbolic link is removed instead."""
     with contextlib.suppress(FileNotFoundError):
-        found = path.lstat()
-        if found.st_size and not stat.S_ISLNK(found.st_mode):
-            path.rename(f"{path}.{time.strftime('%Y%m%d-%H%M%S', time.localtime(found.st_mtime))}")
+        status = path.lstat()
+        if status.st_size and not stat.S_ISLNK(status.st_mode):
+            timestamp = time.strftime("%Y%m%d-%H%M%S", time.localtime(status.st_mtime))
+            path.rename(f"{path}.{timestamp}")
         else:
             path.unlink()
 
 
 def rank_folder(root: str, run_id: str, generation: int, rank: int) -> str:
-    """Return the folder of a rank's logs."""
+    """Return the path of a rank's log directory."""
     return os.path.join(root, run_id, f"generation_{generation}", str(rank))
 
 
 def remove_old_logs(root: str, run_id: str, generation: int, kept: int) -> None:
-    """Remove the logs of a run's generations on this node, except the first and the last `kept`."""
-    with contextlib.suppress(OSError), shared_folders.own_folder(os.path.join(root, run_id)) as run:
-        for folder in run.glob("generation_*"):
-            number = folder.name.rpartition("_")[2]
+    """Remove a run's logs on this node, except for generation 1 and the `kept` most recent generations."""
+    with contextlib.suppress(OSError), shared_folders.own_folder(os.path.join(root, run_id)) as run_directory:
+        for directory in run_directory.glob("generation_*"):
+            number = directory.name.rpartition("_")[2]
             if number.isdecimal() and 1 < int(number) <= generation - kept:
-                shutil.rmtree(folder, ignore_errors=True)
+                shutil.rmtree(directory, ignore_errors=True)
 
 
 def no_logs(root: str, error: OSError) -> str:
-    """Return why logs can't be written, as the end of a sentence."""
+    """Return the message for an error that occurred while creating log files below `root`."""
     reason = f"the ranks' logs can't be written below {root}: {error.strerror}"
     if isinstance(error, PermissionError):
         return f"{reason}. Set log_dir or --log-dir to a folder of your own"

@@ -14,6 +14,7 @@ from raylaunch.core.node import deaths
 from raylaunch.core.node.agent import NodeAgent
 from raylaunch.core.node.hooks import AgentHooks
 from raylaunch.core.node.processes import end_process
+from raylaunch.core.node.rank_requests import HeartbeatResult
 from raylaunch.core.node.worker import WorkerGoneError
 from raylaunch.core.protocol.commands import Assignment, KillWorkers, Process, Promote, StopWorkers
 from raylaunch.core.protocol.events import WorkerReturned
@@ -47,7 +48,7 @@ def test_a_spare_may_die_before_its_promotion(agent, caplog):
         raise WorkerGoneError
 
     async def story() -> None:
-        agent._background, agent._run, agent._failed = Background(), SimpleNamespace(run_id="run"), {}
+        agent._background, agent._run, agent._failed_ranks = Background(), SimpleNamespace(run_id="run"), {}
         agent._deaths = NoDeaths()
         agent._workers = {7: SimpleNamespace(join=join)}
         promote = Promote(
@@ -68,7 +69,7 @@ def test_a_failed_command_does_not_skip_the_others(agent):
 
     killed, kill = [], KillWorkers(workers=(1,), collect_errors=False)
     agent._run, agent._handlers = None, {StopWorkers: stop, KillWorkers: lambda command, _: killed.append(command)}
-    agent._execute(CommandBatch(1, (StopWorkers(workers=(1,), seconds=10.0), kill), {}), None)
+    agent._execute_batch(CommandBatch(1, (StopWorkers(workers=(1,), seconds=10.0), kill), {}), None)
     assert killed == [kill]
     assert "Too many open files" in agent.emitted[0].text
 
@@ -89,7 +90,7 @@ def test_a_hung_earlier_process_is_named(agent, monkeypatch):
         return False
 
     monkeypatch.setattr(module, "ended_within", hangs)
-    ending = asyncio.run(agent._free_slot([Process(4321, 1)], "rank 3 on host"))
+    ending = asyncio.run(agent._wait_for_gpu_release([Process(4321, 1)], "rank 3 on host"))
     (message,) = agent.emitted
     assert all(fact in text for fact in ("rank 3 on host", "4321") for text in (message.text, ending.message))
     assert ending.kind is EndKind.CANNOT_WORK
@@ -102,12 +103,12 @@ def test_a_replaced_worker_can_be_inspected_before_its_heartbeat_ends_it(agent, 
 
     async def story() -> None:
         lost: asyncio.Queue[int] = asyncio.Queue()
-        agent._relay = SimpleNamespace(beat=lambda _: asyncio.sleep(0, result=True))
+        agent._relay = SimpleNamespace(send_heartbeat=lambda _: asyncio.sleep(0, HeartbeatResult(is_replaced=True)))
         agent._deaths = deaths.Deaths(
-            "token", str(tmp_path), (), lambda worker, *_: lost.put_nowait(worker), exiting=print
+            "token", str(tmp_path), (), lambda worker, *_: lost.put_nowait(worker), on_exiting=print
         )
         agent._deaths.watch(1, Process(process.pid, start_time(process.pid)))
-        await agent._heartbeat(1)
+        await agent._handle_heartbeat(1)
         print("alive", file=process.stdin, flush=True)
         assert process.stdout.readline() == "alive\n"
         assert await lost.get() == 1
@@ -127,7 +128,7 @@ def test_deaths_at_once_need_one_search(tmp_path, monkeypatch):
             str(tmp_path),
             (),
             lambda worker, *_: lost.append(worker),
-            exiting=print,
+            on_exiting=print,
         )
         for worker in range(5):
             watched.watch(worker, Process(2**22 + 1 + worker, 1))  # no pid is that high: it has ended
@@ -145,11 +146,11 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
 
     async def story() -> None:
         agent._workers, agent._steps = {1: SimpleNamespace(close=list)}, SimpleNamespace(forget=str)
-        agent._deaths = deaths.Deaths("token", str(tmp_path), (), agent._lost, exiting=agent._exiting)
+        agent._deaths = deaths.Deaths("token", str(tmp_path), (), agent._report_lost, on_exiting=agent._report_exiting)
         agent._deaths.watch(1, known)
         assert end_process(known, 60)
         agent._deaths._on_exit(1)
-        agent._call_failed(1, WorkerGoneError())
+        agent._handle_call_error(1, WorkerGoneError())
         await agent._deaths._background.finish(60)
 
     asyncio.run(story())
@@ -164,7 +165,9 @@ def test_the_death_of_a_reaped_process_has_a_cause(agent, python, tmp_path, monk
     process, endings = python("input()"), []
 
     async def story() -> None:
-        watched = deaths.Deaths("token", str(tmp_path), (), lambda _, ending, __: endings.append(ending), exiting=print)
+        watched = deaths.Deaths(
+            "token", str(tmp_path), (), lambda _, ending, __: endings.append(ending), on_exiting=print
+        )
         watched.watch(1, Process(process.pid, start_time(process.pid)))
         process.kill()
         process.wait()

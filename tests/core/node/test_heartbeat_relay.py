@@ -27,7 +27,7 @@ def test_a_failed_first_connection_is_tried_again(monkeypatch):
     async def watch() -> str:
         ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         relay = HeartbeatRelay(None, address, 0.0, lambda reason: ended.done() or ended.set_result(reason))
-        watching = asyncio.create_task(relay._watch())  # without a coordinator, whose answer is late then
+        watching = asyncio.create_task(relay._monitor_connection())  # without a coordinator, whose answer is late then
         reason = await ended
         watching.cancel()
         return reason

@@ -61,7 +61,7 @@ def mode_of(path: Path | str) -> int:
 @pytest.fixture
 def shared(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A folder to which all users can write, as to Ray's. Other users can't reach pytest's own folders."""
-    monkeypatch.setattr(shared_folders, "_partners", set())
+    monkeypatch.setattr(shared_folders, "_trusted_users", set())
     umask = os.umask(0o022)
     folder = Path(tempfile.mkdtemp(dir="/tmp"))
     folder.chmod(0o777)
