@@ -41,9 +41,9 @@ def snapshots(monkeypatch):
 
     async def take(link, original=CoordinatorLink.shorten_history):
         await original(link)
-        taken.append(link._snapshot[0])
+        taken.append(link._backup[0])
 
-    monkeypatch.setattr(coordinator_link, "SNAPSHOT_EVENTS", 5)
+    monkeypatch.setattr(coordinator_link, "MAX_HISTORY_EVENTS", 5)
     monkeypatch.setattr(CoordinatorLink, "shorten_history", take)
     return taken
 

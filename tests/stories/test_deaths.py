@@ -88,7 +88,7 @@ def test_an_interruption_doesnt_lose_an_agent(one_node):
     nodes = object.__new__(Nodes)
     nodes._links = {"a": link}
     nodes._on_event = lambda _: nodes._links.clear()  # which ends the story
-    nodes._lost = lambda *how: lost.append(how)
+    nodes._on_agent_lost = lambda *how: lost.append(how)
 
     async def story() -> None:
         listening = asyncio.create_task(nodes._listen(link))
@@ -98,5 +98,5 @@ def test_an_interruption_doesnt_lose_an_agent(one_node):
         await listening
 
     asyncio.run(story())
-    assert link.received == 1
+    assert link.last_received_event == 1
     assert not lost

@@ -33,7 +33,7 @@ def test_the_driver_keeps_nothing_of_old_generations(one_node, start, monkeypatc
             time.sleep(600)
         assert context.generation > 60
 
-    monkeypatch.setattr(coordinator_link, "SNAPSHOT_EVENTS", 10)
+    monkeypatch.setattr(coordinator_link, "MAX_HISTORY_EVENTS", 10)
     run = start(train, max_restarts=-1, no_progress=None, isolation="process")
     counts = []
     for generation in (10, 60):

@@ -82,7 +82,7 @@ def test_output_goes_on_after_an_interruption(one_node, tmp_path, capfdbinary):
     nodes._console = console
 
     async def story() -> None:
-        taking = asyncio.create_task(nodes._take_output(NodeLink("a", 1, agent)))
+        taking = asyncio.create_task(nodes._forward_output(NodeLink("a", 1, agent)))
         await agent.__ray_ready__.remote()
         ray.kill(agent, no_restart=False)
         await taking

@@ -141,7 +141,7 @@ def test_too_many_workers_are_refused_with_the_resources(one_node, start):
 def test_an_infeasible_worker_is_reported(one_node, start):
     error = start(os.getpid, num_workers=1, resources_per_worker={"CPU": 64}, timeouts=Timeouts(placement=0)).error()
     assert "wanted: 1 x {CPU: 64}" in str(error)
-    assert "has free: CPU 4 of 4" in str(error)
+    assert "4/4 CPU free" in str(error)
     assert "INFEASIBLE" in str(error)
 
 

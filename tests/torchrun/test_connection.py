@@ -57,6 +57,6 @@ def test_a_cluster_that_wants_a_token_is_recognised(mode, wanted):
     program = [sys.executable, "-c", "print(flush=True); input()", *raylet]
     with subprocess.Popen(program, env={"RAY_AUTH_MODE": mode}, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as fake:
         fake.stdout.readline()
-        assert connection._wants_token("head:1") is wanted
-        assert not connection._wants_token("head:11")
+        assert connection._requires_token("head:1") is wanted
+        assert not connection._requires_token("head:11")
         fake.communicate(b"\n")

@@ -1,1 +1,31 @@
-"""The driver's side of a run: reserves resources, carries out commands, writes the journal and shows output."""
+"""The code that runs in the driver, which is the process that calls `raylaunch.run` or executes `raylaunch run`.
+
+The coordinator decides what happens in a run, but it is a pure state machine that can neither observe nor change the
+cluster. The driver does both on its behalf. It reports changes in the cluster to the coordinator as *events*, and
+executes the *commands* that the coordinator returns: it creates placement groups, and tells the agent on each node to
+start, promote or kill workers. The driver also writes the journal, shows the output of the ranks, and returns the
+result to the user.
+
+Read these modules first, in this order:
+
+    session.py            sets up a run in the user's thread, waits for the result, and cleans up
+    loop.py               exchanges events and commands with the coordinator, in a background thread
+    executor.py           executes the commands
+    nodes.py              starts the node agents and communicates with them
+    placement.py          creates placement groups and polls the state of the cluster
+
+The remaining modules can be read in any order:
+
+    coordinator_link.py   calls the coordinator, and restores its state if Ray has restarted it
+    run_handle.py         turns the outcome of a run into a result or an exception
+    connection.py         connects to Ray or starts Ray, and uploads local directories
+    discovery.py          finds the Ray clusters on this host
+    caller.py             supports runs that are started by a Ray task or actor, such as a Tune trial
+    console.py            shows the output of the ranks
+    console_logging.py    shows raylaunch's own messages
+    signals.py            handles SIGINT, SIGTERM and SIGUSR1
+    hooks.py              defines the interface between the driver and the plugins
+
+Many functions check `ray.is_initialized()` before they call Ray. The user may call `ray.shutdown()` at any time, and
+Ray 2.60 would respond to the next call by silently running `ray.init()` again.
+"""

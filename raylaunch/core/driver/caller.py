@@ -1,8 +1,15 @@
-"""The Ray task or actor that starts a run: what it holds, and the bundles that it has reserved for the run's workers.
+"""Supports runs that are started from inside a Ray task or actor, which this module calls the *caller*.
 
-A Tune trial runs in the first bundle of a placement group, and Ray schedules its children in that group
-(`placement_group_capture_child_tasks`). If the free bundles of such a group hold the minimum, the run *borrows* them:
-it requests no group of its own, and removes none. `session.py` decides that once; `executor.py` hands the bundles out.
+The typical caller is a Ray Tune trial. Tune reserves a placement group for each trial, runs the trial in the first
+bundle, and expects the trial's workers to use the other bundles (`placement_group_capture_child_tasks`). If the run
+requested placement groups of its own, it would reserve the resources twice.
+
+So if the run's minimum size fits into the free bundles of the caller's placement group, the run *borrows* these
+bundles, and neither creates nor removes any placement group. `Session` makes this choice once, by calling
+`Caller.borrow`. The `Executor` then serves the coordinator's requests from `BorrowedBundles`.
+
+Several runs may share a placement group. Each run therefore *claims* its bundles in Ray's key-value store. The key is
+"<placement group id>:<bundle index>", and the value is the run id. A claim is valid while the run's coordinator exists.
 """
 
 from __future__ import annotations
@@ -26,13 +33,13 @@ from raylaunch.options import RunSpec, count_fitting, describe_resources
 
 logger = logging.getLogger("raylaunch")
 
-#: How long to wait for bundles that seem to be in use, and the pause between two checks, in seconds. Ray 2.60 reports
-#: changes of free resources some tenths of a second late, such as the end of the previous run.
-SETTLE_SECONDS = 3.0
-AGAIN_SECONDS = 0.1
+#: How long to wait for bundles that appear to be in use, and how often to check them, in seconds. Ray 2.60 reports
+#: freed resources, for example after the previous run, with a delay of a few tenths of a second.
+SETTLE_TIMEOUT = 3.0
+SETTLE_POLL_INTERVAL = 0.1
 #: Poll interval for a bundle that is lost or on an unwanted node, in seconds.
 POLL_INTERVAL = 1.0
-#: The namespace in Ray's key-value store that says which run has borrowed a bundle.
+#: The namespace of the claims in Ray's key-value store.
 CLAIMS = "raylaunch-bundles"
 
 Resources = Mapping[str, float]
@@ -40,194 +47,275 @@ Resources = Mapping[str, float]
 
 @dataclass(frozen=True)
 class Caller:
-    """The task or actor that has started a run. A driver holds nothing."""
+    """The Ray task or actor that has started a run. For a plain driver process, all fields have their defaults."""
 
-    #: What Ray has assigned to it.
-    held: Resources = field(default_factory=dict)
-    #: Its placement group, and the resources of that group's bundles by index.
+    #: The resources that Ray has assigned to the caller itself.
+    resources: Resources = field(default_factory=dict)
+    #: The placement group in which the caller runs.
     group: PlacementGroup | None = None
+    #: The resources of each bundle in the placement group, by bundle index.
     bundles: Mapping[int, Resources] = field(default_factory=dict)
-    #: Whether Ray schedules its children in that group. Otherwise the bundles may be meant for others.
-    captures: bool = False
+    #: Whether Ray schedules the caller's child tasks in the placement group. If not, the bundles may be meant for other
+    #: work, and the run doesn't borrow them.
+    captures_child_tasks: bool = False
 
     @classmethod
     def current(cls) -> Caller:
-        """Return the caller. Ray 2.60 knows a task's placement group only on the task's own thread."""
+        """Return the current caller. Ray 2.60 only reports the placement group on the task's own thread."""
         if not ray_private.in_worker():
             return cls()
-        context, group = ray.get_runtime_context(), ray.util.get_current_placement_group()
+
+        context = ray.get_runtime_context()
+        group = ray.util.get_current_placement_group()
         bundles = {} if group is None else placement_group_table(group)["bundles"]
-        captures = bool(context.should_capture_child_tasks_in_placement_group)
-        return cls(context.get_assigned_resources(), group, bundles, captures)
+        return cls(
+            resources=context.get_assigned_resources(),
+            group=group,
+            bundles=bundles,
+            captures_child_tasks=bool(context.should_capture_child_tasks_in_placement_group),
+        )
 
     def borrow(self, spec: RunSpec) -> RunSpec:
-        """Return `spec` with the bundles that the run borrows, and a maximum that they hold; or unchanged.
+        """Try to borrow bundles from the caller's placement group, and return the updated spec.
 
-        The run's coordinator must exist: other runs leave the bundles alone as long as it does.
+        On success, `borrowed` contains the bundle indices, and the run's maximum size is reduced to fit them. Otherwise
+        `spec` is returned unchanged. The run's coordinator must already exist, because it keeps the claims valid.
         """
-        bounds, total = spec.bounds, _sum(list(self.bundles.values()))
-        left = {name: amount - self.held.get(name, 0.0) for name, amount in total.items()}
-        pinned = placement.NODE_LABEL in (
-            spec.label_selector or {}
-        )  # as by `elastic/gpu_indices.py`, to GPUs outside of it
-        if self.group is None or not self.captures or pinned:
+        # `elastic/gpu_indices.py` pins a run to nodes in order to use particular GPUs outside the placement group.
+        is_pinned_to_nodes = placement.NODE_LABEL in (spec.label_selector or {})
+        if self.group is None or not self.captures_child_tasks or is_pinned_to_nodes:
             return spec
-        if count_fitting(spec.bundle_resources, left) < bounds.min_units:
+
+        bounds = spec.bounds
+        group_resources = self._group_resources()
+        unused_resources = {name: amount - self.resources.get(name, 0.0) for name, amount in group_resources.items()}
+        if count_fitting(spec.bundle_resources, unused_resources) < bounds.min_units:
             return spec
-        prefix, suitable = f"{self.group.id.hex()}:", placement.suitable_nodes(spec)
-        free = self._free_bundles(self.group, prefix, spec.run_id)
-        nodes = {index: node for index, node in enumerate(placement.nodes_of(self.group)) if node in suitable}
-        places: list[int] = []
-        for index, count in Counter(fitting_places(spec, self.bundles, free, nodes)).items():
-            key = f"{prefix}{index}".encode()
-            if len(places) < bounds.max_units and ray_private.put_new(key, spec.run_id.encode(), CLAIMS):
-                places += [index] * min(count, bounds.max_units - len(places))
-        if len(places) < bounds.min_units:
+
+        indices = self._claim_bundles(self.group, spec)
+        if len(indices) < bounds.min_units:
             self.delete_claims(spec.run_id)
             return spec
-        limited = spec.limited_to(len(places))
-        most = limited.bounds.max_workers
-        level = logging.WARNING if most < bounds.max_workers else logging.INFO
+
+        limited_spec = spec.limited_to(len(indices))
+        max_workers = limited_spec.bounds.max_workers
+        level = logging.WARNING if max_workers < bounds.max_workers else logging.INFO
         logger.log(
-            level, "%s uses its caller's placement group, which has room for %d of its workers", spec.run_id, most
+            level,
+            "%s uses its caller's placement group, which fits %d/%d workers",
+            spec.run_id,
+            max_workers,
+            bounds.max_workers,
         )
-        return replace(limited, borrowed=tuple(places[: limited.bounds.max_units]))
+        return replace(limited_spec, borrowed=tuple(indices[: limited_spec.bounds.max_units]))
+
+    def _claim_bundles(self, group: PlacementGroup, spec: RunSpec) -> list[int]:
+        """Claim free bundles up to the run's maximum size, and return their indices as `fitting_places` does."""
+        prefix = f"{group.id.hex()}:"
+        suitable_nodes = placement.suitable_nodes(spec)
+        free_resources = self._free_bundles(group, prefix, spec.run_id)
+        nodes = {index: node for index, node in enumerate(placement.nodes_of(group)) if node in suitable_nodes}
+        capacities = Counter(fitting_places(spec, self.bundles, free_resources, nodes))
+
+        indices: list[int] = []
+        for index, capacity in capacities.items():
+            missing_count = spec.bounds.max_units - len(indices)
+            if missing_count <= 0:
+                break
+            key = f"{prefix}{index}".encode()
+            is_claimed = ray_private.put_new(key, spec.run_id.encode(), CLAIMS)
+            if is_claimed:
+                indices += [index] * min(capacity, missing_count)
+        return indices
+
+    def _group_resources(self) -> dict[str, float]:
+        """Return the total resources of the caller's placement group."""
+        return _sum_resources(list(self.bundles.values()))
 
     def delete_claims(self, run_id: str) -> None:
-        """Delete a run's claims. Those of a run whose caller was killed are deleted by the group's next run."""
-        assert self.group is not None, "only bundles of a group are claimed"
-        with contextlib.suppress(Exception):  # the run's result matters more, if Ray's GCS is gone
+        """Delete a run's claims. If the caller is killed first, the next run in the placement group deletes them."""
+        assert self.group is not None, "only a caller with a placement group has claims"
+        with contextlib.suppress(Exception):  # An error from Ray's GCS must not replace the result of the run.
             for key in ray_private.keys(f"{self.group.id.hex()}:".encode(), CLAIMS):
                 if ray_private.get(key, CLAIMS) == run_id.encode():
                     ray_private.delete(key, CLAIMS)
 
     def _free_bundles(self, group: PlacementGroup, prefix: str, run_id: str) -> dict[int, Resources]:
-        """Return the free resources of the bundles that no other run has borrowed. Waits until Ray is up to date."""
-        until = time.monotonic() + SETTLE_SECONDS
+        """Return the free resources of each bundle that no other run has claimed.
+
+        Ray's figures may be stale. If anyone but the caller appears to use the placement group, this method waits up to
+        `SETTLE_TIMEOUT` for the resources to become free.
+        """
+        deadline = time.monotonic() + SETTLE_TIMEOUT
         while True:
-            claimed, available = _claimed(prefix, run_id), ray.available_resources()
-            free: dict[int, Resources] = {  # under the names that Ray 2.60 gives to a bundle's resources
-                index: {name: available.get(f"{name}_group_{index}_{group.id.hex()}", 0.0) for name in bundle}
-                for index, bundle in self.bundles.items()
-                if index not in claimed
-            }
-            if _sum([*free.values(), self.held]) == _sum(list(self.bundles.values())) or time.monotonic() > until:
-                return free
-            time.sleep(AGAIN_SECONDS)
+            claimed_indices = _bundles_claimed_by_others(prefix, run_id)
+            cluster_resources = ray.available_resources()
+            free_by_bundle: dict[int, Resources] = {}
+            for index, bundle in self.bundles.items():
+                if index not in claimed_indices:
+                    suffix = f"_group_{index}_{group.id.hex()}"  # This is how Ray 2.60 names a bundle's resources.
+                    free_by_bundle[index] = {name: cluster_resources.get(name + suffix, 0.0) for name in bundle}
 
-    def own_cpus(self) -> float:
-        """Return the CPUs that the caller holds outside of any placement group."""
-        return self.held.get("CPU", 0.0) if self.group is None else 0.0
+            is_only_used_by_caller = (
+                _sum_resources([*free_by_bundle.values(), self.resources]) == self._group_resources()
+            )
+            if is_only_used_by_caller or time.monotonic() > deadline:
+                return free_by_bundle
+            time.sleep(SETTLE_POLL_INTERVAL)
 
-    def describe(self, spec: RunSpec, free: Resources) -> str:
-        """Return what the caller holds of the resources that the run waits for, with a remedy; or ''."""
+    def cpus_outside_placement_group(self) -> float:
+        """Return the number of CPUs that the caller has reserved, or 0 if it runs in a placement group."""
+        return self.resources.get("CPU", 0.0) if self.group is None else 0.0
+
+    def describe(self, spec: RunSpec, free_resources: Resources) -> str | None:
+        """Return advice for the user if the caller has reserved resources that the run lacks, and None otherwise."""
         if spec.borrowed:
             return "the run uses only its caller's placement group, and waits for bundles on lost or unusable nodes"
-        wanted, units = spec.bundle_resources, spec.bounds.min_units
-        scarce = {name for name, amount in wanted.items() if free.get(name, 0.0) < amount * units} or set(wanted)
-        held = self.held if self.group is None else _sum(list(self.bundles.values()))
-        if not any(held.get(name) for name in scarce):
-            return ""
+
+        bundle = spec.bundle_resources
+        bundle_count = spec.bounds.min_units
+        scarce_names = {
+            name for name, amount in bundle.items() if free_resources.get(name, 0.0) < amount * bundle_count
+        }
+        if not scarce_names:  # The cluster has enough in total, so any resource may be lacking on individual nodes.
+            scarce_names = set(bundle)
+
+        reserved_resources = self.resources if self.group is None else self._group_resources()
+        if not any(reserved_resources.get(name) for name in scarce_names):
+            return None
+
+        reservation = describe_resources(reserved_resources)
         if self.group is None:
             return (
-                f"the task or actor that has started this run itself holds {describe_resources(held)}, which the"
+                f"the task or actor that has started this run itself holds {reservation}, which the"
                 " workers can't use: give it num_cpus=0 and no GPUs, because workers reserve their own resources"
             )
-        text = f"the caller's own placement group holds {describe_resources(held)}, but the run can't use it: "
-        if not self.captures:
+        text = f"the caller's own placement group holds {reservation}, but the run can't use it: "
+        if not self.captures_child_tasks:
             return f"{text}schedule the caller with placement_group_capture_child_tasks=True, or outside of the group"
         return (
-            f"{text}besides the caller's {describe_resources(self.held)}, it needs free bundles for {units} x"
-            f" {describe_resources(wanted)} on suitable nodes. For a Tune trial, reserve {_factory(spec)}"
+            f"{text}besides the caller's {describe_resources(self.resources)}, it needs free bundles for"
+            f" {bundle_count} x {describe_resources(bundle)} on suitable nodes."
+            f" For a Tune trial, reserve {_tune_factory_code(spec)}"
         )
 
 
-def _factory(spec: RunSpec) -> str:
+def _tune_factory_code(spec: RunSpec) -> str:
     """Return the code with which a Tune trial reserves bundles for the run's minimum."""
-    units, strategy = spec.bounds.min_units, spec.placement_strategy
-    workers = f"[{spec.bundle_resources}] * {units}"
-    if units == 1 or strategy == "PACK":
+    bundle_count = spec.bounds.min_units
+    strategy = spec.placement_strategy
+    workers = f"[{spec.bundle_resources}] * {bundle_count}"
+    if bundle_count == 1 or strategy == "PACK":
         return f"tune.PlacementGroupFactory([{{'CPU': 1}}] + {workers})"
-    # The strategy would also apply to a bundle of the trial, which would then need a node of its own or room on theirs.
+    # The trial's own bundle is left empty. Otherwise the strategy would apply to that bundle too, and would require
+    # either an extra node or extra capacity on the workers' node.
     return f"tune.PlacementGroupFactory([{{}}] + {workers}, strategy={strategy!r})"
 
 
 def fitting_places(
     spec: RunSpec, bundles: Mapping[int, Resources], free: Mapping[int, Resources], nodes: Mapping[int, str]
 ) -> list[int]:
-    """Return a bundle's index for each of the run's bundles that fits into it. `nodes`: of the bundles to consider."""
-    wanted, by_node = spec.bundle_resources, dict[str, list[int]]()
+    """Return the indices of the caller's bundles that the run can use.
+
+    One of the caller's bundles may be large enough for several of the run's bundles. Its index is then repeated.
+
+    Args:
+        spec: The run's specification.
+        bundles: The total resources of each of the caller's bundles, by index.
+        free: The free resources of each bundle, by index.
+        nodes: The node of each bundle, by index. Bundles that are missing here aren't used.
+    """
+    request = spec.bundle_resources
+    indices_by_node: dict[str, list[int]] = {}
     for index, node in nodes.items():
-        # Ray doesn't say which of a bundle's several GPUs a part of it has.
-        if "GPU" not in wanted or bundles[index].get("GPU", 0.0) <= max(1.0, wanted["GPU"]):
-            by_node.setdefault(node, []).extend([index] * count_fitting(wanted, free.get(index, {})))
+        # A bundle with several GPUs can't be split, because Ray doesn't report which GPUs belong to which part.
+        would_split_gpus = "GPU" in request and bundles[index].get("GPU", 0.0) > max(1.0, request["GPU"])
+        if not would_split_gpus:
+            capacity = count_fitting(request, free.get(index, {}))
+            indices_by_node.setdefault(node, []).extend([index] * capacity)
+
     if spec.placement_strategy == "STRICT_PACK":
-        return max(by_node.values(), key=len, default=[])
-    most = 1 if spec.placement_strategy == "STRICT_SPREAD" else None
-    return [index for places in by_node.values() for index in places[:most]]
+        return max(indices_by_node.values(), key=len, default=[])
+    if spec.placement_strategy == "STRICT_SPREAD":
+        return [indices[0] for indices in indices_by_node.values() if indices]
+    return [index for indices in indices_by_node.values() for index in indices]
 
 
-def _claimed(prefix: str, run_id: str) -> set[int]:
-    """Return the bundles that other runs have borrowed, and delete the claims of runs that have ended."""
+def _bundles_claimed_by_others(prefix: str, run_id: str) -> set[int]:
+    """Return the indices of the bundles that other runs have claimed, and delete stale claims."""
     claims = {key: ray_private.get(key, CLAIMS) or b"" for key in ray_private.keys(prefix.encode(), CLAIMS)}
-    living = {actor["name"] for actor in ray.util.list_named_actors(True)} - {actor_name(run_id)}
-    ended = {key for key, holder in claims.items() if actor_name(holder.decode()) not in living}
-    for key in ended:
-        ray_private.delete(key, CLAIMS)
-    return {int(key.removeprefix(prefix.encode())) for key in claims.keys() - ended}
+    live_actors = {actor["name"] for actor in ray.util.list_named_actors(True)}
+    live_actors.discard(actor_name(run_id))  # A claim with this run's id was left by an earlier run with the same id.
+
+    claimed_indices = set()
+    for key, claiming_run in claims.items():
+        if actor_name(claiming_run.decode()) in live_actors:
+            claimed_indices.add(int(key.removeprefix(prefix.encode())))
+        else:
+            ray_private.delete(key, CLAIMS)
+    return claimed_indices
 
 
-def _sum(parts: Sequence[Resources]) -> dict[str, float]:
-    """Add resources up, with Ray's precision."""
-    total = {name: round(sum(part.get(name, 0.0) for part in parts), 4) for name in set().union(*parts)}
-    return {name: amount for name, amount in total.items() if amount}
+def _sum_resources(parts: Sequence[Resources]) -> dict[str, float]:
+    """Add up resources, round the totals to Ray's precision of four decimals, and omit totals of zero."""
+    totals = {}
+    for name in set().union(*parts):
+        amount = round(sum(part.get(name, 0.0) for part in parts), 4)
+        if amount:
+            totals[name] = amount
+    return totals
 
 
 class BorrowedBundles:
-    """Serves the coordinator's requests for groups from the caller's bundles. Runs on the driver's loop."""
+    """Serves the coordinator's requests for placement groups from the caller's bundles, on the driver loop.
 
-    def __init__(self, group: PlacementGroup, places: Sequence[int]) -> None:
+    The coordinator requests and releases placement groups as usual. Each of these groups is in fact a subset of the
+    bundles in the caller's placement group.
+    """
+
+    def __init__(self, group: PlacementGroup, indices: Sequence[int]) -> None:
         self._group = group
-        self._free = list(places)
-        #: For each of the coordinator's groups, the indices of its bundles in the caller's group.
-        self._taken: dict[int, list[int]] = {}
+        self._free_indices = list(indices)
+        #: The indices of the caller's bundles that make up each of the coordinator's groups, by group id.
+        self._indices_by_group: dict[int, list[int]] = {}
 
     async def take(self, request: RequestBundles) -> PlacementGroup:
-        """Wait until enough bundles on the wanted nodes are free, and take them. Returns the caller's group."""
+        """Wait for enough free bundles, assign them to a request, and return the caller's placement group."""
         while True:
-            nodes = await self._nodes()
-            allowed = set(request.only_nodes or nodes) - {"", *request.avoid_nodes}
-            found = [index for index in self._free if nodes[index] in allowed][: request.bundles]
-            if len(found) == request.bundles:
-                for index in found:
-                    self._free.remove(index)
-                self._taken[request.group] = found
+            nodes = await self._bundle_nodes()
+            allowed_nodes = set(request.only_nodes or nodes) - {placement.NO_NODE, *request.avoid_nodes}
+            candidates = [index for index in self._free_indices if nodes[index] in allowed_nodes]
+            indices = candidates[: request.bundles]
+            if len(indices) == request.bundles:
+                for index in indices:
+                    self._free_indices.remove(index)
+                self._indices_by_group[request.group] = indices
                 return self._group
             await asyncio.sleep(POLL_INTERVAL)
 
-    def give_back(self, number: int) -> None:
-        """Make the bundles of one of the coordinator's groups available to its later requests."""
-        self._free += self._taken.pop(number, ())
+    def give_back(self, group_id: int) -> None:
+        """Make the bundles that were assigned to a group id available to later requests."""
+        self._free_indices += self._indices_by_group.pop(group_id, ())
 
     def translate(self, command: Command) -> Command:
-        """Return a command for an agent, with the index that its bundle has in the caller's group."""
+        """Convert the bundle index of a `StartWorker` command to an index into the caller's placement group."""
         if isinstance(command, StartWorker):
-            return replace(command, bundle=self._taken[command.group][command.bundle])
+            return replace(command, bundle=self._indices_by_group[command.group][command.bundle])
         return command
 
-    async def placed(self, number: int) -> tuple[str, ...]:
-        """Wait until the bundles of one of the coordinator's groups have nodes, and return these.
+    async def wait_for_nodes(self, group_id: int) -> tuple[str, ...]:
+        """Wait until all bundles that are assigned to a group id are placed, and return their nodes.
 
-        `ready()` would also wait for the lost bundles of its other groups.
+        `PlacementGroup.ready()` isn't suitable, because it would wait for all of the caller's bundles.
         """
-        indices = self._taken[number]
+        indices = self._indices_by_group[group_id]
         while True:
-            nodes = await self._nodes()
+            nodes = await self._bundle_nodes()
             if all(nodes[index] for index in indices):
                 return tuple(nodes[index] for index in indices)
             await asyncio.sleep(POLL_INTERVAL)
 
-    async def _nodes(self) -> tuple[str, ...]:
-        if not ray.is_initialized():  # otherwise Ray 2.60 would start a new session
+    async def _bundle_nodes(self) -> tuple[str, ...]:
+        if not ray.is_initialized():  # Ray 2.60 would reinitialize itself after a shutdown.
             raise ConnectionError("the connection to Ray is closed")
         return await asyncio.get_running_loop().run_in_executor(None, placement.nodes_of, self._group)

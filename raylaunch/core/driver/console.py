@@ -1,6 +1,8 @@
 """Shows the ranks' output on the driver's console.
 
-Ray's log forwarding isn't used, because it adds prefixes and drops repeated lines (2.60).
+Each rank writes its stdout and stderr to log files. The node's agent reads these files (`node/rank_output.py`), and
+`nodes.py` passes the data to the `Console`. Ray's own log forwarding isn't used, because it adds prefixes and drops
+repeated lines (Ray 2.60).
 """
 
 from __future__ import annotations
@@ -27,103 +29,127 @@ logger = logging.getLogger("raylaunch")
 
 _STREAMS = ("stdout", "stderr")
 #: How long the console may take to write the last lines at the end of a run, in seconds.
-CLOSE_SECONDS = 1.0
-HIDE_CURSOR, SHOW_CURSOR = b"\x1b[?25l", b"\x1b[?25h"
+CLOSE_TIMEOUT = 1.0
+HIDE_CURSOR = b"\x1b[?25l"
+SHOW_CURSOR = b"\x1b[?25h"
 
 
 class Console:
-    """Shows the ranks' output that `logs` selects. Lines that match a filter are also written to files in `folder`.
+    """Writes the rank output that `logs` selects to the driver's stdout and stderr.
 
-    A separate thread writes, because a console can block: `less` reads only what it shows.
+    Lines that match one of the filters in `logs` are also copied to files in `directory`. All writing happens in a
+    separate thread, because a write can block indefinitely, for example if the output is piped into `less`.
     """
 
-    def __init__(self, logs: Logs, folder: str) -> None:
+    def __init__(self, logs: Logs, directory: str) -> None:
         self._thread = futures.ThreadPoolExecutor(1, "raylaunch-console")
-        #: The last call of `_show_line` for `show_last_line`.
-        self._shown: futures.Future[None] | None = None
+        #: The most recent write that `show_last_line` has submitted to the thread.
+        self._status_line_write: futures.Future[None] | None = None
         self._logs = logs
-        self._folder = folder
+        self._directory = directory
         self._world_size = 0
         self._cursor_hidden: dict[str, bool] = {}
-        #: The text in the terminal's last line. See `show_last_line`.
-        self._line = ""
+        #: The text that `show_last_line` is currently displaying.
+        self._status_line = ""
         self._files: dict[str, IO[bytes]] = {}
-        self._mergers = {name: Merger(_writer(name)) for name in _STREAMS}
-        self._consequences = Consequences(_log_consequence)
-        words = {"stdout": logs.duplicate_stdout_filters, "stderr": logs.duplicate_stderr_filters}
-        self._filters = {name: Filter(some, self._writer_to(name)) for name, some in words.items() if some}
+        self._mergers = {name: Merger(_stream_writer(name)) for name in _STREAMS}
+        self._traceback_filter = CollateralTracebackFilter(_log_collateral_failure)
 
-    def shows(self, rank: Assignment) -> bool:
-        """Return whether the console shows any output of this rank."""
-        return bool(self._logs.plain(rank.rank, rank.local_rank, rank.world_size) or self._logs.teed(rank.local_rank))
+        patterns_by_stream = {"stdout": logs.duplicate_stdout_filters, "stderr": logs.duplicate_stderr_filters}
+        self._filters: dict[str, Filter] = {}
+        for stream, patterns in patterns_by_stream.items():
+            if patterns:
+                self._filters[stream] = Filter(patterns, self._filter_file_writer(stream))
+
+    def shows(self, assignment: Assignment) -> bool:
+        """Return whether the console shows any output of the rank with this assignment."""
+        if self._logs.plain(assignment.rank, assignment.local_rank, assignment.world_size):
+            return True
+        return bool(self._logs.teed(assignment.local_rank))
 
     def begin_generation(self, run_id: str, world_size: int) -> None:
-        """Say how to see the ranks that are left out, once for each world size in a row."""
+        """If the world size has changed and is too large to show all ranks, tell the user how to see the others."""
         if world_size != self._world_size and self._logs.leaves_out_ranks(world_size):
-            last = world_size - 1
-            others = f"raylaunch logs {run_id} --rank 1-{last - 1} --follow"
-            logger.info("the console shows ranks 0 and %d; `%s` shows the others", last, others)
+            last_rank = world_size - 1
+            command_line = f"raylaunch logs {run_id} --rank 1-{last_rank - 1} --follow"
+            logger.info("the console shows ranks 0 and %d; `%s` shows the others", last_rank, command_line)
         self._world_size = world_size
 
     async def show(self, output: Output) -> None:
-        """Write output to the console. Returns when it is written."""
+        """Write rank output to the console, and wait until it has been written."""
         await asyncio.get_running_loop().run_in_executor(self._thread, self._write, output)
 
     def show_last_line(self, text: str) -> None:
-        """Show a text in the last line of a terminal until something else is written. "" erases that line.
+        """Show a status text in the last line of the terminal, until other output replaces it.
 
-        The text is skipped if the console is blocked.
+        An empty text erases the line. The update is skipped if the previous update is still waiting to be written.
         """
-        if self._shown is None or self._shown.done():
-            with contextlib.suppress(RuntimeError):  # Python is exiting, and starts no more work in threads
-                self._shown = self._thread.submit(self._show_line, text)
+        if self._status_line_write is None or self._status_line_write.done():
+            with contextlib.suppress(RuntimeError):  # Thread pools accept no work while Python is exiting.
+                self._status_line_write = self._thread.submit(self._write_status_line, text)
 
     def close(self) -> None:
         """Write incomplete last lines and close the files. If the console is blocked, the thread does that later."""
-        with contextlib.suppress(RuntimeError):  # Python is exiting
-            futures.wait([self._thread.submit(self._finish)], CLOSE_SECONDS)
+        with contextlib.suppress(RuntimeError):  # Thread pools accept no work while Python is exiting.
+            futures.wait([self._thread.submit(self._finish)], CLOSE_TIMEOUT)
         self._thread.shutdown(wait=False)
 
-    # -- in the thread -----------------------------------------------------------------------------------------------
+    # -- methods that run in the writer thread -------------------------------------------------------------------------
 
     def _write(self, output: Output) -> None:
-        self._show_line("")
+        self._write_status_line("")
         for source, data in output:
-            if shown := self._consequences.leave_out(source, data):
-                self._mergers[source.stream].show(source, shown)
-                if shown.rfind(HIDE_CURSOR) != shown.rfind(SHOW_CURSOR):
-                    self._cursor_hidden[source.stream] = shown.rfind(HIDE_CURSOR) > shown.rfind(SHOW_CURSOR)
+            visible_data = self._traceback_filter.feed(source, data)
+            if visible_data:
+                self._mergers[source.stream].show(source, visible_data)
+                self._track_cursor(source.stream, visible_data)
             if source.prefix is not None and source.stream in self._filters:
-                try:
-                    self._filters[source.stream].copy(source, data)
-                except OSError as error:
-                    del self._filters[source.stream]
-                    path = self._filter_path(source.stream)
-                    logger.warning("%s can't be written: %s; the run goes on without it", path, error)
+                self._copy_matching_lines(source, data)
 
-    def _show_line(self, text: str) -> None:
-        """Show this text in the terminal's last line until something else is written. "": erase it."""
-        if (text or self._line) and is_terminal(sys.stderr):
-            for merger in self._mergers.values() if text else ():
-                merger.end_line()
-            _writer("stderr")(f"{ERASE}{text}\r".encode() if text else ERASE.encode())
-        self._line = text
+    def _track_cursor(self, stream: str, data: bytes) -> None:
+        """Remember whether the last cursor code in `data` hides or shows the terminal's cursor."""
+        if HIDE_CURSOR in data or SHOW_CURSOR in data:
+            self._cursor_hidden[stream] = data.rfind(HIDE_CURSOR) > data.rfind(SHOW_CURSOR)
+
+    def _copy_matching_lines(self, source: Source, data: bytes) -> None:
+        """Copy the lines that match the stream's filter to a file. An I/O error disables the filter."""
+        try:
+            self._filters[source.stream].copy(source, data)
+        except OSError as error:
+            del self._filters[source.stream]
+            path = self._filter_path(source.stream)
+            logger.warning("%s can't be written: %s; the run continues without this file", path, error)
+
+    def _write_status_line(self, text: str) -> None:
+        """Replace the status line by `text`, if stderr is a terminal."""
+        if (text or self._status_line) and is_terminal(sys.stderr):
+            write = _stream_writer("stderr")
+            if text:
+                for merger in self._mergers.values():
+                    merger.end_line()
+                write(f"{ERASE}{text}\r".encode())
+            else:
+                write(ERASE.encode())
+        self._status_line = text
 
     def _finish(self) -> None:
-        for source, data in self._consequences.rest():
+        """Flush all buffered output, restore the cursor, and close the files."""
+        for source, data in self._traceback_filter.flush():
             self._mergers[source.stream].show(source, data)
         for merger in self._mergers.values():
             merger.finish()
-        for name, hidden in self._cursor_hidden.items():  # by the progress bar of a rank that was killed
+
+        # A progress bar leaves the cursor hidden if its rank is killed.
+        for name, hidden in self._cursor_hidden.items():
             if hidden and is_terminal(getattr(sys, name)):
-                _writer(name)(SHOW_CURSOR)
+                _stream_writer(name)(SHOW_CURSOR)
         for file in self._files.values():
             file.close()
 
     def _filter_path(self, stream: str) -> str:
-        return os.path.join(self._folder, f"filtered_{stream}.log")
+        return os.path.join(self._directory, f"filtered_{stream}.log")
 
-    def _writer_to(self, stream: str) -> Callable[[bytes], None]:
+    def _filter_file_writer(self, stream: str) -> Callable[[bytes], None]:
         """Return a function that writes to a stream's filter file. The first call opens the file."""
 
         def write(data: bytes) -> None:
@@ -135,24 +161,27 @@ class Console:
         return write
 
 
-def _log_consequence(source: Source, error: str) -> None:
-    kind, _, message = error.partition(": ")
-    ending = Ending(EndKind.RAISED, error_type=kind, message=message, collateral=True)
+def _log_collateral_failure(source: Source, error: str) -> None:
+    error_type, _, message = error.partition(": ")
+    ending = Ending(EndKind.RAISED, error_type=error_type, message=message, collateral=True)
     logger.info(
-        "rank %d %s, usually a consequence of another rank's failure; the console leaves out such tracebacks",
+        "rank %d %s (traceback hidden: probably caused by another rank's failure)",
         source.rank,
         ending.describe(),
     )
 
 
-def _writer(name: str) -> Callable[[bytes], None]:
-    """Return a function that writes to the current sys.stdout or sys.stderr, which notebooks and pytest replace."""
+def _stream_writer(name: str) -> Callable[[bytes], None]:
+    """Return a function that writes bytes to sys.stdout or sys.stderr.
+
+    The stream is looked up for each write, because notebooks and pytest replace it.
+    """
 
     def write(data: bytes) -> None:
         stream = getattr(sys, name)
-        with contextlib.suppress(OSError, ValueError, AttributeError):  # the stream is closed or None
+        with contextlib.suppress(OSError, ValueError, AttributeError):  # The stream may be closed or None.
             if hasattr(stream, "buffer"):
-                stream.flush()  # text that was written before comes first
+                stream.flush()  # Keep buffered text ahead of the new bytes.
                 stream.buffer.write(data)
             else:
                 stream.write(data.decode(errors="replace"))
@@ -162,61 +191,69 @@ def _writer(name: str) -> Callable[[bytes], None]:
 
 
 # -- tracebacks that another rank's failure has caused -----------------------------------------------------------------
-# When a rank dies, each of the others prints that its connection was closed. These tracebacks would hide the cause.
+# When a rank dies, all other ranks print a traceback about a closed connection, which would bury the root cause.
 
 #: One traceback, up to the line that names the exception. torch (2.13) may add a prefix to each line.
-_ONE = rb"(?P=who)Traceback \(most recent call last\):\n(?:(?P=who) .*\n)+(?P=who)\S.*\n"
-#: A traceback, and those of the exceptions that were raised while it was handled.
-_TRACEBACK = re.compile(
-    rb"^(?P<who>(?:\[rank\d+\]: )?)"
-    + _ONE.replace(b"(?P=who)", b"", 1)
-    + rb"(?:\n(?P=who)(?:During handling of|The above exception was).*\n\n"
-    + _ONE
+_SINGLE_TRACEBACK = rb"(?P=prefix)Traceback \(most recent call last\):\n(?:(?P=prefix) .*\n)+(?P=prefix)\S.*\n"
+#: A traceback, followed by the tracebacks of any chained exceptions.
+_CHAINED_TRACEBACK = re.compile(
+    rb"^(?P<prefix>(?:\[rank\d+\]: )?)"
+    + _SINGLE_TRACEBACK.replace(b"(?P=prefix)", b"", 1)
+    + rb"(?:\n(?P=prefix)(?:During handling of|The above exception was).*\n\n"
+    + _SINGLE_TRACEBACK
     + rb")*(?:\[rank\d+\]: .*\n)*",
     re.MULTILINE,
 )
 #: An incomplete traceback at the end of the data.
-_BEGUN = re.compile(
+_INCOMPLETE_TRACEBACK = re.compile(
     rb"^(\[rank\d+\]: )?Traceback \(most recent call last\):\n((\[rank\d+\]: )? .*\n)*.*\Z", re.MULTILINE
 )
-_PREFIX = re.compile(r"^\[rank\d+\]: ", re.MULTILINE)
+_RANK_PREFIX = re.compile(r"^\[rank\d+\]: ", re.MULTILINE)
 #: The first exception of a traceback: the first line that isn't indented, and the rest of its message.
-_EXCEPTION = re.compile(r"(?<=\n)\S(?:.|\n(?!\n|Traceback ))*")
+_FIRST_EXCEPTION = re.compile(r"(?<=\n)\S(?:.|\n(?!\n|Traceback ))*")
 #: How many bytes after a traceback are searched for further lines of the exception's message.
-MESSAGE = 1000
+MESSAGE_LOOKAHEAD_BYTES = 1000
 
 
-class Consequences:
-    """Removes the tracebacks of ranks that have lost a peer."""
+class CollateralTracebackFilter:
+    """Removes the tracebacks of collateral failures, such as "connection closed by peer", from rank output.
+
+    `log` is called with the source and the exception text of the first removed traceback in each generation.
+    """
 
     def __init__(self, log: Callable[[Source, str], None]) -> None:
-        self._log = log  # called with the first such exception of each generation
+        self._log = log
         self._logged_generation = 0
-        self._begun: dict[Source, bytes] = {}
+        self._buffers: dict[Source, bytes] = {}
 
-    def leave_out(self, source: Source, data: bytes) -> bytes:
-        """Return the data without such tracebacks. An incomplete traceback is held back until the rest arrives."""
-        data = self._begun.pop(source, b"") + data
+    def feed(self, source: Source, data: bytes) -> bytes:
+        """Return `data` without collateral tracebacks. An incomplete traceback is buffered until the rest arrives."""
+        data = self._buffers.pop(source, b"") + data
         if b"Traceback" not in data:
             return data
-        data = _TRACEBACK.sub(lambda found: self._checked(source, found[0], found.string[found.end() :]), data)
-        begun = _BEGUN.search(data)
-        if begun is not None and len(begun[0]) < CHUNK:
-            self._begun[source] = begun[0]
-            data = data[: begun.start()]
+
+        data = _CHAINED_TRACEBACK.sub(lambda match: self._replacement_for(source, match), data)
+        incomplete = _INCOMPLETE_TRACEBACK.search(data)
+        if incomplete is not None and len(incomplete[0]) < CHUNK:
+            self._buffers[source] = incomplete[0]
+            data = data[: incomplete.start()]
         return data
 
-    def rest(self) -> Output:
-        """Return the incomplete tracebacks that are still held back."""
-        rest, self._begun = list(self._begun.items()), {}
-        return rest
+    def flush(self) -> Output:
+        """Empty the buffers, and return the incomplete tracebacks that they contained."""
+        output = list(self._buffers.items())
+        self._buffers = {}
+        return output
 
-    def _checked(self, source: Source, traceback: bytes, following: bytes) -> bytes:
-        """Return the traceback, or b"" if its first exception, which led to the others, is a consequence."""
-        text = _PREFIX.sub("", (traceback + following[:MESSAGE]).decode(errors="replace"))
-        error = _EXCEPTION.search(text)
+    def _replacement_for(self, source: Source, match: re.Match[bytes]) -> bytes:
+        """Return b"" if the first exception in a matched traceback is collateral, and the traceback otherwise."""
+        traceback = match[0]
+        lookahead = match.string[match.end() : match.end() + MESSAGE_LOOKAHEAD_BYTES]
+        text = _RANK_PREFIX.sub("", (traceback + lookahead).decode(errors="replace"))
+        error = _FIRST_EXCEPTION.search(text)
         if error is None or not is_collateral_text(error[0]):
             return traceback
+
         if source.generation > self._logged_generation:
             self._logged_generation = source.generation
             self._log(source, error[0].strip())

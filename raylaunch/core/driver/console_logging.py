@@ -1,4 +1,7 @@
-"""Makes raylaunch's messages visible in programs that don't configure logging."""
+"""Makes raylaunch's own messages visible in programs that don't configure logging.
+
+The driver logs its messages to the logger "raylaunch". The output of the ranks takes another path (see `console.py`).
+"""
 
 from __future__ import annotations
 
@@ -12,66 +15,67 @@ from typing import Any
 
 from raylaunch.errors import printable
 
-#: Erases the rest of a terminal's line, where the console may show what the run is doing.
+#: The escape sequence that erases the rest of a terminal line. It removes the console's status line before a message.
 ERASE = "\x1b[K"
 
-_ONE_AT_A_TIME = threading.Lock()
+_SETUP_LOCK = threading.Lock()
 
 
 def _make_printable(record: logging.LogRecord) -> bool:
-    """Remove a terminal's control codes from a message, which may quote a rank's exception."""
-    with contextlib.suppress(Exception):  # the handlers report a message that can't be formatted
+    """Remove terminal control codes from a log record, whose text may come from a rank's exception."""
+    with contextlib.suppress(Exception):  # The log handlers will report a message that can't be formatted.
         message = record.getMessage()
-        if (shown := printable(message)) != message:
-            record.msg = shown
+        printable_message = printable(message)
+        if printable_message != message:
+            record.msg = printable_message
             record.args = ()
     return True
 
 
 def is_terminal(stream: Any) -> bool:
-    """Return whether a stream, which programs may have closed or replaced, is a terminal that can erase lines."""
+    """Return whether a stream is a terminal that can erase lines. The stream may be closed, or may be any object."""
     try:
         return bool(stream.isatty()) and os.environ.get("TERM") != "dumb"
     except (AttributeError, ValueError):
         return False
 
 
-class InThread(logging.Handler):
-    """Passes messages to another handler in a thread, because writing to a stopped terminal blocks."""
+class BackgroundHandler(logging.Handler):
+    """Passes log records to another handler in a background thread, because writing to a paused terminal blocks."""
 
-    def __init__(self, shown: logging.Handler) -> None:
+    def __init__(self, target: logging.Handler) -> None:
         super().__init__()
-        self._shown = shown
-        self._waiting: queue.SimpleQueue[logging.LogRecord | threading.Event] = queue.SimpleQueue()
+        self._target = target
+        self._queue: queue.SimpleQueue[logging.LogRecord | threading.Event] = queue.SimpleQueue()
         self._pid = os.getpid()
-        # It lives as long as the process. `LocalCluster` waits for threads whose names begin with "raylaunch-".
+        # This thread never exits, so its name must not begin with "raylaunch-": `LocalCluster` waits for such threads.
         threading.Thread(target=self._write, name="messages of raylaunch", daemon=True).start()
 
     def emit(self, record: logging.LogRecord) -> None:
         """Queue a message."""
         if os.getpid() == self._pid:
-            self._waiting.put(record)
-        else:  # a fork has no thread
-            self._shown.handle(record)
+            self._queue.put(record)
+        else:  # A forked child doesn't inherit the thread.
+            self._target.handle(record)
 
     def flush(self) -> None:
-        """Wait until the messages are written, at most a second. `logging` calls this when the program ends."""
+        """Wait up to a second for the queued messages to be written. `logging` also calls this method at exit."""
         if os.getpid() == self._pid:
             written = threading.Event()
-            self._waiting.put(written)
+            self._queue.put(written)
             written.wait(1.0)
 
     def _write(self) -> None:
         while True:
-            item = self._waiting.get()
+            item = self._queue.get()
             if isinstance(item, threading.Event):
                 item.set()
             else:
-                self._shown.handle(item)
+                self._target.handle(item)
 
 
 def flush_messages() -> None:
-    """Wait until raylaunch's messages are written, at most a second."""
+    """Wait up to a second for raylaunch's messages to be written."""
     for handler in logging.getLogger("raylaunch").handlers:
         handler.flush()
 
@@ -79,25 +83,28 @@ def flush_messages() -> None:
 def show_messages() -> None:
     """Write raylaunch's messages to stderr, unless the program has configured logging. LOGLEVEL sets the level.
 
-    Otherwise Python would only show warnings, and users wouldn't learn the id of their run.
+    Without a handler, Python would only show warnings, and users wouldn't learn the id of their run.
     """
     logger = logging.getLogger("raylaunch")
-    with _ONE_AT_A_TIME:  # runs in several threads begin at once
-        logger.addFilter(_make_printable)  # also for the handlers that the program has configured
+    with _SETUP_LOCK:  # Several threads may start runs at the same time.
+        logger.addFilter(_make_printable)  # A filter on the logger also covers the program's own handlers.
         if logger.handlers or logging.getLogger().handlers:
             return
-        shown = logging.StreamHandler()
+
+        stderr_handler = logging.StreamHandler()
         erase = ERASE if is_terminal(sys.stderr) else ""
-        shown.setFormatter(logging.Formatter(f"{erase}raylaunch: %(message)s"))
-        handler = InThread(shown)
-        handler.addFilter(lambda _: not logging.getLogger().handlers)  # the program may configure logging later
+        stderr_handler.setFormatter(logging.Formatter(f"{erase}raylaunch: %(message)s"))
+        handler = BackgroundHandler(stderr_handler)
+        # Avoid duplicate messages if the program configures logging later.
+        handler.addFilter(lambda _: not logging.getLogger().handlers)
         logger.addHandler(handler)
+
         level = logging.getLevelName(os.environ.get("LOGLEVEL", "INFO").upper())
         logger.setLevel(level if isinstance(level, int) else logging.INFO)
 
 
 def announce(kind: str, run_id: str) -> None:
-    """Write the first message of a run, before it connects to Ray. `kind`: "run" or "launcher"."""
+    """Log that a run is starting, before the slow connection to Ray. `kind` is either "run" or "launcher"."""
     show_messages()
     logging.getLogger("raylaunch").info("%s %s: starting", kind, run_id)
-    flush_messages()  # keep it ahead of output that bypasses logging
+    flush_messages()  # The message must appear before any output that bypasses logging.

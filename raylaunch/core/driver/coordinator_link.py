@@ -1,7 +1,11 @@
-"""The driver's connection to the coordinator actor.
+"""The driver loop's connection to the coordinator actor, which hides restarts of that actor from the loop.
 
-If the actor dies or hangs, Ray restarts it without its state. Its next answer is then `Behind`, and it gets the last
-snapshot and the events since. The workers are not affected.
+If the coordinator dies, or is killed because it hangs, Ray restarts it with an empty state. The coordinator is
+deterministic, so the driver can rebuild the state by replaying the events. The workers keep running meanwhile.
+
+To bound its memory use, the driver occasionally fetches a backup of the coordinator's state, and keeps only the events
+that came after the backup. A restarted coordinator replies to the next call with `Behind`. The driver then sends the
+backup and the later events, and repeats the call.
 """
 
 from __future__ import annotations
@@ -13,7 +17,7 @@ import logging
 import pickle
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import ray
 import ray.exceptions
@@ -28,58 +32,70 @@ from raylaunch.errors import ConfigError, EndKind
 logger = logging.getLogger("raylaunch")
 
 #: How long the coordinator may be unavailable before the run fails, in seconds. Ray restarts it in 1.7 s.
-COORDINATOR_SECONDS = 60.0
-#: A coordinator that doesn't answer for this long is killed, in seconds. Ray restarts it.
+UNAVAILABLE_TIMEOUT = 60.0
+#: If the coordinator doesn't reply within this many seconds, the driver kills it so that Ray restarts it.
 ANSWER_SECONDS = 15.0
-#: After this many events, a snapshot of the coordinator's state replaces them in the driver's memory.
-SNAPSHOT_EVENTS = 20_000
-#: How many events are sent to a restarted coordinator at a time: it serves heartbeats in between.
-REPLAY_EVENTS = 2000
+#: When the history grows beyond this many events, it is replaced by a backup of the coordinator's state.
+MAX_HISTORY_EVENTS = 20_000
+#: How many events are replayed in one call. The coordinator must be able to serve heartbeats between the calls.
+REPLAY_BATCH_SIZE = 2000
+
+
+class _StateBackup(NamedTuple):
+    """The serialized state of the coordinator after it has handled `event_count` events."""
+
+    event_count: int
+    state: bytes
 
 
 class CoordinatorLink:
     """Sends events to the coordinator, and returns its decisions. Runs on the driver's loop."""
 
     def __init__(
-        self, actor: Any, own_node: tuple[str, int], start_seconds: float, without_secrets: Callable[[str], str]
+        self, actor: Any, local_raylet: tuple[str, int], start_timeout: float, without_secrets: Callable[[str], str]
     ) -> None:
         self._actor = actor
         #: The address of the raylet on the driver's node.
-        self._own_node = own_node
-        self._start_seconds = start_seconds
+        self._local_raylet = local_raylet
+        self._start_timeout = start_timeout
         self._without_secrets = without_secrets
-        #: The last snapshot: the number of events that it covers, and the state. The history has the events since.
-        self._snapshot: tuple[int, bytes] = (0, b"")
+        self._backup = _StateBackup(event_count=0, state=b"")
+        #: The events that came after the backup.
         self._history: list[Event] = []
 
     @property
     def next_event(self) -> int:
-        """The number of the next event."""
-        return self._snapshot[0] + len(self._history) + 1
+        """The sequence number of the next event. The first event has the number 1."""
+        return self._backup.event_count + len(self._history) + 1
 
-    def own_node_lives(self) -> bool:
-        """Return whether Ray still runs on the driver's node. Ray doesn't report its end to a driver."""
-        return connect([self._own_node]) != [errno.ECONNREFUSED]
+    def is_local_raylet_alive(self) -> bool:
+        """Return whether the raylet on the driver's node is running. Ray doesn't tell a driver when it exits."""
+        return connect([self._local_raylet]) != [errno.ECONNREFUSED]
 
     async def decide(self, events: list[Event]) -> list[Decision | None]:
-        """Return the decision about each event. Repeat the call if the coordinator dies or hangs.
+        """Send events to the coordinator, and return its decision for each event. Retry if it dies or hangs.
 
-        The first answer may take as long as a worker's start: Ray may have to install the job's runtime_env before.
-        Raises `ConfigError` if the coordinator can't start, and ConnectionError if it stays unavailable.
+        The first call may take as long as the start of a worker, because Ray may have to install the job's runtime_env.
+
+        Raises:
+            ConfigError: The coordinator can't start.
+            ConnectionError: The coordinator remains unavailable.
         """
-        first = self.next_event
+        first_number = self.next_event
         self._history += events
-        start_timeout, waited = self._start_seconds if first == 1 else 0.0, 0.0
+        start_timeout = self._start_timeout if first_number == 1 else 0.0
+        waited_seconds = 0.0
+
         while True:
-            began = time.monotonic()
+            attempt_started_at = time.monotonic()
             try:
-                answer = await self._ask(first, events)
+                answer = await self._send_events(first_number, events)
                 if not isinstance(answer, Behind):
                     return answer
-                await self._restore(answer.seq, first)
+                await self._restore(handled_count=answer.seq, target_count=first_number - 1)
             except asyncio.TimeoutError:
-                self._check_own_node()
-                if waited < start_timeout:
+                self._check_local_raylet()
+                if waited_seconds < start_timeout:
                     logger.warning("waiting for the coordinator to start on the driver's node")
                 else:
                     logger.warning("the coordinator has not answered for %g s; restarting it", ANSWER_SECONDS)
@@ -92,47 +108,57 @@ class CoordinatorLink:
             except (ray.exceptions.RayActorError, ray.exceptions.RuntimeEnvSetupError) as error:
                 ending = ending_from(error)
                 if ending.kind is EndKind.CANNOT_WORK:
-                    why = self._without_secrets(f"{ending.message}\n{ending.traceback}")
-                    raise ConfigError(f"the coordinator can't be started on the driver's node: {why}") from None
+                    reason = self._without_secrets(f"{ending.message}\n{ending.traceback}")
+                    raise ConfigError(f"the coordinator can't be started on the driver's node: {reason}") from None
                 if not ray.is_initialized():
                     raise
-                if waited > COORDINATOR_SECONDS:
+                if waited_seconds > UNAVAILABLE_TIMEOUT:
                     raise ConnectionError(
-                        f"the coordinator has not answered for {COORDINATOR_SECONDS:g} s: the driver's node may be"
+                        f"the coordinator has not answered for {UNAVAILABLE_TIMEOUT:g} s: the driver's node may be"
                         " overloaded or out of memory, or cut off from the cluster's head"
                     ) from error
-                self._check_own_node()
-                await asyncio.sleep(0.1)  # it is being restarted
-            waited += min(time.monotonic() - began, ANSWER_SECONDS)  # this process itself may have been stopped longer
+                self._check_local_raylet()
+                await asyncio.sleep(0.1)  # Ray is restarting the coordinator.
+
+            # An attempt only exceeds the timeout if the driver itself was suspended, and that time doesn't count.
+            waited_seconds += min(time.monotonic() - attempt_started_at, ANSWER_SECONDS)
 
     async def shorten_history(self) -> None:
-        """Replace the events in memory by the coordinator's state, if there are many."""
-        if len(self._history) <= SNAPSHOT_EVENTS:
+        """Replace the history by a backup of the coordinator's state, if the history has grown too long."""
+        if len(self._history) <= MAX_HISTORY_EVENTS:
             return
-        with contextlib.suppress(ray.exceptions.RayError, asyncio.TimeoutError):  # retried later
-            taken = asyncio.wrap_future(self._actor.snapshot.remote().future())
-            seq, state = await asyncio.wait_for(taken, ANSWER_SECONDS)
-            if seq >= self._snapshot[0]:  # otherwise the coordinator has just restarted, and has no state
-                del self._history[: seq - self._snapshot[0]]
-                self._snapshot = seq, state
 
-    async def _restore(self, has: int, first: int) -> None:
-        """Bring a restarted coordinator up to date: replay the events after number `has` and before `first`."""
-        known, state = self._snapshot
-        if has < known:
-            await self._actor.restore.remote(known, state)
-        since = self._history[: first - 1 - known]
-        for done in range(max(0, has - known), len(since), REPLAY_EVENTS):
-            await self._ask(known + done + 1, since[done : done + REPLAY_EVENTS], replay=True)
+        with contextlib.suppress(ray.exceptions.RayError, asyncio.TimeoutError):  # The driver loop will try again.
+            reply = asyncio.wrap_future(self._actor.snapshot.remote().future())
+            event_count, state = await asyncio.wait_for(reply, ANSWER_SECONDS)
+            if event_count < self._backup.event_count:
+                return  # The coordinator has just restarted, and has lost its state.
+            del self._history[: event_count - self._backup.event_count]
+            self._backup = _StateBackup(event_count, state)
 
-    async def _ask(self, first: int, events: list[Event], *, replay: bool = False) -> list[Decision | None] | Behind:
-        reference = self._actor.handle.remote(first, pickle.dumps(events), replay=replay)
+    async def _restore(self, *, handled_count: int, target_count: int) -> None:
+        """Bring a restarted coordinator, which has handled `handled_count` events, up to `target_count` events."""
+        backup = self._backup
+        if handled_count < backup.event_count:
+            await self._actor.restore.remote(backup.event_count, backup.state)
+
+        events = self._history[: target_count - backup.event_count]
+        first_missing_index = max(0, handled_count - backup.event_count)
+        for index in range(first_missing_index, len(events), REPLAY_BATCH_SIZE):
+            batch = events[index : index + REPLAY_BATCH_SIZE]
+            await self._send_events(backup.event_count + index + 1, batch, replay=True)
+
+    async def _send_events(
+        self, first_number: int, events: list[Event], *, replay: bool = False
+    ) -> list[Decision | None] | Behind:
+        """Call the coordinator once, with a timeout. `first_number` is the sequence number of `events[0]`."""
+        reference = self._actor.handle.remote(first_number, pickle.dumps(events), replay=replay)
         answer = await asyncio.wait_for(asyncio.wrap_future(reference.future()), ANSWER_SECONDS)
-        decided: list[Decision | None] | Behind = pickle.loads(answer)  # noqa: S301 - the coordinator's
-        return decided
+        decisions: list[Decision | None] | Behind = pickle.loads(answer)  # noqa: S301 - the coordinator is trusted
+        return decisions
 
-    def _check_own_node(self) -> None:
-        if not self.own_node_lives():
+    def _check_local_raylet(self) -> None:
+        if not self.is_local_raylet_alive():
             raise ConnectionError(
                 "Ray has ended on this node, as it does when the cluster has declared the node dead; the run is over"
             )

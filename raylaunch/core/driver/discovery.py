@@ -1,9 +1,10 @@
-"""Finds the Ray clusters on this machine, for commands and launchers that were given no address.
+"""Finds the Ray clusters on this host, for drivers and subcommands that weren't given an address.
 
-A process that connects to a cluster sends it Ray's token, and a launcher also sends its code and its environment. Ray's
-own discovery believes the command line of every process, and an address file that every user can write. So raylaunch
-never passes ``None`` or ``"auto"`` to ``ray.init``. It connects only to an address that the user has given, or to the
-address of a raylet that the current user runs. This also holds for root.
+Connecting to the wrong cluster is a security risk: the process sends its Ray token to the cluster, and a driver also
+sends its code and its environment. Ray's own discovery trusts the command line of any process, and an address file that
+any user can write. raylaunch therefore never passes ``None`` or ``"auto"`` to ``ray.init``. It connects only to an
+address that the user has given, or to the cluster of a raylet that the current user runs. The same rule applies to
+root.
 """
 
 from __future__ import annotations
@@ -21,21 +22,21 @@ from raylaunch.core.coordinator.journal import sessions
 from raylaunch.core.system import shared_folders
 
 NO_CLUSTER = "no Ray cluster of yours runs on this machine"
-#: The form of a cluster's address. Addresses from other users' command lines are printed, so nothing else may pass.
+#: The format of a cluster address. It is strict because addresses from other users' command lines appear in messages.
 _ADDRESS = re.compile(r"[\w.:%\[\]-]+:[0-9]{1,5}", re.ASCII)
 
 
 @dataclass(frozen=True)
 class Raylet:
-    """A process with a raylet's command line. Any user can start such a process.
+    """A process whose command line looks like a raylet's. Any user can fake such a process.
 
     Attributes:
-        process: the process.
-        uid: the real user id of the process.
-        is_own: whether the current user has started the process. Only then can the other attributes be trusted.
-        address: the address of the cluster's head.
-        socket: the path of the raylet's Unix socket.
-        session: the path of Ray's session folder.
+        process: The process itself.
+        uid: The real user id of the process.
+        is_own: Whether the current user has started the process. Only then can the attributes below be trusted.
+        address: The address of the cluster's head.
+        socket: The path of the raylet's Unix socket.
+        session: The path of Ray's session directory.
     """
 
     process: psutil.Process
@@ -46,45 +47,50 @@ class Raylet:
     session: str
 
     def has_port_of(self, address: str) -> bool:
-        """Return whether the cluster's address has the same port. A host may have several names and addresses."""
+        """Return whether `address` has this cluster's port. Hosts aren't compared, because they have many names."""
         return self.address.rpartition(":")[2] == address.rpartition(":")[2]
 
-    def is_below(self, folder: str) -> bool:
-        """Return whether the session folder is inside `folder`."""
-        return Path(self.session).resolve().is_relative_to(Path(folder).resolve())
+    def has_session_under(self, directory: str) -> bool:
+        """Return whether the session directory is inside `directory`."""
+        return Path(self.session).resolve().is_relative_to(Path(directory).resolve())
 
-    def ends_with_a_program(self) -> bool:
-        """Return whether a program has started this cluster for itself, as `ray.init` does, and not `ray start`.
+    def is_started_by_ray_init(self) -> bool:
+        """Return whether a program has started this cluster with `ray.init`, so that it exits with that program.
 
-        A session's name ends with the pid that has started its head (Ray 2.60). In containers, a process on another
-        node may have the same pid, so the parent must also have the head's control store as a child.
+        The name of Ray's session directory ends with the pid of the process that started the head node (Ray 2.60). This
+        method checks whether that process is the raylet's parent. In containers the pids can match by coincidence, so
+        the process must also be the parent of a GCS server.
         """
         with contextlib.suppress(psutil.Error):
             parent = psutil.Process(self.process.ppid())
             if self.session.endswith(f"_{parent.pid}") and not _is_ray_start(parent):
-                head = {"name": "gcs_server", "ppid": parent.pid}
-                return any(process.info == head for process in psutil.process_iter(list(head)))
+                gcs_info = {"name": "gcs_server", "ppid": parent.pid}
+                return any(process.info == gcs_info for process in psutil.process_iter(["name", "ppid"]))
         return False
 
 
 def raylets() -> list[Raylet]:
     """Return the raylets of all users on this machine."""
-    found = []
+    all_raylets = []
     for process in psutil.process_iter():
-        with contextlib.suppress(psutil.Error):  # The process has ended, or is hidden.
-            options = dict(word.partition("=")[::2] for word in process.cmdline())
+        with contextlib.suppress(psutil.Error):  # The process has exited, or is hidden from this user.
+            options = {}
+            for argument in process.cmdline():
+                name, _, value = argument.partition("=")
+                options[name] = value
+
             address = options.get("--gcs-address", "")
             if "--raylet_socket_name" in options and _ADDRESS.fullmatch(address):
                 raylet = Raylet(
                     process=process,
                     uid=process.uids().real,
-                    is_own=_is_own(process),
+                    is_own=_is_started_by_current_user(process),
                     address=address,
                     socket=Path(options["--raylet_socket_name"]),
                     session=options.get("--session_dir", ""),
                 )
-                found.append(raylet)
-    return found
+                all_raylets.append(raylet)
+    return all_raylets
 
 
 def own_clusters() -> dict[str, list[Raylet]]:
@@ -100,30 +106,35 @@ def own_clusters() -> dict[str, list[Raylet]]:
 
 
 def cluster_to_join(*, below: str | None) -> str:
-    """Return the address of the cluster that a launcher uses if it was given no address, or "" if there is none.
+    """Return the address of the cluster that a driver uses by default, or "" if there is no suitable cluster.
 
-    A cluster that a program has started for itself is never chosen, because it ends with that program.
+    The cluster of the most recent `ray start` is preferred. A cluster that another program has started with `ray.init`
+    is never chosen, because it exits with that program.
 
     Args:
-        below: a folder. Only the cluster of the last `ray start`, which is preferred, may have its session folder
-            elsewhere. None: the session folder may be anywhere.
+        below: If given, a cluster other than the preferred cluster is only chosen if its session directory is under
+            this directory.
     """
-    lasting = [nodes[0] for nodes in own_clusters().values() if not any(node.ends_with_a_program() for node in nodes)]
-    last_started = last_started_address()
-    candidates = [raylet for raylet in lasting if raylet.address == last_started]
-    candidates += [raylet for raylet in lasting if raylet.has_port_of(last_started)]
-    candidates += [raylet for raylet in lasting if not below or raylet.is_below(below)]
+    persistent_raylets = []
+    for cluster_raylets in own_clusters().values():
+        if not any(raylet.is_started_by_ray_init() for raylet in cluster_raylets):
+            persistent_raylets.append(cluster_raylets[0])
+
+    preferred_address = last_started_address()
+    candidates = [raylet for raylet in persistent_raylets if raylet.address == preferred_address]
+    candidates += [raylet for raylet in persistent_raylets if raylet.has_port_of(preferred_address)]
+    candidates += [raylet for raylet in persistent_raylets if not below or raylet.has_session_under(below)]
     return candidates[0].address if candidates else ""
 
 
-def rays_folder() -> str:
-    """Return the folder in which Ray keeps its sessions by default, usually /tmp/ray."""
+def ray_temp_directory() -> str:
+    """Return the directory in which Ray keeps its sessions by default, usually /tmp/ray."""
     return os.path.dirname(sessions())
 
 
 def address_file() -> Path:
     """Return the path of the file in which `ray start` leaves the address of its cluster."""
-    return Path(rays_folder(), "ray_current_cluster")
+    return Path(ray_temp_directory(), "ray_current_cluster")
 
 
 def last_started_address() -> str:
@@ -139,15 +150,15 @@ def last_started_address() -> str:
 
 
 def with_other_users_clusters(message: str) -> str:
-    """Return a message about a missing cluster, followed by `other_users_clusters()`."""
-    advice = other_users_clusters()
+    """Extend a message about a missing cluster with advice about the clusters of other users, if there are any."""
+    advice = describe_other_users_clusters()
     return f"{message}. {advice}" if advice else message
 
 
-def other_users_clusters() -> str:
-    """Return sentences that name the clusters of other users on this machine and say how to use them, or ""."""
-    foreign = [raylet for raylet in raylets() if not raylet.is_own and not raylet.ends_with_a_program()]
-    owners = {raylet.address: raylet.uid for raylet in foreign}
+def describe_other_users_clusters() -> str:
+    """Return advice on how to use the clusters of other users on this host. The text is empty if there are none."""
+    foreign_raylets = [raylet for raylet in raylets() if not raylet.is_own and not raylet.is_started_by_ray_init()]
+    owners = {raylet.address: raylet.uid for raylet in foreign_raylets}
     return ". ".join(
         f"The Ray at {address} belongs to the user with the id {uid}, and is used only if you name it: if you trust"
         f" that user, set RAY_ADDRESS={address}"
@@ -155,17 +166,19 @@ def other_users_clusters() -> str:
     )
 
 
-def _is_own(process: psutil.Process) -> bool:
+def _is_started_by_current_user(process: psutil.Process) -> bool:
     """Return whether the current user has started a process. Only then can its command line be trusted.
 
-    The owner of /proc/PID and the effective user id don't show that: both are root for a set-user-ID program that any
-    user has started. Programs such as sudo change their real user id to root's too, so root also checks the program.
+    The owner of /proc/PID and the effective user id are not sufficient, because both are root when any user runs a
+    setuid program. Programs such as sudo even change their real user id to root. If the current user is root, this
+    function therefore also requires that the executable isn't setuid.
     """
     user = os.geteuid()
     if set(process.uids()) != {user}:
         return False
     if user != 0:
         return True
+
     try:
         program = os.stat(f"/proc/{process.pid}/exe")
     except OSError:

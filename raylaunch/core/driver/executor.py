@@ -1,6 +1,10 @@
-"""Carries out the coordinator's commands. Those about workers go to the node agents.
+"""Executes the coordinator's commands on behalf of the driver loop.
 
-The results of a command become events for the coordinator.
+The executor creates and removes placement groups itself, and forwards commands about workers to the agents on their
+nodes (see `nodes.py`). It doesn't wait for a command to complete. Instead, it posts the result as an event.
+
+The coordinator refers to placement groups and workers by integer ids. The executor maps these ids to Ray's
+`PlacementGroup` objects and to nodes. Start reading at `Executor.carry_out`.
 """
 
 from __future__ import annotations
@@ -22,10 +26,19 @@ from raylaunch.core.driver import placement
 from raylaunch.core.driver.caller import BorrowedBundles, Caller
 from raylaunch.core.driver.console import Console
 from raylaunch.core.driver.hooks import SessionHooks
-from raylaunch.core.driver.nodes import RETRY_SECONDS, Nodes
+from raylaunch.core.driver.nodes import RETRY_INTERVAL, Nodes
 from raylaunch.core.node.ray_errors import RefusedError, ending_from, is_loss
-from raylaunch.core.protocol import commands as do
-from raylaunch.core.protocol import events as e
+from raylaunch.core.protocol import events
+from raylaunch.core.protocol.commands import (
+    CollectResult,
+    Command,
+    ImportEarly,
+    Promote,
+    ReleaseBundles,
+    RequestBundles,
+    StartWorker,
+    WorkersCommand,
+)
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.messages import AgentEvent, UserMessage
 from raylaunch.core.system.background import Background
@@ -34,64 +47,72 @@ from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 
 logger = logging.getLogger("raylaunch")
 
-#: How long background tasks may take at the end of a run, in seconds.
-FINISH_SECONDS = 5.0
+#: How long `shut_down` waits for background tasks, in seconds.
+SHUTDOWN_TIMEOUT = 5.0
 
-#: How many agents start early after each survey. Each delays the driver's loop by some milliseconds.
-PRESTART_AT_ONCE = 32
+#: How many agents `prestart` starts in one call. Starting an agent blocks the driver loop for a few milliseconds.
+MAX_PRESTARTS_PER_SURVEY = 32
 
 
 class Executor:
-    """The placement groups, workers and values of a run. Runs on the driver's loop."""
+    """Manages the placement groups, workers and return values of a session. Its methods run on the driver loop."""
 
     def __init__(
         self,
         config: WorkerConfig,
         caller: Caller,
-        post: Callable[[e.Event], None],
+        post: Callable[[events.Event], None],
         console: Console,
     ) -> None:
         self._spec = config.spec
         self._config = config
         self._console = console
         self._post = post
+
         job_env = ray.get_runtime_context().runtime_env
-        own_env = config.ray_options.get("runtime_env", {})
-        self._variables = {**job_env.get("env_vars", {}), **(own_env.get("env_vars") or {})}
-        #: The plugins' hooks. The loop sets them, because the plugins need this executor first.
+        run_env = config.ray_options.get("runtime_env", {})
+        self._secret_env_vars = {**job_env.get("env_vars", {}), **(run_env.get("env_vars") or {})}
+
+        #: The plugins' hooks. The loop sets this attribute later, because plugins need the executor to create hooks.
         self.hooks: Sequence[SessionHooks] = ()
-        self._nodes = Nodes(config, self._on_event, self._agent_lost, console)
-        self.exception = self._nodes.exception
+        self._nodes = Nodes(config, self._on_event, self._on_agent_lost, console)
+        self.fetch_exception = self._nodes.fetch_exception
+
         self._groups: dict[int, asyncio.Future[PlacementGroup]] = {}
-        #: If the run uses its caller's bundles, it has no groups of its own.
-        self._borrowed = (
-            BorrowedBundles(caller.group, config.spec.borrowed) if caller.group and config.spec.borrowed else None
-        )
-        #: The nodes of each group's bundles, for placed groups.
-        self._placed: dict[int, tuple[str, ...]] = {}
-        #: Nodes with released bundles, on which workers may still live.
-        self._released: set[str] = set()
-        #: Nodes that have had bundles of the run, and nodes whose agents were started before their first bundle.
-        self._ever_used: set[str] = set()
-        self._awaited: set[str] = set()
+        #: Set if the run uses the placement group of the calling task instead of creating its own (see `caller.py`).
+        self._borrowed: BorrowedBundles | None = None
+        if caller.group and config.spec.borrowed:
+            self._borrowed = BorrowedBundles(caller.group, config.spec.borrowed)
+        #: For each placement group that Ray has placed, the node of each bundle.
+        self._bundle_nodes: dict[int, tuple[str, ...]] = {}
+        #: Nodes on which bundles have been released, but where workers may still be running.
+        self._released_nodes: set[str] = set()
+        #: Nodes on which Ray has placed a bundle of this session at any time.
+        self._previously_used_nodes: set[str] = set()
+        #: Nodes that have an agent because of `prestart`, but no bundle yet.
+        self._prestarted_nodes: set[str] = set()
         #: Each node's value of `topology_label`, as last read from Ray.
         self._domains: dict[str, str] = {}
         #: Nodes that have reported themselves unhealthy. They don't count towards the cluster's size.
-        self.unhealthy: frozenset[str] = frozenset()
-        #: The node of each living worker.
-        self._workers: dict[int, str] = {}
-        #: Workers that start when Ray has placed their bundle again.
-        self._waiting: dict[int, asyncio.Task[None]] = {}
+        self.unhealthy_nodes: frozenset[str] = frozenset()
+
+        #: The node of each live worker, by worker id.
+        self._worker_nodes: dict[int, str] = {}
+        #: The `_start_when_placed` tasks of workers whose bundles have no node at the moment, by worker id.
+        self._pending_starts: dict[int, asyncio.Task[None]] = {}
+
         self._background = Background()
         self._releases = Background()
         self._first_survey = Background()
         #: Set after the first attempt to start agents.
         self.prestarted = threading.Event()
+
+        #: The return values that have been fetched so far, by worker id.
         self.values: dict[int, Any] = {}
         #: The current run.
         self.run: RunConfig | None = None
-        #: Whether commands get SIGKILL at the end without time to handle SIGTERM.
-        self.at_once = False
+        #: Whether `shut_down` sends SIGKILL to scripts without first giving them time to handle SIGTERM.
+        self.kill_immediately = False
         #: The topics of the `UserMessage`s that the current run has shown.
         self._shown_topics: set[str] = set()
 
@@ -100,100 +121,128 @@ class Executor:
         self._first_survey.start(self._survey_once())
 
     async def _survey_once(self) -> None:
-        with contextlib.suppress(Exception):  # the driver loop tries again
-            self.prestart(await asyncio.get_running_loop().run_in_executor(None, placement.survey, self._spec))
+        with contextlib.suppress(Exception):  # The driver loop repeats the survey regularly.
+            survey = await asyncio.get_running_loop().run_in_executor(None, placement.survey, self._spec)
+            self.prestart(survey)
         self.prestarted.set()
 
     def prestart(self, survey: placement.Survey) -> None:
-        """Start agents, with their forkservers if any, on the nodes that the run is waiting for. See ADR 17."""
-        if not ray.is_initialized():  # otherwise Ray 2.60 would start a new session
+        """Start agents on the nodes that the run will need, before Ray has placed any bundles there (ADR 17).
+
+        This overlaps the startup of agents and forkservers with the wait for resources. A prestarted agent is stopped
+        again if its node is no longer needed, or if other jobs are waiting for resources.
+        """
+        if not ray.is_initialized():  # Ray 2.60 would reinitialize itself after a shutdown.
             return
-        awaited = frozenset() if survey.others_waiting else survey.needed - self._ever_used
-        for node in (self._awaited - awaited).intersection(self._nodes):
-            self._nodes.leave(node)
-        self._awaited &= awaited
-        for node in sorted(awaited - self._awaited)[:PRESTART_AT_ONCE]:
-            self._awaited.add(node)
-            with contextlib.suppress(RefusedError):  # the first worker will report the same error
-                self._nodes.send(node, (), {}, self.run)
 
-    # -- commands ----------------------------------------------------------------------------------------------------
+        needed_nodes = frozenset() if survey.others_waiting else survey.needed - self._previously_used_nodes
+        unneeded_nodes = self._prestarted_nodes - needed_nodes
+        for node in unneeded_nodes.intersection(self._nodes):
+            self._nodes.stop_agent(node)
+        self._prestarted_nodes &= needed_nodes
 
-    def begin(self, run: RunConfig) -> None:
-        """Begin a run. Its config is sent to the agents while the coordinator decides."""
-        self.run, self.at_once = run, False
+        new_nodes = sorted(needed_nodes - self._prestarted_nodes)
+        for node in new_nodes[:MAX_PRESTARTS_PER_SURVEY]:
+            self._prestarted_nodes.add(node)
+            with contextlib.suppress(RefusedError):  # The same error is reported when the first worker starts.
+                self._nodes.send(node, (), {}, self.run)  # An empty batch is enough to start the agent.
+
+    # -- commands ------------------------------------------------------------------------------------------------------
+
+    def begin_run(self, run: RunConfig) -> None:
+        """Make `run` the current run, and send its settings to the agents ahead of the first commands."""
+        self.run = run
+        self.kill_immediately = False
         self._nodes.send_run(run)
 
-    def release_call(self, run: RunConfig) -> None:
+    def release_run_data(self, run: RunConfig) -> None:
         """Make the agents free the function, the arguments and the snapshots of a run that has ended."""
-        self._nodes.send_run(RunConfig(run.run_id, None, run.max_restarts))
+        self._nodes.send_run(RunConfig(run_id=run.run_id, function=None, max_restarts=run.max_restarts))
         self._shown_topics.clear()
 
-    def carry_out(self, commands: Sequence[do.Command]) -> None:
-        """Carry out commands, with one message to each node."""
-        by_node: dict[str, list[do.Command]] = {}
-        releases = [command for command in commands if isinstance(command, do.ReleaseBundles)]
+    def carry_out(self, commands: Sequence[Command]) -> None:
+        """Execute the commands of one decision. All commands for the same node are sent as one batch."""
+        commands_by_node: dict[str, list[Command]] = {}
         for command in commands:
             for hooks in self.hooks:
                 if type(command) in hooks.commands:
                     hooks.commands[type(command)](command)
-            if isinstance(command, do.Promote) and command.first.rank == 0:
-                self._before_generation([promotion for promotion in commands if isinstance(promotion, do.Promote)])
-            if isinstance(command, do.RequestBundles):
-                self._request_bundles(command)
-            elif isinstance(command, do.StartWorker):
-                self._start_worker(command, by_node)
-            elif isinstance(command, do.Promote):
-                nodes = [self._workers[worker] for worker in command.workers if worker in self._workers]
-                if nodes:  # otherwise they have all ended, and the events are on their way
-                    by_node.setdefault(nodes[0], []).append(command)
-                    self._promoted(nodes[0], command)
-            elif isinstance(command, do.ImportEarly) and command.worker in self._workers:
-                by_node.setdefault(self._workers[command.worker], []).append(command)
-            elif isinstance(command, do.CollectResult):
-                self._background.start(self._collect(command))
-            elif isinstance(command, do.WorkersCommand):
-                for node, workers in self._by_node(command.workers).items():
-                    by_node.setdefault(node, []).append(replace(command, workers=tuple(workers)))
-        for node, for_node in by_node.items():
-            self.send(node, for_node)
-        for release in releases:  # last: the same decision may have started and killed workers in them
-            self._release_bundles(release)
+            if isinstance(command, Promote) and command.first.rank == 0:
+                self._before_generation([promotion for promotion in commands if isinstance(promotion, Promote)])
+            self._dispatch(command, commands_by_node)
 
-    def send(self, node: str, commands: list[do.Command]) -> None:
+        for node, node_commands in commands_by_node.items():
+            self.send(node, node_commands)
+
+        # Bundles are released last, because the same decision may start and kill workers in these bundles.
+        for command in commands:
+            if isinstance(command, ReleaseBundles):
+                self._release_bundles(command)
+
+    def _dispatch(self, command: Command, commands_by_node: dict[str, list[Command]]) -> None:
+        """Start to execute a command in the driver, or add it to `commands_by_node` if it is meant for agents."""
+        if isinstance(command, RequestBundles):
+            self._request_bundles(command)
+        elif isinstance(command, StartWorker):
+            self._start_worker(command, commands_by_node)
+        elif isinstance(command, Promote):
+            # All workers in the command share a node. If they have all died, the coordinator is about to find out.
+            nodes = [self._worker_nodes[worker] for worker in command.workers if worker in self._worker_nodes]
+            if nodes:
+                commands_by_node.setdefault(nodes[0], []).append(command)
+                self._on_promotion(nodes[0], command)
+        elif isinstance(command, ImportEarly) and command.worker in self._worker_nodes:
+            commands_by_node.setdefault(self._worker_nodes[command.worker], []).append(command)
+        elif isinstance(command, CollectResult):
+            self._background.start(self._collect_result(command))
+        elif isinstance(command, WorkersCommand):
+            self._cancel_pending_starts(command.workers)
+            for node, workers in self._workers_by_node(command.workers).items():
+                commands_by_node.setdefault(node, []).append(replace(command, workers=tuple(workers)))
+
+    def send(self, node: str, commands: list[Command]) -> None:
         """Send commands to the agent of a node."""
-        groups = {one.group: self._groups[one.group].result() for one in commands if isinstance(one, do.StartWorker)}
+        group_ids = [command.group for command in commands if isinstance(command, StartWorker)]
+        groups = {group_id: self._groups[group_id].result() for group_id in group_ids}
         if self._borrowed:
             commands = [self._borrowed.translate(command) for command in commands]
         try:
             self._nodes.send(node, commands, groups, self.run)
         except RefusedError as error:
-            self._agent_lost(node, ending_from(error))
+            self._on_agent_lost(node, ending_from(error))
 
-    def _by_node(self, workers: Sequence[int]) -> dict[str, list[int]]:
-        found: dict[str, list[int]] = {}
+    def _cancel_pending_starts(self, workers: Sequence[int]) -> None:
+        """Cancel the start of each worker that is still waiting for its bundle, and report the worker as killed."""
         for worker in workers:
-            if worker in self._waiting:
-                self._waiting.pop(worker).cancel()
-                self._post(e.WorkerLost(worker=worker, ending=Ending(EndKind.KILLED), killed=True))
-            elif worker in self._workers:
-                found.setdefault(self._workers[worker], []).append(worker)
-        return found
+            if worker in self._pending_starts:
+                self._pending_starts.pop(worker).cancel()
+                self._post(events.WorkerLost(worker=worker, ending=Ending(EndKind.KILLED), killed=True))
 
-    def _before_generation(self, promotions: Sequence[do.Promote]) -> None:
+    def _workers_by_node(self, workers: Sequence[int]) -> dict[str, list[int]]:
+        """Group workers by their node, omitting workers that aren't running."""
+        workers_by_node: dict[str, list[int]] = {}
+        for worker in workers:
+            if worker in self._worker_nodes:
+                workers_by_node.setdefault(self._worker_nodes[worker], []).append(worker)
+        return workers_by_node
+
+    def _before_generation(self, promotions: Sequence[Promote]) -> None:
+        """Tell the plugins which workers and nodes make up the new generation."""
         by_rank = sorted(promotions, key=lambda promotion: promotion.first.rank)
         workers = [worker for promotion in by_rank for worker in promotion.workers]
-        nodes = [self._workers.get(worker, "") for worker in workers]
+        nodes = [self._worker_nodes.get(worker, "") for worker in workers]
         for hooks in self.hooks:
             if hooks.before_generation is not None:
                 hooks.before_generation(workers, nodes)
 
-    def _promoted(self, node: str, command: do.Promote) -> None:
+    def _on_promotion(self, node: str, command: Promote) -> None:
+        """Prepare for the output and the return values of the new ranks on a node."""
         if command.first.rank == 0:
-            assert self.run is not None, "a run is going on"
+            assert self.run is not None, "workers are only promoted during a run"
             self.values.clear()
             self._console.begin_generation(self.run.run_id, command.first.world_size)
-        if any(self._console.shows(rank) for _, rank in command.assignments()):
+
+        if any(self._console.shows(assignment) for _, assignment in command.assignments()):
             self._nodes.show_output(node)
             for hooks in self.hooks:
                 if hooks.before_output is not None:
@@ -203,92 +252,103 @@ class Executor:
 
     def has_bundles(self) -> bool:
         """Return whether Ray has placed any bundles of the run."""
-        return bool(self._placed)
+        return bool(self._bundle_nodes)
 
     def node_of(self, worker: int) -> str | None:
-        """Return the node of a worker, or None if the worker has ended."""
-        return self._workers.get(worker)
+        """Return the node of a worker, or None if the worker isn't running."""
+        return self._worker_nodes.get(worker)
 
     def shown_nodes(self) -> list[str]:
         """Return the nodes whose output the console shows."""
-        return self._nodes.shown()
+        return self._nodes.shown_nodes()
 
     def set_shards(self, shards: Any) -> None:
-        """Set `RunConfig.shards`, which the agents get with the next promotions."""
-        assert self.run is not None, "a run is going on"
+        """Set `RunConfig.shards`. The agents receive the new value together with the next `Promote` commands."""
+        assert self.run is not None, "datasets are only split during a run"
         self.run = replace(self.run, shards=shards)
 
-    # -- placement groups --------------------------------------------------------------------------------------------
+    # -- placement groups ----------------------------------------------------------------------------------------------
 
-    def _request_bundles(self, command: do.RequestBundles) -> None:
-        """Request a group. `BundlesPlaced` or `BundlesLost` follows, unless the group is released before."""
+    def _request_bundles(self, command: RequestBundles) -> None:
+        """Request a placement group in the background."""
         loop = asyncio.get_running_loop()
         if self._borrowed:
             self._groups[command.group] = loop.create_task(self._borrowed.take(command))
         else:
             self._groups[command.group] = loop.run_in_executor(None, placement.create_group, self._spec, command)
-        self._background.start(self._await_group(command.group))
+        self._background.start(self._report_placement(command.group))
 
-    async def _await_group(self, number: int) -> None:
+    async def _report_placement(self, group_id: int) -> None:
+        """Wait for a placement group and post `BundlesPlaced` or `BundlesLost`, unless it is released first."""
         try:
-            nodes = await self._place(number)
-        except Exception as error:  # Ray has refused the group, or it was removed
-            if number in self._groups:
-                self._post(e.BundlesLost(group=number, reason=f"{type(error).__name__}: {error}"))
+            nodes = await self._wait_for_placement(group_id)
+        except Exception as error:  # Ray has rejected or removed the placement group.
+            if group_id in self._groups:
+                self._post(events.BundlesLost(group=group_id, reason=f"{type(error).__name__}: {error}"))
         else:
-            if number in self._groups:
-                self._post(e.BundlesPlaced(group=number, nodes=nodes))
+            if group_id in self._groups:
+                self._post(events.BundlesPlaced(group=group_id, nodes=nodes))
 
-    async def _place(self, number: int) -> tuple[str, ...]:
-        """Wait until Ray has placed all bundles of a group. Returns their nodes."""
-        group = await self._groups[number]
-        nodes = await self._borrowed.placed(number) if self._borrowed else ("",)
-        while "" in nodes:  # a bundle that was lost again meanwhile has no node
+    async def _wait_for_placement(self, group_id: int) -> tuple[str, ...]:
+        """Wait until Ray has placed all bundles of a placement group, and return the node of each bundle."""
+        group = await self._groups[group_id]
+        nodes = await self._borrowed.wait_for_nodes(group_id) if self._borrowed else None
+        # A bundle can lose its node again between `ready()` and the lookup.
+        while nodes is None or placement.NO_NODE in nodes:
             await group.ready()
             nodes = await asyncio.get_running_loop().run_in_executor(None, placement.nodes_of, group)
+
         if self._spec.topology_label is not None:
             await self._report_domains(self._spec.topology_label, nodes)
-        if number in self._groups:
-            self._placed[number] = nodes
-            self._ever_used.update(nodes)
-            self._awaited.difference_update(nodes)
+        if group_id in self._groups:
+            self._bundle_nodes[group_id] = nodes
+            self._previously_used_nodes.update(nodes)
+            self._prestarted_nodes.difference_update(nodes)
         return nodes
 
     async def _report_domains(self, label: str, nodes: Sequence[str]) -> None:
-        """Post the domains of the nodes that the run uses for the first time."""
-        if not self._domains.keys() >= set(nodes):
+        """Post the topology domain, which is the value of `label`, of each node that is new to the session."""
+        if any(node not in self._domains for node in nodes):
             self._domains |= await asyncio.get_running_loop().run_in_executor(None, placement.label_values, label)
-        new = {node: self._domains.get(node, "") for node in nodes if node not in self._ever_used}
-        if new:
-            self._post(e.DomainsFound(domains=new))
-        if missing := [short_id(node) for node, domain in new.items() if not domain]:
-            which = f"node {missing[0]}" + (f" and {len(missing) - 1} more" if len(missing) > 1 else "")
-            logger.warning("topology_label: %s is missing on %s; such nodes count as one domain", label, which)
+        new_domains = {node: self._domains.get(node, "") for node in nodes if node not in self._previously_used_nodes}
+        if new_domains:
+            self._post(events.DomainsFound(domains=new_domains))
 
-    def _release_bundles(self, command: do.ReleaseBundles) -> None:
-        for number in command.groups:
-            self._released.update(self._placed.pop(number, ()))
-            self._release(number)
-        self._leave_unused()
+        unlabeled_nodes = [short_id(node) for node, domain in new_domains.items() if not domain]
+        if unlabeled_nodes:
+            location = f"node {unlabeled_nodes[0]}"
+            if len(unlabeled_nodes) > 1:
+                location += f" and {len(unlabeled_nodes) - 1} more"
+            logger.warning("topology_label: %s is missing on %s; such nodes count as one domain", label, location)
 
-    def _leave_unused(self) -> None:
-        """End the agents that the run no longer needs: an autoscaler may release idle nodes."""
-        used = {node for nodes in self._placed.values() for node in nodes} | set(self._workers.values())
+    def _release_bundles(self, command: ReleaseBundles) -> None:
+        for group_id in command.groups:
+            self._released_nodes.update(self._bundle_nodes.pop(group_id, ()))
+            self._release_group(group_id)
+        self._stop_unused_agents()
+
+    def _stop_unused_agents(self) -> None:
+        """Stop the agents that the run no longer needs, so that an autoscaler can remove their nodes."""
+        used_nodes = set(self._worker_nodes.values())
+        for nodes in self._bundle_nodes.values():
+            used_nodes.update(nodes)
+
         for node in self._nodes:
-            if self._placed and node not in used and node not in self._awaited:
-                self._nodes.leave(node)
-        self._released &= used
+            is_needed = node in used_nodes or node in self._prestarted_nodes
+            if self.has_bundles() and not is_needed:
+                self._nodes.stop_agent(node)
+        self._released_nodes &= used_nodes
 
-    def _release(self, number: int) -> None:
-        group = self._groups.pop(number)
+    def _release_group(self, group_id: int) -> None:
+        group = self._groups.pop(group_id)
         if self._borrowed:
             group.cancel()
-            self._borrowed.give_back(number)
+            self._borrowed.give_back(group_id)
         else:
-            self._releases.start(self._remove(group))
+            self._releases.start(self._remove_group(group))
 
-    async def _remove(self, group: asyncio.Future[PlacementGroup]) -> None:
-        with contextlib.suppress(Exception):  # the group could not be created
+    async def _remove_group(self, group: asyncio.Future[PlacementGroup]) -> None:
+        with contextlib.suppress(Exception):  # If creating the placement group failed, there is nothing to remove.
             await asyncio.get_running_loop().run_in_executor(None, remove_placement_group, await group)
 
     def node_count(self) -> int:
@@ -296,34 +356,37 @@ class Executor:
         return len(self._nodes)
 
     def placement_groups(self) -> list[PlacementGroup]:
-        """Return the groups that exist."""
+        """Return the session's placement groups, both placed and pending."""
         return [group.result() for group in self._groups.values() if group.done() and group.exception() is None]
 
-    # -- workers -----------------------------------------------------------------------------------------------------
+    # -- workers -------------------------------------------------------------------------------------------------------
 
-    def _start_worker(self, command: do.StartWorker, by_node: dict[str, list[do.Command]]) -> None:
-        """Start a worker. `WorkerStarted` and `WorkerReady` follow, or `WorkerFailed` or `WorkerLost`."""
+    def _start_worker(self, command: StartWorker, commands_by_node: dict[str, list[Command]]) -> None:
+        """Add the command to the batch for the bundle's node, or postpone it if the bundle has no node."""
         if command.node:
-            self._workers[command.worker] = command.node
-            by_node.setdefault(command.node, []).append(command)
+            self._worker_nodes[command.worker] = command.node
+            commands_by_node.setdefault(command.node, []).append(command)
         else:
             start = self._start_when_placed(command)
-            self._waiting[command.worker] = asyncio.get_running_loop().create_task(start)
+            self._pending_starts[command.worker] = asyncio.get_running_loop().create_task(start)
 
-    async def _start_when_placed(self, command: do.StartWorker) -> None:
-        """Start a worker whose bundle was lost with its node, once Ray has placed the bundle again."""
+    async def _start_when_placed(self, command: StartWorker) -> None:
+        """Wait until Ray has moved a bundle from a dead node to a new node, and then start the worker there."""
         try:
-            node = (await self._place(command.group))[command.bundle]
-        except Exception as error:  # the group was removed
-            del self._waiting[command.worker]
-            return self._post(e.WorkerLost(worker=command.worker, ending=ending_from(error)))
-        del self._waiting[command.worker]
-        self._workers[command.worker] = node
-        return self.send(node, [command])
+            nodes = await self._wait_for_placement(command.group)
+            node = nodes[command.bundle]
+        except Exception as error:  # The placement group has been removed.
+            del self._pending_starts[command.worker]
+            self._post(events.WorkerLost(worker=command.worker, ending=ending_from(error)))
+            return
 
-    # -- events of the agents ----------------------------------------------------------------------------------------
+        del self._pending_starts[command.worker]
+        self._worker_nodes[command.worker] = node
+        self.send(node, [command])
 
-    def _show(self, message: UserMessage) -> None:
+    # -- messages from the agents --------------------------------------------------------------------------------------
+
+    def _log_agent_message(self, message: UserMessage) -> None:
         """Log an agent's message, unless this run has already shown a message on the same topic."""
         if message.topic in self._shown_topics:
             return
@@ -332,89 +395,103 @@ class Executor:
         logger.log(message.level, "%s", message.text)
 
     def _on_event(self, event: AgentEvent) -> None:
+        """Pass a message from an agent to the user, the plugins or the coordinator, depending on its type."""
         if isinstance(event, UserMessage):
-            self._show(event)
+            self._log_agent_message(event)
             return
+
         handlers = [hooks.messages[type(event)] for hooks in self.hooks if type(event) in hooks.messages]
         for handler in handlers:
             handler(event)
-        if not isinstance(event, e.Event):
+        if not isinstance(event, events.Event):
             if not handlers:
                 logger.error("no plugin handles an agent's %s; please report it", type(event).__name__)
             return
-        if isinstance(event, e.WorkerStarted) and self._config.actors:
+
+        if isinstance(event, events.WorkerStarted) and self._config.actors:
             ray_private.hidden_workers().append((event.host, event.pid))
-        if (
-            isinstance(event, e.WorkerLost)
-            and event.certain
-            and self._workers.pop(event.worker, None) in self._released
-        ):
-            self._leave_unused()
-        if isinstance(event, (e.WorkerLost, e.WorkerFailed)) and event.ending.kind is EndKind.CANNOT_WORK:
-            event = replace(event, ending=self._without_secrets(event.ending))
-        if isinstance(event, e.WorkerFailed) and not event.generation and event.worker in self._workers:
-            self._record_unhealthy(self._workers[event.worker], event.ending)
+        if isinstance(event, events.WorkerLost) and event.certain:
+            node = self._worker_nodes.pop(event.worker, None)
+            if node in self._released_nodes:
+                self._stop_unused_agents()
+        if isinstance(event, (events.WorkerLost, events.WorkerFailed)) and event.ending.kind is EndKind.CANNOT_WORK:
+            event = replace(event, ending=self._redact_ending(event.ending))
+        if isinstance(event, events.WorkerFailed) and not event.generation and event.worker in self._worker_nodes:
+            self._record_unhealthy(self._worker_nodes[event.worker], event.ending)
         self._post(event)
 
     def _record_unhealthy(self, node: str, ending: Ending) -> None:
         if ending.error_type == UNHEALTHY and not ending.fatal:
-            self.unhealthy |= {node}
+            self.unhealthy_nodes |= {node}
 
-    def _agent_lost(self, node: str, ending: Ending) -> None:
-        """Report the workers of a lost agent as lost. The next agent there waits until their processes have ended."""
-        ending = self._without_secrets(ending)
-        # The newest first: those are the spares, with which the coordinator would otherwise form the next generation.
-        for worker in sorted((worker for worker, where in self._workers.items() if where == node), reverse=True):
-            del self._workers[worker]
-            self._post(e.WorkerLost(worker=worker, ending=ending))
+    def _on_agent_lost(self, node: str, ending: Ending) -> None:
+        """Report all workers of a lost agent as lost. The node's next agent will wait for their processes to exit."""
+        ending = self._redact_ending(ending)
+        workers = [worker for worker, worker_node in self._worker_nodes.items() if worker_node == node]
+        # The spares have the highest ids, and are reported first. If a rank were reported first, the coordinator would
+        # try to form the next generation from the dead spares.
+        for worker in sorted(workers, reverse=True):
+            del self._worker_nodes[worker]
+            self._post(events.WorkerLost(worker=worker, ending=ending))
 
-    async def _collect(self, command: do.CollectResult) -> None:
-        """Fetch a function's return value. `ResultCollected` or `WorkerFailed` follows, unless the worker is lost."""
-        worker, generation = command.worker, command.generation
-        while worker in self._workers:
-            result = await self._nodes.result(self._workers[worker], worker)
-            if result is None:  # the event is on its way
+    async def _collect_result(self, command: CollectResult) -> None:
+        """Fetch a rank's return value and post `ResultCollected` or `WorkerFailed`, unless the worker is lost."""
+        worker = command.worker
+        generation = command.generation
+        while worker in self._worker_nodes:
+            result = await self._nodes.result(self._worker_nodes[worker], worker)
+            if result is None:  # The worker is lost, which is reported separately.
                 return
+
             if not isinstance(result, Ending):
                 try:
+                    # The reference and the value each arrive wrapped in a sequence of one element.
                     (reference,) = result
                     (self.values[worker],) = await reference
                 except Exception as error:
-                    if is_loss(error):  # either the worker is lost, which its agent reports, or only the value
-                        await asyncio.sleep(RETRY_SECONDS)
+                    if is_loss(error):
+                        # Ray has lost the object, so ask again. If the worker has died too, its agent will report that.
+                        await asyncio.sleep(RETRY_INTERVAL)
                         continue
-                    # The value can't be loaded here, and a retry can't help.
+                    # The driver can't unpickle the value, so a retry wouldn't help.
                     reason = getattr(error, "client_exc", None) or error
                     message = f"its return value can't be sent to the driver: {reason!r}"
                     result = Ending(EndKind.CANNOT_WORK, message=message, traceback=str(error), fatal=True)
+
             now = time.monotonic()
             if isinstance(result, Ending):
-                self._post(e.WorkerFailed(at=now, worker=worker, generation=generation, ending=result))
+                self._post(events.WorkerFailed(at=now, worker=worker, generation=generation, ending=result))
             else:
-                self._post(e.ResultCollected(at=now, worker=worker, generation=generation))
+                self._post(events.ResultCollected(at=now, worker=worker, generation=generation))
             return
 
     def without_secrets(self, text: str) -> str:
-        """Return a message of Ray without the values of runtime_env's variables. Ray 2.61 prints uv's options."""
-        return without_values(text, self._variables)
+        """Remove the values of the runtime_env's environment variables from one of Ray's error messages.
 
-    def _without_secrets(self, ending: Ending) -> Ending:
-        message, traceback = map(self.without_secrets, (ending.message, ending.traceback))
+        The values may be secrets, and Ray can include them in errors. For example, Ray 2.61 prints the options of uv.
+        """
+        return without_values(text, self._secret_env_vars)
+
+    def _redact_ending(self, ending: Ending) -> Ending:
+        message = self.without_secrets(ending.message)
+        traceback = self.without_secrets(ending.traceback)
         return replace(ending, message=message, traceback=traceback)
 
-    # -- the end -----------------------------------------------------------------------------------------------------
+    # -- shutdown ------------------------------------------------------------------------------------------------------
 
-    async def end(self) -> None:
-        """End the run's processes on all nodes and remove its placement groups, with a timeout."""
-        for task in self._waiting.values():
+    async def shut_down(self) -> None:
+        """Terminate the session's processes on all nodes and remove its placement groups, waiting a bounded time."""
+        for task in self._pending_starts.values():
             task.cancel()
         self._first_survey.cancel()
-        await self._nodes.end(at_once=self.at_once)
-        for number in list(self._groups):
-            self._release(number)
+
+        await self._nodes.shut_down(immediately=self.kill_immediately)
+        for group_id in list(self._groups):
+            self._release_group(group_id)
         for hooks in self.hooks:
             if hooks.release is not None:
                 await hooks.release()
+
         self._background.cancel()
-        await self._background.finish(FINISH_SECONDS)
-        await self._releases.finish(FINISH_SECONDS)
+        await self._background.finish(SHUTDOWN_TIMEOUT)
+        await self._releases.finish(SHUTDOWN_TIMEOUT)

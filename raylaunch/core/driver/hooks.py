@@ -1,8 +1,8 @@
 """The points at which the driver calls plugins, and the parts of the driver that plugins may use.
 
-The file `driver.py` of a plugin has a function `hooks()`, which returns `DriverHooks`. Those hooks prepare a session,
-that is, one run or the runs of a launcher. When the session's settings are complete, `open_session` returns the
-`SessionHooks`, which follow the session until its end. No hook may depend on the order of the plugins.
+A plugin's `driver.py` defines a function `hooks()` that returns `DriverHooks`. The driver calls these hooks while it
+sets up a session (see `session.py`). The last of them, `open_session`, returns `SessionHooks`, which the driver calls
+during the rest of the session. All hooks are optional, and no hook may depend on the order of the plugins.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from raylaunch.result import Report
 
 
 class Workers(Protocol):
-    """The methods of the `Executor` that plugins may call, on the driver's loop."""
+    """The methods of the `Executor` that plugins may use. They must be called on the driver loop."""
 
     def has_bundles(self) -> bool:
         """Return whether Ray has placed any bundles of the run."""
 
     def node_of(self, worker: int) -> str | None:
-        """Return the node of a worker, or None if the worker has ended."""
+        """Return the node of a worker, or None if the worker isn't running."""
 
     def shown_nodes(self) -> list[str]:
         """Return the nodes whose output the console shows."""
@@ -37,7 +37,7 @@ class Workers(Protocol):
         """Send commands to the agent of a node."""
 
     def set_shards(self, shards: Any) -> None:
-        """Set `RunConfig.shards`, which the agents get with the next promotions."""
+        """Set `RunConfig.shards`. The agents receive the new value together with the next `Promote` commands."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,12 +48,12 @@ class Driver:
     config: WorkerConfig
     #: Whether the session belongs to a launcher.
     held: bool
-    #: The CPUs of the task or actor that has started the session. See `Caller.own_cpus`.
+    #: The CPUs of the task or actor that has started the session. See `Caller.cpus_outside_placement_group`.
     caller_cpus: float
     journal: Journal
     console: Console
     workers: Workers
-    #: Starts a task on the driver's loop. The regular end of the session waits for such tasks, with a timeout.
+    #: Starts an asyncio task on the driver loop. A normal shutdown waits for such tasks, with a timeout.
     start_task: Callable[[Coroutine[Any, Any, None]], object]
 
 
@@ -69,9 +69,9 @@ class PluginArguments:
 class SessionHooks:
     """The hooks of a plugin for one session. They run on the driver's loop, unless their comment says otherwise."""
 
-    #: Called when the loop has started, before the coordinator gets any event.
+    #: Called when the loop has started, before the coordinator receives the first event.
     loop_started: Callable[[], None] | None = None
-    #: Runs from the time when the coordinator has started until the end of the session cancels it.
+    #: A background task that starts once the coordinator is running, and is cancelled when the session shuts down.
     background: Callable[[], Coroutine[Any, Any, None]] | None = None
 
     #: Called in the caller's thread before a run is queued. It may raise `ConfigError`.
@@ -81,24 +81,25 @@ class SessionHooks:
     #: Called when a run leaves the queue, before the coordinator learns of the run.
     run_began: Callable[[RunHandle], None] | None = None
 
-    #: By the type of a coordinator's command. Called before any command of the same decision is sent to an agent.
+    #: Handlers for the coordinator's commands, by command type. A handler is called before any command of the same
+    #: decision is sent to an agent.
     commands: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
-    #: By the type of an agent's message. If the message is an `Event`, the coordinator gets it afterwards.
+    #: Handlers for messages from agents, by message type. An `Event` is passed on to the coordinator afterwards.
     messages: Mapping[type, Callable[[Any], None]] = field(default_factory=dict)
-    #: Called with a new generation's workers and their nodes, by rank, before the promotions are sent.
+    #: Called before a generation's `Promote` commands are sent, with the worker ids and the node ids in rank order.
     before_generation: Callable[[Sequence[int], list[str]], None] | None = None
-    #: Called with a node before its promotion is sent, if the console shows any of the node's ranks.
+    #: Called with a node id before `Promote` is sent to that node, if the console shows any of the node's ranks.
     before_output: Callable[[str], None] | None = None
-    #: Called when the decisions about a batch of events have been carried out.
+    #: Called after each batch of events, when the resulting commands have been dispatched.
     after_decisions: Callable[[], None] | None = None
 
-    #: Called when the coordinator has ended a run, before the run has its result and before the next run begins.
+    #: Called when the coordinator has finished a run, before the result is delivered and before the next run starts.
     run_ended: Callable[[Finish], None] | None = None
-    #: Called in a separate thread. The run gets its result when this hook has returned.
+    #: Called in a separate thread. The result of the run isn't delivered until this hook returns.
     before_result: Callable[[], None] | None = None
     #: Called when the coordinator has made its last decision. It isn't called if the session is abandoned.
     coordinator_done: Callable[[], None] | None = None
-    #: Awaited when the agents have ended, if Ray is still connected. It releases the plugin's resources in the cluster.
+    #: Releases the plugin's resources in the cluster. Awaited after the agents have exited, if Ray is still connected.
     release: Callable[[], Coroutine[Any, Any, None]] | None = None
     #: Always called when the loop has stopped, before the console writes its last lines.
     loop_stopped: Callable[[], None] | None = None
@@ -119,5 +120,5 @@ class DriverHooks:
 
 
 def load_hooks(plugins: Sequence[str]) -> list[DriverHooks]:
-    """Return the hooks of these plugins."""
+    """Import the `driver.py` of each named plugin that has such a module, and return the hooks."""
     return [module.hooks() for module in plugin_modules(plugins, "driver")]

@@ -1,9 +1,26 @@
-"""The driver loop: sends events to the coordinator, and carries out its commands. It makes no decisions.
+"""The driver loop, which sends events to the coordinator and executes the commands that the coordinator returns.
 
-It serves one run, or the runs of a launcher. Every event is numbered, and written to the journal before the coordinator
-gets it (`coordinator_link.py`).
+Each `Session` (see `session.py`) owns one `DriverLoop`. The loop makes no decisions about the run. It repeats the
+following cycle until the coordinator reaches the phase DONE:
 
-The asyncio loop runs in a separate thread, so that `run` works in notebooks, threads, Ray tasks and actors.
+1. Events arrive from node agents, from timers, from the user, and from a task that polls the cluster. `post` stamps
+   each event with the current time and appends it to the inbox.
+2. `_handle_inbox` takes all events from the inbox, numbers them, and writes them to the journal. The journal is written
+   first so that it also contains an event that crashes the coordinator.
+3. The coordinator receives the events in one call (see `coordinator_link.py`), and returns its decisions. A decision
+   contains the next phase and a list of commands. The decisions are written to the journal too.
+4. The `Executor` starts to execute the commands. The loop doesn't wait for their results, which arrive as new events in
+   a later cycle.
+
+The cycle runs on an asyncio event loop in a background thread. This lets `raylaunch.run` work in notebooks, threads,
+Ray tasks and actors, any of which may already have an event loop. The user's thread calls methods such as `request` and
+`stop`, which schedule the actual work on the background thread, and then waits for the future in the `RunHandle`.
+
+There are three ways to interrupt the loop's work. `stop` asks the coordinator to stop one run. `release` asks the
+coordinator to stop the current run and give up all resources. `abandon` bypasses the coordinator and kills all workers.
+However the loop exits, every requested run receives a result or an exception, so that no caller waits forever.
+
+Start reading at `_main`, and continue with `_handle_inbox` and `_finish_run`.
 """
 
 from __future__ import annotations
@@ -30,10 +47,9 @@ from raylaunch.core.driver.console import Console
 from raylaunch.core.driver.coordinator_link import CoordinatorLink
 from raylaunch.core.driver.executor import Executor
 from raylaunch.core.driver.hooks import Driver, DriverHooks
-from raylaunch.core.driver.nodes import EXCEPTION_SECONDS
+from raylaunch.core.driver.nodes import EXCEPTION_TIMEOUT
 from raylaunch.core.driver.run_handle import RunHandle
-from raylaunch.core.protocol import commands as do
-from raylaunch.core.protocol import events as e
+from raylaunch.core.protocol import commands, events
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.system.background import Background
 from raylaunch.errors import SIGTERM, ConfigError, EndKind, InternalError, LauncherClosedError
@@ -41,39 +57,43 @@ from raylaunch.options import Options
 
 logger = logging.getLogger("raylaunch")
 
-#: The interval between two calls of `placement.survey`, in seconds. It is longer in large clusters.
-SURVEY_SECONDS = 1.0
+#: The minimum interval between two calls of `placement.survey`, in seconds.
+SURVEY_INTERVAL = 1.0
+#: A large cluster is polled less often, so that the driver reads at most this many nodes per second.
 SURVEY_NODES_PER_SECOND = 200
-#: The longest time between two calls to the coordinator, in seconds. If it hangs, it must be replaced before the ranks'
-#: lease (30 s) expires.
-QUIET_SECONDS = 5.0
-#: How long events are collected after a call to the coordinator, in seconds for each node: 50 ms for 1,000 nodes.
-#: A call takes much more CPU time than an event.
+#: The longest interval between two calls to the coordinator, in seconds. The loop calls it even if there are no events,
+#: because a hung coordinator must be detected and replaced before the ranks' lease (30 s) expires.
+MAX_CALL_INTERVAL = 5.0
+#: After each call to the coordinator, the loop sleeps for this many seconds per node (50 ms for 1,000 nodes) to let
+#: events accumulate. Batching saves CPU time, because a call costs much more than an event.
 BATCH_SECONDS_PER_NODE = 0.00005
 #: After this many seconds without an event, the loop posts a `Tick`.
-TICK_SECONDS = 60.0
+TICK_INTERVAL = 60.0
 #: How long Ray may take to return the cluster's resources, in seconds.
-SHORTAGE_SECONDS = 5.0
-#: Phases in which a snapshot would delay the next group: with 8,000 ranks it takes half a second.
-NO_SNAPSHOTS = frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.DONE})
-#: How long cancelled tasks may take to end, in seconds.
-CANCEL_SECONDS = 1.0
-#: How long `start` waits until the first agents are requested, in seconds. The caller's imports would delay them.
+RESOURCE_QUERY_TIMEOUT = 5.0
+#: In these phases the driver doesn't back up the coordinator's state. A backup takes half a second with 8,000 ranks,
+#: which would delay the next generation.
+PHASES_WITHOUT_BACKUP = frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.DONE})
+#: How long the loop waits for cancelled asyncio tasks, in seconds.
+CANCEL_TIMEOUT = 1.0
+#: How long `start` blocks while the first agents are requested from Ray, in seconds. If `start` returned immediately,
+#: imports in the user's thread would slow down these requests.
 PRESTART_SECONDS = 0.5
 
-_SHUT_DOWN = "ray.shutdown() was called during the run, which ended its workers"
+_RAY_SHUTDOWN_MESSAGE = "ray.shutdown() was called during the run, which ended its workers"
 #: The loops of this process whose threads are running.
 _running_loops: set[DriverLoop] = set()
 
 
 def abandon_all_runs(timeout: float) -> None:
-    """End all runs and launchers of this process at once, and wait up to `timeout` seconds for their threads.
+    """Abandon all runs and launchers of this process, and wait up to `timeout` seconds for their threads.
 
-    Call this function before `ray.shutdown()`. Ray 2.60 ends the whole process if another thread calls Ray, or merely
-    drops an object reference, while `ray.shutdown()` destroys the process's core worker.
+    Call this function before `ray.shutdown()`. Ray 2.60 terminates the whole process if another thread calls Ray, or
+    merely drops an object reference, while `ray.shutdown()` is destroying the core worker.
     """
     deadline = time.monotonic() + timeout
     loops = list(_running_loops)
+
     for loop in loops:
         loop.abandon()
     for loop in loops:
@@ -81,7 +101,11 @@ def abandon_all_runs(timeout: float) -> None:
 
 
 class DriverLoop:
-    """Carries out one run or, if `held`, the runs of a launcher, one after the other."""
+    """Connects the coordinator to the cluster for the lifetime of a session.
+
+    If `is_launcher` is true, the loop reserves resources as soon as it starts, and executes any number of runs one
+    after the other. Otherwise it exits after a single run.
+    """
 
     def __init__(
         self,
@@ -91,48 +115,59 @@ class DriverLoop:
         caller: Caller,
         plugins: Sequence[DriverHooks],
         *,
-        held: bool,
+        is_launcher: bool,
     ) -> None:
-        self._spec = spec = config.spec
-        self._held = held
+        self._spec = config.spec
+        self._is_launcher = is_launcher
         self._caller = caller
         self._journal = journal
-        self._coordinator = coordinator = config.coordinator
+        self._coordinator = config.coordinator
         self._console = Console(config.logs, os.path.dirname(journal.path))
         self._executor = Executor(config, caller, self.post, self._console)
         self._link = CoordinatorLink(
-            coordinator, config.coordinator_node, spec.timeouts.start, self._executor.without_secrets
+            actor=config.coordinator,
+            local_raylet=config.coordinator_node,
+            start_timeout=config.spec.timeouts.start,
+            without_secrets=self._executor.without_secrets,
         )
-        #: The commands that don't involve Ray. The executor carries out the others.
-        self._own_commands: dict[type[do.Command], Callable[[Any], None]] = {
-            do.WakeAt: self._wake_at,
-            do.Log: self._log,
-            do.Finish: self._finished,
+        #: The handlers for commands that don't involve Ray. The executor handles all other commands.
+        self._local_handlers: dict[type[commands.Command], Callable[[Any], None]] = {
+            commands.WakeAt: self._wake_at,
+            commands.Log: self._log,
+            commands.Finish: self._finish_run,
         }
-        self._inbox: list[e.Event] = []
+
+        self._inbox: list[events.Event] = []
         self._wakeup = asyncio.Event()
         self._main_task: asyncio.Task[None]
-        self._alarm: asyncio.TimerHandle | None = None
-        self._posted_at = 0.0  # the time of the last event
+        self._tick_timer: asyncio.TimerHandle | None = None
+        self._last_event_at = 0.0
         self._background = Background()
+        #: The tasks that deliver results, and the tasks of plugins. A normal shutdown waits for these tasks.
         self._deliveries = Background()
-        self._shortage = ""
-        self._run: RunHandle | None = None  # the current run
-        self._stopping: RunHandle | None = None  # the last run that was asked to stop
-        self._delivering: set[RunHandle] = set()
-        self._queue: deque[RunHandle] = deque()
-        self._released = False  # no further run starts
+        #: A description of the missing resources, for the error message of a run that couldn't be placed.
+        self._shortage: str | None = None
+
+        self._current_run: RunHandle | None = None
+        self._last_stopped_run: RunHandle | None = None
+        #: The runs that have finished, but whose futures have no result yet.
+        self._undelivered_runs: set[RunHandle] = set()
+        self._queued_runs: deque[RunHandle] = deque()
+        self._release_requested = False
+
         self._phase = Phase.NEW
         self._error: BaseException | None = None
-        #: Guards `_closed`. Reentrant, because signal handlers acquire it too.
-        self._closing = threading.RLock()
+
+        #: Guards `_closed`. The lock is reentrant because signal handlers acquire it too.
+        self._close_lock = threading.RLock()
         self._closed = False
         self._done = threading.Event()
+
         driver = Driver(
             options=options,
             config=config,
-            held=held,
-            caller_cpus=caller.own_cpus(),
+            held=is_launcher,
+            caller_cpus=caller.cpus_outside_placement_group(),
             journal=journal,
             console=self._console,
             workers=self._executor,
@@ -141,13 +176,14 @@ class DriverLoop:
         #: The plugins' hooks for this session.
         self.hooks = [plugin.open_session(driver) for plugin in plugins if plugin.open_session is not None]
         self._executor.hooks = self.hooks
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._work, name=f"raylaunch-{spec.run_id}", daemon=True)
 
-    # -- called from the driver's own thread ---------------------------------------------------------------------------
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._thread_main, name=f"raylaunch-{self._spec.run_id}", daemon=True)
+
+    # -- methods for the user's thread ---------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the loop, and the first agents. A launcher then reserves the resources for its runs."""
+        """Start the background thread and the first agents. For a launcher, also begin to reserve resources."""
         self._main_task = self._loop.create_task(self._main())
         try:
             self._thread.start()
@@ -157,247 +193,310 @@ class DriverLoop:
             raise
 
     def request(self, run: RunHandle) -> None:
-        """Queue a run. Its future gets the result."""
-        self._queue.append(run)
-        if not self._soon(self._next_run):
-            self._fail_all()
+        """Add a run to the queue. The result will be delivered to `run.future`."""
+        self._queued_runs.append(run)
+        is_scheduled = self._schedule(self._start_next_run)
+        if not is_scheduled:
+            self._fail_remaining_runs()
 
     def stop(self, run: RunHandle, reason: str, signal: int = SIGTERM) -> None:
-        """Stop a run gracefully, with this signal for ranks that ignore notices. A second call ends it at once."""
-        self._soon(self._post_stop, run, reason, signal)
+        """Stop a run gracefully. A second call for the same run kills its workers.
+
+        The ranks first receive a notice. Ranks that don't poll for notices receive `signal`.
+        """
+        self._schedule(self._post_stop, run, reason, signal)
 
     def announce_preemption(self) -> None:
-        """Request a checkpoint, because all nodes of the run are about to end."""
-        self._soon(self._post_preemption, "SIGUSR1 in the driver")
+        """Ask the ranks to save a checkpoint, because all nodes of the run are about to be preempted."""
+        self._schedule(self._post_preemption, "SIGUSR1 in the driver")
 
     def release(self, reason: str) -> None:
-        """Release everything. The current run is stopped, and no further run starts."""
-        self._soon(self._post_release, reason)
+        """Stop the current run and release all resources. Queued runs won't start."""
+        self._schedule(self._post_release, reason)
 
     def abandon(self) -> None:
-        """End everything at once, without the coordinator, which may hang."""
-        self._soon(self._abandon)
+        """Kill all workers and shut down without involving the coordinator, which may be hung."""
+        self._schedule(self._abandon)
 
     def wait(self, seconds: float) -> bool:
-        """Wait until everything has ended. Return whether that took at most `seconds`."""
+        """Wait up to `seconds` for the loop to shut down, and return whether it has shut down."""
         if not self._done.wait(seconds):
             return False
         self._thread.join()
         return True
 
-    def _soon(self, call: Callable[..., Any], *args: Any) -> bool:
-        """Schedule a call on the loop. Return False if the loop has ended."""
-        with self._closing:
+    def _schedule(self, call: Callable[..., Any], *args: Any) -> bool:
+        """Schedule a call on the background thread. Return False if the loop has already shut down."""
+        with self._close_lock:
             if not self._closed:
                 self._loop.call_soon_threadsafe(call, *args)
             return not self._closed
 
-    # -- runs ----------------------------------------------------------------------------------------------------------
+    # -- starting and finishing runs -----------------------------------------------------------------------------------
 
-    def _next_run(self) -> None:
-        while self._queue and self._run is None and not self._released:
-            run = self._queue.popleft()
+    def _start_next_run(self) -> None:
+        """Start the first queued run that hasn't been cancelled, unless a run is in progress."""
+        while self._queued_runs and self._current_run is None and not self._release_requested:
+            run = self._queued_runs.popleft()
             if run.future.set_running_or_notify_cancel():
-                self._run = run
-                self._executor.begin(run.config)
+                self._current_run = run
+                self._executor.begin_run(run.config)
                 for hooks in self.hooks:
                     if hooks.run_began is not None:
                         hooks.run_began(run)
                 ray_start_seconds = connection.take_start_seconds()
-                self.post(e.RunRequested(spec=run.spec, ray_start_seconds=ray_start_seconds))
+                self.post(events.RunRequested(spec=run.spec, ray_start_seconds=ray_start_seconds))
 
     def _post_stop(self, run: RunHandle, reason: str, signal: int = SIGTERM) -> None:
-        if run is self._run:  # otherwise it has ended, and the next run must not be stopped
-            self._executor.at_once, self._stopping = self._stopping is run, run
-            self.post(e.StopRequested(reason=reason, signal=signal))
+        if run is not self._current_run:
+            return  # The run has already finished, and the request must not stop the next run.
+
+        is_second_request = self._last_stopped_run is run
+        self._executor.kill_immediately = is_second_request
+        self._last_stopped_run = run
+        self.post(events.StopRequested(reason=reason, signal=signal))
 
     def _post_preemption(self, reason: str) -> None:
-        if self._run is not None:
-            self.post(e.PreemptionAnnounced(reason=reason))
+        if self._current_run is not None:
+            self.post(events.PreemptionAnnounced(reason=reason))
 
     def _abandon(self) -> None:
-        self._executor.at_once = True
+        self._executor.kill_immediately = True
         self._main_task.cancel()
 
     def _post_release(self, reason: str) -> None:
-        self._released = True
-        if self._held or self._run is not None:
-            self.post(e.ReleaseRequested(reason=reason))
-        elif self._phase is not Phase.DONE:  # its run was cancelled before it began, so the coordinator has no run
+        self._release_requested = True
+        if self._is_launcher or self._current_run is not None:
+            self.post(events.ReleaseRequested(reason=reason))
+        elif self._phase is not Phase.DONE:
+            # The only run was cancelled before it started, so the coordinator has nothing to release.
             self._main_task.cancel()
 
-    def _finished(self, command: do.Finish) -> None:
-        run, self._run = self._run, None
-        assert run is not None, "a run that ends was requested"
-        self._delivering.add(run)
+    def _finish_run(self, command: commands.Finish) -> None:
+        """Start to deliver the result of the current run, and move on to the next run."""
+        run = self._current_run
+        self._current_run = None
+        assert run is not None, "the coordinator only finishes a run that was requested"
+        self._undelivered_runs.add(run)
+
         values = [self._executor.values.get(worker) for worker in command.workers]
-        self._executor.values.clear()  # a launcher may stay open for long, and the values may be large
+        self._executor.values.clear()  # The values may be large, and a launcher may stay open for a long time.
         self._executor.run = None
-        if self._held and not self._released:  # otherwise the agents end
-            self._executor.release_call(run.config)
-        shortage, self._shortage = self._shortage, ""
+        agents_stay_alive = self._is_launcher and not self._release_requested
+        if agents_stay_alive:
+            self._executor.release_run_data(run.config)
+
+        shortage = self._shortage
+        self._shortage = None
         for hooks in self.hooks:
             if hooks.run_ended is not None:
                 hooks.run_ended(command)
-        self._deliveries.start(self._deliver(run, command, values, shortage))
-        logger.info("`raylaunch report %s` shows more", short_name(self._journal.path))
-        self._next_run()
 
-    async def _deliver(self, run: RunHandle, finish: do.Finish, values: list[Any], shortage: str) -> None:
+        self._deliveries.start(self._deliver_result(run, command, values, shortage))
+        if command.outcome is not commands.Outcome.SUCCEEDED:
+            logger.info("for details, run `raylaunch report %s`", short_name(self._journal.path))
+        self._start_next_run()
+
+    async def _deliver_result(
+        self, run: RunHandle, finish: commands.Finish, values: list[Any], shortage: str | None
+    ) -> None:
+        """Complete the future of a run. If a rank has failed, first fetch its exception from the agent."""
         exception = None
         if finish.root_cause is not None and finish.root_cause.ending.kind is not EndKind.NODE_LOST:
-            exception = await self._executor.exception(finish.root_cause.node, finish.culprit)
+            exception = await self._executor.fetch_exception(finish.root_cause.node, finish.culprit)
+
         for hooks in self.hooks:
             if hooks.before_result is not None:
                 await self._loop.run_in_executor(None, hooks.before_result)
-        # In a separate thread: it unpickles the user's exception, and runs the future's callbacks.
-        await self._loop.run_in_executor(None, run.finish, finish, values, exception, shortage)
-        self._delivering.discard(run)
 
-    def _fail_all(self) -> None:
+        # `run.finish` needs a separate thread, because it unpickles the user's exception and runs the user's callbacks.
+        await self._loop.run_in_executor(None, run.finish, finish, values, exception, shortage)
+        self._undelivered_runs.discard(run)
+
+    def _fail_remaining_runs(self) -> None:
         """Fail all remaining runs, so that no caller waits forever."""
-        error = self._why_over()
-        left = [self._run] if self._run is not None else []
-        left += self._delivering
-        while self._queue:
-            left.append(self._queue.popleft())
-        for run in left:
+        error = self._error_for_remaining_runs()
+        runs = [self._current_run] if self._current_run is not None else []
+        runs += self._undelivered_runs
+        while self._queued_runs:
+            runs.append(self._queued_runs.popleft())
+
+        for run in runs:
             run.fail(error)
 
-    def _why_over(self) -> BaseException:
+    def _error_for_remaining_runs(self) -> BaseException:
+        """Return the exception that tells the user why the loop has shut down."""
         if self._error is None or isinstance(self._error, asyncio.CancelledError):
             return LauncherClosedError(f"launcher {self._spec.run_id} is closed")
         if isinstance(self._error, (ConfigError, ConnectionError)):
             return self._error
+
         # A call after `ray.shutdown()` makes Ray 2.60 open a new session, in which the run's actors are unknown.
         in_new_session = type(self._error).__name__ == "ActorHandleNotFoundError"
         if in_new_session or not ray.is_initialized():
-            return ConfigError(_SHUT_DOWN)
+            return ConfigError(_RAY_SHUTDOWN_MESSAGE)
+
         error = InternalError(f"the launcher itself failed: {self._error!r}; please report it")
         error.__cause__ = self._error
         return error
 
     # -- the loop ------------------------------------------------------------------------------------------------------
 
-    def _work(self) -> None:
+    def _thread_main(self) -> None:
+        """Run `_main` in the background thread, and clean up afterwards."""
         _running_loops.add(self)
         try:
             asyncio.set_event_loop(self._loop)
             self._loop.run_until_complete(self._main_task)
-        except BaseException as error:  # otherwise the driver's thread would wait forever
+        except BaseException as error:  # Every error must reach the user's thread, which is waiting for a result.
             self._error = error
-            if self._run is None and not isinstance(
-                error, asyncio.CancelledError
-            ):  # otherwise the run's future gets the error
+            # During a run, the run's future reports the error instead.
+            if self._current_run is None and not isinstance(error, asyncio.CancelledError):
                 logger.exception("the launcher itself failed")
         finally:
-            with self._closing:
-                self._closed = True
-            for hooks in self.hooks:
-                if hooks.loop_stopped is not None:
-                    hooks.loop_stopped()
-            self._console.close()
-            self._loop.close()
-            self._journal.close()
-            for hooks in self.hooks:
-                if hooks.close is not None:
-                    hooks.close()
-            self._fail_all()
-            self._done.set()
-            _running_loops.discard(self)
+            self._close()
+
+    def _close(self) -> None:
+        """Close the console, the event loop and the journal, and wake up all threads that wait for this loop."""
+        with self._close_lock:
+            self._closed = True
+
+        for hooks in self.hooks:
+            if hooks.loop_stopped is not None:
+                hooks.loop_stopped()
+        self._console.close()
+        self._loop.close()
+        self._journal.close()
+        for hooks in self.hooks:
+            if hooks.close is not None:
+                hooks.close()
+
+        self._fail_remaining_runs()
+        self._done.set()
+        _running_loops.discard(self)
 
     async def _main(self) -> None:
+        """Exchange events and commands until the coordinator is done, and then clean up the cluster."""
         try:
-            if self._held:  # before anything is awaited: a run or the release may be requested meanwhile
-                self.post(e.HoldRequested(spec=self._spec))
-            for hooks in self.hooks:
-                if hooks.loop_started is not None:
-                    hooks.loop_started()
-            self._executor.start()
-            await self._wakeup.wait()  # until a run is requested, which must be the first event
-            await self._link.decide([])  # waits until the coordinator has started
-            # The run's timeouts begin when the coordinator has started, which may take long.
-            self._inbox = [replace(event, at=time.monotonic()) for event in self._inbox]
-            self._background.start(self._survey())
-            self._background.start(self._listen_for_missed_heartbeats())
-            self._background.start(self._listen_for_stops())
-            for hooks in self.hooks:
-                if hooks.background is not None:
-                    self._background.start(hooks.background())
+            await self._start_up()
+
             while self._phase is not Phase.DONE:
-                with contextlib.suppress(asyncio.TimeoutError):
-                    await asyncio.wait_for(self._wakeup.wait(), QUIET_SECONDS)
-                self._wakeup.clear()
-                if self._run is not None and time.monotonic() > self._posted_at + TICK_SECONDS:
-                    self._tick()  # shows in the journal that a quiet run still runs
-                if not ray.is_initialized():  # `_survey` wakes the loop when the session ends
-                    raise ConfigError(_SHUT_DOWN)
+                await self._wait_for_events()
                 await self._handle_inbox()
-                await asyncio.sleep(round(self._executor.node_count() * BATCH_SECONDS_PER_NODE, 3))
+                batching_delay = round(self._executor.node_count() * BATCH_SECONDS_PER_NODE, 3)
+                await asyncio.sleep(batching_delay)
+
             for hooks in self.hooks:
                 if hooks.coordinator_done is not None:
                     hooks.coordinator_done()
-            await self._deliveries.finish(2 * EXCEPTION_SECONDS)  # one for the exception, one to unpickle it
+            # Allow time to fetch the exception of a failed rank, and the same time again to unpickle it.
+            await self._deliveries.finish(2 * EXCEPTION_TIMEOUT)
         finally:
-            self._deliveries.cancel()
-            self._background.cancel()
-            if ray.is_initialized() and self._link.own_node_lives():
-                await self._executor.end()  # without a session, Ray 2.60 would start a new one for the first call
-                ray.kill(self._coordinator)
-            left = asyncio.all_tasks() - {self._main_task}
-            for task in left:
-                task.cancel()
-            if left:
-                await asyncio.wait(left, timeout=CANCEL_SECONDS)
+            await self._shut_down()
 
-    def post(self, event: e.Event) -> None:
+    async def _start_up(self) -> None:
+        """Wait for the first request and for the coordinator, and then start the tasks that produce events."""
+        # `HoldRequested` must be a launcher's first event, so it is posted before any `await` lets other requests in.
+        if self._is_launcher:
+            self.post(events.HoldRequested(spec=self._spec))
+        for hooks in self.hooks:
+            if hooks.loop_started is not None:
+                hooks.loop_started()
+        self._executor.start()
+
+        await self._wakeup.wait()  # Without a launcher, `RunRequested` must be the first event.
+        await self._link.decide([])  # This call returns when the coordinator has started.
+        # The coordinator may have been slow to start. That time must not count towards the run's timeouts.
+        self._inbox = [replace(event, at=time.monotonic()) for event in self._inbox]
+
+        self._background.start(self._poll_cluster())
+        self._background.start(self._listen_for_missed_heartbeats())
+        self._background.start(self._listen_for_stops())
+        for hooks in self.hooks:
+            if hooks.background is not None:
+                self._background.start(hooks.background())
+
+    async def _wait_for_events(self) -> None:
+        """Wait until an event is posted, or until the next call to the coordinator is due."""
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._wakeup.wait(), MAX_CALL_INTERVAL)
+        self._wakeup.clear()
+
+        if self._current_run is not None and time.monotonic() > self._last_event_at + TICK_INTERVAL:
+            self._tick()  # The tick tells readers of the journal that the run is still alive.
+        if not ray.is_initialized():  # `_poll_cluster` wakes up the loop after `ray.shutdown()`.
+            raise ConfigError(_RAY_SHUTDOWN_MESSAGE)
+
+    async def _shut_down(self) -> None:
+        """Remove the session's actors and placement groups, if Ray is still available, and cancel all asyncio tasks."""
+        self._deliveries.cancel()
+        self._background.cancel()
+        if (
+            ray.is_initialized() and self._link.is_local_raylet_alive()
+        ):  # Ray 2.60 would reinitialize itself after a shutdown.
+            await self._executor.shut_down()
+            ray.kill(self._coordinator)
+
+        remaining_tasks = asyncio.all_tasks() - {self._main_task}
+        for task in remaining_tasks:
+            task.cancel()
+        if remaining_tasks:
+            await asyncio.wait(remaining_tasks, timeout=CANCEL_TIMEOUT)
+
+    def post(self, event: events.Event) -> None:
         """Set the event's time, and add the event to the inbox. Call this method only on the loop's thread."""
         event.at = time.monotonic()
         self._inbox.append(event)
-        self._posted_at = event.at
+        self._last_event_at = event.at
         self._wakeup.set()
 
     async def _handle_inbox(self) -> None:
-        batch, self._inbox = self._inbox, []
-        first = self._link.next_event
-        self._journal.record(first, batch)
+        """Send all pending events to the coordinator, and execute the commands in its decisions."""
+        batch = self._inbox
+        self._inbox = []
+        first_number = self._link.next_event
+        self._journal.record(first_number, batch)
         decisions = await self._link.decide(batch)
-        self._journal.record(first, decisions)
-        for seq, decision in enumerate(decisions, first):
+        self._journal.record(first_number, decisions)
+
+        for event_number, decision in enumerate(decisions, first_number):
             if decision is None:
                 continue
             if decision.refused:
-                logger.error("%s (event %d of the journal %s)", decision.reason, seq, self._journal.path)
-            if any(
-                isinstance(command, do.Finish) and command.outcome is do.Outcome.NO_ROOM
-                for command in decision.commands
-            ):
-                self._shortage = await self._describe_shortage()  # before the groups are released
+                logger.error("%s (event %d of the journal %s)", decision.reason, event_number, self._journal.path)
+            if any(_is_placement_timeout(command) for command in decision.commands):
+                # Describe the placement groups now, because the same decision removes them.
+                self._shortage = await self._describe_shortage()
+
             self._phase = decision.after
+
             if decision.commands:
                 self._executor.carry_out(decision.commands)
             for command in decision.commands:
-                if type(command) in self._own_commands:
-                    self._own_commands[type(command)](command)
+                if type(command) in self._local_handlers:
+                    self._local_handlers[type(command)](command)
+
         for hooks in self.hooks:
             if hooks.after_decisions is not None:
                 hooks.after_decisions()
-        if self._phase not in NO_SNAPSHOTS and not self._inbox:
+
+        if self._phase not in PHASES_WITHOUT_BACKUP and not self._inbox:
             await self._link.shorten_history()
 
     # -- commands that don't involve Ray -------------------------------------------------------------------------------
 
-    def _wake_at(self, command: do.WakeAt) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
+    def _wake_at(self, command: commands.WakeAt) -> None:
+        """Schedule a `Tick`, replacing any tick that was scheduled earlier."""
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
         delay = max(0.0, command.at - time.monotonic())
-        self._alarm = self._loop.call_later(delay, self._tick)
+        self._tick_timer = self._loop.call_later(delay, self._tick)
 
     def _tick(self) -> None:
-        self.post(e.Tick())
+        self.post(events.Tick())
 
-    def _log(self, command: do.Log) -> None:
-        level = logging.WARNING if command.level is do.Level.WARNING else logging.INFO
+    def _log(self, command: commands.Log) -> None:
+        level = logging.WARNING if command.level is commands.Level.WARNING else logging.INFO
         if command.shortage:
             self._background.start(self._log_shortage(level, command.text))
         else:
@@ -407,69 +506,98 @@ class DriverLoop:
         logger.log(level, "%s\n%s", text, await self._describe_shortage())
 
     async def _describe_shortage(self) -> str:
+        """Return a comparison of the requested and the free resources, for a message to the user."""
         groups = self._executor.placement_groups()
-        describing = self._loop.run_in_executor(None, placement.shortage, self._spec, groups, self._caller.describe)
+        description = self._loop.run_in_executor(
+            None, placement.describe_shortage, self._spec, groups, self._caller.describe
+        )
         try:
-            return await asyncio.wait_for(describing, SHORTAGE_SECONDS)
+            return await asyncio.wait_for(description, RESOURCE_QUERY_TIMEOUT)
         except asyncio.TimeoutError:
             return "Ray's head node doesn't answer: it may be down, or unreachable from this node"
 
-    # -- what Ray doesn't report ---------------------------------------------------------------------------------------
+    # -- background tasks that produce events --------------------------------------------------------------------------
 
-    async def _survey(self) -> None:
-        """Post changes of the nodes and of other jobs' placement groups."""
-        dead: frozenset[str] = frozenset()
-        draining: frozenset[str] = frozenset()
-        waiting: tuple[str, ...] = ()
-        size: tuple[Any, ...] = ()
+    async def _poll_cluster(self) -> None:
+        """Poll Ray for changes to the nodes and to the placement groups of other jobs."""
+        previous: placement.Survey | None = None
         while ray.is_initialized():
-            began = time.monotonic()
+            started_at = time.monotonic()
             try:
-                seen = await self._loop.run_in_executor(None, placement.survey, self._spec, self._executor.unhealthy)
-            except Exception as error:  # Ray's GCS is being restarted
+                survey = await self._loop.run_in_executor(
+                    None, placement.survey, self._spec, self._executor.unhealthy_nodes
+                )
+            except Exception as error:  # Ray's GCS may be restarting.
                 logger.debug("can't read the state of the cluster: %r", error)
-                await asyncio.sleep(SURVEY_SECONDS)
+                await asyncio.sleep(SURVEY_INTERVAL)
                 continue
-            took = time.monotonic() - began
-            self._executor.prestart(seen)
-            for node in seen.dead - dead:
-                self.post(e.NodeLost(node=node))
-            for node in seen.draining.keys() - draining:
-                self.post(e.NodeDraining(node=node, seconds=seen.draining[node]))
-                if node == ray.get_runtime_context().get_node_id():
-                    self._post_preemption("the driver's node is being drained, and the run ends with it")
-            if bool(seen.others_waiting) != bool(waiting):
-                self.post(e.OthersWaiting(waiting=bool(seen.others_waiting), groups=seen.others_waiting))
-            if size != (measured := (seen.nodes, seen.enough, seen.growth)):
-                size = measured
-                nodes, enough, growth = size
-                self.post(e.ClusterMeasured(nodes=nodes, enough=enough, growth=growth))
-            dead, draining, waiting = seen.dead, frozenset(seen.draining), seen.others_waiting
-            # Ray's table also has all groups that were ever removed, so the survey of an old cluster may take long.
-            await asyncio.sleep(max(SURVEY_SECONDS, seen.nodes / SURVEY_NODES_PER_SECOND, min(10 * took, 10.0)))
-        self._wakeup.set()  # Ray's futures never complete after the end of the session
+            survey_seconds = time.monotonic() - started_at
+
+            self._executor.prestart(survey)
+            self._post_cluster_changes(previous, survey)
+            previous = survey
+
+            # Ray keeps removed placement groups in its table, so a survey of a long-lived cluster can be slow.
+            interval_for_duration = min(10 * survey_seconds, 10.0)
+            interval_for_size = survey.nodes / SURVEY_NODES_PER_SECOND
+            await asyncio.sleep(max(SURVEY_INTERVAL, interval_for_size, interval_for_duration))
+
+        # Ray's futures never complete after `ray.shutdown()`, so no other task would wake up the loop.
+        self._wakeup.set()
+
+    def _post_cluster_changes(self, previous: placement.Survey | None, survey: placement.Survey) -> None:
+        """Post an event for each difference between two surveys. `previous` is None for the first survey."""
+        already_dead = previous.dead if previous else frozenset()
+        for node in survey.dead - already_dead:
+            self.post(events.NodeLost(node=node))
+
+        already_draining = set(previous.draining) if previous else set()
+        for node in survey.draining.keys() - already_draining:
+            self.post(events.NodeDraining(node=node, seconds=survey.draining[node]))
+            if node == ray.get_runtime_context().get_node_id():
+                self._post_preemption("the driver's node is being drained, and the run ends with it")
+
+        others_were_waiting = previous is not None and bool(previous.others_waiting)
+        others_are_waiting = bool(survey.others_waiting)
+        if others_are_waiting != others_were_waiting:
+            self.post(events.OthersWaiting(waiting=others_are_waiting, groups=survey.others_waiting))
+
+        if previous is None or not survey.has_same_capacity(previous):
+            self.post(events.ClusterMeasured(nodes=survey.nodes, enough=survey.enough, growth=survey.growth))
 
     async def _listen_for_stops(self) -> None:
-        """Stop the current run when `raylaunch stop` asks for it."""
+        """Long-poll the coordinator's actor for requests from `raylaunch stop`, and stop the current run."""
         while ray.is_initialized():
             try:
-                run_id, at_once = await self._coordinator.next_stop.remote()
+                run_id, immediately = await self._coordinator.next_stop.remote()
             except ray.exceptions.RayActorError:
-                await asyncio.sleep(0.5)  # it is being restarted
+                await asyncio.sleep(0.5)  # Ray is restarting the coordinator.
                 continue
-            for _ in range(1 + at_once):
-                if self._run is not None and self._run.spec.run_id == run_id:  # otherwise it has just ended
-                    self._post_stop(self._run, "`raylaunch stop` was called")
+
+            run = self._current_run
+            if run is None or run.spec.run_id != run_id:
+                continue  # The run has just finished.
+            reason = "`raylaunch stop` was called"
+            self._post_stop(run, reason)
+            if immediately:
+                self._post_stop(run, reason)  # A second request kills the workers.
 
     async def _listen_for_missed_heartbeats(self) -> None:
-        """Post missed heartbeats and unreachable nodes."""
+        """Long-poll the coordinator's actor for missed heartbeats and unreachable nodes, and post them as events."""
         while ray.is_initialized():
             try:
                 silence = await self._coordinator.next_silent.remote()
                 for worker, seconds in silence.workers:
-                    self.post(e.HeartbeatMissed(worker=worker, silent=seconds))
+                    self.post(events.HeartbeatMissed(worker=worker, silent=seconds))
                 for node, seconds, refused in silence.nodes:
-                    self.post(e.NodeUnreachable(node=node, seconds=seconds, refused=refused))
+                    self.post(events.NodeUnreachable(node=node, seconds=seconds, refused=refused))
             except ray.exceptions.RayActorError:
-                self._wakeup.set()  # it restarts without state, and is_current() waits until the loop restores it
+                # The coordinator restarts without its state, and `is_current()` blocks in the ranks until the loop's
+                # next call has restored the state.
+                self._wakeup.set()
                 await asyncio.sleep(0.5)
+
+
+def _is_placement_timeout(command: commands.Command) -> bool:
+    """Return whether a command finishes the run because the cluster lacks the capacity for it."""
+    return isinstance(command, commands.Finish) and command.outcome is commands.Outcome.NO_ROOM

@@ -1,8 +1,11 @@
-"""The driver's connections to the node agents: one for each node of a run.
+"""Starts one agent on each node that the session uses, and communicates with the agents on behalf of the `Executor`.
 
-Command batches are numbered, and kept until the agent acknowledges them. After a broken connection they are sent
-again. An agent that dies, or that doesn't answer although its node is reachable, is lost with all of its workers. The
-next worker on that node gets a new agent.
+The driver sends commands to an agent in batches, and long-polls the agent for events and for the output of its ranks. A
+Ray call can fail even though the agent is alive. The driver therefore numbers the batches, keeps each batch until the
+agent acknowledges it, and resends the batch after a connection failure (see `protocol/messages.py`).
+
+An agent is *lost* if it dies, or if it stops replying although its node is reachable. All of its workers are then lost
+too. The next command for that node starts a new agent.
 """
 
 from __future__ import annotations
@@ -33,73 +36,80 @@ from raylaunch.errors import Ending, EndKind, short_id
 
 logger = logging.getLogger("raylaunch")
 
-#: Tell the user if the processes on a node have not ended after this many seconds.
-SLOW_END_SECONDS = 3.0
-#: Ask an agent which batch it has applied if one stays unacknowledged for this many seconds.
+#: During shutdown, the user is warned if processes are still running after this many seconds.
+SLOW_EXIT_WARNING_DELAY = 3.0
+#: If a batch remains unacknowledged for this many seconds, the driver asks the agent which batch it applied last.
 ACK_SECONDS = 5.0
-#: Timeout for its reply, in seconds. After a 10 s network partition, TCP takes another 3 s to retransmit.
-ANSWER_SECONDS = 15.0
+#: How long the agent may take to reply to that question, in seconds. The value allows for a network partition of 10 s,
+#: after which TCP takes another 3 s to retransmit.
+REPLY_TIMEOUT = 15.0
 #: Retry interval for calls to an unreachable agent, in seconds.
-RETRY_SECONDS = 0.2
-#: At the end of a run: how long processes may take to end after SIGKILL, and how long an agent may take to answer.
-END_SECONDS = 3.0
-AGENT_SECONDS = 5.0
+RETRY_INTERVAL = 0.2
+#: How long an agent waits for processes to exit after SIGKILL when it shuts down, in seconds.
+SIGKILL_TIMEOUT = 3.0
+#: How long an agent may take to shut down, in seconds, not counting the grace period of its processes.
+AGENT_SHUTDOWN_TIMEOUT = 5.0
 #: How long the root cause's exception may take to reach the driver, in seconds.
-EXCEPTION_SECONDS = 10.0
+EXCEPTION_TIMEOUT = 10.0
 #: Poll interval for unacknowledged batches and silent nodes, in seconds.
 POLL_INTERVAL = 1.0
 
 
 @dataclass(eq=False)
 class NodeLink:
-    """The connection to one agent."""
+    """The state of the driver's connection to one agent."""
 
     node: str
+    #: Counts the agents on this node: 1 for the first agent, 2 for its replacement, and so on.
     incarnation: int
     actor: Any
-    #: The run that the agent knows.
+    #: The run settings that were last sent to the agent.
     run: RunConfig | None = None
-    #: The number of the last batch.
-    sent: int = 0
-    #: Unacknowledged batches by number, each with the run if it was new, and when the wait for them began.
+    #: The sequence number of the last batch that was sent.
+    last_sent_batch: int = 0
+    #: The unacknowledged batches by sequence number, each with the run settings that were sent along with it, if any.
     unacknowledged: dict[int, tuple[CommandBatch, RunConfig | None]] = field(default_factory=dict)
-    open_since: float = 0.0
-    #: The number of the agent's last event.
-    received: int = 0
-    #: Whether the agent has been called: the first call carries the first batches.
-    called: bool = False
-    #: Whether the agent has answered before. Otherwise it may still be starting.
-    started: bool = False
-    #: Whether the agent has ended the node's processes.
-    ended: bool = False
-    output: asyncio.Task[None] | None = None
+    #: When the driver began to wait for the next acknowledgement.
+    waiting_since: float = 0.0
+    #: The sequence number of the last event that was received.
+    last_received_event: int = 0
+    #: Whether the driver has begun to poll for events. Earlier batches are sent as an argument of the first poll.
+    is_polling: bool = False
+    #: Whether the agent has ever replied. Until then, it may still be starting.
+    has_replied: bool = False
+    #: Whether the agent has replied to the request to terminate its processes.
+    has_shut_down: bool = False
+    #: The task that forwards the output of the node's ranks, if the console shows any of these ranks.
+    output_task: asyncio.Task[None] | None = None
 
 
 class Nodes:
-    """All connections of a run, by node. Runs on the driver's loop.
+    """Manages the connections to all agents of a session. Its methods run on the driver loop.
 
-    `on_event(event)` is called for each event of an agent; `lost(node, ending)` is called when an agent is lost.
+    `on_event` is called with each message from an agent. `on_agent_lost` is called with a node id and an `Ending` when
+    the agent on that node is lost.
     """
 
     def __init__(
         self,
         config: WorkerConfig,
         on_event: Callable[[AgentEvent], None],
-        lost: Callable[[str, Ending], None],
+        on_agent_lost: Callable[[str, Ending], None],
         console: Console,
     ) -> None:
         self._config = config
-        self._class = ray.remote(enable_task_events=False)(NodeAgent)  # its calls would flood `ray list tasks`
+        # Task events are disabled because the calls to agents would flood `ray list tasks`.
+        self._agent_class = ray.remote(enable_task_events=False)(NodeAgent)
         self._on_event = on_event
-        self._lost = lost
+        self._on_agent_lost = on_agent_lost
         self._console = console
         self._links: dict[str, NodeLink] = {}
         self._addresses: dict[str, Address] = {}
         #: How many agents each node has had.
         self._incarnations: Counter[str] = Counter()
         self._background = Background()
-        self._endings = Background()
-        self._settings = ray.put(config)  # a reference is faster to send than the settings
+        self._shutdowns = Background()
+        self._config_ref = ray.put(config)  # Sending a reference to each agent is faster than sending the object.
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over the nodes that have an agent."""
@@ -108,218 +118,243 @@ class Nodes:
     def __len__(self) -> int:
         return len(self._links)
 
-    def _connect(self, node: str) -> NodeLink:
-        """Return the connection to a node's agent. Start the agent if there is none. Raises `RefusedError`."""
+    def _get_or_start_agent(self, node: str) -> NodeLink:
+        """Return the connection to a node's agent, starting the agent if necessary."""
         if node not in self._links:
             self._incarnations[node] += 1
-            if self._incarnations.total() == 1:
-                self._background.start(self._watch())
+            is_first_agent = self._incarnations.total() == 1
+            if is_first_agent:
+                self._background.start(self._watch_acknowledgements())
             incarnation = self._incarnations[node]
-            self._links[node] = link = NodeLink(node, incarnation, self._start_agent(node, incarnation))
+            link = NodeLink(node=node, incarnation=incarnation, actor=self._start_agent(node, incarnation))
+            self._links[node] = link
             self._background.start(self._listen(link))
         return self._links[node]
 
     def _start_agent(self, node: str, incarnation: int) -> Any:
-        where = NodeAffinitySchedulingStrategy(node, soft=False)
-        options = {**self._config.ray_options, "max_concurrency": 1000, "scheduling_strategy": where}
+        strategy = NodeAffinitySchedulingStrategy(node, soft=False)
+        options = {**self._config.ray_options, "max_concurrency": 1000, "scheduling_strategy": strategy}
         try:
-            return self._class.options(**options).remote(self._settings, node, incarnation)
-        except Exception as error:  # Ray checks some options here, such as runtime_env
+            return self._agent_class.options(**options).remote(self._config_ref, node, incarnation)
+        except Exception as error:  # Ray validates some options, such as runtime_env, at this point.
             raise RefusedError(f"Ray can't start workers with these settings: {error}") from error
 
     def send(
         self, node: str, commands: Sequence[Command], groups: Mapping[int, PlacementGroup], run: RunConfig | None
     ) -> None:
-        """Send commands to a node's agent. Raises `RefusedError`."""
-        link = self._connect(node)
-        link.sent += 1
+        """Send a batch of commands to a node's agent, along with `run` if the agent doesn't have it yet.
+
+        Raises:
+            RefusedError: The node has no agent, and Ray rejects the options for starting one.
+        """
+        link = self._get_or_start_agent(node)
+        link.last_sent_batch += 1
         if not link.unacknowledged:
-            link.open_since = time.monotonic()
-        batch = CommandBatch(link.sent, tuple(commands), groups)
-        new = None if run is link.run else run
-        link.unacknowledged[link.sent], link.run = (batch, new), run or link.run
-        if link.called:
-            link.actor.apply.remote(batch, new)
+            link.waiting_since = time.monotonic()
+
+        batch = CommandBatch(number=link.last_sent_batch, commands=tuple(commands), groups=groups)
+        new_run = None if run is link.run else run
+        link.unacknowledged[link.last_sent_batch] = (batch, new_run)
+        if run is not None:
+            link.run = run
+        if link.is_polling:
+            link.actor.apply.remote(batch, new_run)
 
     def send_run(self, run: RunConfig) -> None:
-        """Send a new run to all agents."""
+        """Send the settings of a run to all agents that don't have them yet."""
         for node, link in self._links.items():
             if run is not link.run:
                 self.send(node, (), {}, run)
 
     async def result(self, node: str, worker: int) -> Any:
-        """Return what `NodeAgent.result` returns, or None if the agent is gone."""
+        """Ask an agent for a worker's result (see `NodeAgent.result`). Return None if the agent is lost."""
         link = self._links.get(node)
         while link is not None and self._is_open(link):
             try:
                 return await link.actor.result.remote(worker)
-            except ray.exceptions.ActorUnavailableError:  # the connection is broken, the agent may live
-                await asyncio.sleep(RETRY_SECONDS)
-            except ray.exceptions.RayActorError:  # `_listen` handles it
+            except ray.exceptions.ActorUnavailableError:  # The connection has failed, but the agent may be alive.
+                await asyncio.sleep(RETRY_INTERVAL)
+            except ray.exceptions.RayActorError:  # `_listen` handles the death of the agent.
                 return None
         return None
 
     def show_output(self, node: str) -> None:
         """Start to show the output of a node's ranks."""
         link = self._links.get(node)
-        if link is not None and link.output is None:
-            link.output = asyncio.get_running_loop().create_task(self._take_output(link))
+        if link is not None and link.output_task is None:
+            link.output_task = asyncio.get_running_loop().create_task(self._forward_output(link))
 
-    def shown(self) -> list[str]:
+    def shown_nodes(self) -> list[str]:
         """Return the nodes whose output is shown."""
-        return [node for node, link in self._links.items() if link.output is not None]
+        return [node for node, link in self._links.items() if link.output_task is not None]
 
-    async def exception(self, node: str, worker: int) -> bytes | None:
-        """Return the pickled exception that ended a worker's rank, if there is one that arrives in time."""
+    async def fetch_exception(self, node: str, worker: int) -> bytes | None:
+        """Return the pickled exception of a failed rank, or None if there is none or it doesn't arrive in time."""
         link = self._links.get(node)
         if link is None:
             return None
-        with contextlib.suppress(ray.exceptions.RayError, asyncio.TimeoutError):  # the node may be gone
-            pickled: bytes | None = await asyncio.wait_for(link.actor.exception.remote(worker), EXCEPTION_SECONDS)
+        with contextlib.suppress(ray.exceptions.RayError, asyncio.TimeoutError):  # The node may have died.
+            pickled: bytes | None = await asyncio.wait_for(link.actor.exception.remote(worker), EXCEPTION_TIMEOUT)
             return pickled
         return None
 
-    def leave(self, node: str) -> None:
-        """End the agent of a node that the run no longer uses."""
+    def stop_agent(self, node: str) -> None:
+        """Shut down the agent of a node that the run no longer uses, in the background."""
         link = self._links.pop(node)
-        self._endings.start(self._end(link, at_once=False))
+        self._shutdowns.start(self._shut_down_agent(link, immediately=False))
 
-    async def end(self, *, at_once: bool) -> None:
-        """End all agents and their processes, with a timeout."""
-        links, self._links = list(self._links.values()), {}
+    async def shut_down(self, *, immediately: bool) -> None:
+        """Shut down all agents and their workers. With `immediately`, scripts have no time to handle SIGTERM."""
+        links = list(self._links.values())
+        self._links = {}
         for link in links:
-            self._endings.start(self._end(link, at_once=at_once))
-        if not self._config.calls_function and not at_once:
-            self._background.start(self._log_slow_end(links))
-        await self._endings.finish(AGENT_SECONDS + self._config.spec.timeouts.stop + END_SECONDS)
+            self._shutdowns.start(self._shut_down_agent(link, immediately=immediately))
+
+        if not self._config.calls_function and not immediately:
+            self._background.start(self._warn_about_slow_exit(links))
+        await self._shutdowns.finish(AGENT_SHUTDOWN_TIMEOUT + self._config.spec.timeouts.stop + SIGKILL_TIMEOUT)
         self._background.cancel()
 
-    async def _log_slow_end(self, links: list[NodeLink]) -> None:
-        await asyncio.sleep(SLOW_END_SECONDS)
-        left = self._config.spec.timeouts.stop - SLOW_END_SECONDS
-        if left > 0 and (nodes := [short_id(link.node) for link in links if not link.ended]):
+    async def _warn_about_slow_exit(self, links: list[NodeLink]) -> None:
+        await asyncio.sleep(SLOW_EXIT_WARNING_DELAY)
+        remaining_seconds = self._config.spec.timeouts.stop - SLOW_EXIT_WARNING_DELAY
+        nodes = [short_id(link.node) for link in links if not link.has_shut_down]
+        if remaining_seconds > 0 and nodes:
             logger.warning(
-                "waiting for the processes on %s to end after SIGTERM; they get SIGKILL within %.0f s. To wait less,"
+                "waiting for the processes on %s to exit after SIGTERM (SIGKILL within %.0f s). To wait less,"
                 " set --shutdown-timeout",
                 f"node {nodes[0]}" if len(nodes) == 1 else f"{len(nodes)} nodes",
-                left,
+                remaining_seconds,
             )
 
-    # -- one connection ----------------------------------------------------------------------------------------------
+    # -- one connection ------------------------------------------------------------------------------------------------
 
     def _is_open(self, link: NodeLink) -> bool:
+        """Return whether the agent is still in use, and the driver is still connected to Ray."""
         return self._links.get(link.node) is link and ray.is_initialized()
 
     async def _listen(self, link: NodeLink) -> None:
-        """Long-poll an agent's events until it ends."""
-        link.called = True
-        first = list(link.unacknowledged.values())
+        """Long-poll an agent for events until the agent is stopped or lost."""
+        link.is_polling = True
+        initial_batches = list(link.unacknowledged.values())
         while self._is_open(link):
             try:
-                report = await link.actor.next_report.remote(link.received, first)
-            except ray.exceptions.ActorUnavailableError:  # the connection is broken, the agent may live
-                await asyncio.sleep(RETRY_SECONDS)
+                report = await link.actor.next_report.remote(link.last_received_event, initial_batches)
+            except ray.exceptions.ActorUnavailableError:  # The connection has failed, but the agent may be alive.
+                await asyncio.sleep(RETRY_INTERVAL)
                 _resend(link)
             except ray.exceptions.RayError as error:
                 ending = ending_of_agent(error)
                 if ending is AGENT_LOST and not await self._is_reachable(link.node):
-                    ending = Ending(EndKind.NODE_LOST)  # Ray reports this only after it has declared the node dead
-                return self._lose(link, ending)
+                    # Ray itself would blame the node only after it has declared the node dead.
+                    ending = Ending(EndKind.NODE_LOST)
+                self._declare_lost(link, ending)
+                return
             else:
-                first = []
-                self._take(link, report)
-        return None
+                initial_batches = []
+                self._handle_report(link, report)
 
-    def _take(self, link: NodeLink, report: AgentReport) -> None:
-        """Handle a report's events, except duplicates."""
+    def _handle_report(self, link: NodeLink, report: AgentReport) -> None:
+        """Pass on the events in an agent's reply, skipping any events that were received before."""
         self._acknowledge(link, report.last_applied)
-        events = report.events[link.received + 1 - report.first :]
-        link.received += len(events)
-        for one in events:
-            self._on_event(one)
+        duplicate_count = link.last_received_event + 1 - report.first
+        new_events = report.events[duplicate_count:]
+        link.last_received_event += len(new_events)
+        for event in new_events:
+            self._on_event(event)
 
     def _acknowledge(self, link: NodeLink, last_applied: int) -> None:
         """Record that the agent is alive, and has applied all batches up to this number."""
-        link.started, link.open_since = True, time.monotonic()
+        link.has_replied = True
+        link.waiting_since = time.monotonic()
         link.unacknowledged = {number: batch for number, batch in link.unacknowledged.items() if number > last_applied}
 
-    async def _watch(self) -> None:
-        """Find agents that don't acknowledge their commands although their nodes are reachable."""
+    async def _watch_acknowledgements(self) -> None:
+        """Periodically check on the agents whose acknowledgements are overdue."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            due = time.monotonic() - ACK_SECONDS
-            late = [
-                link for link in self._links.values() if link.started and link.unacknowledged and link.open_since < due
-            ]
-            await asyncio.gather(*map(self._check_agent, late))
+            cutoff = time.monotonic() - ACK_SECONDS
+            waiting_links = [link for link in self._links.values() if link.has_replied and link.unacknowledged]
+            overdue_links = [link for link in waiting_links if link.waiting_since < cutoff]
+            await asyncio.gather(*map(self._check_agent, overdue_links))
 
     async def _check_agent(self, link: NodeLink) -> None:
+        """Resend the batches that an agent has missed. Declare the agent lost if it hangs on a reachable node."""
         try:
             answer = asyncio.wrap_future(link.actor.last_applied.remote().future())
-            self._acknowledge(link, await asyncio.wait_for(answer, ANSWER_SECONDS))
+            last_applied = await asyncio.wait_for(answer, REPLY_TIMEOUT)
+            self._acknowledge(link, last_applied)
             _resend(link)
         except ray.exceptions.RayError:
-            return  # `_listen` handles it
+            return  # `_listen` handles the death of the agent.
         except asyncio.TimeoutError:
             if await self._is_reachable(link.node):
                 logger.warning("the agent on node %s doesn't answer; starting another", short_id(link.node))
-                self._lose(link, AGENT_LOST)
+                self._declare_lost(link, AGENT_LOST)
 
     async def _is_reachable(self, node: str) -> bool:
-        """Return whether a node accepts a connection."""
+        """Return whether the node's raylet accepts a TCP connection."""
 
-        def ask() -> bool:
-            if not ray.is_initialized():  # otherwise ray.nodes would start a new Ray session (2.60)
+        def probe() -> bool:
+            if not ray.is_initialized():  # `ray.nodes` would initialize Ray again (Ray 2.60).
                 return True
-            if node not in self._addresses:  # many agents may be asked at once, and a node keeps its address
+            # The addresses are cached, because they never change and many nodes may be probed at the same time.
+            if node not in self._addresses:
                 self._addresses = raylet_addresses()
-            return node in self._addresses and connect([self._addresses[node]]) == [0]
+            if node not in self._addresses:
+                return False
+            error_codes = connect([self._addresses[node]])
+            return error_codes == [0]
 
-        return await asyncio.get_running_loop().run_in_executor(None, ask)
+        return await asyncio.get_running_loop().run_in_executor(None, probe)
 
-    def _lose(self, link: NodeLink, ending: Ending) -> None:
+    def _declare_lost(self, link: NodeLink, ending: Ending) -> None:
         if self._is_open(link):
             del self._links[link.node]
-            ray.kill(link.actor)  # it may still run, and with it its workers
-            if link.output is not None:
-                link.output.cancel()
-            self._lost(link.node, ending)
+            ray.kill(link.actor)  # The agent and its workers may still be running.
+            if link.output_task is not None:
+                link.output_task.cancel()
+            self._on_agent_lost(link.node, ending)
 
-    async def _take_output(self, link: NodeLink) -> None:
-        """Show a node's output. Request the next part when this one has been written."""
-        shown = 0
-        with contextlib.suppress(ray.exceptions.RayError):  # `_listen` handles it
+    async def _forward_output(self, link: NodeLink) -> None:
+        """Copy a node's output to the console. A chunk is requested only after the previous chunk has been written."""
+        chunks_written = 0
+        with contextlib.suppress(ray.exceptions.RayError):  # `_listen` handles the death of the agent.
             while ray.is_initialized():
                 try:
-                    output = await link.actor.next_output.remote(shown)
-                except ray.exceptions.ActorUnavailableError:  # the connection is broken, the agent may live
-                    await asyncio.sleep(RETRY_SECONDS)
+                    output = await link.actor.next_output.remote(chunks_written)
+                except ray.exceptions.ActorUnavailableError:  # The connection has failed, but the agent may be alive.
+                    await asyncio.sleep(RETRY_INTERVAL)
                     continue
                 if output is None:
                     return
                 await self._console.show(output)
-                shown += 1
+                chunks_written += 1
 
-    async def _end(self, link: NodeLink, *, at_once: bool) -> None:
-        graceful = not self._config.calls_function and not at_once
-        seconds = AGENT_SECONDS + (self._config.spec.timeouts.stop if graceful else 0.0)
+    async def _shut_down_agent(self, link: NodeLink, *, immediately: bool) -> None:
+        """Tell an agent to terminate its workers, wait for their remaining output, and then kill the agent."""
+        timeout = AGENT_SHUTDOWN_TIMEOUT
+        has_grace_period = not self._config.calls_function and not immediately
+        if has_grace_period:
+            timeout += self._config.spec.timeouts.stop
+
         try:
-            answer = link.actor.end.remote(END_SECONDS, at_once=at_once)
-            survivors = await asyncio.wait_for(self._while_reachable(link.node, answer), seconds)
-            link.ended = True
+            answer = link.actor.end.remote(SIGKILL_TIMEOUT, at_once=immediately)
+            survivors = await asyncio.wait_for(self._await_while_reachable(link.node, answer), timeout)
+            link.has_shut_down = True
             if survivors:
-                logger.warning("node %s: processes %s don't end", short_id(link.node), survivors)
-            if link.output is not None:
-                await link.output  # until the console has written the rest
+                logger.warning("node %s: processes %s are still running after SIGKILL", short_id(link.node), survivors)
+            if link.output_task is not None:
+                await link.output_task
         except Exception as error:
             logger.info(
-                "node %s: it is not known whether all processes have ended: %s",
+                "node %s: can't confirm that all processes have exited (%s)",
                 short_id(link.node),
                 type(error).__name__,
             )
         except asyncio.CancelledError:
             logger.warning(
-                "the console lacks the rest of the output: `raylaunch logs %s` shows it; choose the ranks with --rank,"
+                "console output is incomplete: `raylaunch logs %s` shows the rest; choose the ranks with --rank,"
                 " and the number of lines with --tail",
                 self._config.spec.run_id,
             )
@@ -328,21 +363,26 @@ class Nodes:
             if ray.is_initialized():
                 ray.kill(link.actor)
 
-    async def _while_reachable(self, node: str, answer: Any) -> Any:
-        """Return an agent's answer. Raises ConnectionError if the node can't be reached. Ray would wait a minute."""
+    async def _await_while_reachable(self, node: str, answer: Any) -> Any:
+        """Wait for an agent's reply, but raise `ConnectionError` as soon as its node is unreachable.
+
+        Ray itself would take a minute to fail the call.
+        """
         future = asyncio.wrap_future(answer.future())
         try:
-            while not (await asyncio.wait({future}, timeout=POLL_INTERVAL))[0]:
+            while True:
+                completed, _ = await asyncio.wait({future}, timeout=POLL_INTERVAL)
+                if completed:
+                    return future.result()
                 if not await self._is_reachable(node):
-                    raise ConnectionError("it can't be reached")
-            return future.result()
+                    raise ConnectionError("the node is unreachable")
         finally:
             future.cancel()
 
 
 def _resend(link: NodeLink) -> None:
-    """Send the unacknowledged batches again. The agent ignores those that it has."""
-    if not ray.is_initialized():  # otherwise the call would start a new Ray session (2.60)
+    """Send the unacknowledged batches again. The agent ignores duplicates."""
+    if not ray.is_initialized():  # Ray 2.60 would reinitialize itself after a shutdown.
         return
     for batch, run in link.unacknowledged.values():
         link.actor.apply.remote(batch, run)

@@ -1,7 +1,11 @@
-"""Placement groups and nodes: requests groups from Ray, and reports free resources. Checked with Ray 2.60.
+"""Creates placement groups, and queries Ray for the state of the cluster. The behavior was checked with Ray 2.60.
 
-Ray notifies the driver when a group is placed or removed (`ready()` is an awaitable that starts no task in 2.60). It
-doesn't notify about dead or draining nodes and other jobs' groups, so the driver calls `survey` once a second.
+Ray notifies the driver when a placement group is placed or removed: `ready()` can be awaited, and starts no task.
+However, Ray sends no notification when a node dies or is drained, or when another job is waiting for resources. The
+driver loop therefore calls `survey` about once a second.
+
+Most functions here block on Ray's GCS, so the driver loop calls them in a thread pool. A `node` argument is an entry of
+`ray.nodes()`. The *capacity* of a node is the number of the run's bundles that would fit on the node if it were idle.
 """
 
 from __future__ import annotations
@@ -26,21 +30,27 @@ from raylaunch.core.protocol.events import Growth
 from raylaunch.errors import ConfigError, short_id
 from raylaunch.options import RunSpec, count_fitting, describe_resources, excluded_as
 
-#: The names of runs' placement groups: see `group_name`.
-_GROUP = re.compile("raylaunch:(.+):(?:minimum|growth):[0-9]+")
-#: How many lines `shortage` returns at most.
-SHOWN_LINES = 20
-NODE_LABEL, NODE_GROUP_LABEL = "ray.io/node-id", "ray.io/node-group"
+#: Matches the names that `group_name` generates, and captures the run id.
+_GROUP_NAME_PATTERN = re.compile("raylaunch:(.+):(?:minimum|growth):[0-9]+")
+#: `describe_shortage` truncates its text after this many lines.
+MAX_SHORTAGE_LINES = 20
+NODE_LABEL = "ray.io/node-id"
+NODE_GROUP_LABEL = "ray.io/node-group"
+#: The node id that Ray reports for a bundle that isn't placed.
+NO_NODE = ""
 
 
 def create_group(spec: RunSpec, command: RequestBundles) -> PlacementGroup:
     """Request a placement group from Ray. It may be pending for a long time."""
+    avoid_nodes = list(command.avoid_nodes)
+    if spec.exclude_nodes:
+        avoid_nodes += [node["NodeID"] for node in ask_ray(ray.nodes) if _is_excluded(spec.exclude_nodes, node)]
+
     labels = dict(spec.label_selector or {})
-    names = spec.exclude_nodes
-    excluded = [node["NodeID"] for node in ask_ray(ray.nodes) if _excluded(names, node)] if names else []
-    condition = node_condition(labels.get(NODE_LABEL), command.only_nodes, (*command.avoid_nodes, *excluded))
+    condition = node_condition(labels.get(NODE_LABEL), command.only_nodes, avoid_nodes)
     if condition is not None:
         labels[NODE_LABEL] = condition
+
     return placement_group(
         [spec.bundle_resources] * command.bundles,
         strategy=spec.placement_strategy if command.minimum else "PACK",
@@ -49,45 +59,60 @@ def create_group(spec: RunSpec, command: RequestBundles) -> PlacementGroup:
     )
 
 
-def _remove_abandoned(table: Iterable[Mapping[str, Any]]) -> None:
-    """Remove the groups of runs whose coordinator is gone.
+def _remove_orphaned_groups(table: Iterable[Mapping[str, Any]]) -> None:
+    """Remove the placement groups of all runs whose coordinator no longer exists.
 
-    If a driver is a Ray task, Ray keeps its groups until the end of the job. The coordinator removes them when the
-    driver dies, but not if their node dies.
+    If the driver of a run is a Ray task, Ray keeps its placement groups until the whole job exits. The coordinator
+    normally removes them when the driver dies. If their shared node dies, however, nobody is left to do so.
     """
-    # The coordinators are listed after the groups, because a run starts its coordinator before its first group.
-    groups = [
-        (found[1], info["placement_group_id"])
-        for info in table
-        if info["state"] != "REMOVED" and (found := _GROUP.fullmatch(info["name"]))
-    ]
-    coordinators = {actor["name"] for actor in ask_ray(ray.util.list_named_actors, True)}
-    for run_id, group in groups:
-        if actor_name(run_id) not in coordinators:
-            remove_placement_group(PlacementGroup(ray.PlacementGroupID(bytes.fromhex(group))))
+    # A run starts its coordinator before its first placement group. The coordinators must therefore be listed after
+    # `table` was read, or a run that is just starting could be mistaken for a dead run.
+    actor_names = {actor["name"] for actor in ask_ray(ray.util.list_named_actors, True)}
+    for info in table:
+        if info["state"] == "REMOVED":
+            continue
+        match = _GROUP_NAME_PATTERN.fullmatch(info["name"])
+        if match and actor_name(match[1]) not in actor_names:
+            group_id = ray.PlacementGroupID(bytes.fromhex(info["placement_group_id"]))
+            remove_placement_group(PlacementGroup(group_id))
 
 
-def _excluded(names: Sequence[str], node: Mapping[str, Any]) -> str:
-    return excluded_as(names, node["NodeID"], node["NodeManagerAddress"], node["NodeManagerHostname"])
+def _is_excluded(names: Sequence[str], node: Mapping[str, Any]) -> bool:
+    """Return whether any of the names from `exclude_nodes` matches a node's id, address or hostname."""
+    return bool(excluded_as(names, node["NodeID"], node["NodeManagerAddress"], node["NodeManagerHostname"]))
 
 
-def unknown_names(names: Sequence[str]) -> list[str]:
+def _live_nodes() -> list[dict[str, Any]]:
+    return [node for node in ask_ray(ray.nodes) if node["Alive"]]
+
+
+def _group_name_prefix(run_id: str, *, minimum: bool) -> str:
+    """Return the name of a run's placement groups of one kind (minimum or growth), without the trailing number."""
+    return group_name(run_id, 0, minimum=minimum).removesuffix("0")
+
+
+def unknown_node_names(names: Sequence[str]) -> list[str]:
     """Return the names in `exclude_nodes` that match no node of the cluster."""
     nodes = ask_ray(ray.nodes) if names else []
-    return [name for name in names if not any(_excluded([name], node) for node in nodes)]
+    return [name for name in names if not any(_is_excluded([name], node) for node in nodes)]
 
 
 def check_topology_label(spec: RunSpec) -> None:
     """Raise `ConfigError` if no node has `topology_label`, unless the run's nodes have yet to join the cluster."""
     if spec.topology_label is None:
         return
-    nodes = [node for node in ask_ray(ray.nodes) if node["Alive"]]
+
+    nodes = _live_nodes()
     names = sorted({name for node in nodes for name in node["Labels"]})
-    too_small = sum(_room(spec, nodes).values()) < spec.bounds.min_units
-    if spec.topology_label in names or (too_small and _growth_of(nodes) is not Growth.NONE):
+    if spec.topology_label in names:
         return
-    near = difflib.get_close_matches(spec.topology_label, names, n=1, cutoff=0.8)
-    hint = f"did you mean {near[0]!r}?" if near else f"their labels are {', '.join(names)}."
+
+    is_cluster_too_small = sum(_capacity_by_node(spec, nodes).values()) < spec.bounds.min_units
+    if is_cluster_too_small and _cluster_growth(nodes) is not Growth.NONE:
+        return
+
+    suggestions = difflib.get_close_matches(spec.topology_label, names, n=1, cutoff=0.8)
+    hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"their labels are {', '.join(names)}."
     raise ConfigError(
         f"topology_label={spec.topology_label!r}: no node of the cluster has this label; {hint} To set it, use"
         f" `ray start --labels={spec.topology_label}=VALUE`"
@@ -99,151 +124,223 @@ def label_values(label: str) -> dict[str, str]:
     return {node["NodeID"]: node["Labels"].get(label, "") for node in ask_ray(ray.nodes)}
 
 
-def node_condition(own: str | None, only: Sequence[str], avoid: Sequence[str]) -> str | None:
-    """Return the label condition for the nodes that a group may use; None: all. `own`: the user's condition.
+def node_condition(user_condition: str | None, only_nodes: Sequence[str], avoid_nodes: Sequence[str]) -> str | None:
+    """Return a label selector condition on the node id for a placement group, or None if any node is acceptable.
 
-    Ray accepts only one condition per label. A user's condition that isn't a list, `in(...)`, can't be combined.
+    Ray accepts only one condition per label, so the run's restrictions must be merged into the user's condition. This
+    is only possible if the user's condition has the form `in(...)`, and some of its nodes remain. Otherwise the user's
+    condition is returned unchanged. If `only_nodes` isn't empty, `avoid_nodes` is ignored.
     """
-    if own is not None:
-        listed = re.fullmatch(r"in\(([^()]*)\)", own)
-        nodes = listed[1].split(",") if listed is not None else []
-        left = [node for node in nodes if (node in only if only else node not in avoid)]
-        return f"in({','.join(left)})" if left else own
-    if only:
-        return f"in({','.join(only)})"
-    return f"!in({','.join(avoid)})" if avoid else None
+    if user_condition is not None:
+        match = re.fullmatch(r"in\(([^()]*)\)", user_condition)
+        if match is None:
+            return user_condition
+
+        user_nodes = match[1].split(",")
+        if only_nodes:
+            allowed_nodes = [node for node in user_nodes if node in only_nodes]
+        else:
+            allowed_nodes = [node for node in user_nodes if node not in avoid_nodes]
+        return f"in({','.join(allowed_nodes)})" if allowed_nodes else user_condition
+
+    if only_nodes:
+        return f"in({','.join(only_nodes)})"
+    if avoid_nodes:
+        return f"!in({','.join(avoid_nodes)})"
+    return None
 
 
 def nodes_of(group: PlacementGroup) -> tuple[str, ...]:
-    """Return the node id of each bundle of a placed group."""
+    """Return the node id of each bundle in a placement group, or `NO_NODE` for a bundle that isn't placed."""
     nodes = placement_group_table(group)["bundles_to_node_id"]
     return tuple(nodes[index] for index in sorted(nodes))
 
 
 def needed_nodes(spec: RunSpec, nodes: Sequence[Mapping[str, Any]]) -> frozenset[str]:
-    """Return the nodes without which the run can't reach its size, whether or not they are free now.
+    """Return the nodes that the run must use to reach its target size, even if they are busy at the moment.
 
-    The size is the maximum, or the minimum if the run doesn't grow or must keep no idle processes (`spares=0`).
+    The target is the run's maximum size. It is the minimum size instead if the run doesn't grow, or if it must not keep
+    idle processes (`spares=0`).
     """
-    room = _room(spec, nodes)
-    total = sum(room.values())
-    if total < spec.bounds.min_units or (spec.placement_strategy == "STRICT_PACK" and len(room) > 1):
+    capacities = _capacity_by_node(spec, nodes)
+    total_capacity = sum(capacities.values())
+    if total_capacity < spec.bounds.min_units:
         return frozenset()
-    size = spec.bounds.max_units if spec.grow and spec.spares else spec.bounds.min_units
-    return frozenset(node for node, fitting in room.items() if total - fitting < size)
+    if spec.placement_strategy == "STRICT_PACK" and len(capacities) > 1:
+        return frozenset()  # The run will use a single node, and Ray hasn't chosen it yet.
+
+    target_bundles = spec.bounds.max_units if spec.grow and spec.spares else spec.bounds.min_units
+    return frozenset(node for node, capacity in capacities.items() if total_capacity - capacity < target_bundles)
 
 
-def _room(spec: RunSpec, nodes: Sequence[Mapping[str, Any]]) -> dict[str, int]:
-    """Return how many of the run's bundles each suitable node could hold if it were idle."""
-    most = 1 if spec.placement_strategy == "STRICT_SPREAD" else spec.bounds.max_units
-    return {
-        node["NodeID"]: fitting
-        for node in nodes
-        if (fitting := min(most, count_fitting(spec.bundle_resources, node["Resources"])))
-        and all(_matches(node["Labels"].get(key), wanted) for key, wanted in (spec.label_selector or {}).items())
-    }
+def _capacity_by_node(spec: RunSpec, nodes: Sequence[Mapping[str, Any]]) -> dict[str, int]:
+    """Return the capacity of each node that matches `label_selector` and is large enough for a bundle."""
+    max_per_node = 1 if spec.placement_strategy == "STRICT_SPREAD" else spec.bounds.max_units
+    selector = spec.label_selector or {}
+
+    capacities = {}
+    for node in nodes:
+        capacity = min(max_per_node, count_fitting(spec.bundle_resources, node["Resources"]))
+        if not capacity:
+            continue
+        if all(_label_matches(node["Labels"].get(label), condition) for label, condition in selector.items()):
+            capacities[node["NodeID"]] = capacity
+    return capacities
 
 
 def suitable_nodes(spec: RunSpec) -> set[str]:
-    """Return the living nodes that the run's options allow."""
-    return set(
-        _room(spec, [one for one in ask_ray(ray.nodes) if one["Alive"] and not _excluded(spec.exclude_nodes, one)])
-    )
+    """Return the ids of the live nodes that the run's options allow, and that are large enough for a bundle."""
+    nodes = [node for node in _live_nodes() if not _is_excluded(spec.exclude_nodes, node)]
+    return set(_capacity_by_node(spec, nodes))
 
 
-def _matches(label: str | None, condition: str) -> bool:
-    """Return whether a label's value meets a condition of Ray: `a`, `!a`, `in(a,b)` or `!in(a,b)`."""
+def _label_matches(label_value: str | None, condition: str) -> bool:
+    """Return whether a label's value satisfies a condition in Ray's syntax: `a`, `!a`, `in(a,b)` or `!in(a,b)`."""
     values = condition.removeprefix("!").removeprefix("in(").removesuffix(")").split(",")
-    return (label in [value.strip() for value in values]) != condition.startswith("!")
+    is_listed = label_value in [value.strip() for value in values]
+    if condition.startswith("!"):
+        return not is_listed
+    return is_listed
 
 
 def nodes_of_run(run_id: str) -> set[str]:
-    """Return the nodes that have bundles of a run."""
-    names = tuple(group_name(run_id, 0, minimum=minimum)[:-1] for minimum in (True, False))
-    groups = [info for info in ask_ray(placement_group_table).values() if info["name"].startswith(names)]
-    return {node for info in groups for node in info["bundles_to_node_id"].values() if node}
+    """Return the ids of the nodes on which Ray has placed bundles of a run."""
+    prefixes = (_group_name_prefix(run_id, minimum=True), _group_name_prefix(run_id, minimum=False))
+    nodes: set[str] = set()
+    for info in ask_ray(placement_group_table).values():
+        if info["name"].startswith(prefixes):
+            nodes.update(info["bundles_to_node_id"].values())
+    return nodes - {NO_NODE}
 
 
 @dataclass(frozen=True)
 class Survey:
-    """The state of the cluster that Ray doesn't notify about."""
+    """The result of polling the cluster once."""
 
+    #: The ids of the dead nodes.
     dead: frozenset[str]
-    #: Draining nodes, and the seconds until they end. None: not known.
+    #: For each draining node, the seconds until it terminates, or None if the time is unknown.
     draining: Mapping[str, float | None]
-    #: The names of other jobs' groups, and of other runs' minimums, that wait for resources.
+    #: The names of the pending placement groups that take precedence over this run's growth.
     others_waiting: tuple[str, ...]
+    #: The number of usable nodes, which are alive, healthy and not excluded.
     nodes: int
-    #: Whether the nodes could hold the run's minimum if nothing else ran there.
+    #: Whether the run's minimum size would fit on the usable nodes if they were idle.
     enough: bool
     growth: Growth
-    #: See `needed_nodes`.
+    #: The result of `needed_nodes`.
     needed: frozenset[str]
+
+    def has_same_capacity(self, previous: Survey) -> bool:
+        """Return whether two surveys agree on the fields that `ClusterMeasured` reports."""
+        return self.nodes == previous.nodes and self.enough == previous.enough and self.growth == previous.growth
 
 
 def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
-    """Read the state of the cluster. Blocks for some milliseconds, or until Ray's GCS answers."""
+    """Poll the state of the cluster. This takes a few milliseconds, but blocks while Ray's GCS is unavailable.
+
+    If the run is still waiting for its minimum size, this also removes the placement groups of dead runs.
+    """
     nodes = ask_ray(ray.nodes)
-    living = [node for node in nodes if node["Alive"]]
-    usable = [node for node in living if node["NodeID"] not in unhealthy and not _excluded(spec.exclude_nodes, node)]
+    live_nodes = [node for node in nodes if node["Alive"]]
+    healthy_nodes = [node for node in live_nodes if node["NodeID"] not in unhealthy]
+    usable_nodes = [node for node in healthy_nodes if not _is_excluded(spec.exclude_nodes, node)]
+
     groups = ask_ray(placement_group_table).values()
-    pending = [info for info in groups if info["state"] in ("PENDING", "RESCHEDULING")]
-    own, minimum = f"raylaunch:{spec.run_id}:", group_name(spec.run_id, 0, minimum=True)[:-1]
-    if any(info["name"].startswith(minimum) for info in pending):
-        _remove_abandoned(groups)
-    # For PACK and SPREAD, Ray only checks that each bundle fits somewhere. `fits` counts how many fit together.
-    infeasible = [info for info in pending if info["stats"]["scheduling_state"] == "INFEASIBLE"]
-    fits = sum(count_fitting(spec.bundle_resources, node["Resources"]) for node in usable)
-    draining = ask_ray(ray_private.draining_nodes)
+    pending_groups = [info for info in groups if info["state"] in ("PENDING", "RESCHEDULING")]
+    minimum_prefix = _group_name_prefix(spec.run_id, minimum=True)
+    minimum_groups = [info for info in pending_groups if info["name"].startswith(minimum_prefix)]
+    if minimum_groups:
+        _remove_orphaned_groups(groups)
+
+    # For PACK and SPREAD, Ray's feasibility check only requires that each single bundle fits on some node. The total
+    # capacity must therefore be checked too.
+    is_infeasible = any(info["stats"]["scheduling_state"] == "INFEASIBLE" for info in minimum_groups)
+    capacity = sum(count_fitting(spec.bundle_resources, node["Resources"]) for node in usable_nodes)
+
+    drain_deadlines = ask_ray(ray_private.draining_nodes)
     return Survey(
         dead=frozenset(node["NodeID"] for node in nodes if not node["Alive"]),
-        draining={node: max(0.0, ends / 1000 - time.time()) if ends else None for node, ends in draining.items()},
-        others_waiting=tuple(
-            info["name"] or "(without a name)"
-            for info in pending
-            if not spec.borrowed  # a run in its caller's bundles takes nothing from others
-            if not info["name"].startswith(own) and not _is_for_growth(info["name"]) and _fits(info, living)
-        ),
-        nodes=len(usable),
-        enough=fits >= spec.bounds.min_units and not any(info["name"].startswith(minimum) for info in infeasible),
-        growth=_growth_of(usable),
-        needed=needed_nodes(spec, [node for node in usable if node["NodeID"] not in draining]),
+        draining={node: _seconds_until(deadline_ms) for node, deadline_ms in drain_deadlines.items()},
+        others_waiting=_competing_group_names(spec, pending_groups, live_nodes),
+        nodes=len(usable_nodes),
+        enough=capacity >= spec.bounds.min_units and not is_infeasible,
+        growth=_cluster_growth(usable_nodes),
+        needed=needed_nodes(spec, [node for node in usable_nodes if node["NodeID"] not in drain_deadlines]),
     )
 
 
+def _seconds_until(deadline_ms: int) -> float | None:
+    """Return the seconds until a Unix time in milliseconds. Return None for 0, which Ray uses for "no deadline"."""
+    if not deadline_ms:
+        return None
+    return max(0.0, deadline_ms / 1000 - time.time())
+
+
+def _competing_group_names(
+    spec: RunSpec, pending_groups: Sequence[Mapping[str, Any]], nodes: Sequence[Mapping[str, Any]]
+) -> tuple[str, ...]:
+    """Return the names of the pending placement groups that take precedence over this run's growth.
+
+    The growth requests of other runs don't count, because two growing runs would block each other. Neither do placement
+    groups that could never be placed.
+    """
+    if spec.borrowed:
+        return ()  # A run that uses its caller's bundles takes no resources from other jobs.
+
+    names = []
+    for info in pending_groups:
+        name = info["name"]
+        belongs_to_this_run = name.startswith(f"raylaunch:{spec.run_id}:")
+        if not belongs_to_this_run and not _is_for_growth(name) and _fits_idle_cluster(info, nodes):
+            names.append(name or "(without a name)")
+    return tuple(names)
+
+
 def cpus_and_capacity(spec: RunSpec) -> tuple[float, int]:
-    """Return the cluster's CPUs, and how many of the run's bundles the cluster could hold if it were idle."""
-    living = [node for node in ask_ray(ray.nodes) if node["Alive"]]
-    usable = [node for node in living if not _excluded(spec.exclude_nodes, node)]
-    cpus = sum(node["Resources"].get("CPU", 0.0) for node in living)
-    return cpus, sum(_room(spec, usable).values())
+    """Return the cluster's total number of CPUs, and the total capacity of the nodes that the run may use."""
+    live_nodes = _live_nodes()
+    usable_nodes = [node for node in live_nodes if not _is_excluded(spec.exclude_nodes, node)]
+    cpus = sum(node["Resources"].get("CPU", 0.0) for node in live_nodes)
+    capacity = sum(_capacity_by_node(spec, usable_nodes).values())
+    return cpus, capacity
 
 
-def _fits(group: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> bool:
-    """Return whether a pending group could be placed on an idle cluster. A group that can't must not block growth.
+def _fits_idle_cluster(group: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> bool:
+    """Estimate whether a pending placement group could be placed if the cluster were idle.
 
-    The largest bundles come first, and take the smallest nodes.
+    The estimate is greedy: it places the largest bundles first, each on the smallest node on which it fits.
     """
     if group["stats"]["scheduling_state"] == "INFEASIBLE":
         return False
-    free = sorted((dict(node["Resources"]) for node in nodes), key=_size)
-    wanted = Counter(tuple(sorted(bundle.items())) for bundle in group["bundles"].values())
-    for kind in sorted(wanted, key=lambda kind: _size(dict(kind)), reverse=True):
-        bundle, left = dict(kind), wanted[kind]
-        for node in free:
-            if taken := min(left, count_fitting(bundle, node)):
-                left -= taken
-                node.update({name: node[name] - taken * amount for name, amount in kind if amount})
-        if left:
+
+    free_by_node = sorted((dict(node["Resources"]) for node in nodes), key=_size_key)
+    # A shape is a hashable form of a bundle's resources. Bundles of the same shape are placed together.
+    shape_counts = Counter(tuple(sorted(bundle.items())) for bundle in group["bundles"].values())
+    largest_shapes_first = sorted(shape_counts, key=lambda shape: _size_key(dict(shape)), reverse=True)
+
+    for shape in largest_shapes_first:
+        bundle = dict(shape)
+        unplaced_count = shape_counts[shape]
+        for node_resources in free_by_node:
+            placed_count = min(unplaced_count, count_fitting(bundle, node_resources))
+            if not placed_count:
+                continue
+            unplaced_count -= placed_count
+            for name, amount in bundle.items():
+                if amount:
+                    node_resources[name] -= placed_count * amount
+        if unplaced_count:
             return False
     return True
 
 
-def _size(resources: Mapping[str, float]) -> tuple[float, float]:
+def _size_key(resources: Mapping[str, float]) -> tuple[float, float]:
+    """Return a key that sorts nodes or bundles by their GPUs, and then by their CPUs."""
     return resources.get("GPU", 0.0), resources.get("CPU", 0.0)
 
 
-def _growth_of(nodes: Sequence[Mapping[str, Any]]) -> Growth:
+def _cluster_growth(nodes: Sequence[Mapping[str, Any]]) -> Growth:
     """Return how the cluster may grow. KubeRay, `ray up` and similar tools label each node with its node group."""
     if any(NODE_GROUP_LABEL in node["Labels"] for node in nodes):
         return Growth.MANAGED
@@ -251,63 +348,86 @@ def _growth_of(nodes: Sequence[Mapping[str, Any]]) -> Growth:
 
 
 def _is_for_growth(name: str) -> bool:
-    """Return whether a group is for a run's growth. Two runs that both wait to grow must not block each other."""
+    """Return whether a placement group with this name was requested by a run in order to grow."""
     return name.startswith("raylaunch:") and ":growth:" in name
 
 
-def shortage(spec: RunSpec, groups: list[PlacementGroup], holder: Callable[[RunSpec, Mapping[str, float]], str]) -> str:
-    """Return lines for the user: the wanted resources, each node's free resources, and pending groups.
+def describe_shortage(
+    spec: RunSpec, groups: list[PlacementGroup], describe_caller: Callable[[RunSpec, Mapping[str, float]], str | None]
+) -> str:
+    """Return a text that helps the user understand why a run can't be placed.
 
-    `holder` returns a line about what the run's caller holds, from the cluster's free resources.
+    The text lists the requested resources, the run's pending placement groups, and the free resources of each node.
+    `describe_caller` may add a line about the resources of the calling task (see `Caller.describe`).
     """
-    wanted = spec.bundle_resources
-    available = free_resources()
-    draining = ask_ray(ray_private.draining_nodes)
-    lines = [f"wanted: {spec.bounds.min_units} x {describe_resources(wanted)}, strategy {spec.placement_strategy}"]
+    bundle = describe_resources(spec.bundle_resources)
+    request = f"wanted: {spec.bounds.min_units} x {bundle}, strategy {spec.placement_strategy}"
     if spec.label_selector:
-        lines[0] += f", labels {spec.label_selector}"
-    if held := holder(spec, ask_ray(ray.available_resources)):
-        lines.append(held)
+        request += f", labels {spec.label_selector}"
+    lines = [request]
+
+    caller_advice = describe_caller(spec, ask_ray(ray.available_resources))
+    if caller_advice:
+        lines.append(caller_advice)
     if ask_ray(ray_private.has_private_ray) and (address := discovery.cluster_to_join(below=None)):
         lines.append(
             "this program has started its own Ray; to use the cluster that already runs on this machine, set"
             f" RAY_ADDRESS={address}, and leave out --standalone or ray.init's address"
         )
+
     for group in groups:
         info = ask_ray(placement_group_table, group)
         if info and info["state"] not in ("CREATED", "REMOVED"):
             lines.append(f"Ray: group {info['name']} is {info['state']} ({info['stats']['scheduling_state']})")
-    nodes = sorted((node for node in ask_ray(ray.nodes) if node["Alive"]), key=lambda node: str(node["NodeID"]))
-    errors = connect([(node["NodeManagerAddress"], node["NodeManagerPort"]) for node in nodes])
-    for node, error in zip(nodes, errors, strict=True):
-        free, total = available.get(node["NodeID"], {}), node["Resources"]
-        parts = [f"{name} {free.get(name, 0):g} of {total.get(name, 0):g}" for name in wanted]
-        note = " (draining)" if node["NodeID"] in draining else ""
-        note += " (in exclude_nodes)" if _excluded(spec.exclude_nodes, node) else ""
-        note += " (unreachable: Ray may not place any group until it can be reached)" if error else ""
-        lines.append(
-            f"node {short_id(node['NodeID'])} ({node['NodeManagerAddress']}) has free: {', '.join(parts)}{note}"
-        )
-    more = [f"... and {len(lines) - SHOWN_LINES} more nodes"] if len(lines) > SHOWN_LINES else []
-    return "\n".join(lines[:SHOWN_LINES] + more)
+    lines += _describe_nodes(spec)
+
+    omitted_count = len(lines) - MAX_SHORTAGE_LINES
+    if omitted_count > 0:
+        lines = [*lines[:MAX_SHORTAGE_LINES], f"... and {omitted_count} more nodes"]
+    return "\n".join(lines)
+
+
+def _describe_nodes(spec: RunSpec) -> list[str]:
+    """Return a line for each live node, with its free resources and any reason why the run can't use the node."""
+    free_by_node = free_resources()
+    draining_nodes = ask_ray(ray_private.draining_nodes)
+    nodes = sorted(_live_nodes(), key=lambda node: str(node["NodeID"]))
+    connection_errors = connect([(node["NodeManagerAddress"], node["NodeManagerPort"]) for node in nodes])
+
+    lines = []
+    for node, connection_error in zip(nodes, connection_errors, strict=True):
+        node_id = node["NodeID"]
+        free_amounts = free_by_node.get(node_id, {})
+        totals = node["Resources"]
+        amounts = [f"{free_amounts.get(name, 0):g}/{totals.get(name, 0):g} {name}" for name in spec.bundle_resources]
+
+        line = f"node {short_id(node_id)} ({node['NodeManagerAddress']}): {', '.join(amounts)} free"
+        if node_id in draining_nodes:
+            line += " (draining)"
+        if _is_excluded(spec.exclude_nodes, node):
+            line += " (in exclude_nodes)"
+        if connection_error:
+            line += " (unreachable: Ray may not place any group until it can be reached)"
+        lines.append(line)
+    return lines
 
 
 def free_resources() -> dict[str, dict[str, float]]:
-    """Return the free resources of each node, by node id and Ray's resource names."""
-    free: dict[str, dict[str, float]] = ask_ray(ray_private.free_resources)
-    return free
+    """Return a mapping from each node's id to its free resources."""
+    free_by_node: dict[str, dict[str, float]] = ask_ray(ray_private.free_resources)
+    return free_by_node
 
 
 def total_resources() -> dict[str, dict[str, float]]:
-    """Return the total resources of each living node, by node id and Ray's resource names."""
-    return {node["NodeID"]: node["Resources"] for node in ask_ray(ray.nodes) if node["Alive"]}
+    """Return a mapping from each live node's id to its total resources."""
+    return {node["NodeID"]: node["Resources"] for node in _live_nodes()}
 
 
 def ask_ray(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Call a function of Ray if this process is connected; otherwise raise ConnectionError.
+    """Call one of Ray's functions, or raise `ConnectionError` if this process is no longer connected to Ray.
 
-    The session may end while a thread makes several calls. Without a session, Ray 2.60 would start a new one or connect
-    to another cluster on the machine.
+    The user may call `ray.shutdown()` between any two calls of a background thread. Ray 2.60 would respond to the next
+    call by starting a new cluster, or by connecting to another cluster on this host.
     """
     if not ray.is_initialized():
         raise ConnectionError("the connection to Ray is closed")

@@ -1,6 +1,21 @@
-"""Carries out runs: connects to Ray, starts the coordinator and the driver loop, and waits for results.
+"""Sets up runs, waits for their results, and cleans up afterwards. This code runs in the user's thread.
 
-It uses the existing Ray session or opens one (see `connect`), and never shuts Ray down.
+A *session* consists of a coordinator actor, a journal and a driver loop, together with the resources that they reserve
+in the cluster. `raylaunch.run` and `raylaunch run` open a session for a single run. A `Launcher` keeps its session open
+for many runs, which reuse the same placement groups and agents. A session has four stages:
+
+1. The constructor validates the options, connects to Ray, starts the coordinator, opens the journal, and starts the
+   driver loop in a background thread. If any step fails, the resources acquired so far are released.
+2. `Session.request` puts the pickled function into Ray's object store and queues a run.
+3. `Session.result` blocks until the run has finished. Ctrl-C and SIGTERM arrive here as exceptions. The first interrupt
+   stops the run gracefully, and a second interrupt kills its workers.
+4. Exiting the `with` block releases the workers, the agents, the placement groups and the coordinator.
+
+`launch` shows all four stages in a few lines, so read it first. Then continue with `loop.py`, which does the actual
+work.
+
+A session of raylaunch is not the same as a Ray session. This module connects to Ray if necessary, but it never calls
+`ray.shutdown()`, because the program may continue to use Ray.
 """
 
 from __future__ import annotations
@@ -25,17 +40,22 @@ from ray.util.placement_group import validate_placement_group
 
 from raylaunch import ray_private
 from raylaunch.core.coordinator.actor import start_coordinator
-from raylaunch.core.coordinator.journal import Journal
+from raylaunch.core.coordinator.journal import Journal, short_name
 from raylaunch.core.coordinator.liveness import raylet_addresses
 from raylaunch.core.driver import discovery, placement
 from raylaunch.core.driver.caller import Caller
-from raylaunch.core.driver.connection import admitted, start_private_ray, uploaded, with_paths
+from raylaunch.core.driver.connection import admitted, start_private_ray, uploaded, with_string_paths
 from raylaunch.core.driver.console_logging import announce, flush_messages
 from raylaunch.core.driver.discovery import raylets
 from raylaunch.core.driver.hooks import PluginArguments, load_hooks
 from raylaunch.core.driver.loop import DriverLoop
 from raylaunch.core.driver.run_handle import RunHandle
-from raylaunch.core.driver.signals import interrupt_deferred, preemption_noticed, requests_counted, signal_for_ranks
+from raylaunch.core.driver.signals import (
+    handle_preemption_signal,
+    interrupt_deferred,
+    requests_counted,
+    signal_for_ranks,
+)
 from raylaunch.core.pickling.pickled_call import PickledCall
 from raylaunch.core.pickling.serialization import pack
 from raylaunch.core.protocol.command import Entry, Logs, RankCommand
@@ -55,12 +75,14 @@ logger = logging.getLogger("raylaunch")
 
 #: How long a stop may take in addition to `timeouts.stop`, in seconds.
 STOP_SLACK_SECONDS = 20.0
-#: Environment variable: the number of generations whose logs each node keeps.
-LOG_GENERATIONS = "RAYLAUNCH_LOG_GENERATIONS"
+#: The environment variable that sets for how many generations each node keeps log files.
+LOG_GENERATIONS_VARIABLE = "RAYLAUNCH_LOG_GENERATIONS"
 #: A runtime_env with one of these keys has its own Python and PATH.
-_OWN_PYTHON = frozenset({"pip", "uv", "conda", "container", "image_uri", "py_executable", "nsight", "_nsight"})
-#: How long a run may take to end after a second interrupt, in seconds.
-AT_ONCE_SECONDS = 5.0
+_KEYS_THAT_REPLACE_PYTHON = frozenset(
+    {"pip", "uv", "conda", "container", "image_uri", "py_executable", "nsight", "_nsight"}
+)
+#: How long the driver waits for a run to finish after a second interrupt, in seconds.
+KILL_TIMEOUT = 5.0
 
 
 def launch(
@@ -72,24 +94,32 @@ def launch(
     command: RankCommand | None = None,
     logs: Logs | None = None,
 ) -> RunResult:
-    """Carry out a single run. It raises what `raylaunch.run` raises.
+    """Execute a single run of a function in a new session. See `raylaunch.run` for the exceptions.
 
-    `command`: settings for the function's processes, with the entry `Entry.FUNCTION`.
+    `elastic_launch` passes `command` to configure the processes of the ranks. Its `entry` must be `Entry.FUNCTION`.
     """
-    packed = pack(call, options.isolation)
-    if command is None:  # otherwise `torchrun/execution.py` has announced the run before it connected
+    pickled_call = pack(call, options.isolation)
+    if command is None:  # With a `command`, `torchrun/execution.py` has already announced the run.
         announce("run", plain(run_id))
+
     with Session(options, run_id, held=False, plugins=plugins, command=command, logs=logs) as session:
-        return session.result(
-            session.request(packed, run_id, call.max_restarts, on_report=call.on_report, datasets=call.datasets)
-        )
+        run = session.request(pickled_call, run_id, call.max_restarts, on_report=call.on_report, datasets=call.datasets)
+        return session.result(run)
 
 
 class Session:
-    """A driver loop and its coordinator, which carry out one run or, if `held`, the runs of a launcher.
+    """A context manager that owns a coordinator and a driver loop, and releases their resources on exit.
 
-    A context manager: leaving it releases everything that the session holds in the cluster. The constructor raises
-    `ConfigError` for arguments that Ray refuses.
+    Args:
+        options: The options that apply to all runs of the session.
+        name: The id of the single run, or the name of the launcher.
+        held: Whether the session belongs to a `Launcher`, and keeps its resources reserved between runs.
+        plugins: The names of the plugins to load.
+        command: The script or program that each rank runs. By default, the ranks call a function.
+        logs: Selects the rank output that the console shows.
+
+    Raises:
+        ConfigError: Ray rejects the options.
     """
 
     def __init__(
@@ -105,80 +135,97 @@ class Session:
         check_with_ray(options, plugins=plugins)
         warn_of_misspelt_keys(options.runtime_env or {})
         connect()
+
         self._has_working_dir = _has_working_dir(options)
         spec = replace(options.spec(name), versions=versions(), plugins=plugins)
         placement.check_topology_label(spec)
-        for node in placement.unknown_names(spec.exclude_nodes):
+        for node in placement.unknown_node_names(spec.exclude_nodes):
             logger.warning("exclude_nodes: no node is called %s; one that joins later will not be used", node)
+
         with contextlib.ExitStack() as on_error:
             self._cleanup = on_error.enter_context(contextlib.ExitStack())
-            options = replace(options, runtime_env=self._cleanup.enter_context(uploaded(options.runtime_env)))
-            with interrupt_deferred():  # a task's coordinator is detached: without its handle it would stay
+            runtime_env = self._cleanup.enter_context(uploaded(options.runtime_env))
+            options = replace(options, runtime_env=runtime_env)
+
+            # Inside a Ray task, the coordinator is a detached actor. An interrupt between these lines would leak it.
+            with interrupt_deferred():
                 coordinator = start_coordinator(spec.run_id, spec.timeouts, owns_job=not ray_private.in_worker())
                 on_error.callback(ray.kill, coordinator)
+
             caller = Caller.current()
             spec = caller.borrow(spec)
             if spec.borrowed:
                 self._cleanup.callback(caller.delete_claims, spec.run_id)
+
             config = _worker_config(spec, options, coordinator, command, logs or Logs())
             plugin_hooks = load_hooks(plugins)
             for hooks in plugin_hooks:
                 if hooks.configure is not None:
                     config = hooks.configure(config, options)
             self._spec = config.spec
-            folder = prepare_log_folder(session_folder(), config.log_dir or log_root(), spec.run_id)
-            journal = Journal(folder, spec.run_id, config.command.target)
-            kind, cluster = "launcher" if held else "run", ray.get_runtime_context().gcs_address
-            where = f"uses the Ray cluster at {cluster}; journal {journal.path}"
-            logger.info("%s %s: see `raylaunch status %s`; %s", kind, spec.run_id, spec.run_id, where)
-            self._journal = journal.path
-            self._loop = DriverLoop(config, options, journal, caller, plugin_hooks, held=held)
+
+            log_directory = prepare_log_folder(session_folder(), config.log_dir or log_root(), spec.run_id)
+            journal = Journal(log_directory, spec.run_id, config.command.target)
+            self._journal_path = journal.path
+            _log_connection(spec.run_id, journal.path)
+
+            self._loop = DriverLoop(config, options, journal, caller, plugin_hooks, is_launcher=held)
             self._loop.start()
             on_error.push(self)
-            on_error.pop_all()
+            on_error.pop_all()  # The setup has succeeded, so `__exit__` is responsible for the cleanup from now on.
 
     def request(
         self,
-        packed: PickledCall | None,
+        pickled_call: PickledCall | None,
         run_id: str,
         max_restarts: int,
         *,
         on_report: Callable[[Report], object] | None = None,
         datasets: Mapping[str, Any] | None = None,
     ) -> RunHandle:
-        """Queue a run of a function, or with None of the session's command. Runs are carried out in this order."""
-        if not ray.is_initialized():  # otherwise ray.put would start a new Ray session (2.60)
+        """Queue a run and return its handle. Runs execute in the order in which they were requested.
+
+        If `pickled_call` is None, the ranks run the session's script instead of a function.
+        """
+        if not ray.is_initialized():  # `ray.put` would initialize Ray again (Ray 2.60).
             raise ConfigError("ray.shutdown() was called while the launcher was open, which ended its workers")
+
         spec = replace(self._spec, run_id=plain(run_id), max_restarts=plain(max_restarts))
-        function = None if packed is None else ray.put(replace(packed, definitions={}))
-        driver = None if packed is None else self._driver_settings()
-        config = RunConfig(spec.run_id, function, spec.max_restarts, driver=driver)
-        run = RunHandle(spec, config, self._journal)
+        config = RunConfig(run_id=spec.run_id, function=None, max_restarts=spec.max_restarts)
+        if pickled_call is not None:
+            config.function = ray.put(replace(pickled_call, definitions={}))
+            config.driver = self._driver_settings()
+        run = RunHandle(spec=spec, config=config, journal=self._journal_path)
+
         arguments = PluginArguments(on_report=on_report, datasets=datasets or {})
         for hooks in self._loop.hooks:
             if hooks.run_requested is not None:
                 hooks.run_requested(run, arguments)
-        kept = [packed and packed.definitions]  # the ranks' values may refer to them, until the run has ended
-        run.future.add_done_callback(lambda _: kept.clear())
+
+        # The return values may refer to the pickled classes and functions, which must stay alive until the run is done.
+        keep_alive = [] if pickled_call is None else [pickled_call.definitions]
+        run.future.add_done_callback(lambda _: keep_alive.clear())
+
         self._loop.request(run)
         return run
 
     def _driver_settings(self) -> DriverSettings:
-        """Return the settings that the ranks of a function inherit from this process, as they are now."""
+        """Capture the current arguments, working directory and logging configuration for the ranks to inherit."""
         cwd = "" if self._has_working_dir else working_directory()
         if not cwd and not self._has_working_dir:
             logger.warning(
-                "the driver's working directory has been deleted, so relative paths in the ranks refer to the folder in"
-                " which Ray was started. Call os.chdir before the run, or use absolute paths"
+                "the driver's working directory has been deleted, so relative paths in the ranks refer to the directory"
+                " in which Ray was started. Call os.chdir before the run, or use absolute paths"
             )
         return DriverSettings(argv=program_arguments(), cwd=cwd, logs=current_log_settings())
 
     def result(self, run: RunHandle) -> RunResult:
-        """Wait for a run's result. On Ctrl-C or SIGTERM (which Ray turns into SystemExit), stop the run first.
+        """Wait for a run to finish, and return its result.
 
-        Meanwhile plugins may use this thread, for example to call `on_report`. Their exceptions also stop the run.
+        Plugins may use the waiting thread, for example to call `on_report`. Any exception in this thread stops the run
+        before it propagates. This includes Ctrl-C, and SIGTERM, which Ray turns into `SystemExit`.
         """
-        with requests_counted(), preemption_noticed(self._loop.announce_preemption):
+        with requests_counted(), handle_preemption_signal(self._loop.announce_preemption):
             try:
                 for hooks in self._loop.hooks:
                     if hooks.while_waiting is not None:
@@ -190,18 +237,20 @@ class Session:
                 raise
 
     def _stop(self, run: RunHandle, interrupt: BaseException) -> None:
-        """Stop a run: give its ranks `timeouts.stop` seconds, or end them at once after a second interrupt."""
-        if run.future.cancel():  # it hadn't begun
+        """Stop a run, giving its ranks `timeouts.stop` seconds to exit. A second interrupt kills them immediately."""
+        if run.future.cancel():  # The run was still in the queue.
             return
+
         reason = f"{type(interrupt).__name__} in the driver"
         try:
             _cancel_abort(interrupt)
             self._loop.stop(run, reason, signal_for_ranks(interrupt))
-            ended = _ends(run, self._spec.timeouts.stop + STOP_SLACK_SECONDS)
+            ended = _wait_for_run(run, self._spec.timeouts.stop + STOP_SLACK_SECONDS)
         except (KeyboardInterrupt, SystemExit) as second:
             _cancel_abort(second)
             self._loop.stop(run, f"{reason}, once more")
-            ended = _ends(run, AT_ONCE_SECONDS)
+            ended = _wait_for_run(run, KILL_TIMEOUT)
+
         if not ended:
             logger.error("run %s did not stop in time; killing its workers", run.spec.run_id)
             self._loop.abandon()
@@ -212,7 +261,7 @@ class Session:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Release everything, and wait until it is released. On an interrupt, end everything at once."""
+        """Release all resources and wait for the loop to shut down. An interrupt kills the workers immediately."""
         try:
             _cancel_abort(error)
             self._loop.release("the launcher was closed")
@@ -232,24 +281,45 @@ class Session:
         self._loop.wait(STOP_SLACK_SECONDS)
 
 
+def _log_connection(run_id: str, journal_path: str) -> None:
+    """Tell the user which cluster the session uses, and how to inspect the run."""
+    logger.info(
+        "connected to Ray at %s (see `raylaunch status %s` or `raylaunch report %s`)",
+        ray.get_runtime_context().gcs_address,
+        run_id,
+        short_name(journal_path),
+    )
+    logger.debug("journal: %s", journal_path)
+
+
 def _worker_config(
     spec: RunSpec, options: Options, coordinator: Any, command: RankCommand | None, logs: Logs
 ) -> WorkerConfig:
-    context, environ, runtime_env = ray.get_runtime_context(), dict(os.environ), dict(options.runtime_env or {})
+    """Build the settings that the driver sends to every node agent."""
+    context = ray.get_runtime_context()
+    runtime_env = dict(options.runtime_env or {})
+    has_separate_python = not _KEYS_THAT_REPLACE_PYTHON.isdisjoint(runtime_env)
+    ray_options: dict[str, Any] = {"num_cpus": 0, "max_restarts": 0}
+    if runtime_env:
+        ray_options["runtime_env"] = runtime_env
+
+    environ = dict(os.environ)
     if ray_private.in_worker():
-        environ.pop("OMP_NUM_THREADS", None)  # set by Ray for this task or actor only
+        environ.pop("OMP_NUM_THREADS", None)  # Ray has chosen this value for the calling task, not for the ranks.
+
     command = command or RankCommand(Entry.FUNCTION, "")
     if command.entry is Entry.FUNCTION:
         command = replace(command, cwd="" if _has_working_dir(options) else working_directory())
+
     return WorkerConfig(
         spec=spec,
         token=uuid.uuid4().hex,
         coordinator=coordinator,
-        ray_options={"num_cpus": 0, "max_restarts": 0, **({"runtime_env": runtime_env} if runtime_env else {})},
+        ray_options=ray_options,
         coordinator_node=raylet_addresses()[context.get_node_id()],
         code_path=_code_path(),
         copied_env=copied_env(environ, tuple(options.copy_env)),
-        home_env={} if _OWN_PYTHON & set(runtime_env) else machine_env(environ, tuple(options.copy_env)),
+        home_env={} if has_separate_python else machine_env(environ, tuple(options.copy_env)),
         home=(context.get_node_id(), os.getuid()),
         env=plain(dict(options.env or {})),
         preload=tuple(spec.preload),
@@ -268,62 +338,76 @@ def _has_working_dir(options: Options) -> bool:
     return any(runtime_env.get("working_dir") for runtime_env in runtime_envs)
 
 
-def _ends(run: RunHandle, seconds: float) -> bool:
-    """Wait up to `seconds` for a run's end, and return whether it has ended."""
+def _wait_for_run(run: RunHandle, seconds: float) -> bool:
+    """Wait up to `seconds` for a run to finish, and return whether it has finished."""
     return bool(futures.wait([run.future], seconds).done)
 
 
 def check_with_ray(options: Options, *, plugins: tuple[str, ...]) -> None:
-    """Raise `ConfigError` for arguments that Ray would refuse only later. Needs no connection."""
+    """Raise `ConfigError` for options that Ray or a plugin would reject later. This needs no connection to Ray."""
     for hooks in load_hooks(plugins):
         if hooks.check_options is not None:
             hooks.check_options(options)
-    _log_generations()
+    _log_generations()  # This call validates the environment variable.
+
     spec = options.spec("")
     labels = [dict(spec.label_selector)] if spec.label_selector else None
     try:
         validate_placement_group([spec.bundle_resources], spec.placement_strategy, bundle_label_selector=labels)
     except Exception as error:
-        shown = f"label_selector={spec.label_selector!r}, resources_per_worker={spec.resources_per_worker!r}"
-        raise ConfigError(f"{shown}: Ray refuses them: {error}") from error
-    runtime_env = with_paths(options.runtime_env)
+        arguments = f"label_selector={spec.label_selector!r}, resources_per_worker={spec.resources_per_worker!r}"
+        raise ConfigError(f"{arguments}: Ray refuses them: {error}") from error
+
+    runtime_env = with_string_paths(options.runtime_env)
+
     try:
         RuntimeEnv(**runtime_env)
     except Exception as error:
+        # The values of environment variables may be secrets, so the message shows only their types.
         variables = runtime_env.pop("env_vars", {})
         message = without_values(str(error), variables if isinstance(variables, dict) else {"": variables})
-        if variables and isinstance(variables, dict):  # the values may be secrets
+        if variables and isinstance(variables, dict):
             runtime_env["env_vars"] = {name: type(value) for name, value in variables.items()}
         raise ConfigError(f"runtime_env={runtime_env!r}: Ray refuses it: {message}") from None
 
 
 def warn_of_misspelt_keys(runtime_env: Mapping[str, Any]) -> None:
-    """Warn of keys that resemble one of Ray's. Ray 2.60 ignores unknown keys silently: they may be a plugin's."""
-    known = sorted({name.lstrip("_") for name in RuntimeEnv.known_fields})
+    """Warn about unknown keys in a runtime_env that resemble a known key.
+
+    Ray 2.60 silently ignores unknown keys, because they may belong to a runtime_env plugin.
+    """
+    known_keys = sorted({name.lstrip("_") for name in RuntimeEnv.known_fields})
     for key in runtime_env:
+        if str(key).lstrip("_") in known_keys:
+            continue
+
         name = str(key).lower()
-        near = difflib.get_close_matches(name, known, n=1, cutoff=0.75)
-        near += [one for one in known if one.startswith(f"{name}_") or name.startswith(f"{one}_")]
-        if near and str(key).lstrip("_") not in known:
+        suggestions = difflib.get_close_matches(name, known_keys, n=1, cutoff=0.75)
+        for known_key in known_keys:
+            if known_key.startswith(f"{name}_") or name.startswith(f"{known_key}_"):
+                suggestions.append(known_key)
+        if suggestions:
             logger.warning(
-                "runtime_env: Ray ignores the key %r, unless it is a plugin's; did you mean %r?", key, near[0]
+                "runtime_env: Ray ignores the key %r, unless it is a plugin's; did you mean %r?", key, suggestions[0]
             )
 
 
 def connect() -> None:
     """Connect to Ray, unless this process is connected already.
 
-    Like `ray.init()`, this function uses the cluster in RAY_ADDRESS, or a cluster from `ray start`. Otherwise it starts
-    a Ray that ends with this process. Unlike `ray.init()`, it never chooses another user's or program's cluster.
+    Like `ray.init()`, this function uses the cluster in RAY_ADDRESS, or a cluster that `ray start` has created. If
+    there is neither, it starts a private Ray instance that exits with this process. Unlike `ray.init()`, it never picks
+    a cluster that belongs to another user or another program.
     """
-    by_address = not ray.is_initialized() and os.environ.get("RAY_ADDRESS", "").startswith("ray://")
-    if by_address or ray.util.client.ray.is_connected():
+    has_client_address = not ray.is_initialized() and os.environ.get("RAY_ADDRESS", "").startswith("ray://")
+    if has_client_address or ray.util.client.ray.is_connected():
         raise ConfigError(
             "a run can't use a Ray Client address (ray://), because its driver must be in the cluster; use"
             " `ray job submit --working-dir . -- python your_script.py`, with no address in the script's ray.init"
         )
     if ray.is_initialized():
         return
+
     address = os.environ.get("RAY_ADDRESS", "")
     if address == "auto":
         address = discovery.cluster_to_join(below=os.environ.get("RAY_TMPDIR"))
@@ -333,9 +417,10 @@ def connect() -> None:
             )
             raise ConnectionError(discovery.with_other_users_clusters(message))
     elif not address:
-        address = discovery.cluster_to_join(below=discovery.rays_folder())
-        if not address and (advice := discovery.other_users_clusters()):
+        address = discovery.cluster_to_join(below=discovery.ray_temp_directory())
+        if not address and (advice := discovery.describe_other_users_clusters()):
             logger.warning("%s: starting one for this program. %s", discovery.NO_CLUSTER, advice)
+
     if address in ("", "local"):
         start_private_ray()
     else:
@@ -354,53 +439,66 @@ def _cancel_abort(interrupt: BaseException | None) -> None:
 
 
 def _log_generations() -> int:
-    text = os.environ.get(LOG_GENERATIONS, "100")
+    """Return for how many generations each node keeps log files. Raises `ConfigError` if the setting is invalid."""
+    text = os.environ.get(LOG_GENERATIONS_VARIABLE, "100")
     if not text.isdecimal() or int(text) < 1:
-        raise ConfigError(f"{LOG_GENERATIONS}={text}: must be a whole number of generations, at least 1")
+        raise ConfigError(f"{LOG_GENERATIONS_VARIABLE}={text}: must be a whole number of generations, at least 1")
     return int(text)
 
 
 def _code_path() -> tuple[str, ...]:
-    """Return the folders of sys.path outside the Python installation, such as the script's folder and PYTHONPATH.
+    """Return the directories in sys.path that contain the user's code, as opposed to the Python installation.
 
-    Workers and the forkserver append them to their sys.path.
+    These include the script's directory and PYTHONPATH. Workers and the forkserver append them to their own sys.path.
     """
-    installed = {sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")}
-    paths = (os.path.abspath(path) for path in sys.path if os.path.isabs(path) or working_directory())
-    return tuple(
-        p for p in paths if os.path.isdir(p) and not any(p == i or p.startswith(f"{i}{os.sep}") for i in installed)
-    )
+    python_roots = {sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")}
+    directories = []
+    for entry in sys.path:
+        if not os.path.isabs(entry) and not working_directory():
+            continue  # A relative path can't be resolved, because the working directory has been deleted.
+        path = os.path.abspath(entry)
+        is_installed = any(path == root or path.startswith(f"{root}{os.sep}") for root in python_roots)
+        if os.path.isdir(path) and not is_installed:
+            directories.append(path)
+    return tuple(directories)
 
 
-def prepare_log_folder(session: str, root: str, run_id: str) -> str:
-    """Create the run's folder below `root`, and return its path. From now on, the files of Ray's user are trusted.
+def prepare_log_folder(ray_session_directory: str, root: str, run_id: str) -> str:
+    """Create the run's log directory under `root`, and return its path.
 
-    On the driver's node, Ray may belong to another user than the driver.
+    Ray may run as a different user than the driver, and both write to this directory. This function therefore also
+    makes the driver trust files that belong to Ray's user.
 
-    Raises `ConfigError` if another user may have planted the folder, or a link on the way to it. Other errors are left
-    to the journal and the ranks, because the run may need no files on this node.
+    Ordinary I/O errors are ignored, because the run may not need any files on this node. The journal and the ranks
+    handle such errors when they open their files.
+
+    Raises:
+        ConfigError: An untrusted user may have planted the directory, or a symbolic link in its path.
     """
-    folder = os.path.join(root, run_id)
-    shared_folders.trust(_rays_user(session))
+    directory = os.path.join(root, run_id)
+    shared_folders.trust(_ray_user_id(ray_session_directory))
+
     try:
-        with contextlib.suppress(FileNotFoundError), shared_folders.own_folder(folder):
-            return folder
-        make_as_rays_user(session, folder, private=True)
-        shared_folders.make_log_folder(folder)
+        with contextlib.suppress(FileNotFoundError), shared_folders.own_folder(directory):
+            return directory  # The directory already exists, and is safe to use.
+        make_as_rays_user(ray_session_directory, directory, private=True)
+        shared_folders.make_log_folder(directory)
     except shared_folders.UntrustedPathError as error:
         raise ConfigError(no_logs(root, error)) from None
     except OSError:
         pass
-    return folder
+    return directory
 
 
-def _rays_user(session: str) -> int:
-    """Return the user whose Ray has this session folder.
+def _ray_user_id(ray_session_directory: str) -> int:
+    """Return the id of the user who runs the Ray instance with this session directory.
 
-    Ray lets all users rename that folder. Another owner therefore doesn't count if this user's raylet uses the folder.
+    This is normally the owner of the directory. However, Ray lets any user rename and thus replace the directory. An
+    untrusted owner is therefore ignored if a raylet of the current user uses the directory.
     """
-    owner = os.stat(session).st_uid
+    owner = os.stat(ray_session_directory).st_uid
     if shared_folders.is_trusted(owner):
         return owner
-    is_own_ray = any(raylet.is_own and raylet.session == session for raylet in raylets())
+
+    is_own_ray = any(raylet.is_own and raylet.session == ray_session_directory for raylet in raylets())
     return os.geteuid() if is_own_ray else owner

@@ -1,7 +1,10 @@
-"""Signal handlers of the driver: SIGUSR1 announces a preemption, and two stop signals within a second count as one.
+"""Signal handling in the driver, used by `session.py` and by the `raylaunch run` command line.
 
-`timeout` sends a signal to its child and another one to the child's process group. Without this module the second
-signal would be a second request, which ends the ranks without time to clean up.
+The first SIGINT or SIGTERM stops a run gracefully, and a second signal kills the ranks. However, some tools deliver one
+request as two signals. For example, `timeout` signals both its child and the child's process group. The handlers are
+therefore debounced: signals that arrive within a second count as one request.
+
+SIGUSR1 announces a preemption, so that the ranks can save a checkpoint.
 """
 
 from __future__ import annotations
@@ -13,48 +16,55 @@ import time
 from collections.abc import Callable, Iterator
 from types import FrameType
 
-#: A signal that follows another one within this many seconds is the same request.
+#: After a signal has been handled, further signals are ignored for this many seconds.
 ONE_REQUEST_SECONDS = 1.0
 
 Handler = Callable[[int, FrameType | None], object]
 
 
 def one_request(handler: Handler) -> Handler:
-    """Return a handler that calls `handler` once for each request."""
-    last = -ONE_REQUEST_SECONDS
+    """Wrap a signal handler so that it is called at most once in `ONE_REQUEST_SECONDS`."""
+    last_handled_at = -ONE_REQUEST_SECONDS
 
     def handle(number: int, frame: FrameType | None) -> None:
-        nonlocal last
-        if time.monotonic() - last >= ONE_REQUEST_SECONDS:
-            last = time.monotonic()
+        nonlocal last_handled_at
+        if time.monotonic() - last_handled_at >= ONE_REQUEST_SECONDS:
+            last_handled_at = time.monotonic()
             handler(number, frame)
 
     return handle
 
 
 def forwarded(interrupt: BaseException, number: int) -> BaseException:
-    """Return a signal handler's exception, marked so that the ranks of the run that it stops get the same signal."""
+    """Attach a signal number to the exception that a signal handler is about to raise, and return the exception.
+
+    If the exception stops a run, the ranks receive this signal instead of SIGTERM.
+    """
     vars(interrupt)["forwarded_signal"] = number
     return interrupt
 
 
 def signal_for_ranks(interrupt: BaseException) -> int:
-    """Return the signal that stops the ranks after this exception in the driver."""
+    """Return the signal number that is attached to an exception, or SIGTERM if there is none."""
     return int(vars(interrupt).get("forwarded_signal", signal.SIGTERM))
 
 
 @contextlib.contextmanager
 def requests_counted() -> Iterator[None]:
-    """In the block, call the existing handlers of SIGINT and SIGTERM once for each request.
+    """Debounce the existing handlers of SIGINT and SIGTERM for the duration of the block.
 
-    It only has an effect on the main thread: Python calls signal handlers there, and only there can they be changed.
+    This has no effect outside the main thread, because Python only lets the main thread change signal handlers.
     """
     handlers: dict[signal.Signals, Handler] = {}
     if threading.current_thread() is threading.main_thread():
-        found = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-        handlers = {number: handler for number, handler in found.items() if callable(handler)}
+        for number in (signal.SIGINT, signal.SIGTERM):
+            current_handler = signal.getsignal(number)
+            if callable(current_handler):
+                handlers[number] = current_handler
+
     for number, handler in handlers.items():
         signal.signal(number, one_request(handler))
+
     try:
         yield
     finally:
@@ -64,11 +74,13 @@ def requests_counted() -> Iterator[None]:
 
 @contextlib.contextmanager
 def interrupt_deferred() -> Iterator[None]:
-    """Call the handler of SIGINT, which `ray.cancel` calls too, only after the block."""
-    handler, frames = signal.getsignal(signal.SIGINT), []
+    """Postpone the SIGINT handler until the block exits. This also postpones `ray.cancel`, which uses that handler."""
+    handler = signal.getsignal(signal.SIGINT)
+    frames: list[FrameType | None] = []
     if threading.current_thread() is not threading.main_thread() or not callable(handler):
         yield
         return
+
     signal.signal(signal.SIGINT, lambda _, frame: frames.append(frame))
     try:
         yield
@@ -79,16 +91,17 @@ def interrupt_deferred() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def preemption_noticed(announce: Callable[[], None]) -> Iterator[None]:
-    """In the block, SIGUSR1 calls `announce`, unless the program handles that signal itself.
+def handle_preemption_signal(announce: Callable[[], None]) -> Iterator[None]:
+    """Call `announce` on SIGUSR1 for the duration of the block, unless the program handles that signal itself.
 
-    Batch systems send it before the end of a job, for example with `sbatch --signal=USR1@120`.
+    Batch systems can send SIGUSR1 shortly before they terminate a job, for example with `sbatch --signal=USR1@120`.
     """
-    free = threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL
-    if free:
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    can_install_handler = is_main_thread and signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL
+    if can_install_handler:
         signal.signal(signal.SIGUSR1, lambda *_: announce())
     try:
         yield
     finally:
-        if free:
+        if can_install_handler:
             signal.signal(signal.SIGUSR1, signal.SIG_DFL)

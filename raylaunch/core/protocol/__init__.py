@@ -1,1 +1,31 @@
-"""The messages between the processes of a run, and the files and sockets that carry them."""
+"""The data that the processes of a run exchange, and the files and sockets that carry this data.
+
+Four kinds of processes take part in a run. The coordinator makes the decisions, the driver executes them, and an agent
+on each node manages the workers on that node:
+
+    coordinator <--> driver <--> node agents <--> workers
+
+This package contains the definitions that both ends of each connection share. Begin with `events.py` and `commands.py`,
+because the rest of the core is written in their vocabulary.
+
+Between the coordinator and the driver:
+
+    events.py            the coordinator's input: facts about the cluster, the workers and the user's requests
+    commands.py          the coordinator's output: actions for the driver and the agents
+    costs.py             the time that a run has spent on recoveries and repeated steps
+
+Between the driver and the agents:
+
+    messages.py          numbered batches of commands and events, which can safely be sent twice
+    config.py            the settings of a session and of a run
+    rank_command.py      the script or program that each rank runs, and the destination of its output
+    driver_settings.py   the arguments, working directory and logging setup that ranks inherit from the driver
+
+Between an agent and its workers:
+
+    worker_calls.py      the arguments and results of the agent's calls to a worker
+    agent_socket.py      a worker's requests to the agent, over a Unix socket
+    control_page.py      shared memory for a rank's step count and for notices
+    exit_record.py       a file in which a worker records how it terminated
+    world_sizes.py       the encoding of the run's possible world sizes in an environment variable
+"""

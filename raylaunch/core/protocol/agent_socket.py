@@ -1,4 +1,8 @@
-"""A rank's requests to its node's agent, over a Unix socket. The agent's side is `node/rank_requests.py`."""
+"""The client side of the Unix socket through which a worker sends requests to its node's agent.
+
+Unlike a Ray call, the socket works from any thread and from child processes. A request is one line of text that begins
+with one of the keywords below, and the reply is a line that means yes or no. The server is `node/rank_requests.py`.
+"""
 
 from __future__ import annotations
 
@@ -6,37 +10,46 @@ import contextlib
 import os
 from collections.abc import Callable, Iterator
 
-#: The name of the node agent's socket, in the folder RAYLAUNCH_AGENT.
+#: The file name of the socket in the agent's directory. The variable RAYLAUNCH_AGENT contains that directory's path.
 AGENT_SOCKET = "agent.sock"
-#: Asks whether the generation with this number is the live one.
-IS_CURRENT = "is_current"
-#: Carries a worker's number. The agent replies when the coordinator has confirmed it.
-HEARTBEAT = "heartbeat"
-#: Carries a message for the user.
-NOTICE = "notice"
-#: Carries the `text` and the `topic` of a message. The user sees only the first message on a topic.
-NOTICE_ONCE = "notice_once"
-#: Carry the name and the path of a memfd that the agent is to hold, and the names of those that it is to release.
-KEEP_SNAPSHOT, DROP_SNAPSHOTS = "keep_snapshot", "drop_snapshots"
-#: The folder with links to those memfds, next to the socket.
+#: The subdirectory of the agent's directory that contains links to the memfds of snapshots.
 SNAPSHOTS = "snapshots"
+
+#: Asks whether the given generation is still the current generation.
+IS_CURRENT = "is_current"
+#: Reports that the given worker is alive. The agent replies once the coordinator has confirmed the heartbeat.
+HEARTBEAT = "heartbeat"
+#: Asks the agent to show a message to the user.
+NOTICE = "notice"
+#: Asks the agent to show a `text` to the user, unless a message on the same `topic` has already been shown.
+NOTICE_ONCE = "notice_once"
+#: Asks the agent to keep a snapshot's memfd open. The arguments are the snapshot's name and the memfd's path.
+KEEP_SNAPSHOT = "keep_snapshot"
+#: Asks the agent to close the memfds of the named snapshots.
+DROP_SNAPSHOTS = "drop_snapshots"
 
 
 @contextlib.contextmanager
 def agent_connection(directory: str, seconds: float | None) -> Iterator[Callable[[str], bool]]:
-    """Connect to the node's agent. Yields a function that sends a request, and returns the boolean reply.
+    """Connect to the node's agent, and yield a function that sends a request and returns the boolean reply.
 
-    `seconds`: the timeout for each reply, or None. Raises OSError.
+    Args:
+        directory: The agent's directory.
+        seconds: The timeout for each reply, or None to wait indefinitely.
+
+    Raises:
+        OSError: The connection has failed or timed out.
     """
-    import socket  # keeps `import raylaunch` fast
+    import socket  # The import is deferred to keep `import raylaunch` fast.
 
     with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as replies:
         connection.settimeout(seconds)
-        folder = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            connection.connect(f"/proc/self/fd/{folder}/{AGENT_SOCKET}")  # a socket's path is limited to 107 bytes
+            # The path of a socket is limited to 107 bytes. The path through /proc is short for any directory.
+            connection.connect(f"/proc/self/fd/{directory_fd}/{AGENT_SOCKET}")
         finally:
-            os.close(folder)
+            os.close(directory_fd)
 
         def ask(request: str) -> bool:
             connection.sendall(f"{request}\n".encode())
@@ -46,9 +59,9 @@ def agent_connection(directory: str, seconds: float | None) -> Iterator[Callable
 
 
 def ask_agent(directory: str, request: str, seconds: float | None) -> bool:
-    """Send a request to the node's agent. Return its reply, or False on an error or after `seconds`.
+    """Send one request to the node's agent, and return the reply. Return False after an error or a timeout.
 
-    None: no timeout. 0: send the request without waiting for the reply.
+    If `seconds` is None, there is no timeout. If it is 0, the request is sent without waiting for the reply.
     """
     with contextlib.suppress(OSError), agent_connection(directory, seconds) as ask:
         return ask(request)

@@ -1,7 +1,7 @@
-"""Settings for the ranks' processes: the command that each rank runs, and what happens to its output.
+"""Describes the script or program that each rank runs (`RankCommand`), and where its output goes (`Logs`).
 
-The command line and the launcher API create these settings; `driver/` and `node/` use them. This module imports only
-the standard library.
+`raylaunch run` and `elastic_launch` create these settings, and the driver and the agents use them. "Command" means a
+command line here, and is unrelated to the coordinator's commands. This module imports only the standard library.
 """
 
 from __future__ import annotations
@@ -12,14 +12,15 @@ import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-#: Of more ranks than this, the console shows the first and the last: with pipeline parallelism, the last has the loss.
+#: With more ranks than this, the console shows only the first and the last rank. The last rank is included because it
+#: computes the loss in pipeline parallelism.
 MAX_SHOWN_RANKS = 16
 
 
 class Entry(str, enum.Enum):
-    """How a command's target is run."""
+    """The kind of entry point that `RankCommand.target` names."""
 
-    SCRIPT = "script"  # a Python file (or folder, or zip): `python -u target args`
+    SCRIPT = "script"  # a Python file, directory or zip archive: `python -u target args`
     MODULE = "module"  # `python -u -m target args`
     PROGRAM = "program"  # any program, found in PATH: `target args`
     RUN_PATH = "run_path"  # a Python file, run by runpy.run_path without changes to sys.path (torchrun's --run-path)
@@ -28,16 +29,17 @@ class Entry(str, enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class RankCommand:
-    """What each rank runs, in a session of its own.
+    """The command line of a rank, and the settings of its process.
 
-    To stop a rank, its process gets SIGTERM, and after `timeouts.stop` its whole session gets SIGKILL.
+    Each rank runs in its own Unix session. To stop a rank, the agent sends SIGTERM to the rank's process, and after
+    `timeouts.stop` it sends SIGKILL to all processes in the session.
     """
 
     entry: Entry
     #: The script's path, the module's name or the program. A relative path is relative to `cwd`.
     target: str
-    #: The arguments. `${local_rank}` is replaced by the rank's own, as in torchrun. See also
-    #: `plugins/latest_checkpoint/placeholder.py`.
+    #: The arguments. As in torchrun, `${local_rank}` is replaced by the local rank. The plugin `latest_checkpoint`
+    #: defines another placeholder.
     args: tuple[str, ...] = ()
     #: The working directory. If it is "" or doesn't exist on the node, the rank runs in the directory of Ray's workers,
     #: which is runtime_env's `working_dir`.
@@ -46,30 +48,31 @@ class RankCommand:
     fresh_interpreter: bool = False
     #: The value of ROLE_NAME.
     role: str = "default"
-    #: The port of the process group's store on rank 0's node, which listens on all addresses; 0: a free port.
+    #: The port of the `TCPStore` on rank 0's node, which listens on all addresses. The value 0 selects a free port.
     master_port: int = 0
-    #: How to bind each rank to CPUs near its GPU (torch's AffinityMode: node, socket, exclusive, core-complex); "": not
-    #: at all.
+    #: How to bind each rank to the CPUs near its GPU. The value is one of torch's affinity modes (node, socket,
+    #: exclusive, core-complex), or empty for no binding.
     numa_binding: str = ""
 
-    def missing(self, cwd: str, env: Mapping[str, str]) -> str:
-        """Return why the command can't start on this machine, or ''."""
+    def check_target(self, cwd: str, env: Mapping[str, str]) -> None:
+        """Raise `FileNotFoundError` if the script or the executable program doesn't exist on this host."""
         path = os.path.join(cwd, self.target)
         hint = (
             "; it must be at the same path on every node. Or give a path that begins with ./ and ship the working"
             """ directory: `--runtime-env '{"working_dir": "."}'`"""
         )
+
         if self.entry in (Entry.SCRIPT, Entry.RUN_PATH) and not os.path.exists(path):
-            return f"there is no script {path}{hint}"
+            raise FileNotFoundError(f"there is no script {path}{hint}")
         if self.entry is Entry.PROGRAM:
-            found = path if os.sep in self.target else shutil.which(self.target, path=env.get("PATH", os.defpath))
-            if found is None or not os.access(found, os.X_OK):
-                return f"there is no program {found or self.target} that can be executed{hint}"
-        return ""
+            search_path = env.get("PATH", os.defpath)
+            program = path if os.sep in self.target else shutil.which(self.target, path=search_path)
+            if program is None or not os.access(program, os.X_OK):
+                raise FileNotFoundError(f"there is no program {program or self.target} that can be executed{hint}")
 
 
 class Streams(enum.Flag):
-    """A selection of a rank's output streams. The values are those of torch's `Std`: `Streams(3)` is both."""
+    """A selection of a rank's output streams. The numeric values match torch's `Std` enum."""
 
     NONE = 0
     OUT = 1
@@ -77,51 +80,55 @@ class Streams(enum.Flag):
     BOTH = OUT | ERR
 
 
-#: One selection for all local ranks, or a selection by local rank; the default for other ranks is NONE.
+#: Either one selection for all ranks, or a mapping from local ranks to selections. Missing ranks default to NONE.
 PerLocalRank = Streams | Mapping[int, Streams]
 
 
 @dataclass(frozen=True, slots=True)
 class Logs:
-    """Which output of the ranks the driver's console shows. Their log files always have all output.
+    """Selects the rank output that the driver's console shows. The log files always contain all output.
 
-    By default it shows the output of all ranks unchanged, or of the first and the last of more than `MAX_SHOWN_RANKS`.
+    By default, the console shows the unmodified output of all ranks, unless there are more than `MAX_SHOWN_RANKS`.
     """
 
     #: Streams that are written to the files only.
     redirects: PerLocalRank = Streams.NONE
     #: Streams that are written to the files and, with a prefix, to the console.
     tee: PerLocalRank = Streams.NONE
-    #: The console shows only these local ranks; None: no filter.
+    #: If this is set, the console shows only these local ranks.
     local_ranks_filter: frozenset[int] | None = None
     #: The prefix of each line of `tee` streams: a template with `${role_name}`, `${rank}`, `${local_rank}` and
     #: `${hostname}` (torchrun's --log-line-prefix-template).
     prefix: str = "[${role_name}${local_rank}]:"
     #: Lines of `tee` streams that contain one of these texts are also written to filtered_stdout.log and
-    #: filtered_stderr.log, in the run's folder on the driver's machine.
+    #: filtered_stderr.log, in the run's log directory on the driver's host.
     duplicate_stdout_filters: tuple[str, ...] = field(default=())
     duplicate_stderr_filters: tuple[str, ...] = field(default=())
 
     def teed(self, local_rank: int) -> Streams:
         """Return the streams of this local rank that the console shows with a prefix."""
-        return _of(self.tee, local_rank) if self._passes(local_rank) else Streams.NONE
+        return _streams_for(self.tee, local_rank) if self._passes_filter(local_rank) else Streams.NONE
 
     def plain(self, rank: int, local_rank: int, world_size: int) -> Streams:
         """Return the streams of this rank that the console shows unchanged."""
-        if not self._passes(local_rank) or (self._has_too_many(world_size) and 0 < rank < world_size - 1):
+        is_middle_rank = 0 < rank < world_size - 1
+        is_omitted = is_middle_rank and self._has_too_many_ranks(world_size)
+        if is_omitted or not self._passes_filter(local_rank):
             return Streams.NONE
-        return Streams.BOTH & ~_of(self.redirects, local_rank) & ~_of(self.tee, local_rank)
+        return Streams.BOTH & ~_streams_for(self.redirects, local_rank) & ~_streams_for(self.tee, local_rank)
 
     def leaves_out_ranks(self, world_size: int) -> bool:
-        """Return whether the console lacks output only because of the number of ranks."""
-        return self._has_too_many(world_size) and bool(self.plain(0, 0, world_size))
+        """Return whether the console omits output that it would show if there were fewer ranks."""
+        if not self._has_too_many_ranks(world_size):
+            return False
+        return bool(self.plain(rank=0, local_rank=0, world_size=world_size))
 
-    def _has_too_many(self, world_size: int) -> bool:
+    def _has_too_many_ranks(self, world_size: int) -> bool:
         return self.local_ranks_filter is None and world_size > MAX_SHOWN_RANKS
 
-    def _passes(self, local_rank: int) -> bool:
+    def _passes_filter(self, local_rank: int) -> bool:
         return self.local_ranks_filter is None or local_rank in self.local_ranks_filter
 
 
-def _of(streams: PerLocalRank, local_rank: int) -> Streams:
+def _streams_for(streams: PerLocalRank, local_rank: int) -> Streams:
     return streams if isinstance(streams, Streams) else streams.get(local_rank, Streams.NONE)

@@ -1,6 +1,9 @@
-"""The coordinator's output: commands. The driver loop executes them and makes no decisions.
+"""The commands, which are the coordinator's output. Each command is an action for the driver or for a node agent.
 
-The results of a command reach the coordinator as events.
+`driver/executor.py` executes the commands or forwards them to the agents. A command has no return value. Its result
+reaches the coordinator later as an event (see `events.py`), and the docstrings below name these events.
+
+Commands are written to the journal, so the names of the classes and fields are part of the journal's format.
 """
 
 from __future__ import annotations
@@ -27,17 +30,17 @@ class WorkersCommand(Command):
 
 @dataclass(frozen=True, kw_only=True)
 class RequestBundles(Command):
-    """Request a placement group of `bundles` bundles from Ray. Response: `BundlesPlaced` or `BundlesLost`.
+    """Request a placement group from Ray. The result is `BundlesPlaced` or `BundlesLost`."""
 
-    `minimum`: the group is for the run's minimum, and Ray places all of its bundles or none. Otherwise it has one
-    bundle for growth, which must not be placed on `avoid_nodes` (with workers_per_node, the nodes that the run uses).
-    If `only_nodes` isn't empty, the bundle must be placed on one of them.
-    """
-
+    #: The id by which later commands and events refer to the placement group.
     group: int
+    #: The number of bundles. Ray places either all of them or none.
     bundles: int
+    #: Whether the placement group is for the run's minimum size. Otherwise it contains a single bundle for growth.
     minimum: bool
+    #: Nodes on which the bundles must not be placed. With `workers_per_node`, this includes the nodes already in use.
     avoid_nodes: tuple[str, ...] = ()
+    #: If this isn't empty, the bundles must be placed on these nodes.
     only_nodes: tuple[str, ...] = ()
 
 
@@ -53,35 +56,39 @@ class Process:
     """Identifies an operating-system process by pid and start time. A pid alone may be reused."""
 
     pid: int
+    #: The start time, in clock ticks since boot.
     started: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class StartWorker(Command):
-    """Start a spare in a bundle. Responses: `WorkerStarted` and `WorkerReady`, or `WorkerFailed` or `WorkerLost`."""
+    """Start a worker in a bundle.
+
+    The result is `WorkerStarted` followed by `WorkerReady`. A failure results in `WorkerFailed` or `WorkerLost`.
+    """
 
     worker: int
     group: int
     bundle: int
-    #: The bundle's node. "": the bundle was lost with its node, and Ray hasn't placed it again yet.
+    #: The bundle's node. Empty if that node has died, and Ray hasn't placed the bundle again yet.
     node: str = ""
-    #: Whether to run the user's health check before the worker counts as ready: a rank has failed in this slot.
+    #: Whether the worker must pass the user's health check to become ready. Set after a rank has failed in this slot.
     check: bool = False
     #: Earlier processes of the bundle that may still use its GPUs. They must exit before the health check.
     predecessors: tuple[Process, ...] = ()
-    #: Whether the start is off the critical path: a generation is live, or a launcher is between runs.
+    #: True if nobody is waiting for this worker, because a generation is already running or the launcher is idle.
     spare: bool = False
-    #: The slot's rank and the world size in the live generation, or else as predicted for the next one. None and 0:
-    #: unknown. Only for display: `Promote` has the real rank.
+    #: The slot's rank and the world size, for display only. The actual values are assigned by `Promote`. These values
+    #: come from the running generation or from a prediction, and keep their defaults if they are unknown.
     rank: int | None = None
     world_size: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
 class ImportEarly(Command):
-    """Have a ready spare import the libraries that the program of `rank` has imported (ADR 28).
+    """Tell a ready spare to import the libraries that the given rank has imported (ADR 28).
 
-    Responses: `WorkerReady` again, or `WorkerFailed` or `WorkerLost`.
+    The result is a second `WorkerReady`. A failure results in `WorkerFailed` or `WorkerLost`.
     """
 
     worker: int
@@ -91,7 +98,7 @@ class ImportEarly(Command):
 
 @dataclass(frozen=True, kw_only=True)
 class PingWorkers(WorkersCommand):
-    """Ping spares. Responses: `WorkerAnswered`."""
+    """Check that spares are still alive. The result is a `WorkerAnswered` from each live spare."""
 
     ping: int
 
@@ -110,7 +117,7 @@ class Assignment:
     master_addr: str
     master_port: int
     restart_count: int
-    #: GPU indices of this node's workers in the order of their local ranks; one entry per GPU.
+    #: The GPUs of all ranks on this node, ordered by local rank. Each GPU appears once.
     devices: tuple[str, ...] = ()
     #: Positions in `devices` that belong to this rank.
     own_devices: tuple[int, ...] = ()
@@ -122,10 +129,10 @@ class Assignment:
 class Promote(Command):
     """Promote the spares of one node to ranks.
 
-    Responses for each: `WorkerJoined` and `WorkerReturned`, or a failure.
+    For each worker, the result is `WorkerJoined` and eventually `WorkerReturned`, unless the worker fails.
     """
 
-    #: By local rank.
+    #: The worker ids, ordered by local rank.
     workers: tuple[int, ...]
     #: The assignment of local rank 0. `assignments` derives the others.
     first: Assignment
@@ -150,7 +157,7 @@ class Promote(Command):
 
 @dataclass(frozen=True, kw_only=True)
 class CollectResult(Command):
-    """Fetch a worker's return value to the driver. Response: `ResultCollected`, or a failure."""
+    """Fetch a rank's return value to the driver. The result is `ResultCollected`, unless the worker fails."""
 
     worker: int
     generation: int
@@ -158,15 +165,19 @@ class CollectResult(Command):
 
 @dataclass(frozen=True, kw_only=True)
 class Notify(WorkersCommand):
-    """Send a notice to ranks. Responses: `NoticeIgnored`, or with `leaves` a `WorkerReturned` for each."""
+    """Send a notice, which asks ranks to save a checkpoint between two steps.
+
+    If `leaves` is true, the result is a `WorkerReturned` from each rank. If the program doesn't poll for notices, the
+    result is `NoticeIgnored`.
+    """
 
     generation: int
     #: A sequence number, so that all ranks can agree on the newest notice.
     number: int
     reason: str
-    #: Whether the ranks leave after saving a checkpoint. Otherwise they save one and continue.
+    #: Whether the ranks exit gracefully after saving. Otherwise they continue to train.
     leaves: bool = False
-    #: Seconds until a node terminates or the run is killed; None: unknown.
+    #: The seconds until a node terminates or the run is killed, or None if the time is unknown.
     seconds: float | None = None
 
 
@@ -181,10 +192,10 @@ class StopWorkers(WorkersCommand):
 
 @dataclass(frozen=True, kw_only=True)
 class KillWorkers(WorkersCommand):
-    """Kill workers asynchronously. Response: one `WorkerLost` for each, once it has exited.
+    """Kill workers. The result is a `WorkerLost` for each worker, once it has exited.
 
-    With `collect_errors`, each worker first gets a grace period to report its own error, which may be the root cause,
-    and each rank that is in no collective is reported by `RankAbsent`.
+    With `collect_errors`, each worker first has a short time to report a pending error, which may be the root cause. In
+    addition, a `RankAbsent` event is sent for each rank that isn't waiting in a collective.
     """
 
     collect_errors: bool = False
@@ -192,7 +203,7 @@ class KillWorkers(WorkersCommand):
 
 @dataclass(frozen=True, kw_only=True)
 class WakeAt(Command):
-    """Send a `Tick` at this time. A new `WakeAt` replaces the one before."""
+    """Post a `Tick` event at the given time. Each `WakeAt` cancels the previous timer."""
 
     at: float
 
@@ -219,15 +230,16 @@ class Outcome(str, enum.Enum):
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     NO_PROGRESS = "no_progress"  # too many consecutive generations have failed without a new highest step
-    NO_ROOM = "no_room"  # the cluster had no room for the minimum within `timeouts.placement`
+    NO_ROOM = "no_room"  # the cluster had no capacity for the minimum size within `timeouts.placement`
     STOPPED = "stopped"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Finish(Command):
-    """End the run. Earlier commands have killed its ranks.
+    """Deliver the outcome of the run to the user.
 
-    They have also killed its spares and released its groups, unless a launcher keeps them for its next run.
+    Earlier commands have already killed the ranks. They have also killed the spares and released the placement groups,
+    unless a launcher keeps these for its next run.
     """
 
     outcome: Outcome
@@ -235,7 +247,7 @@ class Finish(Command):
     root_cause: Failure | None = None
     #: All failures of the incident, including the root cause.
     failures: tuple[Failure, ...] = ()
-    #: The worker whose failure is the root cause: the driver looks up its exception. 0: none.
+    #: The id of the worker whose failure is the root cause, or 0 if there is none. The driver fetches its exception.
     culprit: int = 0
     #: The last generation's workers, by rank.
     workers: tuple[int, ...] = ()

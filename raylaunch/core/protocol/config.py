@@ -1,4 +1,8 @@
-"""The settings of workers and node agents: `WorkerConfig` for a session, `RunConfig` for one run."""
+"""The settings that the driver sends to node agents and workers. `driver/session.py` creates them.
+
+A session executes either a single run or all runs of a `Launcher`. `WorkerConfig` is fixed for the whole session, and
+`RunConfig` contains the settings that differ from run to run.
+"""
 
 from __future__ import annotations
 
@@ -16,56 +20,68 @@ from raylaunch.options import RunSpec
 
 @dataclass(frozen=True)
 class WorkerConfig:
-    """The settings of a session's agents, forkservers and workers. A launcher's session can have several runs.
+    """The settings of a session's agents, forkservers and workers.
 
-    Each agent makes a copy for its node, without Ray's objects (`node/agent.py`). Plugins take their settings out.
+    Each agent derives a *node copy* for its workers (see `node/agent.py`). That copy adds details about the node, and
+    omits Ray objects and any settings that plugins have removed.
     """
 
-    #: For a launcher, `run_id` is its name. `RunConfig` has what differs between its runs.
+    #: For a launcher, `spec.run_id` is the name of the launcher.
     spec: RunSpec
-    #: Random, to identify the workers' processes: run ids also occur in the environment of other processes.
+    #: A random string in the environment that identifies the session's processes. The run id can't serve this purpose,
+    #: because unrelated processes may have it in their environment too.
     token: str
+    #: The handle of the coordinator actor.
     coordinator: Any
-    #: Ray's options for the agents.
+    #: The arguments of `.options()` for the agent actors.
     ray_options: dict[str, Any]
-    #: The raylet of the coordinator's node. Nodes connect to it to check whether that node can be reached.
+    #: The host and port of the raylet on the coordinator's node. Agents connect to it to test their connectivity.
     coordinator_node: tuple[str, int]
-    #: The driver's import paths. Appended to sys.path if they exist on the node.
+    #: The driver's import paths. Workers append the paths that exist on their node to sys.path.
     code_path: tuple[str, ...]
-    #: Variables copied from the driver's environment. `home_env`: only for workers on the driver's node, as its user.
-    #: In a node's copy, `copied_env` has all that apply there.
+    #: The variables that are copied from the driver's environment. In a node copy, this includes `home_env` if
+    #: applicable.
     copied_env: dict[str, str]
+    #: Further copied variables, which only apply to workers that run on the driver's node as the driver's user.
     home_env: dict[str, str]
-    #: The driver's node and user.
+    #: The driver's node id and user id.
     home: tuple[str, int]
+    #: The variables from the user's `env` option.
     env: dict[str, str]
+    #: The modules that a worker imports before it becomes ready.
     preload: tuple[str, ...]
-    #: The folder of logs on each node. "": in Ray's session folder.
+    #: The log directory on each node. If this is empty, the logs are stored in Ray's session directory.
     log_dir: str
     #: The number of generations whose logs are kept.
     log_generations: int
-    #: Rank output that is forwarded to the console.
+    #: Selects the rank output that is forwarded to the console.
     logs: Logs
     command: RankCommand
-    #: Whether the workers are Ray actors. Otherwise they are forks.
+    #: Whether the workers are Ray actors. Otherwise they are forked from a forkserver.
     actors: bool
-    #: The settings that the plugins' files for the driver send to the nodes, by the name of the plugin.
+    #: The settings that plugins send from the driver to the nodes, by plugin name.
     plugin_settings: dict[str, Any] = field(default_factory=dict)
-    #: The driver's `sys.argv` at the start of the session, for a function's `preload`.
+    #: The driver's `sys.argv` at the start of the session. A function's `preload` modules see it when they are
+    #: imported.
     argv: tuple[str, ...] = ()
-    #: In a node's copy: the agent's folder, the address that Ray uses for the node, and its raylet.
+    #: The agent's directory, the node's address, and the raylet process. These fields are only set in a node copy.
     directory: str = ""
     host: str = ""
     raylet: Process = Process(0, 0)  # noqa: RUF009 - it is frozen
 
     @property
+    def driver_node(self) -> str:
+        """The id of the driver's node."""
+        return self.home[0]
+
+    @property
     def driver_user(self) -> int:
-        """The id of the driver's user, who may not be Ray's user."""
+        """The user id of the driver. Ray may run as a different user."""
         return self.home[1]
 
     @property
     def calls_function(self) -> bool:
-        """Whether the ranks call a function, not a command."""
+        """Whether the ranks call a function, as opposed to running a script or a program."""
         return self.command.entry is Entry.FUNCTION
 
     @property
@@ -80,16 +96,22 @@ class WorkerConfig:
 
     @property
     def slot_seconds(self) -> float:
-        """How long a rank waits until its slot is free. It is shorter than the time its peers wait for it."""
+        """How many seconds a new rank waits for earlier processes to vacate its slot.
+
+        The wait must time out before the other ranks give up on forming the process group.
+        """
         return min(self.spec.timeouts.start, self.spec.timeouts.process_group / 2)
 
     @property
     def cwd(self) -> str:
-        """The workers' working directory on this node. A function's rank later changes to the run's directory."""
-        return next(filter(can_enter, (self.command.cwd, working_directory())), os.sep)
+        """The initial working directory of the workers. A rank that calls a function later enters the run's own."""
+        for directory in (self.command.cwd, working_directory()):
+            if can_enter(directory):
+                return directory
+        return os.sep
 
     def process_env(self) -> dict[str, str]:
-        """Return the environment of the workers' processes on this node, without the variables of a rank."""
+        """Return the base environment for processes on this node, without per-rank variables such as RANK."""
         return process_env(
             os.environ,
             run_id=self.spec.run_id,
@@ -101,9 +123,14 @@ class WorkerConfig:
         )
 
     def worker_env(self) -> dict[str, str]:
-        """Return `process_env` with what a worker needs in addition: its agent, and no GPU before it has a rank."""
+        """Return the environment of a worker before its promotion.
+
+        This extends `process_env` with the variables through which a worker finds its agent. If the ranks call a
+        function, it also hides the GPUs until the promotion.
+        """
         environ = self.process_env()
-        environ.update(RAYLAUNCH_AGENT=self.directory, RAYLAUNCH_LEASE=str(self.spec.timeouts.lease))
+        environ["RAYLAUNCH_AGENT"] = self.directory
+        environ["RAYLAUNCH_LEASE"] = str(self.spec.timeouts.lease)
         environ["RAYLAUNCH_WORLD_SIZES"] = encode_world_sizes(self.spec.bounds.sizes)
         if self.calls_function:
             environ.update(import_env(use_gpu=self.use_gpu))
@@ -112,14 +139,14 @@ class WorkerConfig:
 
 @dataclass
 class RunConfig:
-    """The settings of one run, for workers that become its ranks."""
+    """The settings of one run, which a worker needs when it is promoted."""
 
     run_id: str
-    #: A reference to the `PickledCall`. None: the run is a command, or has ended. It is in this object because Ray
-    #: would replace a reference that is itself an argument by its value.
+    #: The `ObjectRef` of the `PickledCall`, or None if the ranks run a script or the run has finished. The reference is
+    #: nested in this object because Ray would resolve a reference that is passed directly as an argument.
     function: Any
     max_restarts: int
-    #: A reference to the newest generation's shards, by dataset and rank. None: the run has no `datasets`.
+    #: The `ObjectRef` of the latest generation's shards, by dataset and rank. None if the run has no `datasets`.
     shards: Any = None
-    #: What the ranks of a function inherit from the driver. None: the run is a command, or has ended.
+    #: The settings that ranks inherit from the driver, or None if the ranks run a script or the run has finished.
     driver: DriverSettings | None = None

@@ -1,26 +1,42 @@
 """A run's cost accounting: elapsed time, recoveries, repeated steps and goodput (ADR 30).
 
-Nothing here affects a decision. What isn't known is None.
+The coordinator computes these figures for messages, the status and `RunResult`. They never affect a decision.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raylaunch.text import plural
+
+_MINUTE = 60
+_HOUR = 60 * _MINUTE
+_DAY = 24 * _HOUR
+
 
 @dataclass(frozen=True)
 class Recovery:
-    """What one failure has cost.
+    """The cost of recovering from one failure.
 
     Attributes:
-        generation: the generation that was formed after it.
-        cause: what failed, and why.
-        seconds: from the failure to the next finished step, or to the next failure if that came first. If no step was
-            seen, as in a program without a torch optimizer, this is only `reforming_seconds`.
-        world_size: the number of ranks of that generation.
-        reforming_seconds: from the failure until all new ranks had started, including the wait for the old ones.
-        setup_seconds: from then until the first step had finished: imports, loading, compiling. None: there was none.
-        repeated_steps: the steps that were made again, because they came after the last checkpoint. None: unknown.
+        generation: The generation that was formed after the failure.
+        cause: A description of the failure.
+        seconds: The time from the failure to the next completed step, or to the next failure if that came first. If no
+            step was observed, as in a program without a torch optimizer, this equals `reforming_seconds`.
+        world_size: The number of ranks in the new generation.
+        reforming_seconds: The time from the failure until all new ranks had started. It includes the wait for the old
+            ranks to exit.
+        setup_seconds: The time from the start of the new ranks to the end of their first step, which is spent on
+            imports, loading and compiling. None if no step was observed.
+        repeated_steps: The number of steps that had to be repeated because they hadn't been saved. None if the number
+            is unknown.
+
+    Example:
+        Print the cost of each failure in a run::
+
+            result = raylaunch.run(train, num_workers=4, max_restarts=3)
+            for recovery in result.recoveries:
+                print(f"{recovery.cause}: {recovery.seconds:.1f} s")
     """
 
     generation: int
@@ -34,17 +50,24 @@ class Recovery:
 
 @dataclass(frozen=True)
 class Costs:
-    """What a run has cost so far.
+    """The elapsed time of a run, and how much of that time was lost to failures.
 
     Attributes:
-        seconds: the time since the run was requested, including Ray's start if raylaunch has started Ray for the run.
-        recoveries: the number of recoveries, including one that is going on.
-        recovery_seconds: their total duration. A lower bound if `setup_seconds` is None.
-        reforming_seconds: the part of it until the new ranks had started.
-        setup_seconds: the rest, in which the program set itself up. None: unknown, because no step followed.
-        repeated_steps: the steps that were made again after restarts. None: unknown.
-        repeated_seconds: the time that they took. None: unknown.
-        goodput: the share of the time that was spent on new steps, from 0 to 1. None: unknown.
+        seconds: The time since the run was requested. It includes Ray's startup if raylaunch started Ray for the run.
+        recoveries: The number of recoveries, including a recovery that is still in progress.
+        recovery_seconds: The total duration of the recoveries. This is a lower bound if `setup_seconds` is None.
+        reforming_seconds: The part of `recovery_seconds` that passed before the new ranks had started.
+        setup_seconds: The rest of `recovery_seconds`, in which the program prepared and ran its first step. None if no
+            step was observed after a recovery.
+        repeated_steps: The number of steps that were repeated after restarts, or None if it is unknown.
+        repeated_seconds: The time spent on repeated steps, or None if it is unknown.
+        goodput: The fraction of the elapsed time that was spent on new steps, from 0 to 1, or None if it is unknown.
+
+    Example:
+        Print a summary after a run::
+
+            result = raylaunch.run(train, num_workers=4, max_restarts=3)
+            print(result.costs.describe())
     """
 
     seconds: float = 0.0
@@ -57,52 +80,77 @@ class Costs:
     goodput: float | None = None
 
     def with_time(self) -> str:
-        """Return the elapsed time followed by `describe()`: `6 h 12 min; 3 recoveries cost ...`."""
-        return "; ".join(filter(None, (duration(self.seconds), self.describe())))
+        """Return the elapsed time followed by `describe()`, for example `6 h 12 min; 3 recoveries cost ...`."""
+        elapsed_time = duration(self.seconds)
+        summary = self.describe()
+        return f"{elapsed_time}; {summary}" if summary else elapsed_time
 
     def describe(self) -> str:
-        """Return a clause such as `1 recovery cost 9 s (re-forming 1 s, set-up 8 s); goodput 99.2 %`, or ""."""
+        """Return a summary such as `1 recovery cost 9 s (re-forming 1 s, set-up 8 s); goodput 99.2 %`.
+
+        The summary is empty if there is nothing to report.
+        """
         parts = []
         if self.recoveries:
-            recoveries = f"{self.recoveries} recoveries" if self.recoveries > 1 else "1 recovery"
-            total = f"{'at least ' if self.setup_seconds is None else ''}{duration(self.recovery_seconds)}"
-            parts.append(f"{recoveries} cost {total} ({describe_parts(self.reforming_seconds, self.setup_seconds)})")
+            recoveries = plural(self.recoveries, "recovery", "recoveries")
+            total = duration(self.recovery_seconds)
+            if self.setup_seconds is None:
+                total = f"at least {total}"
+            breakdown = describe_parts(self.reforming_seconds, self.setup_seconds)
+            parts.append(f"{recoveries} cost {total} ({breakdown})")
+
         if self.repeated_steps:
-            steps = f"{self.repeated_steps} repeated step{'s'[: self.repeated_steps != 1]}"
-            seconds = self.repeated_seconds  # a generation's first step is part of its set-up
-            parts.append(f"{steps} cost {duration(seconds)}" if seconds else f"{steps} during the set-up")
+            steps = plural(self.repeated_steps, "repeated step")
+            if self.repeated_seconds:
+                parts.append(f"{steps} cost {duration(self.repeated_seconds)}")
+            else:  # The time of a generation's first step counts as setup time.
+                parts.append(f"{steps} during the set-up")
+
         if self.goodput is None and self.recoveries:
             parts.append("repeated steps and goodput unknown")
-        elif self.goodput or self.repeated_steps:  # otherwise there was only one step
-            parts.append(f"goodput {100 * (self.goodput or 0.0):.1f} %")
+        elif self.goodput or self.repeated_steps:  # A run with a single step has no meaningful goodput.
+            percent = 100 * (self.goodput or 0.0)
+            parts.append(f"goodput {percent:.1f} %")
         return "; ".join(parts)
 
 
 @dataclass(frozen=True)
 class Saved:
-    """What a run's `raylaunch.State` has saved, at the last reported step."""
+    """Describes how much of a run's progress `raylaunch.State` had saved at the last reported step."""
 
-    #: The steps of the last committed snapshot and checkpoint; None: there is none.
+    #: The step of the last committed snapshot, or None if there is no snapshot.
     snapshot_step: int | None
+    #: The step of the last committed checkpoint, or None if there is no checkpoint.
     checkpoint_step: int | None
-    #: The finished steps that a failure would cost, and those that it would cost if the snapshots were lost too.
+    #: The number of completed steps that would have to be repeated after a failure.
     steps_at_risk: int
+    #: The number of completed steps that would have to be repeated if the snapshots were lost too.
     steps_since_checkpoint: int
-    #: The measured share of its loop's time for which it has blocked training, in all generations. None: no step yet.
+    #: The measured fraction of the training loop's time that was blocked by saving, over all generations. None before
+    #: the first step.
     overhead: float | None
 
 
 def describe_parts(reforming: float, setup: float | None) -> str:
-    """Return the parts of a recovery as text."""
-    return f"re-forming {duration(reforming)}, set-up {'unknown' if setup is None else duration(setup)}"
+    """Format the two parts of a recovery's duration, for example as `re-forming 1 s, set-up 8 s`."""
+    setup_text = "unknown" if setup is None else duration(setup)
+    return f"re-forming {duration(reforming)}, set-up {setup_text}"
 
 
 def duration(seconds: float) -> str:
     """Return a duration as text, such as `6 h 12 min` or `0.3 s`."""
     if seconds < 59.5:
-        return f"{round(seconds, 1 if seconds < 9.95 else 0):g} s"
-    for unit, name, smaller, smaller_name in ((86400, "d", 3600, "h"), (3600, "h", 60, "min"), (60, "min", 1, "s")):
-        whole, rest = divmod(round(seconds / smaller), unit // smaller)
-        if whole:
-            return f"{whole} {name} {rest} {smaller_name}" if rest else f"{whole} {name}"
+        decimals = 1 if seconds < 9.95 else 0
+        return f"{round(seconds, decimals):g} s"
+
+    # Use the largest unit that applies, together with the next smaller unit.
+    symbols = {_DAY: "d", _HOUR: "h", _MINUTE: "min", 1: "s"}
+    for major_unit, minor_unit in ((_DAY, _HOUR), (_HOUR, _MINUTE), (_MINUTE, 1)):
+        total_minor_units = round(seconds / minor_unit)
+        major_count, minor_count = divmod(total_minor_units, major_unit // minor_unit)
+        if major_count:
+            text = f"{major_count} {symbols[major_unit]}"
+            if minor_count:
+                text += f" {minor_count} {symbols[minor_unit]}"
+            return text
     raise AssertionError(seconds)

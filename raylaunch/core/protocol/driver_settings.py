@@ -1,4 +1,8 @@
-"""The settings of the driver's process that a function's ranks inherit, as children of `multiprocessing` do."""
+"""The process-wide settings that ranks inherit from the driver when they call a function.
+
+A child process of `multiprocessing` inherits settings such as `sys.argv` and the working directory, but a Ray actor
+doesn't. The driver therefore captures these settings when a run is requested, and each rank applies them.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +28,12 @@ class LogSettings:
 
     #: The levels that have been set, by the name of the logger.
     levels: dict[str, int]
-    #: The loggers whose class isn't `logging.Logger`. Libraries such as astropy fail if their logger exists already.
+    #: The loggers that use a subclass of `logging.Logger`. A rank must not create these loggers in advance, because
+    #: libraries such as astropy fail if their logger already exists.
     custom_loggers: frozenset[str]
     #: The argument of `logging.disable`.
     disabled_level: int
-    #: The outputs of the loggers that have handlers or don't propagate. Other loggers use their nearest ancestor's.
+    #: The output of each logger that has handlers or doesn't propagate. Other loggers inherit an ancestor's output.
     outputs: dict[str, LogOutput]
     #: The driver's values of variables such as TORCH_LOGS, by package. See `rank/log_settings.py`.
     variables: dict[str, str | None]
@@ -45,10 +50,14 @@ class DriverSettings:
 
 
 def program_arguments() -> tuple[str, ...]:
-    """Return `sys.argv`, unless it has the options of Ray's worker process, as in a task or a trial of Tune."""
+    """Return the `sys.argv` for the ranks.
+
+    Inside a Ray task or a Tune trial, `sys.argv` contains the options of Ray's worker process. Only the path of the
+    interpreter is returned in that case.
+    """
     argv = tuple(map(str, sys.argv))
-    is_of_ray_worker = any(word.startswith("--raylet-name=") for word in argv)
-    return (sys.executable,) if is_of_ray_worker else argv
+    is_ray_worker = any(argument.startswith("--raylet-name=") for argument in argv)
+    return (sys.executable,) if is_ray_worker else argv
 
 
 def working_directory() -> str:
@@ -60,5 +69,5 @@ def working_directory() -> str:
 
 
 def can_enter(directory: str) -> bool:
-    """Return whether a directory exists, and this process may make it the working directory."""
+    """Return whether a directory exists and this process has permission to change into it."""
     return os.path.isdir(directory) and os.access(directory, os.X_OK)

@@ -1,10 +1,15 @@
-"""The coordinator's input: events. Each one is a fact, with the time at which it happened.
+"""The events, which are the coordinator's only input. Each event states a fact and the time at which it became known.
 
-`at` is in seconds of the driver's monotonic clock; the coordinator has no clock. The ids in `worker`, `group` and
-`ping` come from the coordinator's commands, so an unknown id is a bug. An event about something that has already ended
-is called late; that is normal.
+The driver and the node agents create events. The driver loop writes them to the journal and sends them to the
+coordinator, which replies with commands (see `commands.py`). The names of the classes and fields are therefore part of
+the journal's format.
 
-Events and commands have no slots: Python pickles and encodes objects with a `__dict__` much faster (3.10 to 3.13).
+The fields `worker`, `group` (a placement group) and `ping` contain ids that the coordinator has assigned in earlier
+commands, so an id that was never assigned indicates a bug. It is normal, however, for an event to be *late*, which
+means that its worker, placement group or generation no longer exists.
+
+Events and commands don't use `__slots__`, because Python 3.10 to 3.13 pickle and encode objects with a `__dict__` much
+faster.
 """
 
 from __future__ import annotations
@@ -15,18 +20,22 @@ from dataclasses import dataclass
 from raylaunch.errors import SIGTERM, Ending
 from raylaunch.options import RunSpec
 
+#: The step number that stands for "no step" in a `StateReport`.
+NO_STEP = -1
+
 
 @dataclass(kw_only=True)
 class Event:
     """Base class of all events."""
 
-    #: The time of the event. The creator of an event omits this field, and `DriverLoop.post` sets it.
+    #: The time in seconds on the driver's monotonic clock, which is the coordinator's only source of time. The creator
+    #: of an event omits this field, and `DriverLoop.post` sets it.
     at: float = 0.0
 
 
 @dataclass(kw_only=True)
 class HoldRequested(Event):
-    """The user entered a launcher, which reserves workers for later runs. Always the first event."""
+    """The user has opened a `Launcher`, which reserves workers for later runs. This is a launcher's first event."""
 
     spec: RunSpec
 
@@ -53,7 +62,7 @@ class BundlesPlaced(Event):
 
 @dataclass(kw_only=True)
 class BundlesLost(Event):
-    """A whole placement group is gone: Ray refused it, or it was removed."""
+    """Ray has rejected or removed a placement group."""
 
     group: int
     reason: str
@@ -67,28 +76,30 @@ class WorkerStarted(Event):
     node: str
     host: str
     pid: int
-    #: Start time of the process in clock ticks after boot. Pid and start time identify a process uniquely.
+    #: The start time of the process, in clock ticks since boot. Together with the pid, it identifies the process.
     pid_started: int
     versions: dict[str, str]
-    #: Indices or UUIDs of the GPUs that the worker's bundle has reserved. All slots of a bundle have the same list.
+    #: The indices or UUIDs of the GPUs that the worker's bundle has reserved. All workers in a bundle report this list.
     devices: tuple[str, ...] = ()
-    #: Those of `devices` that Ray has given to this worker's actor. Set only if the bundle has several slots with whole
-    #: GPUs and `spares=0`: Ray then chooses for each new worker. Otherwise the slot's index determines its share.
+    #: The subset of `devices` that Ray has assigned to this worker's actor. Ray only makes this choice if `spares=0`
+    #: and the bundle contains several slots with whole GPUs. Otherwise the field is empty, and the index of the
+    #: worker's slot determines its GPUs.
     own_devices: tuple[str, ...] = ()
-    #: The node's GPUs in the order of the mask with which its Ray was started, or () if there was none.
+    #: The GPUs in the mask (CUDA_VISIBLE_DEVICES) with which Ray was started on the node. Empty if there was no mask.
     device_order: tuple[str, ...] = ()
-    #: The number of CPUs that the node's processes may use, whatever Ray was told. None: unknown.
+    #: The number of CPUs that the operating system lets the node use, which may differ from the node's CPU resource in
+    #: Ray. None if the number is unknown.
     cpus: int | None = None
 
 
 @dataclass(kw_only=True)
 class WorkerReady(Event):
-    """A worker is a warm spare: it has imported its modules, and its store listens on `port`."""
+    """A worker is ready for promotion: it has imported its modules, and its `TCPStore` is listening on `port`."""
 
     worker: int
     port: int
-    #: After `ImportEarly`: the fields of the rank's `Assignment` on which the imports depend. The spare can only be
-    #: promoted with the same values. "run": only in the same run of a launcher.
+    #: After `ImportEarly`, the names of the `Assignment` fields on which the imported libraries depend. The spare can
+    #: only be promoted if these fields keep their values. The special name "run" restricts it to the current run.
     pinned: tuple[str, ...] = ()
 
 
@@ -110,9 +121,9 @@ class WorkerJoined(Event):
 
 @dataclass(kw_only=True)
 class WorkerReturned(Event):
-    """train_fn returned or called sys.exit(0). The worker still holds the return value.
+    """`train_fn` has returned or called `sys.exit(0)`. The driver has yet to fetch the return value.
 
-    `left` is true if it returned early because of a notice.
+    `left` is true if this was a graceful exit in response to a notice, rather than the end of the training.
     """
 
     worker: int
@@ -130,7 +141,7 @@ class ResultCollected(Event):
 
 @dataclass(kw_only=True)
 class WorkerFailed(Event):
-    """A worker has reported its own failure. Its process is still alive. Generation 0: it had no rank yet."""
+    """A worker has reported its own failure, and is still alive. `generation` is 0 if the worker was a spare."""
 
     worker: int
     generation: int
@@ -141,21 +152,22 @@ class WorkerFailed(Event):
 class WorkerLost(Event):
     """A worker's process has exited, or is no longer usable.
 
-    The node's agent reports this. If the agent is lost, the driver does.
+    The node's agent normally reports this event. If the agent itself is lost, the driver reports it.
     """
 
     worker: int
     ending: Ending
-    #: Whether the process was still alive when the agent killed it. None: unknown.
+    #: Whether the process was still alive when the agent killed it, or None if that is unknown.
     killed: bool | None = None
-    #: False: its process may still exist. A call to it has failed, or it has only begun to exit.
+    #: Whether the process is known to be gone. False if only a call to it has failed, or if it is still exiting.
     certain: bool = True
 
 
 @dataclass(kw_only=True)
 class DomainsFound(Event):
-    """The value of `topology_label` on each of these nodes; "": a node lacks it. Precedes other events about them."""
+    """The driver has looked up the topology domains of new nodes. This event precedes other events about the nodes."""
 
+    #: The value of `topology_label` by node id. The value is "" if a node lacks the label.
     domains: dict[str, str]
 
 
@@ -168,7 +180,7 @@ class NodeLost(Event):
 
 @dataclass(kw_only=True)
 class NodeUnreachable(Event):
-    """A node's heartbeat is overdue, and connections to it have failed for `seconds`. Reported repeatedly."""
+    """A node's heartbeat is overdue, and connections to the node have failed for `seconds`. This event repeats."""
 
     node: str
     seconds: float
@@ -190,7 +202,7 @@ class NodeDraining(Event):
 
 @dataclass(kw_only=True)
 class PreemptionAnnounced(Event):
-    """The driver has received a preemption notice for the whole run."""
+    """The whole run is about to be preempted: the driver has received SIGUSR1, or its node is being drained."""
 
     reason: str
 
@@ -200,13 +212,13 @@ class NoticeIgnored(Event):
     """A rank has received a notice, but its program has never polled for notices."""
 
     generation: int
-    #: `Notify.leaves` of that notice.
+    #: Whether the notice asked the rank to exit. See `Notify.leaves`.
     leaves: bool = True
 
 
 @dataclass(kw_only=True)
 class OthersWaiting(Event):
-    """Placement groups of other jobs or runs have started or stopped waiting for resources. `groups`: their names."""
+    """Other jobs or runs have started or stopped waiting for resources. `groups` names their placement groups."""
 
     waiting: bool
     groups: tuple[str, ...] = ()
@@ -224,8 +236,9 @@ class Growth(str, enum.Enum):
 class ClusterMeasured(Event):
     """The cluster's size was measured for the first time, or has changed."""
 
+    #: The number of nodes that are alive, healthy and not excluded.
     nodes: int
-    #: Whether the cluster's total resources could hold the minimum.
+    #: Whether the run's minimum size would fit on these nodes if they were idle.
     enough: bool
     growth: Growth
 
@@ -240,9 +253,10 @@ class HeartbeatMissed(Event):
 
 @dataclass(kw_only=True)
 class FirstStep(Event):
-    """A rank has finished its first step, `ago` seconds before the event. At most one for each node and generation.
+    """A rank finished its first step `ago` seconds before this event.
 
-    That is a step of a torch optimizer, or one that the program has reported.
+    Both optimizer steps and steps that the program reports count. An agent sends this event at most once per
+    generation.
     """
 
     generation: int
@@ -250,28 +264,32 @@ class FirstStep(Event):
 
 
 class StepSource(str, enum.Enum):
-    """Where a step's number comes from. Only the program's own reports count as progress in decisions."""
+    """The source of a step number. The coordinator's decisions only treat `PROGRAM` steps as progress."""
 
-    PROGRAM = "program"  # `between_steps` or `progress`
-    OPTIMIZER = "optimizer"  # the state of an optimizer such as Adam, which is loaded with a checkpoint
-    COUNT = "count"  # the optimizer's steps in this generation: it isn't known which step was loaded
+    #: The program has reported the number through `between_steps` or `progress`.
+    PROGRAM = "program"
+    #: The number was read from the state of an optimizer such as Adam, so it continues after a checkpoint is loaded.
+    OPTIMIZER = "optimizer"
+    #: The number counts the optimizer steps of this generation only, because the starting step is unknown.
+    COUNT = "count"
 
 
 @dataclass(frozen=True, order=True)
 class StateReport:
-    """What a rank's `raylaunch.State` has saved, and what that has cost in this generation."""
+    """The latest saves of a rank's `raylaunch.State`, and the time that saving has cost in this generation."""
 
-    #: The steps of the last committed snapshot and checkpoint; -1: none.
-    snapshot: int = -1
-    checkpoint: int = -1
-    #: The seconds for which it has blocked training, and those of its loop, which include them.
+    #: The steps of the last committed snapshot and of the last committed checkpoint.
+    snapshot: int = NO_STEP
+    checkpoint: int = NO_STEP
+    #: The seconds for which saving has blocked the training loop.
     blocked: float = 0.0
+    #: The total seconds spent in the training loop, including `blocked`.
     seconds: float = 0.0
 
 
 @dataclass(kw_only=True)
 class StepReached(Event):
-    """Training has reached `step`. `total` is the planned number of steps, or 0."""
+    """Training has reached `step`. `total` is the planned number of steps, or 0 if that number is unknown."""
 
     step: int
     generation: int
@@ -279,32 +297,33 @@ class StepReached(Event):
     #: This generation's first step, and the seconds from that step to `step`.
     first: int = 0
     seconds: float = 0.0
-    #: The step at which this generation began. None, in older journals: `first`.
+    #: The step from which this generation resumed. Older journals lack the field, and `first` is used instead.
     loaded: int | None = None
     source: StepSource = StepSource.PROGRAM
-    #: None: the program has no `State`.
+    #: None if the program doesn't use `State`.
     saved: StateReport | None = None
 
-    def is_beyond(self, other: StepReached) -> bool:
-        """Return whether this replaces another report: by its generation, as the program's own, or by its step.
+    def is_beyond(self, previous: StepReached) -> bool:
+        """Return whether this event supersedes another `StepReached` event.
 
-        At the same step, the one that has saved more does, and then that of the rank that was blocked for longer.
+        The criteria are, in order: a later generation, a step that the program itself has reported, a higher step, a
+        more recent save, and a longer time blocked by saving.
         """
-        own, others = (
-            (one.generation, one.source is StepSource.PROGRAM, one.step, one.saved or StateReport())
-            for one in (self, other)
-        )
-        return own > others
+        return self._sort_key() > previous._sort_key()
+
+    def _sort_key(self) -> tuple[int, bool, int, StateReport]:
+        is_reported_by_program = self.source is StepSource.PROGRAM
+        return self.generation, is_reported_by_program, self.step, self.saved or StateReport()
 
 
 @dataclass(kw_only=True)
 class EarlierRanksRemain(Event):
-    """A generation's commands can't start on a node, because earlier ranks there outlive SIGTERM."""
+    """A generation's scripts can't start on a node, because earlier ranks there are still running after SIGTERM."""
 
     generation: int
     host: str
     pids: tuple[int, ...]
-    #: The time until they get SIGKILL.
+    #: The time until the earlier ranks receive SIGKILL.
     seconds: float
 
 
@@ -313,13 +332,13 @@ class StopRequested(Event):
     """The user or the driver has requested a graceful stop. A second request kills the workers."""
 
     reason: str
-    #: The launcher's signal, which ranks that ignore notices get unchanged.
+    #: The signal for ranks that don't poll for notices. `raylaunch run` forwards the signal that it has received.
     signal: int = SIGTERM
 
 
 @dataclass(kw_only=True)
 class ReleaseRequested(Event):
-    """The user left the launcher. Its groups are released, and its current run is stopped."""
+    """The session is being closed. The coordinator must stop the current run and release all placement groups."""
 
     reason: str
 

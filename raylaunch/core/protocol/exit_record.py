@@ -1,6 +1,18 @@
-"""A worker's exit record: a file with the details of its exit that the exit status lacks.
+"""The exit record: a file in which a worker records how it terminated.
 
-The node's agent reads the file after the process has ended. Only the standard library is imported.
+Ray doesn't report how an actor has died, and an exit status carries no traceback. Each worker therefore keeps a text
+file open in its agent's directory, and the agent reads the file after the worker has died. The file may contain:
+
+    raylaunch: session PID START    the leader of a Unix session or process group that belongs to the worker
+    raylaunch: stderr PATH          the file to which the worker's stderr is redirected
+    raylaunch: exit CODE: REASON    a call of `os._exit`, or the reason why the worker was killed
+    raylaunch: ending JSON          an error that the worker hadn't reported yet, as an `Ending`
+    Fatal Python error: ...         the stack that faulthandler writes after a crash
+
+Next to the file is a FIFO, through which the agent can ask the worker to record any pending error and exit.
+
+The class `ExitRecord` is the worker's side, and most of the functions after it are the agent's side. This module
+imports no third-party libraries.
 """
 
 from __future__ import annotations
@@ -22,7 +34,7 @@ from raylaunch.core.system.linux import start_time
 from raylaunch.errors import Ending, EndKind
 
 #: faulthandler's names for the signals that it handles (Python 3.10 to 3.13).
-_FATAL = {
+_SIGNALS_BY_DESCRIPTION = {
     "Segmentation fault": _signal.SIGSEGV,
     "Aborted": _signal.SIGABRT,
     "Bus error": _signal.SIGBUS,
@@ -31,22 +43,22 @@ _FATAL = {
     "Floating-point exception": _signal.SIGFPE,
 }
 #: How much to read of an exit record, in bytes.
-_EXIT_RECORD_LIMIT = 100_000
+_MAX_READ_BYTES = 100_000
 #: The reason recorded by a worker that has been replaced.
 REPLACED = "it has been replaced"
 
 
 def token_of(token: str, worker: Process) -> str:
-    """Return a worker's RAYLAUNCH_TOKEN. Processes that it starts inherit it, and are found by it."""
+    """Return a worker's RAYLAUNCH_TOKEN. Its descendants inherit the variable, which lets the agent find them."""
     return f"{token}-{worker.pid}-{worker.started}"
 
 
 def record_session(exit_record: str | Path, leader: Process) -> None:
-    """Record in a worker's exit record which process leads the session, or the process group, of its rank."""
-    with contextlib.suppress(OSError):  # the worker has ended, and this process is about to
-        opened = os.open(exit_record, os.O_WRONLY | os.O_APPEND)
-        os.write(opened, _session_line(leader))
-        os.close(opened)
+    """Add the leader of a rank's Unix session or Unix process group to the worker's exit record."""
+    with contextlib.suppress(OSError):  # If the file is gone, the worker has exited and this process will follow.
+        fd = os.open(exit_record, os.O_WRONLY | os.O_APPEND)
+        os.write(fd, _session_line(leader))
+        os.close(fd)
 
 
 def _session_line(leader: Process) -> bytes:
@@ -54,36 +66,40 @@ def _session_line(leader: Process) -> bytes:
 
 
 class ExitRecord:
-    """Records how this process ends: the exit code of os._exit, or the Python stack of a crash.
+    """Writes the exit record of the current process.
 
-    `request_exit` makes the process record its error and end. There is one file per process, in a folder on the
-    node. Forked children inherit the patched os._exit and faulthandler, and multiprocessing's children (DataLoader
-    workers) end with os._exit: they record nothing here.
+    The constructor replaces `os._exit` in order to record the exit code, and enables faulthandler in order to record
+    the stack of a crash. Forked children, such as DataLoader workers, inherit both changes and often call `os._exit`.
+    This class makes sure that they don't write to their parent's record.
     """
 
     def __init__(self, directory: str) -> None:
         self._pid = os.getpid()
         self._os_exit = os._exit
-        own = Process(self._pid, start_time(self._pid) or 0)
-        self.path = exit_record_path(directory, own)
-        # Kept open, because opening it at the end could fail: in a signal handler, or with no file descriptors left.
+        process = Process(pid=self._pid, started=start_time(self._pid) or 0)
+        self.path = exit_record_path(directory, process)
+
+        # The file stays open, because opening it could fail in a signal handler or when file descriptors run out.
+
         self._file = self.path.open("ab", buffering=0)
-        with contextlib.suppress(OSError):  # a full disk
-            self._file.write(_session_line(own))
-        # Only the current thread, as in Ray: the frames of other threads would be read without the GIL.
+        with contextlib.suppress(OSError):  # The disk may be full.
+            self._file.write(_session_line(process))
+
+        # Like Ray, dump only the crashing thread. Reading the frames of other threads without the GIL is unsafe.
+
         faulthandler.enable(self._file, all_threads=False)
-        os.register_at_fork(after_in_child=self._in_child)
+        os.register_at_fork(after_in_child=self._redirect_faulthandler)
         os._exit = self.exit
 
     def exit(self, status: int, reason: str = "os._exit") -> NoReturn:
-        """Replacement for os._exit: record the exit code and the reason, then exit at once."""
+        """Record the exit code and the reason, and exit immediately. This method replaces `os._exit`."""
         if os.getpid() == self._pid:
             with contextlib.suppress(OSError):  # a full disk must not prevent the exit
                 self._file.write(f"raylaunch: exit {status}: {reason}\n".encode())
         self._os_exit(status)
 
     def record_stderr(self) -> None:
-        """Record which file stderr goes to now. It may have more about a crash."""
+        """Record the file to which stderr currently points, because that file may contain details about a crash."""
         with contextlib.suppress(OSError):
             self._file.write(f"raylaunch: stderr {os.readlink('/proc/self/fd/2')}\n".encode())
 
@@ -91,7 +107,7 @@ class ExitRecord:
         """Start a thread that serves `request_exit`. `pending_error` returns the error to record, or None."""
         path = _fifo_path(self.path)
         os.mkfifo(path, 0o600)
-        fifo = os.open(path, os.O_RDWR)  # also for writing, so that read() waits instead of returning end-of-file
+        fifo = os.open(path, os.O_RDWR)  # Without a writer, `read` would return end-of-file instead of blocking.
 
         def wait() -> None:
             os.read(fifo, 1)
@@ -104,45 +120,56 @@ class ExitRecord:
 
         threading.Thread(target=wait, name="raylaunch-exit-record", daemon=True).start()
 
-    def _in_child(self) -> None:
-        with contextlib.suppress(ValueError):  # there is no stderr
+    def _redirect_faulthandler(self) -> None:
+        """Make a forked child report its crashes to stderr instead of its parent's exit record."""
+        with contextlib.suppress(ValueError):  # The process has no stderr.
             faulthandler.enable(2, all_threads=False)
 
 
 def read_exit_record(directory: str, process: Process) -> Ending | None:
-    """Return how a process recorded its end, or None if it recorded nothing, which is usual."""
+    """Return the `Ending` that a process has recorded, or None in the common case that it has recorded none."""
     try:
         with exit_record_path(directory, process).open("rb") as file:
-            text = file.read(_EXIT_RECORD_LIMIT).decode(errors="replace")
+            text = file.read(_MAX_READ_BYTES).decode(errors="replace")
     except OSError:
         return None
+
     crash = re.search(r"Fatal Python error: (.*)", text)
-    if crash and crash[1] in _FATAL:
-        return Ending(EndKind.SIGNALED, signal=int(_FATAL[crash[1]]), traceback=text[crash.start() :])
-    answer = re.search(r"raylaunch: ending (\{.*\})", text)
-    if answer:
-        with contextlib.suppress(ValueError):  # the disk was full
-            parts = json.loads(answer[1])
-            return Ending(**{**parts, "kind": EndKind(parts["kind"])})
-    note = re.search(r"raylaunch: exit (-?\d+): (.*)", text)
-    return Ending(EndKind.EXITED, exit_code=int(note[1]) & 0xFF, message=note[2]) if note else None
+    if crash and crash[1] in _SIGNALS_BY_DESCRIPTION:
+        return Ending(EndKind.SIGNALED, signal=int(_SIGNALS_BY_DESCRIPTION[crash[1]]), traceback=text[crash.start() :])
+
+    ending_line = re.search(r"raylaunch: ending (\{.*\})", text)
+    if ending_line:
+        with contextlib.suppress(ValueError):  # A full disk may have truncated the line.
+            fields = json.loads(ending_line[1])
+            fields["kind"] = EndKind(fields["kind"])
+            return Ending(**fields)
+
+    exit_line = re.search(r"raylaunch: exit (-?\d+): (.*)", text)
+    if exit_line is None:
+        return None
+    exit_code = int(exit_line[1]) & 0xFF  # The kernel keeps only the lowest byte.
+    return Ending(EndKind.EXITED, exit_code=exit_code, message=exit_line[2])
 
 
 def recorded_stderr(directory: str, process: Process) -> str:
-    """Return the file that a process recorded for its stderr (`ExitRecord.record_stderr`), or ""."""
-    with contextlib.suppress(OSError):
-        noted = re.search(r"raylaunch: stderr (.*)", exit_record_path(directory, process).read_text(errors="replace"))
-        return noted[1] if noted else ""
-    return ""
+    """Return the path that `ExitRecord.record_stderr` has recorded, or "" if there is none."""
+    try:
+        text = exit_record_path(directory, process).read_text(errors="replace")
+    except OSError:
+        return ""
+    match = re.search(r"raylaunch: stderr (.*)", text)
+    return match[1] if match else ""
 
 
 def recorded_sessions(directory: str, worker: Process) -> list[Process]:
-    """Return the leaders of the sessions that are noted in a worker's exit record."""
+    """Return the leaders of the Unix sessions that a worker's exit record lists."""
     try:
         text = exit_record_path(directory, worker).read_text(errors="replace")
     except OSError:
         return []
-    return [Process(int(pid), int(started)) for pid, started in re.findall(r"raylaunch: session (\d+) (\d+)", text)]
+    matches = re.findall(r"raylaunch: session (\d+) (\d+)", text)
+    return [Process(pid=int(pid), started=int(started)) for pid, started in matches]
 
 
 def write_exit_record(directory: str, process: Process, reason: str) -> None:
@@ -152,7 +179,7 @@ def write_exit_record(directory: str, process: Process, reason: str) -> None:
 
 
 def request_exit(directory: str, process: Process) -> bool:
-    """Ask a process to record its error, if it has one, and exit. Returns whether the request was sent.
+    """Ask a process to record any pending error and exit. Return whether the request could be sent.
 
     A stopped or busy process may not react.
     """
@@ -169,10 +196,10 @@ def request_exit(directory: str, process: Process) -> bool:
 
 
 def remove_exit_record(directory: str, process: Process) -> None:
-    """Remove a process's exit record."""
+    """Remove the exit record of a process, and its FIFO."""
     path = exit_record_path(directory, process)
-    for one in (path, _fifo_path(path)):
-        one.unlink(missing_ok=True)
+    path.unlink(missing_ok=True)
+    _fifo_path(path).unlink(missing_ok=True)
 
 
 def _fifo_path(exit_record: Path) -> Path:
@@ -180,5 +207,5 @@ def _fifo_path(exit_record: Path) -> Path:
 
 
 def exit_record_path(directory: str, process: Process) -> Path:
-    """Return the path of a worker's exit record. Forks of the worker inherit it open, which identifies them."""
+    """Return the path of a worker's exit record. The worker's forks can be recognized by having this file open."""
     return Path(directory) / f"{process.pid}-{process.started}.txt"

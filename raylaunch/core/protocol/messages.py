@@ -1,8 +1,10 @@
 """The messages between the driver and a node's agent.
 
-The driver sends `CommandBatch`es: the coordinator's commands for that node's workers. The agent answers with
-`AgentReport`s: events for the coordinator, and `UserMessage`s. Batches and events have sequence numbers, because a Ray
-call may fail although it was executed. Either side repeats what is unacknowledged, and ignores duplicates.
+The driver (`driver/nodes.py`) sends the coordinator's commands for a node in a `CommandBatch`. The agent sends events
+for the coordinator and messages for the user in an `AgentReport`.
+
+When a Ray call fails, the caller can't tell whether the call was executed. Batches and events therefore carry sequence
+numbers. Each side resends its messages until they are acknowledged, and ignores any duplicates that it receives.
 """
 
 from __future__ import annotations
@@ -19,18 +21,19 @@ from raylaunch.core.protocol.commands import Command
 class CommandBatch:
     """Commands for one node, in the order in which the coordinator issued them."""
 
+    #: The sequence number of the batch, starting at 1 for each agent.
     number: int
     commands: tuple[Command, ...]
-    #: The placement groups that reserve the new workers' resources.
+    #: The placement groups to which the batch's `StartWorker` commands refer, by group id.
     groups: Mapping[int, Any]
 
 
 @dataclass(frozen=True)
 class UserMessage:
-    """A message for the user."""
+    """A message that an agent asks the driver to log for the user."""
 
     text: str
-    #: Of the messages with the same topic, a run shows only the first. Messages without a topic are all shown.
+    #: A run shows only the first message on each topic. Messages without a topic are always shown.
     topic: str = ""
     level: int = logging.WARNING
 
@@ -42,8 +45,9 @@ AgentEvent: TypeAlias = object
 
 @dataclass(frozen=True)
 class AgentReport:
-    """An agent's events, and the number of the last batch that it has applied."""
+    """An agent's reply to the driver's poll for events."""
 
+    #: The sequence number of the last `CommandBatch` that the agent has applied. It serves as the acknowledgement.
     last_applied: int
     #: The sequence number of the first event.
     first: int

@@ -1,4 +1,4 @@
-"""The arguments and results of an agent's calls to its workers."""
+"""The arguments and results of an agent's calls to its workers, which actor workers and forked workers share."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 
 @dataclass(frozen=True)
 class RankSettings:
-    """What a worker needs to become a rank."""
+    """The settings that an agent passes to a worker in order to promote it to a rank."""
 
     assignment: Assignment
     run_id: str
     max_restarts: int
-    #: The CPUs to which the rank is bound. Empty: all.
+    #: The CPUs to which the rank is bound. If this is empty, the rank may use all CPUs.
     cpus: tuple[int, ...]
     #: A message for the rank's stderr.
     note: str
-    #: What a function's rank inherits from the driver.
+    #: The settings that the rank inherits from the driver, if it calls a function.
     driver: DriverSettings | None = None
-    #: The directory of Ray's workers on this node. A function's rank runs there if it doesn't run in the driver's.
+    #: The working directory of Ray's workers on this node. It is the fallback for the driver's working directory.
     ray_cwd: str = ""
 
 
 def unhealthy(host: str, reason: str) -> Ending:
-    """Return the `Ending` of a worker whose node can't run a rank. `host`: the node's address."""
+    """Return the `Ending` of a worker whose node can't run a rank. `host` is the address of the node."""
     message = f"on {socket.gethostname()} ({host}): {reason}"
     return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, fatal=True)
 
@@ -43,5 +43,6 @@ def cannot_send(error: BaseException) -> Ending:
 
 
 def own_process() -> Process:
-    """Return this process."""
-    return Process(os.getpid(), start_time(os.getpid()) or 0)
+    """Return the pid and the start time of the current process."""
+    pid = os.getpid()
+    return Process(pid=pid, started=start_time(pid) or 0)

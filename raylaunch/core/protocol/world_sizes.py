@@ -1,7 +1,7 @@
-"""The text in RAYLAUNCH_WORLD_SIZES, from which a rank learns the world sizes that its run can have.
+"""Encodes and decodes RAYLAUNCH_WORLD_SIZES, the variable through which an agent tells ranks the possible world sizes.
 
-The text is a list, such as `8,16,32`. The maximum of an elastic run may be arbitrarily large, so a long range is
-written as `start:stop:step`.
+The value is normally a list, such as `8,16,32`. The maximum size of an elastic run may be arbitrarily large, so a long
+range is written as `start:stop:step` instead.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ MAX_EXPANDED_SIZES = 1024
 
 
 def encode_world_sizes(sizes: Sequence[int]) -> str:
-    """Return the text for a sorted sequence of world sizes."""
+    """Encode a sorted sequence of world sizes as the value of the variable."""
     if isinstance(sizes, range) and len(sizes) > MAX_EXPANDED_SIZES:
         return f"{sizes.start}:{sizes.stop}:{sizes.step}"
     return ",".join(map(str, sizes))
 
 
 def decode_world_sizes(text: str) -> Sequence[int]:
-    """Return the world sizes that a text describes. An empty text describes none. Raises ValueError."""
+    """Decode the value of the variable, which may be empty. Raises `ValueError` if the value is malformed."""
     if ":" in text:
         start, stop, step = map(int, text.split(":"))
         return range(start, stop, step)

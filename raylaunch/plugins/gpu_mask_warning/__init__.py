@@ -1,7 +1,8 @@
-"""Warns if the driver has a GPU mask, and Ray gives the run other GPUs.
+"""Warns if Ray assigns GPUs to a run that the driver's CUDA_VISIBLE_DEVICES (its *GPU mask*) doesn't include.
 
-Under torchrun, `CUDA_VISIBLE_DEVICES=2,3` before the command selects the GPUs. Under Ray, the mask of `ray start`
-decides, and the driver's mask has no effect.
+Users of torchrun select GPUs with `CUDA_VISIBLE_DEVICES=2,3 torchrun ...`. On an existing Ray cluster, this habit has
+no effect, because Ray chooses among the GPUs that were visible to `ray start`. Without a warning, the run could
+silently occupy GPUs that the user meant to leave free.
 
     driver.py   compares the mask with the GPUs that the workers report
 """

@@ -1,4 +1,4 @@
-"""Warns if the driver has a GPU mask, and Ray gives the run other GPUs. Under torchrun the mask would select them."""
+"""Checks the GPUs in each `WorkerStarted` event against the driver's GPU mask. See the package's docstring."""
 
 from __future__ import annotations
 
@@ -13,24 +13,29 @@ from raylaunch.errors import short_id
 
 logger = logging.getLogger("raylaunch")
 
-#: Ray 2.55 to 2.61 sets it in its workers. Their children, such as a job's driver, inherit it, with Ray's own mask.
-_IN_RAY_WORKER = "RAY_RAYLET_PID"
+#: Ray 2.55 to 2.61 sets this variable in its workers, and their children (such as the driver of a Ray job) inherit it.
+#: In such a process the GPU mask comes from Ray rather than from the user, so there is nothing to warn about.
+_RAY_WORKER_VARIABLE = "RAY_RAYLET_PID"
 
 
 class MaskWarning:
-    """Compares the GPUs of new workers with the mask in the driver's environment. `node`: the driver's node."""
+    """Compares the GPUs of new workers with the mask in the driver's environment, and warns at most once."""
 
-    def __init__(self, environ: Mapping[str, str], node: str) -> None:
+    def __init__(self, environ: Mapping[str, str], driver_node: str) -> None:
         self._environ = dict(environ)
-        self._node = node
-        self._silent = _IN_RAY_WORKER in environ
+        self._driver_node = driver_node
+        self._is_disabled = _RAY_WORKER_VARIABLE in environ
 
     def check(self, worker: WorkerStarted) -> None:
-        """Log the warning, at most once. Other nodes with masks of their own, as under Slurm, don't count."""
-        if self._silent or (worker.device_order and worker.node != self._node):
+        """Log the warning if the worker has a GPU outside the driver's mask."""
+        # Under Slurm, for example, every node has its own mask, and the driver's mask isn't meant for other nodes.
+        is_remote_node_with_mask = bool(worker.device_order) and worker.node != self._driver_node
+        if self._is_disabled or is_remote_node_with_mask:
             return
-        if mask := violated_mask(self._environ, worker.devices):
-            self._silent = True
+
+        mask = violated_mask(self._environ, worker.devices)
+        if mask:
+            self._is_disabled = True
             logger.warning(
                 "%s has no effect on this run: Ray chooses the GPUs, and has chosen GPU %s on node %s. To use only some"
                 " GPUs of a node, set the variable for `ray start` there, or let the run start its own Ray"
@@ -47,5 +52,5 @@ def hooks() -> DriverHooks:
 
 
 def _open_session(driver: Driver) -> SessionHooks:
-    warning = MaskWarning(os.environ, driver.config.home[0])
+    warning = MaskWarning(os.environ, driver.config.driver_node)
     return SessionHooks(messages={WorkerStarted: warning.check})

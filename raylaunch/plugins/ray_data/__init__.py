@@ -1,12 +1,12 @@
 """Gives each rank a shard of the run's `datasets`, for `Context.dataset_shard`.
 
-Each generation has a splitter on the driver's node: an actor that owns Ray Data's reading. When the generation ends,
-the driver kills the splitter, which ends all of its tasks.
+The number of shards depends on the world size, so the datasets are split again for each generation. The split is done
+by a *splitter*, an actor on the driver's node that owns all of Ray Data's work for that generation. When the generation
+is over, the driver kills the splitter, and Ray cancels the work.
 
-    driver.py   starts and ends the splitters
-    rank.py     fetches the rank's shards
+    driver.py   starts and kills the splitters (read this module first)
+    rank.py     fetches a rank's shards
 
-Channels:
-
-- Ray's object store carries the shards. Their reference reaches the agents with the promotions.
+The shards travel through Ray's object store. The agents receive their `ObjectRef` in `RunConfig.shards`, together with
+the `Promote` commands.
 """

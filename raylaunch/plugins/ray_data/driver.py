@@ -1,8 +1,11 @@
-"""Splits a run's `datasets` for each generation, and ends the reading of the one before. Checked with Ray 2.60.
+"""Starts a `Splitter` for each generation, and kills it afterwards. The behavior was checked with Ray 2.60.
 
-`streaming_split` starts an actor that reads for all shards, and belongs to the caller. Here the caller is a `Splitter`,
-one per generation, so killing it ends that actor with all of its tasks. It runs on the driver's node, because Ray Data
-pins its cluster-wide actors to the node that first reads, and the ranks' nodes may be lost.
+`Dataset.streaming_split` starts an internal actor that reads the data for all shards, and that is owned by the calling
+process. The call is made in a `Splitter` rather than in the driver, so that killing the splitter also kills the
+internal actor and all of its tasks.
+
+The splitter runs on the driver's node. Ray Data pins its cluster-wide actors to the node that first reads a dataset,
+and any other node may be lost during the run.
 """
 
 from __future__ import annotations
@@ -23,22 +26,29 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from raylaunch import ray_private
 from raylaunch.core.driver.hooks import Driver, DriverHooks, PluginArguments, SessionHooks
 from raylaunch.core.driver.run_handle import RunHandle
-from raylaunch.core.protocol import commands as do
+from raylaunch.core.protocol.commands import Command, Finish, KillWorkers
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.system.background import Background
 from raylaunch.errors import ConfigError
 from raylaunch.options import plain
 
-#: Reading ends this many seconds after the ranks' kill, so that they don't report its end as their error. Chosen.
+#: How long a splitter stays alive after the command to kill the ranks, in seconds. Without this delay, a rank might
+#: report the splitter's death as its own failure. The value was chosen, not measured.
 LINGER_SECONDS = 2.0
-#: How long Ray Data may take to stop before it is killed, in seconds. Chosen.
-STOP_SECONDS = 3.0
+#: How long Ray Data may take to stop before the splitter is killed, in seconds. The value was chosen, not measured.
+STOP_TIMEOUT = 3.0
 
 
 def put_datasets(datasets: Mapping[str, Any] | None) -> Any:
-    """Return a reference to the datasets, or None if there are none. Raises `ConfigError` if they can't be pickled."""
+    """Put the datasets into Ray's object store and return the `ObjectRef`, or None if there are no datasets.
+
+    Raises:
+        ConfigError: A dataset or one of its transformations can't be pickled.
+    """
+    if not datasets:
+        return None
     try:
-        return ray.put({plain(name): dataset for name, dataset in datasets.items()}) if datasets else None
+        return ray.put({plain(name): dataset for name, dataset in datasets.items()})
     except (TypeError, pickle.PicklingError) as error:
         raise ConfigError(f"datasets: can't be pickled, with the functions that transform them: {error}") from error
 
@@ -50,78 +60,85 @@ class Splitter:
         self._shards: dict[str, list[Any]] = {}
 
     def split(self, datasets: dict[str, Any], nodes: list[str]) -> dict[str, list[Any]]:
-        """Return each dataset's shards, by rank. `nodes`: the ranks' nodes, which get their own blocks if possible."""
+        """Split each dataset into one shard per rank, and return the lists of shards by dataset name.
+
+        `nodes` contains the node of each rank, so that Ray Data can prefer blocks that are local to a rank.
+        """
         for name, dataset in datasets.items():
             self._shards[name] = dataset.streaming_split(len(nodes), equal=True, locality_hints=nodes)
         return self._shards
 
     def stop(self) -> None:
-        """Stop reading."""
+        """Stop the execution of all datasets."""
         ray_private.stop_reading([shards[0] for shards in self._shards.values()])
 
 
-class Datasets:
-    """The datasets of the current run, and their splitters. Runs on the driver's loop."""
+class SplitterManager:
+    """Keeps the datasets of a session's runs, and starts and stops their splitters on the driver loop."""
 
     def __init__(self, config: WorkerConfig, set_shards: Callable[[Any], None]) -> None:
         self._config = config
         self._set_shards = set_shards
-        #: References to the datasets of the runs that haven't ended, by the future of the run.
-        self._requested: weakref.WeakKeyDictionary[Future[Any], Any] = weakref.WeakKeyDictionary()
-        #: A reference to the datasets by name. None: the run has none.
+        #: The `ObjectRef` of the datasets of each unfinished run, keyed by the run's future.
+        self._datasets_by_run: weakref.WeakKeyDictionary[Future[Any], Any] = weakref.WeakKeyDictionary()
+        #: The `ObjectRef` of the current run's datasets, or None if the run has no datasets.
         self._datasets: Any = None
         #: The workers of the live generation, and its splitter.
-        self._ranks: set[int] = set()
+        self._generation_workers: set[int] = set()
         self._splitter: Any = None
-        self._stops = Background()
+        self._stop_tasks = Background()
         self._closed = asyncio.Event()
 
     def add_run(self, run: RunHandle, arguments: PluginArguments) -> None:
-        """Put a run's datasets into Ray's object store until the run ends. Called in the caller's thread."""
-        # The user may keep the future, so its callback must not refer to this object and the session's actors.
-        requested = self._requested
-        requested[run.future] = put_datasets(arguments.datasets)
-        run.future.add_done_callback(lambda future: requested.pop(future, None))
+        """Keep a run's datasets in Ray's object store until the run finishes. This runs in the user's thread."""
+        # The user may keep the future. If its callback referred to `self`, it would keep actor handles alive.
+        datasets_by_run = self._datasets_by_run
+        datasets_by_run[run.future] = put_datasets(arguments.datasets)
+        run.future.add_done_callback(lambda future: datasets_by_run.pop(future, None))
 
     def begin_run(self, run: RunHandle) -> None:
         """Use the datasets of this run from now on."""
-        self._datasets = self._requested.get(run.future)
+        self._datasets = self._datasets_by_run.get(run.future)
 
     def split(self, workers: Sequence[int], nodes: list[str]) -> None:
-        """Begin a generation, with its workers and nodes by rank. The agents get its shards with the promotions."""
+        """Start the splitter for a new generation, whose workers and nodes are given in rank order."""
         self._end_generation()
-        self._ranks = set(workers)
+        self._generation_workers = set(workers)
         if self._datasets is None:
             return
-        here = NodeAffinitySchedulingStrategy(self._config.home[0], soft=False)
-        self._splitter = _splitter_class().options(**self._config.ray_options, scheduling_strategy=here).remote()
+
+        strategy = NodeAffinitySchedulingStrategy(self._config.driver_node, soft=False)
+        self._splitter = _splitter_class().options(**self._config.ray_options, scheduling_strategy=strategy).remote()
         self._set_shards(self._splitter.split.remote(self._datasets, nodes))
 
-    def follow(self, command: do.Command) -> None:
-        """End the reading if this command ends the generation or the run."""
-        if isinstance(command, do.KillWorkers) and not self._ranks.isdisjoint(command.workers):
+    def on_command(self, command: Command) -> None:
+        """Stop the splitter if a command kills the generation's ranks or finishes the run."""
+        if isinstance(command, KillWorkers) and not self._generation_workers.isdisjoint(command.workers):
             self._end_generation()
-        elif isinstance(command, do.Finish):
+        elif isinstance(command, Finish):
             self._end_generation()
-            self._datasets = None  # a launcher may stay open for long, and they may hold blocks
+            self._datasets = None  # The datasets may pin blocks in memory, and a launcher may stay open for long.
 
-    async def end(self) -> None:
-        """End all reading now, and wait for that."""
+    async def shut_down(self) -> None:
+        """Stop all splitters without the usual delay, and wait for them."""
         self._end_generation()
         self._closed.set()
-        await self._stops.finish(2 * STOP_SECONDS)
+        await self._stop_tasks.finish(2 * STOP_TIMEOUT)
 
     def _end_generation(self) -> None:
         if self._splitter is not None:
-            self._stops.start(self._stop(self._splitter))
-        self._ranks, self._splitter = set(), None
+            self._stop_tasks.start(self._stop_splitter(self._splitter))
+        self._generation_workers = set()
+        self._splitter = None
 
-    async def _stop(self, splitter: Any) -> None:
+    async def _stop_splitter(self, splitter: Any) -> None:
+        """Wait for `LINGER_SECONDS`, ask a splitter to stop reading, and then kill it."""
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._closed.wait(), LINGER_SECONDS)
-        if ray.is_initialized():  # otherwise Ray 2.60 would start a new session
+
+        if ray.is_initialized():  # Ray 2.60 would reinitialize itself after a shutdown.
             with contextlib.suppress(asyncio.TimeoutError, ray.exceptions.RayError):
-                await asyncio.wait_for(splitter.stop.remote(), STOP_SECONDS)
+                await asyncio.wait_for(splitter.stop.remote(), STOP_TIMEOUT)
         if ray.is_initialized():
             ray.kill(splitter)
 
@@ -137,11 +154,11 @@ def hooks() -> DriverHooks:
 
 
 def _open_session(driver: Driver) -> SessionHooks:
-    datasets = Datasets(driver.config, driver.workers.set_shards)
+    manager = SplitterManager(driver.config, driver.workers.set_shards)
     return SessionHooks(
-        run_requested=datasets.add_run,
-        run_began=datasets.begin_run,
-        before_generation=datasets.split,
-        commands={do.KillWorkers: datasets.follow, do.Finish: datasets.follow},
-        release=datasets.end,
+        run_requested=manager.add_run,
+        run_began=manager.begin_run,
+        before_generation=manager.split,
+        commands={KillWorkers: manager.on_command, Finish: manager.on_command},
+        release=manager.shut_down,
     )

@@ -1,4 +1,4 @@
-"""A rank's side of `Context.dataset_shard`. `plugins/ray_data/driver.py` makes the shards."""
+"""Implements `Context.dataset_shard` in a rank, by fetching the shards that the generation's splitter has created."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from raylaunch.errors import ConfigError
 
 
 def hooks() -> RankHooks:
-    """Return the hook that gives an actor's rank its shards."""
+    """Return this plugin's hooks for a rank."""
     return RankHooks(open_shards=DatasetShards)
 
 
 class DatasetShards:
-    """Returns a shard by its dataset's name and its rank. `reference`: see `RunConfig.shards`."""
+    """A callable that looks up a shard by dataset name and rank. `reference` is the value of `RunConfig.shards`."""
 
     def __init__(self, reference: Any) -> None:
         self._reference = reference
@@ -25,17 +25,20 @@ class DatasetShards:
 
     def __call__(self, name: str, rank: int) -> Any:
         """Return the shard. The first call waits until the datasets are split."""
-        if os.getpid() != self._pid:  # Ray's calls hang in a fork
+        if os.getpid() != self._pid:  # Calls to Ray hang in a forked child.
             raise ConfigError(
                 f"dataset_shard({name!r}): a rank's child process can't use Ray; call it in train_fn, and give a"
                 " DataLoader num_workers=0"
             )
-        if self._shards is None:
-            import ray  # Forks load this module too, and they must not import Ray.
 
-            importlib.import_module("ray.data")  # while the splitter imports it too, instead of afterwards
+        if self._shards is None:
+            import ray  # The import is deferred because forked workers load this module too, and must not import Ray.
+
+            # Unpickling the shards needs this slow import. Doing it now overlaps it with the splitter's startup.
+            importlib.import_module("ray.data")
             self._shards = ray.get(self._reference)
+
         if name not in self._shards:
-            known = ", ".join(map(repr, self._shards))
-            raise ConfigError(f"dataset_shard({name!r}): the run has no such dataset; it has {known}")
+            dataset_names = ", ".join(map(repr, self._shards))
+            raise ConfigError(f"dataset_shard({name!r}): the run has no such dataset; it has {dataset_names}")
         return self._shards[name][rank]

@@ -1,7 +1,8 @@
-"""Warns if tasks or actors can't start because placement groups, such as the run's, have the resources that they need.
+"""Detects starved Ray tasks and actors from the driver, in two ways.
 
-Ray lets them wait forever without a message. A run with `datasets` is warned at its start if its workers could take all
-CPUs, because Ray Data reads outside of the run's bundles. `StarvationWarning` reports tasks that actually wait.
+`warn_if_no_cpu_remains` predicts the problem when a run with `datasets` is requested, by checking whether the workers
+could reserve all CPUs. `StarvationWarning` observes the problem during a run, by polling Ray's pending resource
+requests.
 """
 
 from __future__ import annotations
@@ -25,44 +26,53 @@ from raylaunch.options import RunSpec, count_fitting, describe_resources
 
 logger = logging.getLogger("raylaunch")
 
-#: The poll interval in seconds. A request must be starved at two polls in a row.
+#: The poll interval, in seconds. A request is only reported if it is starved in two consecutive polls.
 POLL_INTERVAL = 5.0
-#: There are no polls for this many seconds after a step: ranks that train don't wait for the requests. Agents report
-#: steps every 10 s.
+#: Polling pauses for this many seconds after a step, because ranks that make progress aren't blocked by starved tasks.
+#: The value must exceed the interval at which agents report steps (10 s).
 QUIET_SECONDS = 30.0
-#: The CPUs that a task of Ray Data needs by default.
-READING_CPUS = 1.0
+#: The number of CPUs that a Ray Data task needs by default.
+READ_TASK_CPUS = 1.0
 
 
 def warn_if_no_cpu_remains(spec: RunSpec, datasets: Mapping[str, Any], caller_cpus: float) -> None:
     """Warn if the workers could take the CPUs that Ray Data needs for `datasets`."""
     needs_cpus = any(type(dataset).__name__ != "MaterializedDataset" for dataset in datasets.values())
-    if not needs_cpus or spec.borrowed:  # borrowed bundles stay reserved, whatever the number of workers
+    if not needs_cpus or spec.borrowed:  # With borrowed bundles, using fewer workers wouldn't free any CPUs.
         return
+
     cpus, capacity = placement.cpus_and_capacity(spec)
-    if warning := no_cpu_warning(spec, cpus=cpus - caller_cpus, capacity=capacity):
+    warning = no_cpu_warning(spec, cpus=cpus - caller_cpus, capacity=capacity)
+    if warning:
         logger.warning("%s", warning)
 
 
 def no_cpu_warning(spec: RunSpec, *, cpus: float, capacity: int) -> str:
-    """Return the warning for a cluster with `cpus` that holds `capacity` bundles, or "" if a CPU remains."""
+    """Return the text of the warning, which is empty if a CPU will remain for Ray Data.
+
+    `cpus` is the number of available CPUs, and `capacity` is the number of the run's bundles that fit in the cluster.
+    """
     bounds = spec.bounds
     bundle_cpus = spec.bundle_resources.get("CPU", 0.0)
     waits_for_nodes = capacity < bounds.min_units
     if not bundle_cpus or waits_for_nodes:
         return ""
-    safe_bundles = count_fitting({"CPU": bundle_cpus}, {"CPU": cpus - READING_CPUS})
+
+    safe_bundles = count_fitting({"CPU": bundle_cpus}, {"CPU": cpus - READ_TASK_CPUS})
     if min(capacity, bounds.max_units) <= safe_bundles:
         return ""
-    maximum = safe_bundles * bounds.unit
-    if safe_sizes := tuple(size for size in bounds.listed if size <= maximum):
+
+    max_safe_workers = safe_bundles * bounds.unit
+    safe_sizes = tuple(size for size in bounds.listed if size <= max_safe_workers)
+    if safe_sizes:
         remedy = f"pass world_sizes={safe_sizes}"
-    elif maximum > bounds.min_workers:
-        remedy = f"pass num_workers=({bounds.min_workers}, {maximum})"
-    elif maximum > 0 and not bounds.listed:
-        remedy = f"pass num_workers={maximum}"
+    elif max_safe_workers > bounds.min_workers:
+        remedy = f"pass num_workers=({bounds.min_workers}, {max_safe_workers})"
+    elif max_safe_workers > 0 and not bounds.listed:
+        remedy = f"pass num_workers={max_safe_workers}"
     else:
         remedy = "add nodes"
+
     return (
         f"the workers may leave none of the {cpus:g} available CPUs for Ray Data, which would then wait forever instead"
         f" of reading `datasets`. To leave one CPU, {remedy}, or reserve fewer CPUs in resources_per_worker. Actor"
@@ -71,7 +81,7 @@ def no_cpu_warning(spec: RunSpec, *, cpus: float, capacity: int) -> str:
 
 
 class StarvationWarning:
-    """Polls Ray's pending requests while the run makes no steps, and warns once about each kind of request."""
+    """Polls for starved requests while the run makes no progress, and warns once per combination of resources."""
 
     def __init__(self, spec: RunSpec, caller_cpus: float, has_bundles: Callable[[], bool]) -> None:
         self._spec = spec
@@ -80,71 +90,94 @@ class StarvationWarning:
         self._quiet_until = 0.0
 
     def record_step(self) -> None:
-        """Record that the ranks have made a step."""
+        """Pause the polling, because the ranks have just completed a step."""
         self._quiet_until = time.monotonic() + QUIET_SECONDS
 
     async def poll(self) -> None:
-        """Poll until cancelled."""
-        starved: set[str] = set()
-        warned: set[str] = set()
+        """Check for starved requests periodically, until the task is cancelled."""
+        previous_requests: set[str] = set()
+        reported_requests: set[str] = set()
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            before, starved = starved, await self._starved()
-            if new := (before & starved) - warned:
-                warned |= new
+            current_requests = await self._find_starved_requests()
+            persistent_requests = previous_requests & current_requests
+            previous_requests = current_requests
+
+            new_requests = persistent_requests - reported_requests
+            if new_requests:
+                reported_requests |= new_requests
                 logger.warning(
                     "Ray has tasks or actors, such as Ray Data's, that need %s and can't start: on every node,"
                     " placement groups and actors have reserved too much. If the training waits for them, lower"
                     " num_workers or resources_per_worker, run fewer runs or trials at a time, or add nodes",
-                    " or ".join(sorted(new)),
+                    " or ".join(sorted(new_requests)),
                 )
 
-    async def _starved(self) -> set[str]:
+    async def _find_starved_requests(self) -> set[str]:
         if time.monotonic() < self._quiet_until or not self._has_bundles():
             return set()
         try:
             return await asyncio.to_thread(starved_requests, self._spec, self._caller_cpus)
-        except Exception as error:  # Ray's GCS is being restarted
+        except Exception as error:  # Ray's GCS may be restarting.
             logger.debug("can't read Ray's pending requests: %r", error)
             return set()
 
 
 def starved_requests(spec: RunSpec, caller_cpus: float) -> set[str]:
-    """Describe the waiting tasks and actors that need the run's kinds of resources, and can't start when tasks end.
+    """Return a description of the resources that each starved task or actor has requested.
 
-    Ray itself reports those for which no node is large enough. `caller_cpus`: see `Caller.own_cpus`.
+    A pending request is starved if it wouldn't fit on any node even after all running tasks have finished. Requests
+    that don't compete with the run for any resource are ignored. So are requests that are too large for every node,
+    because Ray reports these itself. `caller_cpus` is the number of CPUs reserved by the task that started the run.
     """
-    requests = [one for one in ask_ray(ray_private.pending_requests) if any(map(one.get, spec.bundle_resources))]
+    pending_requests = ask_ray(ray_private.pending_requests)
+    requests = [request for request in pending_requests if _competes_with_run(request, spec)]
     if not requests:
         return set()
-    living = [node for node in ask_ray(ray.nodes) if node["Alive"]]
-    draining = ask_ray(ray_private.draining_nodes)
+
+    live_nodes = [node for node in ask_ray(ray.nodes) if node["Alive"]]
+    draining_nodes = ask_ray(ray_private.draining_nodes)
+    usable_nodes = [node for node in live_nodes if node["NodeID"] not in draining_nodes]
     groups = ask_ray(placement_group_table).values()
     caller = (ray.get_runtime_context().get_node_id(), {"CPU": caller_cpus})
     actors = [caller, *ask_ray(ray_private.actors_outside_of_groups)]
-    left = _unreserved([node for node in living if node["NodeID"] not in draining], groups, actors)
-    return {
-        describe_resources(one)
-        for one in requests
-        if any(count_fitting(one, node["Resources"]) for node in living)
-        and not any(count_fitting(one, node) > 0 for node in left)
-    }
+    unreserved_by_node = _unreserved_resources(usable_nodes, groups, actors)
+
+    descriptions = set()
+    for request in requests:
+        is_feasible = any(count_fitting(request, node["Resources"]) for node in live_nodes)
+        can_start = any(count_fitting(request, resources) > 0 for resources in unreserved_by_node)
+        if is_feasible and not can_start:
+            descriptions.add(describe_resources(request))
+    return descriptions
 
 
-def _unreserved(
+def _competes_with_run(request: Mapping[str, float], spec: RunSpec) -> bool:
+    return any(request.get(name) for name in spec.bundle_resources)
+
+
+def _unreserved_resources(
     nodes: Iterable[Mapping[str, Any]],
     groups: Iterable[Mapping[str, Any]],
     actors: Iterable[tuple[str, Mapping[str, float]]],
 ) -> list[dict[str, float]]:
-    """Return the resources of each node that these placement groups and actors don't hold."""
-    left = {node["NodeID"]: dict(node["Resources"]) for node in nodes}
-    held = list(actors)
-    for info in [info for info in groups if info["state"] != "REMOVED"]:
-        held += [(node, info["bundles"][index]) for index, node in info["bundles_to_node_id"].items()]
-    for node, resources in held:
-        for name in resources.keys() & left.get(node, {}).keys():
-            left[node][name] -= resources[name]
-    return list(left.values())
+    """Return the resources that remain on each node after subtracting the placement groups and actors.
+
+    Each entry of `actors` is a pair of a node id and the resources that an actor has reserved on that node.
+    """
+    reservations = list(actors)
+    for info in groups:
+        if info["state"] != "REMOVED":
+            for index, node_id in info["bundles_to_node_id"].items():
+                reservations.append((node_id, info["bundles"][index]))
+
+    resources_by_node = {node["NodeID"]: dict(node["Resources"]) for node in nodes}
+    for node_id, reservation in reservations:
+        node_resources = resources_by_node.get(node_id, {})
+        for name, amount in reservation.items():
+            if name in node_resources:
+                node_resources[name] -= amount
+    return list(resources_by_node.values())
 
 
 def hooks() -> DriverHooks:
@@ -163,7 +196,7 @@ def _open_session(driver: Driver) -> SessionHooks:
 
     return SessionHooks(
         run_requested=check_datasets,
-        # Only actors can wait for Ray's tasks.
+        # Forked ranks can't use Ray, so they never wait for Ray tasks.
         background=warning.poll if driver.config.actors else None,
         messages={FirstStep: record_step, StepReached: record_step},
     )

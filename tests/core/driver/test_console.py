@@ -13,7 +13,7 @@ from dataclasses import replace
 import pytest
 
 from raylaunch.core.driver import console_logging
-from raylaunch.core.driver.console import Consequences, Console
+from raylaunch.core.driver.console import CollateralTracebackFilter, Console
 from raylaunch.core.node.rank_output import Source
 from raylaunch.core.protocol.command import Logs, Streams
 from raylaunch.core.protocol.costs import Costs
@@ -53,26 +53,26 @@ def test_only_consequences_are_left_out(errors, who, consequence):
     lines = [b"before\n", *printed(*errors, who=who).splitlines(keepends=True), b"after\n"]
     whole = "\n" in errors[0] or len(errors) > 1  # its first lines could also be a traceback of their own
     for cut in [0] if whole else range(len(lines)):
-        consequences = Consequences(lambda source, error: told.append(error))
-        shown = b"".join(consequences.leave_out(OUT, b"".join(part)) for part in (lines[:cut], lines[cut:]))
+        consequences = CollateralTracebackFilter(lambda source, error: told.append(error))
+        shown = b"".join(consequences.feed(OUT, b"".join(part)) for part in (lines[:cut], lines[cut:]))
         assert shown == (b"before\nafter\n" if consequence else b"".join(lines))
     assert bool(told) == consequence
     assert all(error.startswith(errors[0]) for error in told)
 
 
 def test_the_beginning_of_a_traceback_is_not_lost():
-    consequences = Consequences(lambda source, error: None)
+    consequences = CollateralTracebackFilter(lambda source, error: None)
     begun = printed(GLOO)[:60]
-    assert consequences.leave_out(OUT, b"text\n" + begun) == b"text\n"
-    assert consequences.rest() == [(OUT, begun)]
+    assert consequences.feed(OUT, b"text\n" + begun) == b"text\n"
+    assert consequences.flush() == [(OUT, begun)]
 
 
 def test_a_consequence_is_told_once_per_generation():
     told = []
-    consequences = Consequences(lambda source, error: told.append((source.generation, source.rank)))
+    consequences = CollateralTracebackFilter(lambda source, error: told.append((source.generation, source.rank)))
     for generation in (1, 2):
         for rank in range(3):
-            consequences.leave_out(Source(generation, rank, "stderr"), printed(GLOO))
+            consequences.feed(Source(generation, rank, "stderr"), printed(GLOO))
     assert told == [(1, 0), (2, 0)]
 
 
@@ -102,7 +102,7 @@ def test_a_terminal_shows_that_the_run_waits(monkeypatch, tmp_path):
 
     def show_activity(state: Activity, *told: StatusMessage) -> None:
         line.show(replace(STATUS, state=state, messages=told))
-        console._shown.result()
+        console._status_line_write.result()
 
     for state in (Activity.WAITING, Activity.STARTING, Activity.TRAINING):  # a healthy start
         show_activity(state)

@@ -27,10 +27,12 @@ def test_output_that_the_console_lacks_is_mentioned(caplog):
 
     async def story() -> None:
         link = NodeLink("a", 1, Agent())
-        link.output = asyncio.create_task(asyncio.sleep(100))  # a slow console
-        await asyncio.wait([ending := asyncio.create_task(nodes._end(link, at_once=False))], timeout=0.1)
+        link.output_task = asyncio.create_task(asyncio.sleep(100))  # a slow console
+        await asyncio.wait(
+            [ending := asyncio.create_task(nodes._shut_down_agent(link, immediately=False))], timeout=0.1
+        )
         ending.cancel()
         await asyncio.wait([ending])
 
     asyncio.run(story())
-    assert "`raylaunch logs my-run` shows it" in caplog.text
+    assert "`raylaunch logs my-run` shows the rest" in caplog.text

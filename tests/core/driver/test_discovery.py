@@ -163,4 +163,4 @@ def test_the_address_file_chooses_among_the_users_clusters(fake_cluster, rays_fo
 @needs_root
 def test_another_user_cannot_switch_on_tokens(fake_cluster):
     cluster = fake_cluster(as_user(real=OTHER_USER, effective=OTHER_USER), RAY_AUTH_MODE="token")
-    assert not connection._wants_token(cluster.address)
+    assert not connection._requires_token(cluster.address)

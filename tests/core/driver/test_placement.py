@@ -14,7 +14,7 @@ from specs import make_spec
 from raylaunch import ray_private
 from raylaunch.core.driver import placement
 from raylaunch.core.driver.executor import Executor
-from raylaunch.core.driver.placement import _fits, _growth_of, node_condition, survey
+from raylaunch.core.driver.placement import _cluster_growth, _fits_idle_cluster, node_condition, survey
 from raylaunch.core.protocol.commands import RequestBundles, StartWorker
 from raylaunch.core.protocol.events import Growth
 from raylaunch.core.system.background import Background
@@ -86,7 +86,7 @@ def test_impossible_groups_do_not_block_growth(bundles, nodes, fits):
         "bundles": {index: {"CPU": float(cpus), "GPU": 0.0} for index, cpus in enumerate(bundles)},
         "stats": {"scheduling_state": "QUEUED"},
     }
-    assert _fits(group, [{"Resources": {"CPU": float(cpus)}} for cpus in nodes]) == fits
+    assert _fits_idle_cluster(group, [{"Resources": {"CPU": float(cpus)}} for cpus in nodes]) == fits
 
 
 def test_a_group_may_need_an_excluded_node(monkeypatch):
@@ -99,7 +99,7 @@ def test_a_group_may_need_an_excluded_node(monkeypatch):
         ray_private.draining_nodes: {},
     }
     monkeypatch.setattr(placement, "ask_ray", answers.get)
-    monkeypatch.setattr(placement, "_growth_of", lambda _: Growth.BY_HAND)  # it would start Ray
+    monkeypatch.setattr(placement, "_cluster_growth", lambda _: Growth.BY_HAND)  # it would start Ray
     seen = survey(make_spec(num_workers=2, run_id="ours", exclude_nodes=("gpu-12",)))
     assert (seen.others_waiting, seen.nodes) == (("theirs",), 0)
 
@@ -144,13 +144,13 @@ def test_a_topology_label_that_no_node_has_is_refused(monkeypatch, gpus, labels,
         {"NodeID": "a", "Alive": True, "Resources": {"CPU": 8, "GPU": gpus}, "Labels": labels},
     ]
     monkeypatch.setattr(placement, "ask_ray", lambda _: nodes)
-    monkeypatch.setattr(placement, "_growth_of", lambda _: growth)
+    monkeypatch.setattr(placement, "_cluster_growth", lambda _: growth)
     with pytest.raises(ConfigError, match="topology_label='rack'") if refused else contextlib.nullcontext():
         placement.check_topology_label(make_spec(num_workers=8, use_gpu=True, topology_label="rack"))
 
 
 def test_a_cluster_with_node_groups_is_managed():
-    assert _growth_of([{"Labels": {}}, {"Labels": {"ray.io/node-group": "workers"}}]) is Growth.MANAGED
+    assert _cluster_growth([{"Labels": {}}, {"Labels": {"ray.io/node-group": "workers"}}]) is Growth.MANAGED
 
 
 def test_ray_is_asked_once_where_a_group_is(monkeypatch):
@@ -168,8 +168,8 @@ def test_ray_is_asked_once_where_a_group_is(monkeypatch):
     monkeypatch.setattr(placement, "placement_group_table", table)
     executor = object.__new__(Executor)
     executor._spec, executor.run, executor._post = make_spec(), None, events.append
-    executor._background, executor._groups, executor._placed, executor._workers = Background(), {}, {}, {}
-    executor._ever_used, executor._awaited, executor._borrowed = set(), set(), None
+    executor._background, executor._groups, executor._bundle_nodes, executor._worker_nodes = Background(), {}, {}, {}
+    executor._previously_used_nodes, executor._prestarted_nodes, executor._borrowed = set(), set(), None
     executor.hooks = ()
     executor._nodes = SimpleNamespace(send=lambda *order: orders.append(order))
 

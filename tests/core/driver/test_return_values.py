@@ -33,9 +33,9 @@ class Agents:
 def test_a_lost_value_is_fetched_again(loss):
     events: list[e.Event] = []
     executor = object.__new__(Executor)
-    executor._nodes, executor._workers, executor.values = Agents(loss("00" * 28, None, "")), {7: "node"}, {}
+    executor._nodes, executor._worker_nodes, executor.values = Agents(loss("00" * 28, None, "")), {7: "node"}, {}
     executor._post = events.append
-    asyncio.run(executor._collect(CollectResult(worker=7, generation=1)))
+    asyncio.run(executor._collect_result(CollectResult(worker=7, generation=1)))
     assert executor.values == {7: "value"}
     (collected,) = events
     assert isinstance(collected, e.ResultCollected)
@@ -47,9 +47,9 @@ def test_a_value_that_cannot_load_ends_the_run():
     events: list[e.Event] = []
     executor = object.__new__(Executor)
     error = ray.exceptions.RaySystemError(ModuleNotFoundError("No module named 'model'"), "Traceback (most ...")
-    executor._nodes, executor._workers, executor.values = Agents(error), {7: "node"}, {}
+    executor._nodes, executor._worker_nodes, executor.values = Agents(error), {7: "node"}, {}
     executor._post = events.append
-    asyncio.run(executor._collect(CollectResult(worker=7, generation=1)))
+    asyncio.run(executor._collect_result(CollectResult(worker=7, generation=1)))
     (failed,) = events
     assert isinstance(failed, e.WorkerFailed)
     assert failed.ending.message.endswith("""driver: ModuleNotFoundError("No module named 'model'")""")

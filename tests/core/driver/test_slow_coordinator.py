@@ -62,7 +62,7 @@ def test_a_driver_that_was_stopped_itself_is_patient(decide):
 
 def test_a_restarted_coordinators_snapshot_is_ignored(monkeypatch):
     """It has no state yet."""
-    monkeypatch.setattr(coordinator_link, "SNAPSHOT_EVENTS", 5)
+    monkeypatch.setattr(coordinator_link, "MAX_HISTORY_EVENTS", 5)
     states = [(7, b"state"), (0, b"empty")]
 
     def snapshot():
@@ -74,7 +74,7 @@ def test_a_restarted_coordinators_snapshot_is_ignored(monkeypatch):
     link._actor = SimpleNamespace(snapshot=SimpleNamespace(remote=snapshot))
     asyncio.run(link.decide([*range(17)]))
     asyncio.run(link.shorten_history())
-    assert link._snapshot == (7, b"state")
+    assert link._backup == (7, b"state")
     asyncio.run(link.shorten_history())
-    assert link._snapshot == (7, b"state")
+    assert link._backup == (7, b"state")
     assert link.next_event == 18
