@@ -245,7 +245,7 @@ class Simulation:
 
     def _start_agent(self, own: Any, node: str, _incarnation: int) -> Handle:
         host = self.hosts[int(node, 16) % HOSTS]
-        host.start.remote(own._settings, node)  # noqa: SLF001
+        host.start.remote(own._config_ref, node)  # noqa: SLF001
         return Handle(host, node)
 
     def wait(self, generation: int, ranks: int, spares: int) -> None:

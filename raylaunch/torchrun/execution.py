@@ -149,9 +149,11 @@ def cli_connection(asked: Plan, log: Callable[[str], None]) -> AbstractContextMa
     from raylaunch.core.driver.session import check_with_ray
 
     def check_here() -> None:
-        missing = asked.command.missing(asked.command.cwd, os.environ)
-        if missing and "working_dir" not in (asked.options.runtime_env or {}):
-            raise ConfigError(missing)
+        try:
+            asked.command.check_target(asked.command.cwd, os.environ)
+        except FileNotFoundError as error:
+            if "working_dir" not in (asked.options.runtime_env or {}):
+                raise ConfigError(str(error)) from None
 
     check_with_ray(asked.options, plugins=PLUGINS)
     per_node = asked.size_request.per_node

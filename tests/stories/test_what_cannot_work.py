@@ -134,7 +134,7 @@ def test_too_many_workers_are_refused_with_the_resources(one_node, start):
     error = start(os.getpid, num_workers=9).error()
     assert isinstance(error, raylaunch.PlacementTimeout)
     assert error.root_cause is None
-    for fact in ("timeouts.placement", "9 x {CPU: 1}", one_node.nodes[0].node_id[:8], "CPU 4 of 4", "PENDING"):
+    for fact in ("timeouts.placement", "9 x {CPU: 1}", one_node.nodes[0].node_id[:8], "4/4 CPU free", "PENDING"):
         assert fact in str(error)
 
 
@@ -153,7 +153,7 @@ def test_a_run_that_waits_for_room_reports_it(one_node, start, caplog):
         run.wait_until(lambda: "waiting for room" in caplog.text, "the warning")
     finally:
         remove_placement_group(other_job)
-    for fact in ("{CPU: 2}", "CPU 1 of 4", "PENDING"):
+    for fact in ("{CPU: 2}", "1/4 CPU free", "PENDING"):
         assert fact in caplog.text
     assert len(run.result()) == 1
 

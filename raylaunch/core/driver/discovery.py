@@ -117,7 +117,8 @@ def cluster_to_join(*, below: str | None) -> str:
     """
     persistent_raylets = []
     for cluster_raylets in own_clusters().values():
-        if not any(raylet.is_started_by_ray_init() for raylet in cluster_raylets):
+        is_temporary = any(raylet.is_started_by_ray_init() for raylet in cluster_raylets)
+        if not is_temporary:
             persistent_raylets.append(cluster_raylets[0])
 
     preferred_address = last_started_address()

@@ -31,8 +31,12 @@ class StoreProcess(WorkerProcess):
     def prepare(self) -> int | Ending:
         """Check that the user's program exists, and open a store. Return its port, or an `Ending` on failure."""
         command = self._config.command
-        if missing := command.missing(command.cwd or os.getcwd(), os.environ):
-            return unhealthy(self._config.host, missing)
+        cwd = command.cwd or os.getcwd()
+        try:
+            command.check_target(cwd, os.environ)
+        except FileNotFoundError as error:
+            return unhealthy(self._config.host, str(error))
+
         try:
             port = self._open_store()
         except (OSError, RuntimeError) as error:

@@ -21,14 +21,14 @@ class Link(CoordinatorLink):
         self.clock = clock
         self.answers = [*answers, []]
 
-    async def _ask(self, *_, **__):
+    async def _send_events(self, *_, **__):
         self.clock.now += 100.0
         answer = self.answers.pop(0)
         if isinstance(answer, Exception):
             raise answer
         return answer
 
-    def own_node_lives(self):
+    def is_local_raylet_alive(self):
         return True
 
 
