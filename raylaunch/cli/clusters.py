@@ -71,7 +71,7 @@ def running_clusters() -> list[FoundCluster]:
     for address, nodes in discovery.own_clusters().items():
         raylet = nodes[0]
         # Of a named cluster with several nodes, as in a test, the user expects the answers of each node.
-        standalone = (len(nodes) == 1 or address != named) and raylet.ends_with_a_program()
+        standalone = (len(nodes) == 1 or address != named) and raylet.is_started_by_ray_init()
         standalone = standalone and not status_files.refused(raylet.session)
         cluster = FoundCluster(address, raylet.session, raylet.process.pid) if standalone else FoundCluster(address)
         if address == first or (not named and raylet.has_port_of(first)):
@@ -81,7 +81,7 @@ def running_clusters() -> list[FoundCluster]:
             with contextlib.suppress(psutil.Error):
                 if standalone and raylet.process.environ().get("RAY_ADDRESS") == named:
                     found.append(cluster)
-        elif not below or raylet.is_below(below):
+        elif not below or raylet.has_session_under(below):
             found.append(cluster)
     if named and first:
         found.insert(0, FoundCluster(named))
