@@ -19,7 +19,7 @@ import json
 
 import raylaunch
 from raylaunch.elastic.device_strings import parse_devices, resolve
-from raylaunch.elastic.rank_launch import options_of
+from raylaunch.elastic.rank_launch import build_options
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import Size, plan
 
@@ -34,7 +34,7 @@ devices = resolve(parse_devices("cpu"), (), 1)
 found = {
     "run": "nice" in inspect.signature(raylaunch.run).parameters,
     "Launcher": raylaunch.Launcher(nice=5)._options.spec("run").nice,
-    "ElasticLauncher": options_of(launcher.config, devices, "gloo").spec("run").nice,
+    "ElasticLauncher": build_options(launcher.config, devices, "gloo").spec("run").nice,
     "with the flag": from_command("--nice=5"),
     "without the flag": from_command(),
 }

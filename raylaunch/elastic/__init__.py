@@ -1,7 +1,19 @@
-"""`ElasticLauncher` and its helpers: launch a function on the cluster from within a program.
+"""`ElasticLauncher`: launch a function on a Ray cluster, with device strings and torchrun-style parameters.
+
+    def train(launcher):
+        return launcher.rank
 
     launcher = raylaunch.ElasticLauncher("cuda:*").freeze()
-    values = launcher(worker, launcher)
+    ranks = launcher(train, launcher)  # Calls train(launcher) on every rank.
+
+The class is an alternative to `raylaunch.run`, built on the same core. A *launch* is one call of a launcher.
+
+- elastic_launcher.py defines the class, and rank_info.py its properties that describe the current rank.
+- params.py defines and validates the parameters. device_strings.py parses strings such as "cuda:0,2-3".
+- rank_launch.py converts the parameters to the options of a run, and starts the run from the driver.
+- gpu_indices.py makes Ray assign the specific GPUs that a device string names.
+- call.py wraps the user's function in each rank.
+- eager.py runs the function in the calling process instead, for debugging.
 
 Importing this package imports neither Ray nor torch.
 """

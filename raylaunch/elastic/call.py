@@ -1,4 +1,8 @@
-"""Calls the user's function in each rank of a launch, and makes the launcher the process's current one."""
+"""The part of a launch that runs in each rank.
+
+The driver wraps the user's function in a `RankEntrypoint`. In the rank, this wrapper checks the GPUs, makes the
+launcher available to `get_current_launcher`, and calls the function.
+"""
 
 from __future__ import annotations
 
@@ -11,35 +15,35 @@ from raylaunch.context import Context, get_context
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
 
-_current: RankInfo | None = None
+_active_launcher: RankInfo | None = None
 
 
-def current() -> RankInfo | None:
-    """Return the current launcher of this process; None outside a launch."""
-    return _current
+def active_launcher() -> RankInfo | None:
+    """Return the launcher whose function is running in this process, or None outside a launch."""
+    return _active_launcher
 
 
 @contextmanager
-def entered(launcher: RankInfo) -> Iterator[None]:
-    """Make `launcher` this process's current launcher during the block."""
-    global _current  # noqa: PLW0603 - the process is the rank
-    previous = _current
-    _current = launcher
+def activate_launcher(launcher: RankInfo) -> Iterator[None]:
+    """Make `launcher` this process's active launcher for the duration of the `with` block."""
+    global _active_launcher  # noqa: PLW0603 - a process runs only one rank
+    previous_launcher = _active_launcher
+    _active_launcher = launcher
     try:
         yield
     finally:
-        _current = previous
+        _active_launcher = previous_launcher
 
 
 class DevicesTakenError(ConfigError):
-    """Ray gave the rank other GPUs than `devices` asks for, because those are in use. Never retried."""
+    """Ray assigned other GPUs than `devices` names, because the named GPUs are in use. The run isn't restarted."""
 
 
-class Call:
-    """The function as it is sent to the ranks.
+class RankEntrypoint:
+    """Wraps the user's function together with its launcher, to be sent to the ranks.
 
-    The launcher is pickled together with the function's arguments. So if it is one of them, the rank gets only one
-    launcher object.
+    The wrapper and the function's arguments are pickled together. If the launcher is also an argument, that argument is
+    therefore the same object that `get_current_launcher` returns.
     """
 
     def __init__(self, launcher: RankInfo, function: Callable[..., Any]) -> None:
@@ -48,22 +52,23 @@ class Call:
         self.__name__ = str(getattr(function, "__name__", None) or type(function).__name__)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the function. Called once in each rank's process."""
-        context, launcher = get_context(), self._launcher
-        _check_devices(launcher, context)
-        os.environ["ROLE_NAME"] = launcher.role_name
-        with entered(launcher):
+        """Run the user's function. Each rank calls this method once."""
+        _check_devices(self._launcher, get_context())
+        os.environ["ROLE_NAME"] = self._launcher.role_name
+        with activate_launcher(self._launcher):
             return self._function(*args, **kwargs)
 
 
 def _check_devices(launcher: RankInfo, context: Context) -> None:
-    resolved = launcher._resolved  # noqa: SLF001 - the launcher's own helper
-    if resolved is None or resolved.indices is None:
+    """Raise `DevicesTakenError` if this rank sees a GPU that the device string doesn't name."""
+    node_devices = launcher._node_devices  # noqa: SLF001 - private to this package
+    if node_devices is None or node_devices.indices is None:
         return
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
-    wanted = {str(index) for index in resolved.indices}
-    if not set(visible) <= wanted:
+
+    visible_gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
+    requested_gpus = {str(index) for index in node_devices.indices}
+    if not set(visible_gpus) <= requested_gpus:
         raise DevicesTakenError(
-            f"devices={launcher.config.devices!r}: rank {context.rank} was given GPU {', '.join(visible)},"
+            f"devices={launcher.config.devices!r}: rank {context.rank} was given GPU {', '.join(visible_gpus)},"
             " because the chosen GPUs are in use"
         )

@@ -1,9 +1,11 @@
-"""Device strings such as `cuda:0,2-3`: parse them, and resolve them for the nodes of a cluster. Pure.
+"""Parses device strings such as "cuda:0,2-3", and resolves them against the resources of a cluster.
 
-    devices = auto | cpu | cuda, alone for one device, or followed by `:` and a comma list of `i`, `a-b` and `*`
+A device string is "auto", "cpu" or "cuda", optionally followed by a colon and a comma-separated list. Each item is an
+index (`2`), an inclusive range (`0-3`), or `*` for all devices. Every node runs one rank per listed device, or a single
+rank if there is no list.
 
-One process per entry, on every node. The nodes' resources are an argument: the driver's own machine may have no GPU,
-and runs no rank.
+`ElasticLauncher` calls `parse_devices` to check the syntax, and later `resolve` to expand "auto" and `*`. Neither
+function inspects the local machine, because the driver's hardware may differ from the workers' hardware.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 from raylaunch.errors import ConfigError
 
@@ -19,138 +22,163 @@ GRAMMAR = (
     "'auto', 'cpu' or 'cuda', alone for one device, or with a comma-separated list of indices"
     " (i), ranges (a-b) and all (*), as in 'cuda:0,2-3' or 'cpu:*'"
 )
-#: Upper limit for indices; catches typos.
+#: Indices must be below this number. A larger index is almost certainly a typo.
 INDEX_LIMIT = 4096
 
 #: Ray's resource for each kind of device.
-_RESOURCE = {"cpu": "CPU", "cuda": "GPU"}
+_RAY_RESOURCES = {"cpu": "CPU", "cuda": "GPU"}
 
 
 @dataclass(frozen=True)
-class Devices:
-    """A parsed device string. `entries`: the indices, with None for `*`; None: any one device."""
+class DeviceRequest:
+    """A parsed device string, in which "auto" and `*` aren't resolved yet.
+
+    Attributes:
+        text: The original string, for error messages.
+        kind: "auto", "cpu" or "cuda".
+        entries: The listed indices and wildcards, with ranges expanded. None if the string contains no list.
+    """
 
     text: str
-    kind: str  # "auto", "cpu" or "cuda"
-    entries: tuple[int | None, ...] | None
+    kind: str
+    entries: tuple[int | Literal["*"], ...] | None
 
     @property
     def needs_nodes(self) -> bool:
-        """Whether the result depends on the cluster's nodes."""
-        return self.kind == "auto" or (self.entries is not None and None in self.entries)
+        """Whether resolving the string requires the resources of the cluster's nodes."""
+        has_wildcard = self.entries is not None and "*" in self.entries
+        return self.kind == "auto" or has_wildcard
 
 
 @dataclass(frozen=True)
 class NodeDevices:
-    """The devices of the ranks on each node.
+    """A resolved device string: the devices that the ranks use, which are the same on every node.
 
     Attributes:
         kind: "cpu" or "cuda".
-        per_node: the number of processes on each node.
-        sharing: the number of processes that share one device.
-        indices: the chosen GPUs, sorted and without duplicates; None: any GPUs.
+        per_node: The number of ranks on each node.
+        ranks_per_device: The number of ranks that share each device.
+        indices: The requested GPU indices, sorted and without duplicates. None if Ray may choose any GPUs.
     """
 
     kind: str
     per_node: int
-    sharing: int = 1
+    ranks_per_device: int = 1
     indices: tuple[int, ...] | None = None
 
     @property
     def share(self) -> float:
-        """How much of a device one process reserves."""
-        return 1.0 / self.sharing
+        """The fraction of a device that each rank reserves."""
+        return 1.0 / self.ranks_per_device
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The device of each local rank, by torch's names. If Ray chooses the GPUs, they are counted from 0."""
+        """The torch device name of each local rank. If Ray chooses the GPUs, they are numbered from 0."""
         if self.kind == "cpu":
             return ("cpu",) * self.per_node
-        count = self.per_node // self.sharing
-        chosen = self.indices if self.indices is not None else tuple(range(count))
-        return tuple(f"cuda:{index}" for index in chosen for _ in range(self.sharing))
+        gpu_count = self.per_node // self.ranks_per_device
+        indices = self.indices if self.indices is not None else tuple(range(gpu_count))
+        return tuple(f"cuda:{index}" for index in indices for _ in range(self.ranks_per_device))
 
 
-def parse_devices(text: str) -> Devices:
-    """Parse a device string. Raises `ConfigError`."""
+def parse_devices(text: str) -> DeviceRequest:
+    """Parse a device string, or raise `ConfigError` if it is malformed."""
     if not isinstance(text, str):
-        raise _refused(text, "must be a string")
-    kind, colon, listed = text.strip(" ").partition(":")
+        raise _device_error(text, "must be a string")
+    kind, colon, items = text.strip(" ").partition(":")
     if kind not in ("auto", "cpu", "cuda"):
-        raise _refused(text, f"unknown kind of device: {kind!r}")
+        raise _device_error(text, f"unknown kind of device: {kind!r}")
     if not colon:
-        return Devices(text, kind, None)
-    entries: list[int | None] = []
-    for item in listed.split(","):
-        entries += _entries(text, item.strip(" "))
-    return Devices(text, kind, tuple(entries))
+        return DeviceRequest(text=text, kind=kind, entries=None)
+
+    entries: list[int | Literal["*"]] = []
+    for item in items.split(","):
+        entries += _parse_item(text, item.strip(" "))
+    return DeviceRequest(text=text, kind=kind, entries=tuple(entries))
 
 
-def _entries(text: str, item: str) -> Sequence[int | None]:
+def _parse_item(text: str, item: str) -> Sequence[int | Literal["*"]]:
+    """Expand one item of the comma-separated list. `text` is the whole device string, for error messages."""
     if item == "*":
-        return (None,)
-    found = re.fullmatch(r"([0-9]+)(?: *- *([0-9]+))?", item)
-    if found is None:
-        raise _refused(text, f"{item!r} is neither an index, nor a range, nor *" if item else "an index is missing")
-    if any(len(number) > 9 or int(number) >= INDEX_LIMIT for number in found.groups(default="0")):
-        raise _refused(text, f"{item!r}: indices must be below {INDEX_LIMIT}")
-    first, last = int(found[1]), int(found[2] or found[1])
+        return ("*",)
+    if not item:
+        raise _device_error(text, "an index is missing")
+
+    match = re.fullmatch(r"([0-9]+)(?: *- *([0-9]+))?", item)
+    if match is None:
+        raise _device_error(text, f"{item!r} is neither an index, nor a range, nor *")
+    # Check the length first, because `int` rejects extremely long strings.
+    if any(len(number) > 9 or int(number) >= INDEX_LIMIT for number in match.groups(default="0")):
+        raise _device_error(text, f"{item!r}: indices must be below {INDEX_LIMIT}")
+
+    first = int(match[1])
+    last = int(match[2] or match[1])
     if last < first:
-        raise _refused(text, f"the range {item!r} ends before it begins; did you mean {last}-{first}?")
+        raise _device_error(text, f"the range {item!r} ends before it begins; did you mean {last}-{first}?")
     return range(first, last + 1)
 
 
-def resolve(devices: Devices, nodes: Sequence[Mapping[str, float]], min_nodes: int = 1) -> NodeDevices:
+def resolve(devices: DeviceRequest, nodes: Sequence[Mapping[str, float]], min_nodes: int = 1) -> NodeDevices:
     """Return the devices that a device string stands for on a cluster.
 
     Args:
-        devices: the parsed string.
-        nodes: the resources of each node, by Ray's names. May be empty if the result doesn't depend on them.
-        min_nodes: the smallest number of nodes of the run.
+        devices: The parsed device string.
+        nodes: The Ray resources of each node, such as `{"CPU": 8, "GPU": 4}`. The sequence may be empty unless
+            `devices.needs_nodes` is true.
+        min_nodes: The minimum number of nodes in the run.
 
     Raises:
-        ConfigError: the nodes don't have these devices, or some GPUs are listed more often than others.
+        ConfigError: Too few nodes have these devices, or the ranks can't share the GPUs equally.
     """
     kind = devices.kind
     if kind == "auto":
-        kind = "cuda" if _held(nodes, "GPU", min_nodes) else "cpu"
+        kind = "cuda" if _capacity_per_node(nodes, "GPU", min_nodes) else "cpu"
     if devices.entries is None:
-        return NodeDevices(kind, 1)
-    resource = _RESOURCE[kind]
-    count = 0
-    if None in devices.entries:
-        count = _held(nodes, resource, min_nodes)
-        if not count:
-            raise _refused(devices.text, f"{_too_few(min_nodes)} with a {resource}")
-    wanted: list[int] = []
+        return NodeDevices(kind=kind, per_node=1)
+
+    resource = _RAY_RESOURCES[kind]
+    device_count = _capacity_per_node(nodes, resource, min_nodes)
+    if "*" in devices.entries and not device_count:
+        raise _device_error(devices.text, f"{_describe_node_shortage(min_nodes)} with a {resource}")
+    indices: list[int] = []
     for entry in devices.entries:
-        wanted += range(count) if entry is None else (entry,)
-    if kind == "cpu":  # CPU indices are only counted: the kernel chooses the CPU
-        return NodeDevices(kind, len(wanted))
-    given = Counter(wanted)
-    if len(set(given.values())) > 1:
-        raise _refused(devices.text, "each GPU must be listed equally often, so that all ranks have equal shares")
-    if nodes and _held(nodes, resource, min_nodes) <= max(given):
-        most = max(int(node.get(resource, 0)) for node in nodes)
-        raise _refused(
-            devices.text, f"{_too_few(min_nodes)} with a GPU of index {max(given)}: the most that a node has is {most}"
+        indices += range(device_count) if entry == "*" else [entry]
+
+    if kind == "cpu":
+        # Ranks aren't pinned to CPUs, so only the number of indices matters.
+        return NodeDevices(kind=kind, per_node=len(indices))
+
+    ranks_by_gpu = Counter(indices)
+    if len(set(ranks_by_gpu.values())) > 1:
+        raise _device_error(devices.text, "each GPU must be listed equally often, so that all ranks have equal shares")
+    highest_index = max(indices)
+    if nodes and device_count <= highest_index:
+        largest_count = max(int(node.get(resource, 0)) for node in nodes)
+        shortage = _describe_node_shortage(min_nodes)
+        raise _device_error(
+            devices.text, f"{shortage} with a GPU of index {highest_index}: the most that a node has is {largest_count}"
         )
-    chosen = None if set(devices.entries) == {None} else tuple(sorted(given))
-    sharing = next(iter(given.values()))
-    if not (1.0 / sharing * len(wanted)).is_integer():  # the sum of 49 shares is less than one GPU in floating point
-        raise _refused(devices.text, f"a GPU can't be shared by {sharing} processes; use another number")
-    return NodeDevices(kind, len(wanted), sharing, chosen)
+
+    # The ranks' fractions must add up to whole GPUs. In floating point they may not: 1 / 49 * 49 is less than 1.
+    ranks_per_device = ranks_by_gpu[highest_index]
+    reserved_gpus = 1.0 / ranks_per_device * len(indices)
+    if not reserved_gpus.is_integer():
+        raise _device_error(devices.text, f"a GPU can't be shared by {ranks_per_device} processes; use another number")
+
+    has_only_wildcards = set(devices.entries) == {"*"}
+    requested_indices = None if has_only_wildcards else tuple(sorted(ranks_by_gpu))
+    return NodeDevices(kind=kind, per_node=len(indices), ranks_per_device=ranks_per_device, indices=requested_indices)
 
 
-def _held(nodes: Sequence[Mapping[str, float]], resource: str, min_nodes: int) -> int:
-    """Return how many of a resource each of `min_nodes` nodes can provide; 0 if there are fewer nodes."""
+def _capacity_per_node(nodes: Sequence[Mapping[str, float]], resource: str, min_nodes: int) -> int:
+    """Return the largest amount of a resource that at least `min_nodes` nodes each have, or 0 with too few nodes."""
     counts = sorted((int(node.get(resource, 0)) for node in nodes), reverse=True)
     return counts[min_nodes - 1] if len(counts) >= min_nodes else 0
 
 
-def _too_few(nodes: int) -> str:
+def _describe_node_shortage(nodes: int) -> str:
     return "there is no node" if nodes == 1 else f"there are fewer than {nodes} nodes"
 
 
-def _refused(text: object, why: str) -> ConfigError:
-    return ConfigError(f"devices={text!r}: {why}. Devices are {GRAMMAR}")
+def _device_error(text: object, reason: str) -> ConfigError:
+    return ConfigError(f"devices={text!r}: {reason}. Devices are {GRAMMAR}")

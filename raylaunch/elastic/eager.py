@@ -1,4 +1,7 @@
-"""Eager mode, for debugging: a launch calls the function in this process, as rank 0 of 1, without Ray."""
+"""Eager mode: `ElasticLauncher` calls the function in the calling process, as rank 0 of 1, without Ray.
+
+This mode is for debugging. The function finds the same environment as in a real rank, but breakpoints work as usual.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,8 @@ from raylaunch.context import Context, enter_context, get_context
 from raylaunch.core.protocol.commands import Assignment
 from raylaunch.core.rank import process_group
 from raylaunch.core.system.env import rank_env
-from raylaunch.elastic.call import entered
-from raylaunch.elastic.device_strings import Devices, NodeDevices, resolve
+from raylaunch.elastic.call import activate_launcher
+from raylaunch.elastic.device_strings import DeviceRequest, NodeDevices, resolve
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
 
@@ -20,36 +23,42 @@ HOST = "127.0.0.1"
 RUN_ID = "eager"
 
 
-def own_device(devices: Devices) -> NodeDevices:
-    """Return the first of the devices on this machine. Raises `ConfigError`."""
-    gpus = 0
+def resolve_local_device(devices: DeviceRequest) -> NodeDevices:
+    """Resolve a device string on this machine, and keep only its first device.
+
+    Raises:
+        ConfigError: This machine doesn't have the requested devices.
+    """
+    gpu_count = 0
     if devices.kind != "cpu":
         import torch
 
-        gpus = torch.cuda.device_count()
-    found = resolve(devices, [{"CPU": float(os.cpu_count() or 1), "GPU": float(gpus)}])
-    if found.kind == "cuda" and not gpus:
+        gpu_count = torch.cuda.device_count()
+
+    local_resources = {"CPU": float(os.cpu_count() or 1), "GPU": float(gpu_count)}
+    local_devices = resolve(devices, nodes=[local_resources])
+    if local_devices.kind == "cuda" and not gpu_count:
         raise ConfigError(f"devices={devices.text!r}: there is no GPU on this machine")
-    chosen = None if found.indices is None else found.indices[:1]
-    return NodeDevices(found.kind, 1, 1, chosen)
+    indices = None if local_devices.indices is None else local_devices.indices[:1]
+    return NodeDevices(kind=local_devices.kind, per_node=1, indices=indices)
 
 
 def run_eagerly(
     launcher: RankInfo, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Any:
-    """Call the function in this process. Its result and its exceptions are passed on unchanged.
+    """Call the function in this process, and return its result. Its exceptions propagate unchanged.
 
-    During the call, torchrun's environment variables, the device and a process group of one rank are set up. An
-    existing process group is kept.
+    The function runs with torchrun's environment variables, its device selected, and a process group of one rank. If a
+    process group already exists, that process group is used, and isn't destroyed afterwards.
     """
     store, port = process_group.open_store(HOST)
     device = str(launcher.assigned_device)
     context = Context(run_id=RUN_ID, device=device, master_addr=HOST, master_port=port)
     try:
-        with _context(context), _environment(context, launcher), entered(launcher):
-            owns_group = not process_group.is_joined()
+        with _use_context(context), _rank_environment(context, launcher), activate_launcher(launcher):
+            owns_process_group = not process_group.is_joined()
             _set_device(device)
-            if owns_group and launcher.dist_backend is not None:
+            if owns_process_group and launcher.dist_backend is not None:
                 import torch.distributed as dist
 
                 dist.init_process_group(launcher.dist_backend, init_method="env://")
@@ -57,15 +66,16 @@ def run_eagerly(
             try:
                 return function(*args, **kwargs)
             finally:
-                if owns_group:
+                if owns_process_group:
                     process_group.leave()
     finally:
+        # Close the store's port now, even if a traceback keeps this frame alive.
         del store
 
 
 @contextmanager
-def _environment(context: Context, launcher: RankInfo) -> Iterator[None]:
-    """Set a rank's variables in the block. The visible GPUs don't change: the process may already use them."""
+def _rank_environment(context: Context, launcher: RankInfo) -> Iterator[None]:
+    """Set the environment variables of a rank for the duration of the `with` block."""
     assignment = Assignment(
         generation=0,
         rank=0,
@@ -90,13 +100,15 @@ def _environment(context: Context, launcher: RankInfo) -> Iterator[None]:
         use_gpu=False,
         role=launcher.role_name,
     )
-    del variables["CUDA_VISIBLE_DEVICES"], variables["TORCHELASTIC_ERROR_FILE"]
-    previous = {name: os.environ.get(name) for name in variables}
+    del variables["CUDA_VISIBLE_DEVICES"]  # Leave the visible GPUs alone, because this process may already use them.
+    del variables["TORCHELASTIC_ERROR_FILE"]
+
+    previous_values = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)
     try:
         yield
     finally:
-        for name, value in previous.items():
+        for name, value in previous_values.items():
             if value is None:
                 os.environ.pop(name, None)
             else:
@@ -104,13 +116,14 @@ def _environment(context: Context, launcher: RankInfo) -> Iterator[None]:
 
 
 @contextmanager
-def _context(context: Context) -> Iterator[None]:
-    previous = get_context()
+def _use_context(context: Context) -> Iterator[None]:
+    """Make `get_context` return `context` for the duration of the `with` block."""
+    previous_context = get_context()
     enter_context(context)
     try:
         yield
     finally:
-        enter_context(previous)
+        enter_context(previous_context)
 
 
 def _set_device(device: str) -> None:

@@ -1,4 +1,9 @@
-"""`ElasticLauncher`: configure it, freeze it, and call it with a function, to which it can be passed."""
+"""The public class `ElasticLauncher`, and `get_current_launcher`.
+
+A launcher has two roles. In the driver, it stores the parameters and starts launches. In a rank, a pickled copy of the
+launcher describes that rank. The class overrides `__setattr__` to treat assignments as changes of parameters, so it
+sets its own private attributes with `object.__setattr__`.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +14,9 @@ from dataclasses import FrozenInstanceError, replace
 from typing import TYPE_CHECKING, Any
 
 from raylaunch.context import get_context
-from raylaunch.elastic.call import current
+from raylaunch.elastic.call import active_launcher
 from raylaunch.elastic.device_strings import NodeDevices, parse_devices, resolve
-from raylaunch.elastic.params import IN_RUN_OPTIONS, NAMES, Params, unknown_parameter
+from raylaunch.elastic.params import PARAMETER_NAMES, RUN_OPTION_HINTS, Params, unknown_parameter_message
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
 from raylaunch.options import RunOptions, spelling_checked
@@ -21,54 +26,63 @@ if TYPE_CHECKING:
 
 
 class ElasticLauncher(RankInfo):
-    """Runs a function as the ranks of a process group on the Ray cluster: one rank per device on every node.
+    """Runs a function on a Ray cluster as the ranks of a process group, with one rank per device on every node.
 
-        def worker(launcher):
-            print(launcher.rank, launcher.assigned_device)
+    Configure the launcher, and then call it with the function and the function's arguments. Parameters can be changed
+    by assignment or with `update_params` until the launcher is frozen, by `freeze` or by its first launch. `clone`
+    returns a copy that can be changed again.
 
-        launcher = ElasticLauncher("cuda:*", nnodes="1:4").freeze()
-        values = launcher(worker, launcher)
+    The launcher can be passed to the function as an argument. In a rank, properties such as `rank` and
+    `assigned_device` describe that rank. In the driver, they describe rank 0 of 1.
 
-    Parameters can be changed, by assignment or `update_params`, until the launcher is frozen. `clone` returns a copy
-    that isn't frozen. A launcher can be pickled. A rank that gets one as an argument can read its own rank, device and
-    so on from the launcher's properties. On the driver, outside a launch, they describe rank 0 of 1.
+    Some parameters are accepted only for compatibility with torchrun, and are ignored.
 
     Args:
-        devices: 'auto', 'cpu' or 'cuda', alone for one device on each node, or with a comma-separated list of indices,
-            ranges and all: `cuda:0,2-3`, `cpu:*`. One process per entry, on every node. Processes share a GPU that is
-            listed twice.
-        dist_backend: the process group's backend. 'auto' is nccl on GPUs that are not shared, otherwise gloo. With
-            None, no process group is initialised.
-        nnodes: the number of nodes: 'N' or 'MIN:MAX'.
-        rdzv_id: the run's id; 'none': a random one.
-        rdzv_endpoint: without effect: the coordinator forms the group.
-        rdzv_backend: without effect, but an unknown one is refused.
-        rdzv_configs: 'key=value,...', as for torchrun. Only timeouts have an effect.
-        standalone: only limits the launch to one node.
-        role: the name of the workers' role.
-        node_rank: without effect: the coordinator assigns the ranks.
-        master_addr: without effect: it is the address of rank 0's node.
-        master_port: without effect: it is a port that rank 0 has bound.
-        max_restarts: how many restarts are allowed without progress; -1 for any number. A new highest step, reported
-            by `State` or `Context.progress`, renews this budget.
-        monitor_interval: without effect: failures are reported at once.
-        start_method: without effect: each rank is a Ray actor.
-        redirects: the streams of local ranks that are written only to files: '3', or '0:1,1:2'.
-        tee: the streams that are written to files and to the console.
-        log_dir: the folder for these files and for the run's journal.
-        omp_num_threads: OMP_NUM_THREADS of each rank; default: the number of CPUs that it reserves.
-        on_interrupt: 'stop' or 'save_then_stop'. With both values, ranks that call `between_steps` save a checkpoint
-            when the launch is stopped. 'stop' gives them `timeouts.stop` for that.
-        save_timeout: with 'save_then_stop', `timeouts.stop` is raised to this number of seconds.
-        eager_mode: call the function in this process, as rank 0 of 1, without Ray. For debugging.
-        run_options: further arguments of `raylaunch.run`, by name, such as timeouts, env or no_retry. Not allowed are
-            datasets, on_report, and the arguments that the launcher sets itself, such as num_workers.
+        devices: The devices to use on every node. 'cpu', 'cuda' and 'auto' each mean one device, where 'auto' prefers a
+            GPU. For several devices, append indices, ranges or a wildcard, as in `cuda:0,2-3` or `cpu:*`. A GPU that is
+            listed twice is shared by two ranks.
+        dist_backend: The backend of the process group. 'auto' selects nccl if each rank has its own GPU, and gloo
+            otherwise. If None, no process group is initialized.
+        nnodes: The number of nodes, as 'N' or 'MIN:MAX'.
+        rdzv_id: The run's ID. The default, 'none', generates a random ID.
+        rdzv_endpoint: Ignored, because raylaunch performs the rendezvous through Ray.
+        rdzv_backend: Ignored, but an unknown backend is an error.
+        rdzv_configs: Rendezvous settings in torchrun's format, 'key=value,...'. Only the timeouts have an effect.
+        standalone: If True, `nnodes` must be 1. The parameter has no other effect.
+        role: The name of the workers' role, which the ranks see as ROLE_NAME.
+        node_rank: Ignored, because raylaunch assigns the ranks.
+        master_addr: Ignored. The address of rank 0's node is used.
+        master_port: Ignored. Rank 0 binds a free port.
+        max_restarts: The number of restarts allowed without progress, or -1 for no limit. The count is reset whenever
+            `State` or `Context.progress` reports a new highest step.
+        monitor_interval: Ignored, because failures are reported immediately.
+        start_method: Ignored, because each rank is a Ray actor.
+        redirects: The output streams to write to files instead of the console, as in torchrun. '1' is stdout, '2' is
+            stderr and '3' is both. '0:1,1:2' sets a value for each local rank.
+        tee: The output streams to write to both files and the console, in the same format as `redirects`.
+        log_dir: The directory for the output files and the run's journal.
+        omp_num_threads: The value of OMP_NUM_THREADS in each rank. The default is the rank's number of reserved CPUs.
+        on_interrupt: Determines how long the ranks may take to save in `between_steps` when the launch is stopped.
+            'stop' allows `Timeouts.stop` seconds, and 'save_then_stop' allows at least `save_timeout` seconds.
+        save_timeout: The time that 'save_then_stop' allows for saving, in seconds.
+        eager_mode: If True, call the function in this process, as rank 0 of 1, without Ray. This is for debugging.
+        run_options: Further keyword arguments of `raylaunch.run`, such as `timeouts`, `env` or `no_retry`. They can't
+            include `datasets`, `on_report`, or arguments that the launcher sets itself, such as `num_workers`.
+
+    Example:
+        ::
+
+            def train(launcher):
+                return f"rank {launcher.rank} uses {launcher.assigned_device}"
+
+            launcher = ElasticLauncher("cuda:*", nnodes="1:4").freeze()
+            lines = launcher(train, launcher)  # Calls train(launcher) on every rank.
     """
 
     _params: Params
     _frozen: bool
-    _resolved: NodeDevices | None
-    _launching: threading.Lock
+    _node_devices: NodeDevices | None
+    _launch_lock: threading.Lock
 
     def __init__(
         self,
@@ -97,51 +111,59 @@ class ElasticLauncher(RankInfo):
         eager_mode: bool = False,
         run_options: Mapping[str, Any] | None = None,
     ) -> None:
-        given = {name: value for name, value in locals().items() if name in NAMES}
-        self._initialize(Params(**given), frozen=False)
+        arguments = {name: value for name, value in locals().items() if name in PARAMETER_NAMES}
+        self._initialize(Params(**arguments), frozen=False)
 
-    def _initialize(self, params: Params, *, frozen: bool, resolved: NodeDevices | None = None) -> None:
-        state = {"_params": params, "_frozen": frozen, "_resolved": resolved}
-        for name, value in {**state, "_launching": threading.Lock()}.items():
-            object.__setattr__(self, name, value)
+    def _initialize(self, params: Params, *, frozen: bool, node_devices: NodeDevices | None = None) -> None:
+        object.__setattr__(self, "_params", params)
+        object.__setattr__(self, "_frozen", frozen)
+        object.__setattr__(self, "_node_devices", node_devices)
+        object.__setattr__(self, "_launch_lock", threading.Lock())
 
     # -- configuring -------------------------------------------------------------------------------------------------
 
     def freeze(self) -> ElasticLauncher:
-        """Check the parameters, and allow no more changes. Returns the launcher itself. Doesn't connect to the cluster.
+        """Validate the parameters, forbid further changes, and return the launcher. This doesn't connect to Ray.
 
         Raises:
-            ConfigError: a parameter can't work.
+            ConfigError: A parameter is invalid.
         """
         self._params.check()
         object.__setattr__(self, "_frozen", True)
         return self
 
     def clone(self) -> ElasticLauncher:
-        """Return a launcher with the same parameters that isn't frozen."""
-        other = ElasticLauncher()
-        other._initialize(replace(self._params), frozen=False)
-        return other
+        """Return an unfrozen copy of this launcher."""
+        launcher = ElasticLauncher()
+        launcher._initialize(replace(self._params), frozen=False)
+        return launcher
 
     def update_params(self, params: Mapping[str, Any] | None = None, /, **more: Any) -> ElasticLauncher:
-        """Set parameters, from a mapping or by name. Returns the launcher itself. If one is wrong, none is set.
+        """Set parameters from a mapping or from keyword arguments, and return the launcher.
+
+        The values are validated later, by `freeze`.
 
         Raises:
-            FrozenInstanceError: the launcher is frozen.
-            ConfigError: there is no such parameter.
+            FrozenInstanceError: The launcher is frozen.
+            ConfigError: A parameter name is unknown. No parameter has been changed.
+
+        Example:
+            ::
+
+                debug_launcher = launcher.clone().update_params(eager_mode=True)
         """
-        given = {**(params or {}), **more}
-        for name in given:
+        changes = {**(params or {}), **more}
+        for name in changes:
             self._check_settable(name)
-            if name not in NAMES:
-                raise ConfigError(unknown_parameter(name))
-        object.__setattr__(self, "_params", replace(self._params, **given))
+            if name not in PARAMETER_NAMES:
+                raise ConfigError(unknown_parameter_message(name))
+        object.__setattr__(self, "_params", replace(self._params, **changes))
         return self
 
     def __setattr__(self, name: str, value: Any) -> None:
         self._check_settable(name)
-        if name not in NAMES:
-            raise AttributeError(unknown_parameter(name))
+        if name not in PARAMETER_NAMES:
+            raise AttributeError(unknown_parameter_message(name))
         object.__setattr__(self, "_params", replace(self._params, **{name: value}))
 
     def _check_settable(self, name: str) -> None:
@@ -149,65 +171,86 @@ class ElasticLauncher(RankInfo):
             raise FrozenInstanceError(f"{name}: the launcher is frozen; use clone() to get one that isn't")
 
     def __getattr__(self, name: str) -> Any:
-        """Return a parameter that has no property of its own."""
-        if name in NAMES:
+        """Make every parameter readable as an attribute."""
+        if name in PARAMETER_NAMES:
             return getattr(self._params, name)
         raise AttributeError(f"ElasticLauncher has no attribute {name!r}")
 
     def __getstate__(self) -> dict[str, Any]:
-        return {"params": self._params, "frozen": self._frozen, "resolved": self._resolved}
+        return {"params": self._params, "frozen": self._frozen, "resolved": self._node_devices}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self._initialize(state["params"], frozen=state["frozen"], resolved=state["resolved"])
+        self._initialize(state["params"], frozen=state["frozen"], node_devices=state["resolved"])
 
     def __repr__(self) -> str:
-        values = [(name, getattr(self._params, name), getattr(Params(), name)) for name in NAMES]
-        given = ", ".join(f"{name}={value!r}" for name, value, default in values if value != default)
-        return f"ElasticLauncher({given}){'.freeze()' if self._frozen else ''}"
+        defaults = Params()
+        arguments = []
+        for name in PARAMETER_NAMES:
+            value = getattr(self._params, name)
+            if value != getattr(defaults, name):
+                arguments.append(f"{name}={value!r}")
+        suffix = ".freeze()" if self._frozen else ""
+        return f"ElasticLauncher({', '.join(arguments)}){suffix}"
 
     # -- launching ---------------------------------------------------------------------------------------------------
 
     def __call__(self, entrypoint: Callable[..., Any], *args: Any, **kwargs: Any) -> list[Any]:
-        """Run `entrypoint(*args, **kwargs)` on every rank. Returns the ranks' return values, in rank order.
+        """Run `entrypoint(*args, **kwargs)` on every rank, and return the ranks' return values in rank order.
 
-        Freezes the launcher. The process group exists before the function begins, and is destroyed after it.
+        The call freezes the launcher. The process group is initialized before the function starts, and is destroyed
+        after the function returns.
 
         Raises:
-            ConfigError: the launch can't work. Nothing was started.
-            RunFailedError: the launch failed. If a rank raised an exception, the error is also an instance of its type.
-                Eager mode raises the exception itself.
-            RunStoppedError: `raylaunch stop` has stopped the launch.
-            PlacementTimeout: the cluster had too few free resources until the timeout.
-            KeyboardInterrupt: Ctrl-C; the launch was stopped first.
+            ConfigError: The parameters or arguments are invalid. No rank was started.
+            RunFailedError: The launch failed. If a rank raised an exception, this error is also an instance of that
+                exception's type. In eager mode, the original exception is raised instead.
+            RunStoppedError: The launch was stopped with `raylaunch stop`.
+            PlacementTimeout: The cluster didn't provide enough resources in time.
+            KeyboardInterrupt: The user pressed Ctrl-C. The launch has been stopped.
         """
-        if not self._launching.acquire(blocking=False):
+        if not self._launch_lock.acquire(blocking=False):
             raise ConfigError("this launcher is already running a launch; use clone() to get another launcher")
         try:
             self.freeze()
-            RunOptions(entrypoint, args=args, kwargs=kwargs)  # checks the call
-            from raylaunch.elastic.rank_launch import announced_id, launch
+            # The constructor validates the function and its arguments.
+            RunOptions(entrypoint, args=args, kwargs=kwargs)
+            from raylaunch.elastic.rank_launch import announce_run, launch
 
-            run_id = "" if self._params.eager_mode else announced_id(self._params)
-            object.__setattr__(self, "_resolved", self._resolve_devices())  # may connect to Ray
-            self._backend()
             if self._params.eager_mode:
+                self._prepare_devices()
                 from raylaunch.elastic.eager import run_eagerly
 
                 return [run_eagerly(self, entrypoint, args, kwargs)]
+
+            # Announce the run first, because resolving the devices may have to wait for a connection to Ray.
+            run_id = announce_run(self._params)
+            self._prepare_devices()
             return launch(self, run_id, entrypoint, args, kwargs)
         finally:
-            self._launching.release()
+            self._launch_lock.release()
+
+    def _prepare_devices(self) -> None:
+        """Resolve the devices for a launch, and raise `ConfigError` if the backend can't use them."""
+        object.__setattr__(self, "_node_devices", self._resolve_devices())
+        self._resolve_backend()
 
     def between_steps(self, step: int, total: int | None = None, *, save: Callable[[], Any] | None = None) -> bool:
-        """Return whether training continues. This is `Context.between_steps`, and every rank calls it before each step.
+        """Return whether training should continue. Every rank must call this method before each step.
 
-        Before a drain, growth or a stop, all ranks call `save` and get False at the same step. In eager mode the result
-        is always True.
+        When the run is about to grow, stop or lose a drained node, the method calls `save` and returns False, on all
+        ranks at the same step. In eager mode it always returns True. See `Context.between_steps` for details.
 
         Args:
-            step: the number of finished steps, the same on all ranks.
-            total: the total number of steps, if it is known.
-            save: saves a checkpoint, and blocks until it is complete.
+            step: The number of finished steps, which must be the same on all ranks.
+            total: The total number of steps, if it is known.
+            save: A function that writes a checkpoint, and returns when the checkpoint is complete.
+
+        Example:
+            ::
+
+                while step < total and launcher.between_steps(step, total, save=save_checkpoint):
+                    train_one_step()
+                    step += 1
         """
         return get_context().between_steps(step, total, save)
 
@@ -215,7 +258,7 @@ class ElasticLauncher(RankInfo):
 
     @property
     def config(self) -> Params:
-        """The parameters, as given."""
+        """The parameters as the user set them, with values such as 'auto' unresolved."""
         return self._params
 
     @property
@@ -225,48 +268,55 @@ class ElasticLauncher(RankInfo):
 
     @property
     def devices(self) -> list[torch.device]:
-        """The devices of one node's ranks, by local rank. On the driver, `auto` and `*` connect to the cluster."""
+        """The device of each local rank. In the driver, reading this property may connect to the cluster."""
         import torch
 
-        resolved = self._resolved or self._resolve_devices()
-        if get_context().run_id and resolved.kind == "cuda":  # LOCAL_RANK is an index into the rank's visible GPUs
-            names: tuple[str, ...] = tuple(f"cuda:{number // resolved.sharing}" for number in range(resolved.per_node))
+        node_devices = self._node_devices or self._resolve_devices()
+        is_in_rank = bool(get_context().run_id)
+        if is_in_rank and node_devices.kind == "cuda":
+            # A rank sees only the run's GPUs, which CUDA numbers from 0.
+            names = tuple(
+                f"cuda:{local_rank // node_devices.ranks_per_device}" for local_rank in range(node_devices.per_node)
+            )
         else:
-            names = resolved.names
+            names = node_devices.names
         return [torch.device(name) for name in names]
 
     @property
     def dist_backend(self) -> str | None:
-        """The process group's backend; 'auto' is resolved."""
-        return self._backend()
+        """The backend of the process group, with 'auto' resolved to 'nccl' or 'gloo'."""
+        return self._resolve_backend()
 
-    def _backend(self) -> str | None:
-        requested, resolved = self._params.dist_backend, self._resolved or self._resolve_devices()
-        if requested == "auto":
-            return "nccl" if resolved.kind == "cuda" and resolved.sharing == 1 else "gloo"
-        if requested == "nccl" and resolved.kind == "cpu":
+    def _resolve_backend(self) -> str | None:
+        """Return the backend to use, or raise `ConfigError` if the requested backend can't use the devices."""
+        backend = self._params.dist_backend
+        node_devices = self._node_devices or self._resolve_devices()
+        if backend == "auto":
+            return "nccl" if node_devices.kind == "cuda" and node_devices.ranks_per_device == 1 else "gloo"
+        if backend == "nccl" and node_devices.kind == "cpu":
             raise ConfigError("dist_backend='nccl': needs GPUs; on CPUs use 'gloo'")
-        if requested == "nccl" and resolved.sharing > 1:
+        if backend == "nccl" and node_devices.ranks_per_device > 1:
             raise ConfigError(
-                f"dist_backend='nccl': devices={self._params.devices!r} gives a GPU to {resolved.sharing} processes,"
-                " which nccl refuses; use 'gloo' or 'auto'"
+                f"dist_backend='nccl': devices={self._params.devices!r} gives a GPU to"
+                f" {node_devices.ranks_per_device} processes, which nccl refuses; use 'gloo' or 'auto'"
             )
-        return requested
+        return backend
 
     def _resolve_devices(self) -> NodeDevices:
-        """Return the devices of each node's ranks, on the cluster or in this process."""
+        """Resolve the device string against the cluster's nodes, or against this machine in eager mode."""
         from raylaunch.elastic import eager, rank_launch
 
         devices = parse_devices(self._params.devices)
         if self._params.eager_mode:
-            return eager.own_device(devices)
-        min_nodes, _ = self._params.nodes
+            return eager.resolve_local_device(devices)
+        min_nodes, _ = self._params.node_range
         needs_nodes = devices.needs_nodes or devices.kind == "cuda"
-        return resolve(devices, rank_launch.nodes() if needs_nodes else (), min_nodes)
+        nodes = rank_launch.fetch_node_resources() if needs_nodes else []
+        return resolve(devices, nodes, min_nodes)
 
     @property
     def assigned_device(self) -> torch.device:
-        """This process's device: in a launch the rank's, otherwise the one that eager mode would use."""
+        """The device of this rank. Outside a launch, this is the device that eager mode would use."""
         import torch
 
         context = get_context()
@@ -275,23 +325,34 @@ class ElasticLauncher(RankInfo):
         from raylaunch.elastic import eager
 
         try:
-            return torch.device(eager.own_device(parse_devices(self._params.devices)).names[0])
+            local_device = eager.resolve_local_device(parse_devices(self._params.devices))
+            return torch.device(local_device.names[0])
         except ConfigError:
             if self._params.eager_mode:
                 raise
-            return torch.device("cpu")  # a driver needs no GPU to launch on other machines
+            return torch.device("cpu")  # The driver needs no GPU to launch on other machines.
 
 
-ElasticLauncher.__init__ = spelling_checked(ElasticLauncher.__init__, IN_RUN_OPTIONS)  # type: ignore[method-assign]
+# Make the constructor suggest a correction when it receives an unknown keyword argument.
+ElasticLauncher.__init__ = spelling_checked(ElasticLauncher.__init__, RUN_OPTION_HINTS)  # type: ignore[method-assign]
 
 
 def get_current_launcher() -> ElasticLauncher:
-    """Return this process's launcher. Outside a launch it is in eager mode: rank 0 of 1, on this process's device."""
-    launcher = current() or _outside()
+    """Return the launcher that started this rank.
+
+    Outside a launch, the result is a default launcher in eager mode, which describes rank 0 of 1. Code that uses this
+    function therefore also works without a launch.
+
+    Example:
+        ::
+
+            model.to(raylaunch.get_current_launcher().assigned_device)
+    """
+    launcher = active_launcher() or _default_launcher()
     assert isinstance(launcher, ElasticLauncher)
     return launcher
 
 
 @functools.cache
-def _outside() -> ElasticLauncher:
+def _default_launcher() -> ElasticLauncher:
     return ElasticLauncher(eager_mode=True).freeze()

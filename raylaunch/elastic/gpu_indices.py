@@ -1,8 +1,13 @@
-"""Makes Ray reserve GPUs with given indices for a run's bundles, the same on every node.
+"""Makes Ray assign specific GPUs to a run, for device strings such as "cuda:2,3". This code runs in the driver.
 
-Ray 2.60 always assigns the lowest free indices of a node. So this module reserves all free GPUs of a node one by one,
-releases the wanted ones, and holds the others until a bundle of the run is placed there. In between, another job may
-take a wanted GPU. A rank that gets other GPUs than the wanted ones reports an error.
+Ray has no way to request a GPU by index: Ray 2.60 always assigns a node's lowest free indices. The workaround is to
+leave Ray no other choice:
+
+1. Reserve every free GPU with its own placement group, and run a task in each placement group to learn the GPU's index.
+2. Release only the requested GPUs, so that Ray places the run's bundles on them.
+3. Release a node's other GPUs as soon as the run has a bundle on that node.
+
+Another job may take a requested GPU during step 2. Each rank therefore checks its GPUs when it starts (see call.py).
 """
 
 from __future__ import annotations
@@ -20,39 +25,42 @@ from raylaunch.core.driver import placement
 from raylaunch.core.node.gpu_probe import probe_devices
 from raylaunch.errors import ConfigError, short_id
 from raylaunch.options import Options, RunSpec
+from raylaunch.text import plural
 
 #: How long Ray may take to reserve the free GPUs and to report their indices, in seconds.
-CLAIM_SECONDS = 30.0
-#: How long to wait for wanted GPUs that are in use, and the pause between two attempts, in seconds.
-SETTLE_SECONDS = 3.0
-AGAIN_SECONDS = 0.5
-#: How often to check where the run's bundles are placed, in seconds. Ray only notifies their owner.
+CLAIM_TIMEOUT = 30.0
+#: How long to keep retrying while requested GPUs are in use, and the pause between attempts, in seconds.
+RETRY_TIMEOUT = 3.0
+RETRY_INTERVAL = 0.5
+#: The interval for polling the placement of the run's bundles, in seconds. Ray notifies only the bundles' owner.
 POLL_INTERVAL = 0.25
-#: Timeout for joining the polling thread, in seconds.
-END_SECONDS = 10.0
+#: The timeout for joining the polling thread, in seconds.
+JOIN_TIMEOUT = 10.0
 
 
 @dataclass(frozen=True)
-class Claim:
-    """The reserved GPUs of one node: one placement group for each GPU, by index."""
+class GpuClaim:
+    """The temporarily reserved GPUs of one node. `groups` maps each GPU index to the placement group reserving it."""
 
     node: str
     groups: dict[int, PlacementGroup]
 
     def release(self) -> None:
-        """Release all of them."""
+        """Release all GPUs that this claim still reserves."""
         _release(list(self.groups.values()))
         self.groups.clear()
 
 
 @contextmanager
-def chosen_gpus(options: Options, run_id: str, indices: tuple[int, ...]) -> Iterator[Options]:
-    """Reserve the wanted GPUs for the duration of the block. Yields options that select the nodes that have them.
+def steer_to_gpus(options: Options, run_id: str, indices: tuple[int, ...]) -> Iterator[Options]:
+    """Steer a run that starts inside the `with` block onto the GPUs with the given indices.
 
-    Nodes that join later are not used.
+    Yields:
+        A copy of `options` that restricts the run to nodes on which these GPUs are free. The run won't use nodes that
+            join the cluster later.
 
     Raises:
-        ConfigError: the wanted GPUs are in use on too many nodes.
+        ConfigError: The requested GPUs are free on too few nodes.
     """
     spec = options.spec(run_id)
     if placement.NODE_LABEL in (spec.label_selector or {}):
@@ -60,98 +68,116 @@ def chosen_gpus(options: Options, run_id: str, indices: tuple[int, ...]) -> Iter
             f"label_selector={spec.label_selector!r}: must not contain {placement.NODE_LABEL} if `devices` has GPU"
             " indices, because the nodes are selected by their free GPUs"
         )
-    claims, fitting = _claim_fitting(spec, indices)
-    over = threading.Event()
-    releaser = threading.Thread(
-        target=_release_when_placed, args=(claims, spec.run_id, over), name="raylaunch-gpus", daemon=True
+
+    claims, usable_claims = _claim_with_retries(spec, indices)
+    stop_event = threading.Event()
+    release_thread = threading.Thread(
+        target=_release_when_placed, args=(claims, spec.run_id, stop_event), name="raylaunch-gpus", daemon=True
     )
     try:
-        if len(fitting) < spec.bounds.min_units:
-            raise ConfigError(_refusal(spec, indices, claims))
-        chosen = fitting[: spec.bounds.max_units]
+        if len(usable_claims) < spec.bounds.min_units:
+            raise ConfigError(_describe_busy_gpus(spec, indices, claims))
+
+        selected_claims = usable_claims[: spec.bounds.max_units]
         for claim in claims:
-            if claim in chosen:
+            if claim in selected_claims:
                 _release([claim.groups.pop(index) for index in indices])
             else:
                 claim.release()
-        labels = {**(spec.label_selector or {}), placement.NODE_LABEL: f"in({','.join(one.node for one in chosen)})"}
-        releaser.start()
-        limited = spec.limited_to(len(chosen))
-        yield replace(options, label_selector=labels, num_workers=limited.num_workers, world_sizes=limited.world_sizes)
+
+        node_ids = ",".join(claim.node for claim in selected_claims)
+        labels = {**(spec.label_selector or {}), placement.NODE_LABEL: f"in({node_ids})"}
+        release_thread.start()
+        limited_spec = spec.limited_to(len(selected_claims))
+        yield replace(
+            options, label_selector=labels, num_workers=limited_spec.num_workers, world_sizes=limited_spec.world_sizes
+        )
     finally:
-        over.set()
-        if releaser.ident is not None:
-            releaser.join(END_SECONDS)
+        stop_event.set()
+        if release_thread.ident is not None:  # The thread was started.
+            release_thread.join(JOIN_TIMEOUT)
         for claim in claims:
             claim.release()
 
 
-def _claim_fitting(spec: RunSpec, indices: tuple[int, ...]) -> tuple[list[Claim], list[Claim]]:
-    """Reserve free GPUs. Return the claims of all nodes, and of those that have all wanted GPUs.
+def _claim_with_retries(spec: RunSpec, indices: tuple[int, ...]) -> tuple[list[GpuClaim], list[GpuClaim]]:
+    """Reserve the free GPUs. Return all claims, and the subset of claims that contain every requested GPU.
 
-    It tries again for `SETTLE_SECONDS`: Ray 2.60 reports freed GPUs some tenths of a second late.
+    If too few nodes qualify, retry for a while: Ray 2.60 reports a released GPU as free some tenths of a second late.
     """
-    until = time.monotonic() + SETTLE_SECONDS
-    able = sum(node.get("GPU", 0) > max(indices) for node in placement.total_resources().values())
-    wanted = max(spec.bounds.min_units, min(spec.bounds.max_units, able))
+    deadline = time.monotonic() + RETRY_TIMEOUT
+    candidate_nodes = [node for node in placement.total_resources().values() if node.get("GPU", 0) > max(indices)]
+    target_node_count = max(spec.bounds.min_units, min(spec.bounds.max_units, len(candidate_nodes)))
+
     while True:
-        claims = _claim_all(spec, max(indices))
-        fitting = [claim for claim in claims if set(indices) <= claim.groups.keys()]
-        if len(fitting) >= wanted or time.monotonic() > until:
-            return claims, fitting
+        claims = _claim_free_gpus(spec, max(indices))
+        usable_claims = [claim for claim in claims if set(indices) <= claim.groups.keys()]
+        if len(usable_claims) >= target_node_count or time.monotonic() > deadline:
+            return claims, usable_claims
         for claim in claims:
             claim.release()
-        time.sleep(AGAIN_SECONDS)
+        time.sleep(RETRY_INTERVAL)
 
 
-def _claim_all(spec: RunSpec, highest: int) -> list[Claim]:
-    """Reserve every free GPU on the nodes that have the wanted indices."""
-    available = placement.free_resources()
-    wanted: list[tuple[str, PlacementGroup]] = []
-    found: dict[str, dict[int, PlacementGroup]] = {}
+def _claim_free_gpus(spec: RunSpec, highest_index: int) -> list[GpuClaim]:
+    """Reserve every free GPU on each node that has enough GPUs to include `highest_index`."""
+    free_resources = placement.free_resources()
+    requests: list[tuple[str, PlacementGroup]] = []
+    groups_by_node: dict[str, dict[int, PlacementGroup]] = {}
     try:
         for node, resources in placement.total_resources().items():
-            if resources.get("GPU", 0) > highest:
+            if resources.get("GPU", 0) > highest_index:
                 labels = {**(spec.label_selector or {}), placement.NODE_LABEL: node}
-                for number in range(int(available.get(node, {}).get("GPU", 0))):
+                free_gpu_count = int(free_resources.get(node, {}).get("GPU", 0))
+                for number in range(free_gpu_count):
                     name = f"raylaunch:{spec.run_id}:gpu:{node}:{number}"
-                    wanted.append((node, placement_group([{"GPU": 1}], name=name, bundle_label_selector=[labels])))
-        if not wanted:
+                    group = placement_group([{"GPU": 1}], name=name, bundle_label_selector=[labels])
+                    requests.append((node, group))
+        if not requests:
             return []
-        probes = {probe_devices(group, 0, 1): (node, group) for node, group in wanted}
-        ready, _ = ray.wait(list(probes), num_returns=len(probes), timeout=CLAIM_SECONDS)
-        for reference in ready:
+
+        # Only a task inside a placement group can see which GPU Ray has assigned to it.
+        probes = {probe_devices(group, 0, 1): (node, group) for node, group in requests}
+        finished_probes, _ = ray.wait(list(probes), num_returns=len(probes), timeout=CLAIM_TIMEOUT)
+        for reference in finished_probes:
             node, group = probes[reference]
             devices = ray.get(reference)
             if len(devices) == 1 and devices[0].isdigit():
-                found.setdefault(node, {})[int(devices[0])] = group
+                gpu_index = int(devices[0])
+                groups_by_node.setdefault(node, {})[gpu_index] = group
     except BaseException:
-        _release([group for _, group in wanted])
+        _release([group for _, group in requests])
         raise
-    kept = {id(group) for groups in found.values() for group in groups.values()}
-    _release([group for _, group in wanted if id(group) not in kept])
-    return [Claim(node, groups) for node, groups in found.items()]
+
+    # Remove the placement groups that weren't placed in time, or whose GPU index is unknown.
+    claimed_ids = {id(group) for groups in groups_by_node.values() for group in groups.values()}
+    _release([group for _, group in requests if id(group) not in claimed_ids])
+    return [GpuClaim(node, groups) for node, groups in groups_by_node.items()]
 
 
-def _refusal(spec: RunSpec, indices: tuple[int, ...], claims: list[Claim]) -> str:
-    free = {claim.node: sorted(claim.groups) for claim in claims}
-    lines = []
+def _describe_busy_gpus(spec: RunSpec, indices: tuple[int, ...], claims: list[GpuClaim]) -> str:
+    """Return an error message that lists the busy and the free GPUs of up to ten nodes."""
+    free_gpus_by_node = {claim.node: sorted(claim.groups) for claim in claims}
+    details = []
     for node, resources in placement.total_resources().items():
-        missing = [index for index in indices if index not in free.get(node, [])]
-        if missing and resources.get("GPU", 0) > max(indices):
-            which, there = ", ".join(map(str, missing)), ", ".join(map(str, free.get(node, []))) or "none"
-            lines.append(f"node {short_id(node)}: in use by others: GPU {which}; free: {there}")
-    nodes = spec.bounds.min_units
-    problem = f"devices='cuda:{','.join(map(str, indices))}': not free on {nodes} node{'s' * (nodes != 1)}. "
-    return problem + "; ".join(lines[:10])
+        free_gpus = free_gpus_by_node.get(node, [])
+        busy_gpus = [index for index in indices if index not in free_gpus]
+        if busy_gpus and resources.get("GPU", 0) > max(indices):
+            busy_text = ", ".join(map(str, busy_gpus))
+            free_text = ", ".join(map(str, free_gpus)) or "none"
+            details.append(f"node {short_id(node)}: in use by others: GPU {busy_text}; free: {free_text}")
+
+    indices_text = ",".join(map(str, indices))
+    required_nodes = plural(spec.bounds.min_units, "node")
+    return f"devices='cuda:{indices_text}': not free on {required_nodes}. {'; '.join(details[:10])}"
 
 
-def _release_when_placed(claims: list[Claim], run_id: str, over: threading.Event) -> None:
+def _release_when_placed(claims: list[GpuClaim], run_id: str, stop_event: threading.Event) -> None:
     """Release the claims on a node as soon as a bundle of the run is placed there."""
-    while any(claim.groups for claim in claims) and not over.wait(POLL_INTERVAL):
+    while any(claim.groups for claim in claims) and not stop_event.wait(POLL_INTERVAL):
         try:
             nodes = placement.nodes_of_run(run_id)
-        except Exception:  # noqa: S112 - Ray doesn't answer: the end of the block releases everything
+        except Exception:  # noqa: S112 - if Ray never answers, `steer_to_gpus` releases the claims when it exits
             continue
         for claim in claims:
             if claim.node in nodes:
@@ -160,5 +186,5 @@ def _release_when_placed(claims: list[Claim], run_id: str, over: threading.Event
 
 def _release(groups: list[PlacementGroup]) -> None:
     for group in groups:
-        if ray.is_initialized():  # otherwise Ray 2.60 would start a new session
+        if ray.is_initialized():  # Without a connection, this call would make Ray 2.60 start a new session.
             remove_placement_group(group)

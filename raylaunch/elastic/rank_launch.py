@@ -1,4 +1,8 @@
-"""Launches a function on the cluster, with an ElasticLauncher's parameters."""
+"""Starts an `ElasticLauncher`'s function on the cluster. This code runs in the driver.
+
+It converts the launcher's parameters to the `Options` of a run, and then takes the same steps as `raylaunch.run`.
+Modules that import Ray are imported inside the functions, because eager mode also imports this module.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,9 @@ from typing import Any
 
 from raylaunch.core.driver.console_logging import announce
 from raylaunch.core.protocol.command import Logs
-from raylaunch.elastic.call import Call, DevicesTakenError
+from raylaunch.elastic.call import DevicesTakenError, RankEntrypoint
 from raylaunch.elastic.device_strings import NodeDevices
-from raylaunch.elastic.params import OMP, Params
+from raylaunch.elastic.params import OMP_NUM_THREADS, Params
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, RunOptions, Timeouts, random_id
@@ -23,7 +27,7 @@ from raylaunch.torchrun.rendezvous_options import run_id_for
 logger = logging.getLogger("raylaunch")
 
 
-def nodes() -> list[Mapping[str, float]]:
+def fetch_node_resources() -> list[Mapping[str, float]]:
     """Connect to the cluster, as a launch does, and return the resources of each node."""
     from raylaunch.core.driver.placement import total_resources
     from raylaunch.core.driver.session import connect
@@ -32,8 +36,8 @@ def nodes() -> list[Mapping[str, float]]:
     return list(total_resources().values())
 
 
-def announced_id(params: Params) -> str:
-    """Choose the run's id, and write the run's first message."""
+def announce_run(params: Params) -> str:
+    """Choose the run's ID, log that the run is starting, and return the ID."""
     run_id = run_id_for(params.rdzv_id) or random_id()
     announce("run", run_id)
     return run_id
@@ -42,68 +46,85 @@ def announced_id(params: Params) -> str:
 def launch(
     launcher: RankInfo, run_id: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> list[Any]:
-    """Launch the function. Returns the return values by rank."""
-    params, resolved = launcher.config, launcher._resolved  # noqa: SLF001 - the launcher's own helper
-    assert resolved is not None, "the launcher has resolved its devices"
-    options = options_of(params, resolved, launcher.dist_backend)
-    if note := params.threads_note(os.environ):
-        logger.warning("%s", note)
-    given = params.without_effect()
-    if given:
-        logger.warning("without effect on Ray: %s", "; ".join(given))
+    """Run the function on the cluster, and return the ranks' return values in rank order."""
+    params = launcher.config
+    node_devices = launcher._node_devices  # noqa: SLF001 - private to this package
+    assert node_devices is not None, "the launcher has resolved its devices"
+    options = build_options(params, node_devices, launcher.dist_backend)
+
+    threads_warning = params.omp_threads_warning(os.environ)
+    if threads_warning is not None:
+        logger.warning("%s", threads_warning)
+    ignored_parameters = params.describe_ignored_parameters()
+    if ignored_parameters:
+        logger.warning("without effect on Ray: %s", "; ".join(ignored_parameters))
+
     from raylaunch.core.driver.session import Session, check_with_ray, connect
     from raylaunch.core.pickling.serialization import pack
-    from raylaunch.elastic.gpu_indices import chosen_gpus
+    from raylaunch.elastic.gpu_indices import steer_to_gpus
 
     no_retry = params.run_options.get("no_retry", ())
+    # A value of any other type is invalid, and `RunOptions` reports it below.
     if isinstance(no_retry, (tuple, list)):
         no_retry = (*no_retry, DevicesTakenError)
-    logs = Logs(redirects=params.streams("redirects"), tee=params.streams("tee"))
+    logs = Logs(redirects=params.parse_streams("redirects"), tee=params.parse_streams("tee"))
+
     with ExitStack() as stack:
         call = RunOptions(
-            Call(launcher, function), args=args, kwargs=kwargs, max_restarts=params.max_restarts, no_retry=no_retry
+            RankEntrypoint(launcher, function),
+            args=args,
+            kwargs=kwargs,
+            max_restarts=params.max_restarts,
+            no_retry=no_retry,
         )
-        packed = pack(call, options.isolation, share_arrays=False)  # as with spawn, each rank may change its own
+        # As with multiprocessing's "spawn", each rank receives its own writable copy of any arrays.
+        pickled_call = pack(call, options.isolation, share_arrays=False)
         check_with_ray(options, plugins=PLUGINS)
         connect()
-        if resolved.indices is not None:
-            options = stack.enter_context(chosen_gpus(options, run_id, resolved.indices))
+        if node_devices.indices is not None:
+            options = stack.enter_context(steer_to_gpus(options, run_id, node_devices.indices))
         session = stack.enter_context(Session(options, run_id, held=False, plugins=PLUGINS, logs=logs))
-        run = session.request(packed, run_id, call.max_restarts)
+        run = session.request(pickled_call, run_id, call.max_restarts)
         return list(session.result(run))
 
 
-def options_of(params: Params, resolved: NodeDevices, backend: str | None) -> Options:
-    """Return the run's options for the parameters. Raises `ConfigError`."""
-    low, high = params.nodes
+def build_options(params: Params, node_devices: NodeDevices, backend: str | None) -> Options:
+    """Convert a launcher's parameters to the options of a run, or raise `ConfigError` if they are invalid."""
+    min_nodes, max_nodes = params.node_range
     options = {name: value for name, value in params.run_options.items() if name != "no_retry"}
-    asked = options.pop("resources_per_worker", None) or {}
-    if not isinstance(asked, Mapping):
-        raise ConfigError(f"run_options['resources_per_worker']={asked!r}: must map names of resources to numbers")
-    resources = dict(asked)
+
+    user_resources = options.pop("resources_per_worker", None) or {}
+    if not isinstance(user_resources, Mapping):
+        raise ConfigError(
+            f"run_options['resources_per_worker']={user_resources!r}: must map names of resources to numbers"
+        )
+    resources = dict(user_resources)
     if "GPU" in resources:
         raise ConfigError(
             "run_options['resources_per_worker']: must not contain GPU, because `devices` sets the"
             " GPU share of each process"
         )
-    if resolved.kind == "cuda":
-        resources["GPU"] = resolved.share
+    if node_devices.kind == "cuda":
+        resources["GPU"] = node_devices.share
+
     timeouts = options.pop("timeouts", None) or Timeouts()
     if not isinstance(timeouts, Timeouts):
         raise ConfigError(f"run_options['timeouts']={timeouts!r}: must be a raylaunch.Timeouts")
     if params.on_interrupt == "save_then_stop":
         timeouts = replace(timeouts, stop=max(timeouts.stop, params.save_timeout))
+
     env = options.pop("env", None) or {}
     if params.omp_num_threads is not None and isinstance(env, Mapping):
-        env = {OMP: str(params.omp_num_threads), **env}
+        env = {OMP_NUM_THREADS: str(params.omp_num_threads), **env}
+
     return Options(
-        num_workers=(low * resolved.per_node, high * resolved.per_node),
-        workers_per_node=resolved.per_node,
-        use_gpu=resolved.kind == "cuda",
+        num_workers=(min_nodes * node_devices.per_node, max_nodes * node_devices.per_node),
+        workers_per_node=node_devices.per_node,
+        use_gpu=node_devices.kind == "cuda",
         resources_per_worker=resources,
         backend=backend,
         env=env,
         log_dir=params.log_dir,
-        timeouts=replace(timeouts, **params.timeouts()),
+        timeouts=replace(timeouts, **params.parse_timeouts()),
         **options,
     )

@@ -1,5 +1,16 @@
-"""Callbacks that call `Context.between_steps` for frameworks that own the training loop.
+"""Integrations that let Lightning and Hugging Face Transformers resume training automatically.
 
-Each is in a module named after its framework, so that importing this package imports no framework. docs/frameworks.md
-shows how to use them.
+A handwritten training loop uses `raylaunch.State` directly. A framework owns its loop, so an integration creates the
+State and drives it from the framework's callbacks. All of this code runs in the ranks.
+
+- `lightning/` provides the callback `Snapshots`.
+- `transformers/` provides the function `train`.
+- `common.py` contains the rules and messages that both integrations share.
+
+Training can resume from three sources. A snapshot is State's frequent copy in the nodes' memory. A State checkpoint
+contains the same data on storage. A framework checkpoint is written by the framework, in its own format. If State
+doesn't support a program, for example because the program uses DeepSpeed, the integration warns and uses only framework
+checkpoints. This mode is called the fallback.
+
+Importing this package imports neither framework. docs/frameworks.md is the user's guide.
 """

@@ -1,8 +1,9 @@
-"""The decisions and messages that the integrations for Transformers and Lightning share.
+"""Rules and messages that the Transformers and Lightning integrations share.
 
-Both frameworks form a step from one batch on each rank, repeated as often as gradients are accumulated. The product of
-the world size and the accumulation is called `batches_per_step` here. If that number stays the same, a step has the
-same samples at every world size, so the learning rate, the schedule and the position in the data remain valid.
+In both frameworks, each rank accumulates the gradients of one or more batches before an optimizer step. A step thus
+consumes `batches_per_step = world_size * accumulation` batches. When the world size changes, the integrations adjust
+the accumulation to keep this product constant: 4 ranks with 2 batches each become 2 ranks with 4 batches each. Every
+step then uses the same samples as before, so the learning rate, the schedule and the position in the data remain valid.
 """
 
 from __future__ import annotations
@@ -16,15 +17,15 @@ from raylaunch.state import SavedState
 from raylaunch.state.messages import Messages
 
 #: A message lists at most this many world sizes.
-_LISTED_SIZES = 12
+_MAX_LISTED_SIZES = 12
 
 
 def accumulation_steps(batches_per_step: int, *, option: str) -> int:
     """Return the number of batches that each rank must accumulate at the current world size.
 
     Args:
-        batches_per_step: The number of batches in one step, on all ranks together.
-        option: The framework's name for the accumulation, such as "accumulate_grad_batches".
+        batches_per_step: The number of batches in one step, summed over all ranks.
+        option: The name of the framework's accumulation setting, such as "accumulate_grad_batches", for the message.
 
     Raises:
         StateUsageError: The world size doesn't divide `batches_per_step`. This error isn't retried.
@@ -42,34 +43,39 @@ def accumulation_steps(batches_per_step: int, *, option: str) -> int:
 
 
 def warn_about_world_sizes(batches_per_step: int, *, option: str) -> None:
-    """Warn once in a run if the run can reach a world size that doesn't divide `batches_per_step`."""
+    """Warn, once per run, if the run can reach a world size that doesn't divide `batches_per_step`."""
     sizes = get_context().world_sizes
     valid_sizes = [size for size in _divisors(batches_per_step) if size in sizes]
     if len(valid_sizes) == len(sizes):
         return
+
     invalid_size = next(size for size in sizes if batches_per_step % size)
     warn_once(
         f"the run will fail if its world size becomes {invalid_size}, or any other size that isn't one of"
-        f" {_listed(valid_sizes)}: {_describe_step(batches_per_step, option)}, and the world size must divide that"
-        f" number. To prevent the failure, pass {_world_sizes_option(valid_sizes)}. For more valid sizes, begin the"
-        f" training with a larger {option}",
+        f" {_format_sizes(valid_sizes)}: {_describe_step(batches_per_step, option)}, and the world size must divide"
+        f" that number. To prevent the failure, pass {_world_sizes_option(valid_sizes)}. For more valid sizes, begin"
+        f" the training with a larger {option}",
         topic="world sizes",
     )
 
 
 def prefers_state(saved: SavedState | None, checkpoint_step: int) -> bool:
-    """Return whether training continues from State, and not from the framework's checkpoint that the user has named.
+    """Return whether to resume from the saved State rather than from the framework checkpoint that the user passed.
 
-    The newer of the two is chosen, with one exception. If this run has taken a snapshot, it has already left its
-    starting point, so a newer checkpoint was written by the run itself. Only the snapshot resumes exactly.
+    The source with the higher step is chosen, except that a snapshot is always preferred. A snapshot proves that this
+    run has already trained, so any newer framework checkpoint was written by the run itself. Of these two, only the
+    snapshot allows an exact resume.
     """
     return saved is not None and (saved.in_memory or saved.step >= checkpoint_step)
 
 
-def missing_names(names: Mapping[str, object]) -> list[str]:
-    """Return the dotted attribute names that their objects lack, given pairs such as `{"fit_loop.done": trainer}`."""
+def missing_names(owners_by_name: Mapping[str, object]) -> list[str]:
+    """Return the names of the attributes that don't exist.
+
+    The argument maps each dotted attribute name to the object that should have it: `{"fit_loop.done": trainer}`.
+    """
     missing = []
-    for name, owner in names.items():
+    for name, owner in owners_by_name.items():
         try:
             operator.attrgetter(name)(owner)
         except AttributeError:
@@ -78,7 +84,7 @@ def missing_names(names: Mapping[str, object]) -> list[str]:
 
 
 def warn_once(text: str, *, topic: str) -> None:
-    """Show rank 0's message on the run's console, once for each topic. Outside of a run, the message is logged."""
+    """Print rank 0's warning on the run's console, once per topic. Outside a run, log the warning instead."""
     context = get_context()
     agent = "" if context.rank_file is None else str(context.rank_file.parent)
     Messages(rank=context.rank, agent=agent).warn_once_per_run(text, topic=topic)
@@ -92,9 +98,10 @@ def _describe_step(batches_per_step: int, option: str) -> str:
     return f"a step has {batches_per_step} batches (the first world size times {option})"
 
 
-def _listed(sizes: Sequence[int], separator: str = ", ") -> str:
-    return separator.join(str(size) for size in sizes[-_LISTED_SIZES:])
+def _format_sizes(sizes: Sequence[int], separator: str = ", ") -> str:
+    return separator.join(str(size) for size in sizes[-_MAX_LISTED_SIZES:])
 
 
 def _world_sizes_option(sizes: Sequence[int]) -> str:
-    return f"world_sizes={tuple(sizes[-_LISTED_SIZES:])} or --world-sizes {_listed(sizes, separator=',')}"
+    """Return the argument and the command-line flag that restrict a run to the given world sizes."""
+    return f"world_sizes={tuple(sizes[-_MAX_LISTED_SIZES:])} or --world-sizes {_format_sizes(sizes, separator=',')}"

@@ -1,9 +1,19 @@
-"""Helpers for tests of training code: Ray clusters on one machine, runs in the background, and a check of resuming.
+"""Tools for testing that training code survives failures, on a single machine.
 
-    def test_survives(raylaunch_cluster):  # a fixture of the pytest plugin, _raylaunch_pytest_plugin.py
+- `LocalCluster` (cluster.py) starts a Ray cluster of several nodes, and can kill, pause or drain parts of it. Its
+  helper process (cluster_reaper.py) cleans up even if the test process is killed.
+- `BackgroundRun` (background_run.py) is a run that proceeds in a thread while the test causes failures.
+- `check_resume` (resume.py) checks that a failure doesn't change the result of a training function.
+
+raylaunch's pytest plugin provides a `LocalCluster` as a fixture:
+
+    def test_survives_a_kill(raylaunch_cluster):
         run = raylaunch_cluster.start_run(train, num_workers=2)
+        run.running()
+        raylaunch_cluster.kill_worker(run, rank=1)
+        assert run.result().restarts == 1
 
-Modules are imported when a name is first used.
+Each name is imported on first use, so importing this package imports neither Ray nor torch.
 """
 
 from __future__ import annotations
@@ -23,4 +33,5 @@ __all__ = ["BackgroundRun", "LocalCluster", "check_resume"]
 def __getattr__(name: str) -> Any:
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    module = importlib.import_module(f"{__name__}.{_MODULES[name]}")
+    return getattr(module, name)

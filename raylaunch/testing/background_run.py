@@ -1,4 +1,7 @@
-"""A run in a thread of the test's process. Created by `LocalCluster.start_run`."""
+"""`BackgroundRun`, which `LocalCluster.start_run` returns.
+
+`raylaunch.run` blocks until the run is over. Calling it in a thread leaves the test free to cause failures meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -19,104 +22,133 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: Default timeout of all waits, in seconds.
+#: The default timeout of all waits, in seconds.
 DEFAULT_TIMEOUT = 180.0
-#: The poll interval of `wait_until`, in seconds. Each poll of a status costs about 5 ms of CPU time in three processes.
+#: The poll interval of `wait_until`, in seconds. A status request costs about 5 ms of CPU time across three processes.
 POLL_INTERVAL = 0.1
 
 
-class Cluster(Protocol):
+class ClusterInterface(Protocol):
     """The part of `LocalCluster` that a background run uses."""
 
     @property
     def log_dir(self) -> str:
-        """The folder of Ray's logs."""
+        """Ray's log directory."""
 
     def status(self, run: BackgroundRun) -> Status:
         """Return the status of a run."""
 
 
 class BackgroundRun:
-    """One call of `raylaunch.run`, in a thread of the test's process.
+    """A call of `raylaunch.run` in a background thread. Create it with `LocalCluster.start_run`.
 
-    `running`, `wait_until` and `result` raise or report what the call raised, also for invalid arguments.
+    If the call raises an exception, even for an invalid argument, the exception surfaces only when the test waits for
+    the run, for example in `running` or `result`.
 
     Attributes:
-        id: the run's id; random if `run_id` was not given.
-        journal: path of the run's journal. If `log_dir` has a run of this id already, use `result().journal` instead.
+        id: The run's ID, which is random unless `run_id` was given.
+        journal: The path of the run's journal. If `log_dir` already contained a run with this ID, the journal has a
+            different path: use `result().journal`.
+
+    Example:
+        ::
+
+            run = cluster.start_run(train, num_workers=2)
+            run.running()  # Wait for the ranks to start.
+            cluster.kill_worker(run, rank=1)
+            run.running(generation=2)  # Wait for the restart.
+            assert run.result().restarts == 1
     """
 
-    def __init__(self, cluster: Cluster, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> None:
+    def __init__(self, cluster: ClusterInterface, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> None:
         arguments = {"run_id": f"test-{uuid.uuid4().hex[:8]}", **arguments}
         if "log_dir" not in arguments:
             arguments["log_dir"] = os.path.join(cluster.log_dir, "raylaunch")
+
         self.id: str = arguments["run_id"]
         self.journal = Path(str(arguments["log_dir"]), str(self.id), "journal.jsonl")
         self._cluster = cluster
         self._result: RunResult | None = None
         self._error: BaseException | None = None
 
-        def work() -> None:
+        def run_and_store_outcome() -> None:
             try:
                 self._result = self._run(train_fn, arguments)
-            except BaseException as error:  # also SystemExit: the test gets it from `result`
+            except BaseException as error:  # `result` re-raises the error in the test, even a SystemExit.
                 self._error = error
 
-        self._thread = threading.Thread(target=work, name=f"raylaunch-background-{self.id}", daemon=True)
+        self._thread = threading.Thread(
+            target=run_and_store_outcome, name=f"raylaunch-background-{self.id}", daemon=True
+        )
         self._thread.start()
 
     def _run(self, train_fn: Callable[..., Any], arguments: dict[str, Any]) -> RunResult:
         return run(train_fn, **arguments)
 
     def running(self, generation: int = 1, *, spares: int = 0, seconds: float = DEFAULT_TIMEOUT) -> Status:
-        """Wait until `generation` or a later one runs with at least `spares` ready spares; return the run's status.
+        """Wait until the ranks are running, and return the run's status, as described in `LocalCluster.status`.
 
-        The status has `members` by rank, each with `node`, `host` and `process.pid`.
+        Args:
+            generation: The earliest generation to accept. The first generation is 1, and each restart adds 1.
+            spares: The number of spare workers that must also be ready.
+            seconds: The timeout, in seconds.
 
         Raises:
-            AssertionError: the run ended before that. Its cause is the exception of the run.
-            TimeoutError: it took longer than `seconds`.
+            AssertionError: The run finished first. If the run failed, its exception is this error's `__cause__`.
+            TimeoutError: The timeout expired.
         """
 
         def status_if_running() -> Status | None:
             try:
-                now = self._cluster.status(self)
-            except (ConfigError, TimeoutError):  # its coordinator has not started yet, or is restarting
+                status = self._cluster.status(self)
+            except (ConfigError, TimeoutError):  # The coordinator hasn't started yet, or is restarting.
                 return None
-            ready = now.phase == "running" and now.generation >= generation and now.ready_spares >= spares
-            return now if ready else None
+            is_running = status.phase == "running" and status.generation >= generation
+            if is_running and status.ready_spares >= spares:
+                return status
+            return None
 
-        what = f"generation {generation} running" + (f" with {spares} ready spares" if spares else "")
-        return self.wait_until(status_if_running, what, seconds=seconds)
+        description = f"generation {generation} running"
+        if spares:
+            description += f" with {spares} ready spares"
+        return self.wait_until(status_if_running, description, seconds=seconds)
 
     def wait_until(self, condition: Callable[[], T | None], what: str, *, seconds: float = DEFAULT_TIMEOUT) -> T:
-        """Wait until `condition()` is true, and return its value. Raises the same errors as `running`.
+        """Wait until `condition` returns a true value, and return that value.
 
         Args:
-            condition: called every 0.1 s.
-            what: what the test waits for, for error messages: "a checkpoint".
-            seconds: the timeout.
+            condition: A function without arguments, which is called every 0.1 seconds.
+            what: A description of the awaited event for error messages, such as "a checkpoint".
+            seconds: The timeout, in seconds.
+
+        Raises:
+            AssertionError: The run finished first. If the run failed, its exception is this error's `__cause__`.
+            TimeoutError: The timeout expired.
         """
         deadline = time.monotonic() + seconds
         while True:
-            ended = self.done()
-            if found := condition():
-                return found
-            if ended:
-                raise AssertionError(f"run {self.id} ended before there was {what}: {self._outcome()}") from self._error
+            # Check this first, so that the condition is evaluated once more after the run has finished.
+            was_done = self.done()
+            value = condition()
+            if value:
+                return value
+            if was_done:
+                raise AssertionError(
+                    f"run {self.id} ended before there was {what}: {self._describe()}"
+                ) from self._error
             if time.monotonic() > deadline:
-                raise TimeoutError(f"run {self.id}: no {what} within {seconds:g} s; {self._outcome()}")
+                raise TimeoutError(f"run {self.id}: no {what} within {seconds:g} s; {self._describe()}")
             time.sleep(POLL_INTERVAL)
 
     def done(self) -> bool:
-        """Return whether the run has ended."""
+        """Return whether the run has finished, successfully or not."""
         return not self._thread.is_alive()
 
     def result(self, seconds: float = DEFAULT_TIMEOUT) -> RunResult:
-        """Wait for the run's end, and return its result or raise its exception.
+        """Wait for the run to finish, and return its result or raise its exception.
 
         Raises:
-            TimeoutError: it took longer than `seconds`.
+            TimeoutError: The run didn't finish within `seconds`.
         """
         self._wait(seconds)
         if self._error is not None:
@@ -125,32 +157,33 @@ class BackgroundRun:
         return self._result
 
     def error(self, seconds: float = DEFAULT_TIMEOUT) -> Any:
-        """Wait for the run's end, and return the exception that it raised.
+        """Wait for the run to fail, and return the exception that it raised.
 
         Raises:
-            AssertionError: the run succeeded.
-            TimeoutError: it took longer than `seconds`.
+            AssertionError: The run succeeded.
+            TimeoutError: The run didn't finish within `seconds`.
         """
         self._wait(seconds)
-        assert self._error is not None, f"run {self.id} did not fail: {self._outcome()}"
+        assert self._error is not None, f"run {self.id} did not fail: {self._describe()}"
         return self._error
 
     def _wait(self, seconds: float) -> None:
         self._thread.join(seconds)
         if not self.done():
-            raise TimeoutError(f"run {self.id} is not over after {seconds:g} s; {self._outcome()}")
+            raise TimeoutError(f"run {self.id} is not over after {seconds:g} s; {self._describe()}")
 
-    def _outcome(self) -> str:
-        """Return the run's current state, for error messages."""
+    def _describe(self) -> str:
+        """Describe the run's outcome or current status, for error messages."""
         if self._error is not None:
             return f"it raised {self._error!r}"
         if self._result is not None:
             return f"it returned {self._result!r}"
+
         try:
-            now = self._cluster.status(self)
-        except Exception as error:  # must not mask the error that is being reported
+            status = self._cluster.status(self)
+        except Exception as error:  # This error must not hide the error that the caller is reporting.
             return f"its status is unknown ({error}); journal {self.journal}"
         return (
-            f"it is in phase {now.phase!r} of generation {now.generation}, with ranks {sorted(now.members)} and"
-            f" {now.ready_spares} ready spares; journal {self.journal}"
+            f"it is in phase {status.phase!r} of generation {status.generation}, with ranks {sorted(status.members)}"
+            f" and {status.ready_spares} ready spares; journal {self.journal}"
         )

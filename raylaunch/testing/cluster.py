@@ -1,15 +1,11 @@
-"""Ray clusters of several nodes on this machine, for tests that kill, pause or drain nodes and workers.
+"""`LocalCluster`: a Ray cluster of several nodes on this machine, for tests that kill, pause or drain parts of it.
 
-    with LocalCluster(nodes=2, cpus=2) as cluster:
-        run = cluster.start_run(train, num_workers=2)
-        run.running()
-        cluster.kill_node(cluster.nodes[1])
+The cluster is built on `ray.cluster_utils`. Each node is a separate raylet, and all nodes share one IP address. The
+pytest plugin uses `ClusterKeeper` to reuse a cluster between tests.
 
-All nodes share one IP address. GPUs may be fake: `gpus=2` works on a machine without any, with `backend="gloo"`.
-
-Other Ray clusters are not affected. Ray 2.60 writes the address of the newest cluster to a file, and a plain
-`ray.init()` connects to that address. A LocalCluster's address is not written there. While this process is connected,
-RAY_ADDRESS is set to the LocalCluster's address, so that programs started by the test connect to it too.
+A LocalCluster doesn't affect other Ray clusters on the machine. Ray 2.60 normally writes the address of the newest
+cluster to a file, which a plain `ray.init()` reads, but a LocalCluster suppresses that file. Instead, it sets
+RAY_ADDRESS while this process is connected, so that only the programs started by the test find the cluster.
 """
 
 from __future__ import annotations
@@ -44,10 +40,10 @@ from raylaunch.core.system.paths import log_root
 from raylaunch.errors import ConfigError
 from raylaunch.testing import cluster_reaper
 from raylaunch.testing.background_run import BackgroundRun
-from raylaunch.testing.cluster_reaper import KILL_SECONDS, MARK, processes
+from raylaunch.testing.cluster_reaper import CLUSTER_ID_VARIABLE, KILL_TIMEOUT, cluster_processes
 
-#: Shorter than Ray's defaults (5 s, 3 s, 10 s, 5 times): Ray declares a dead node dead after about 2 s instead of 15.
-#: Tests with `fast_health_checks=False` use the defaults.
+#: With these settings, Ray detects a dead node in about 2 s instead of 15 s. Ray's defaults are, in the same order, 5
+#: s, 3 s, 10 s and 5 failures.
 FAST_HEALTH_CHECKS = {
     "health_check_initial_delay_ms": 1000,
     "health_check_period_ms": 500,
@@ -56,68 +52,88 @@ FAST_HEALTH_CHECKS = {
 }
 
 RAY_ADDRESS = "RAY_ADDRESS"
-#: Timeout for a call to a run's coordinator. Ray needs 1.7 s to restart it.
+#: The timeout of a status request to a run's coordinator, in seconds. Restarting a coordinator takes Ray 1.7 s.
 STATUS_TIMEOUT = 30.0
-#: Timeout for the runs to end when this process disconnects.
-END_TIMEOUT = 10.0
-#: Timeout for Ray to release the resources of processes that have exited.
+#: How long the runs may take to terminate when this process disconnects, in seconds.
+DISCONNECT_TIMEOUT = 10.0
+#: How long Ray may take to release the resources of processes that have exited, in seconds.
 RELEASE_TIMEOUT = 5.0
 
 
 class LocalCluster:
-    """A Ray cluster of processes on this machine. This process is its driver, connected to the first node.
+    """A Ray cluster whose nodes all run on this machine. The calling process connects to it as the driver.
 
-    Create it on the main thread, in a process that is not connected to Ray. The cluster's processes end with this
-    process, also when it is killed.
+    Create the cluster on the main thread, in a process that isn't connected to Ray. The cluster's processes are
+    terminated when this process exits, even if it is killed.
 
     Args:
-        nodes: number of nodes.
-        cpus: CPUs of each node. May be more than the machine has.
-        gpus: GPUs of each node. They are fake if the machine has fewer.
-        fast_health_checks: declare a dead node dead after about 2 s instead of 15.
+        nodes: The number of nodes.
+        cpus: The number of CPUs that each node advertises. It may exceed the machine's CPU count.
+        gpus: The number of GPUs that each node advertises. If the machine has fewer GPUs, they are fake: Ray schedules
+            them, but CUDA can't use them, so runs need `backend="gloo"`.
+        fast_health_checks: Whether Ray should detect a dead node in about 2 seconds instead of 15.
 
     Attributes:
-        nodes: the live nodes: Ray's own objects, each with a `node_id`. The first is the driver's.
-        address: for `ray.init(address=...)` in another process.
-        log_dir: Ray's log folder, with the workers' output. Its subfolder `raylaunch` has the journals. It is not
-            deleted.
+        nodes: The live nodes, as Ray's node objects with a `node_id` attribute. The driver runs on the first node.
+        address: The address that another process can pass to `ray.init`.
+        log_dir: Ray's log directory, which contains the workers' output and is kept after shutdown. The journals of the
+            runs are in its subdirectory `raylaunch`.
 
     Raises:
-        ConfigError: an argument is invalid, or this process or thread can't have a cluster. Nothing was started.
+        ConfigError: An argument is invalid, this isn't the main thread, or the process is already connected to Ray.
+
+    Example:
+        ::
+
+            with LocalCluster(nodes=2, cpus=1) as cluster:
+                run = cluster.start_run(train, num_workers=(1, 2))
+                run.running()
+                cluster.kill_node(cluster.nodes[1])
+                assert run.result().world_size == 1
     """
 
     def __init__(self, nodes: int = 1, cpus: int = 2, gpus: int = 0, *, fast_health_checks: bool = True) -> None:
-        _check_count("nodes", nodes, 1)
-        _check_count("cpus", cpus, 0)
-        _check_count("gpus", gpus, 0)
+        _check_count("nodes", nodes, minimum=1)
+        _check_count("cpus", cpus, minimum=0)
+        _check_count("gpus", gpus, minimum=0)
         _check_main_thread()
         _check_not_connected()
-        self.cpus, self.gpus = cpus, gpus
+
+        self.cpus = cpus
+        self.gpus = gpus
         self.nodes: list[Any] = []
-        self.address = self.log_dir = ""
-        self._mark = uuid.uuid4().hex
+        self.address = ""
+        self.log_dir = ""
+        self._cluster_id = uuid.uuid4().hex
         self._cluster = Cluster()
-        own = open_pidfd(os.getpid())
+
+        owner_pidfd = open_pidfd(os.getpid())
         self._reaper = subprocess.Popen(
-            [sys.executable, "-I", "-S", cluster_reaper.__file__, self._mark, str(own)],
+            [sys.executable, "-I", "-S", cluster_reaper.__file__, self._cluster_id, str(owner_pidfd)],
             stdin=subprocess.PIPE,
-            pass_fds=[own],
-            start_new_session=True,  # Ctrl-C in a terminal doesn't reach it
+            pass_fds=[owner_pidfd],
+            start_new_session=True,  # Ctrl-C in the terminal must not kill the reaper.
         )
-        os.close(own)
-        self._ray_address: str | None = None  # the variable's value before `connect`
-        self._connected = self._changed = self._shut_down = False
+        os.close(owner_pidfd)
+
+        #: The value that RAY_ADDRESS had before `connect`.
+        self._previous_ray_address: str | None = None
+        self._is_connected = False
+        #: Whether a node was added, drained or removed after the cluster had started.
+        self._nodes_changed = False
+        self._is_shut_down = False
+
         try:
-            # With a port, Ray 2.61 logs an error if another program has it.
             settings: dict[str, Any] = {"_system_config": FAST_HEALTH_CHECKS} if fast_health_checks else {}
-            # Tests need neither Ray's autoscaler nor its log monitor, and each is a process.
+            # Tests need neither Ray's autoscaler nor its log monitor, which would each cost a process. The dashboard
+            # port is None because Ray 2.61 logs an error if another program is using that port.
             self.add_node(
                 include_dashboard=False, dashboard_port=None, no_monitor=True, include_log_monitor=False, **settings
             )
             self.address = self._cluster.address
             for _ in range(nodes - 1):
                 self.add_node()
-            self._changed = False
+            self._nodes_changed = False
             self.connect()
             self.log_dir = os.path.dirname(log_root())
         except BaseException:
@@ -129,57 +145,65 @@ class LocalCluster:
     def connect(self) -> None:
         """Connect this process to the cluster again, after `disconnect`. A new cluster is already connected."""
         self._check_not_shut_down()
-        if self._connected and ray.is_initialized():
+        if self._is_connected and ray.is_initialized():
             return
-        self.disconnect()  # the program may have called ray.shutdown() itself
+        self.disconnect()  # Clean up, in case the test has called ray.shutdown() itself.
         _check_not_connected()
-        self._ray_address = os.environ.get(RAY_ADDRESS)
+
+        self._previous_ray_address = os.environ.get(RAY_ADDRESS)
         os.environ[RAY_ADDRESS] = self.address
-        self._connected = True
-        # With an explicit address: a plain ray.init() connects to the newest cluster of the machine.
+        self._is_connected = True
+        # Pass the address explicitly, because a plain ray.init() may connect to another cluster on this machine.
         with sigterm_untouched():
             ray.init(address=self.address, log_to_driver=False)
 
     def disconnect(self) -> None:
-        """Disconnect from the cluster. This ends all runs, actors and placement groups of this process.
+        """Disconnect from the cluster. This terminates this process's runs, actors and placement groups.
 
         Raises:
-            RuntimeError: a run did not end.
+            RuntimeError: A run didn't terminate in time.
         """
-        if not self._connected:
+        if not self._is_connected:
             return
-        self._connected = False
+        self._is_connected = False
         try:
-            abandon_all_runs(END_TIMEOUT)
+            abandon_all_runs(DISCONNECT_TIMEOUT)
             ray.shutdown()
-            # A run that was still starting ends by itself when the connection is closed. Until then, its Ray calls may
-            # reconnect (Ray 2.60). So RAY_ADDRESS keeps this cluster's address, and `ray.shutdown()` is called again.
-            deadline = time.monotonic() + END_TIMEOUT
-            runs = _run_threads()
-            for thread in runs:
+            # A run that was still starting fails once the connection is closed, but its Ray calls may reconnect first
+            # (Ray 2.60). Keep RAY_ADDRESS on this cluster until the run has exited, and then disconnect again.
+            deadline = time.monotonic() + DISCONNECT_TIMEOUT
+            run_threads = _run_threads()
+            for thread in run_threads:
                 thread.join(max(0.0, deadline - time.monotonic()))
             ray.shutdown()
         finally:
-            set_environment({RAY_ADDRESS: self._ray_address})
-        if alive := [thread.name for thread in runs if thread.is_alive()]:
-            raise RuntimeError(f"{', '.join(alive)}: still running {END_TIMEOUT:g} s after ray.shutdown()")
+            set_environment({RAY_ADDRESS: self._previous_ray_address})
+
+        stuck_threads = [thread.name for thread in run_threads if thread.is_alive()]
+        if stuck_threads:
+            raise RuntimeError(
+                f"{', '.join(stuck_threads)}: still running {DISCONNECT_TIMEOUT:g} s after ray.shutdown()"
+            )
 
     # -- runs, workers and nodes -------------------------------------------------------------------------------------
 
     def start_run(self, train_fn: Callable[..., Any], **arguments: Any) -> BackgroundRun:
-        """Start `raylaunch.run(train_fn, **arguments)` in the background."""
+        """Call `raylaunch.run(train_fn, **arguments)` in a background thread, and return immediately."""
         self._check_connected()
         return BackgroundRun(self, train_fn, arguments)
 
     def status(self, run: BackgroundRun | str) -> Status:
-        """Return the state of a run: `phase`, `generation`, `members` by rank, `ready_spares`, `restarts`.
+        """Return the current status of a run.
+
+        The status has the attributes `phase`, `generation`, `ready_spares`, `restarts` and `members`. `members` maps
+        each rank to the object that `member` returns.
 
         Args:
-            run: the run, or its id.
+            run: The run, or its ID.
 
         Raises:
-            ConfigError: no such run is going on.
-            TimeoutError: its coordinator doesn't answer. It may be restarting.
+            ConfigError: The cluster has no active run with this ID.
+            TimeoutError: The run's coordinator doesn't answer, perhaps because it is restarting.
         """
         self._check_connected()
         run_id = run.id if isinstance(run, BackgroundRun) else run
@@ -187,6 +211,7 @@ class LocalCluster:
             coordinator = ray.get_actor(actor_name(run_id), namespace=NAMESPACE)
         except ValueError as error:
             raise ConfigError(f"run={run_id!r}: no such run is going on in the cluster at {self.address}") from error
+
         try:
             status: Status = ray.get(coordinator.status.remote(), timeout=STATUS_TIMEOUT)
         except (ray.exceptions.RayActorError, ray.exceptions.GetTimeoutError) as error:
@@ -194,102 +219,132 @@ class LocalCluster:
         return status
 
     def member(self, run: BackgroundRun | str, rank: int) -> Member:
-        """Return a rank's `node`, `host` and `process.pid`. Raises ConfigError if there is no such rank."""
+        """Return where a rank runs, as an object with the attributes `node`, `host` and `process.pid`.
+
+        Raises:
+            ConfigError: The run currently has no such rank.
+        """
         members = self.status(run).members
+        if not members:
+            raise ConfigError(f"rank={rank!r}: the run has no ranks at the moment; call run.running() to wait for them")
         if rank not in members:
-            now = f"ranks {sorted(members)}" if members else "none: no generation runs; wait for run.running()"
-            raise ConfigError(f"rank={rank!r}: must be a rank of the run, which has {now}")
+            raise ConfigError(f"rank={rank!r}: must be a rank of the run, which has ranks {sorted(members)}")
         return members[rank]
 
     def kill_worker(self, run: BackgroundRun | str, rank: int) -> None:
         """Kill a rank's process with SIGKILL."""
-        os.kill(_rank_of(self.member(run, rank).process), signal.SIGKILL)
+        pid = _rank_pid(self.member(run, rank).process)
+        os.kill(pid, signal.SIGKILL)
 
     def pause_worker(self, run: BackgroundRun | str, rank: int) -> int:
-        """Stop a rank's process with SIGSTOP. Returns its pid; SIGCONT continues it."""
-        pid = _rank_of(self.member(run, rank).process)
+        """Pause a rank's process with SIGSTOP, and return its pid. Send SIGCONT to that pid to resume the rank."""
+        pid = _rank_pid(self.member(run, rank).process)
         os.kill(pid, signal.SIGSTOP)
         return pid
 
     def add_node(self, *, cpus: int | None = None, gpus: int | None = None, **options: Any) -> Any:
-        """Add a node, and return it when Ray has registered it.
+        """Add a node, wait until Ray has registered it, and return it.
 
         Args:
-            cpus: its CPUs; default: as the other nodes.
-            gpus: its GPUs; default: as the other nodes.
-            options: Ray's other options of a node: `labels={"zone": "a"}`, `resources={"disk": 1}`.
+            cpus: The node's number of CPUs. The default is the cluster's `cpus`.
+            gpus: The node's number of GPUs. The default is the cluster's `gpus`.
+            options: Further node options for Ray, such as `labels={"zone": "a"}` or `resources={"disk": 1}`.
+
+        Raises:
+            ConfigError: An argument is invalid, or this isn't the main thread.
         """
         self._check_not_shut_down()
-        if wrong := {"num_cpus", "num_gpus"} & options.keys():
-            raise ConfigError(f"{', '.join(sorted(wrong))}: no such argument; write cpus=, gpus=")
+        invalid_names = {"num_cpus", "num_gpus"} & options.keys()
+        if invalid_names:
+            raise ConfigError(f"{', '.join(sorted(invalid_names))}: no such argument; write cpus=, gpus=")
         _check_main_thread()
-        cpus, gpus = self.cpus if cpus is None else cpus, self.gpus if gpus is None else gpus
-        _check_count("cpus", cpus, 0)
-        _check_count("gpus", gpus, 0)
-        if gpus > len(glob.glob("/dev/nvidia[0-9]*")):
+        cpus = self.cpus if cpus is None else cpus
+        gpus = self.gpus if gpus is None else gpus
+        _check_count("cpus", cpus, minimum=0)
+        _check_count("gpus", gpus, minimum=0)
+
+        real_gpu_count = len(glob.glob("/dev/nvidia[0-9]*"))
+        if gpus > real_gpu_count:
             options["env_vars"] = {FAKE_GPUS: "1", **options.get("env_vars", {})}
-        with ray_private.no_address_file(), sigterm_untouched(), environment({MARK: self._mark, RAY_ADDRESS: None}):
+        with (
+            ray_private.no_address_file(),
+            sigterm_untouched(),
+            environment({CLUSTER_ID_VARIABLE: self._cluster_id, RAY_ADDRESS: None}),
+        ):
             node = self._cluster.add_node(num_cpus=cpus, num_gpus=gpus, **options)
         self.nodes.append(node)
-        self._changed = True
+        self._nodes_changed = True
         return node
 
     def kill_node(self, node: Any) -> None:
-        """Kill a node's raylet and its child processes, to simulate a power failure. The ranks end at once."""
+        """Simulate a power failure by killing a node's raylet and all of its descendants, including the ranks.
+
+        Raises:
+            ConfigError: The node isn't in `nodes`, or is the first node, whose loss would terminate this process.
+        """
         self.kill_nodes([node])
 
     def kill_nodes(self, nodes: Sequence[Any]) -> None:
-        """Kill several nodes at once, but not the first one: Ray would end the driver with it."""
+        """Kill several nodes at the same time. See `kill_node`."""
         victims = list(nodes)
         for node in victims:
             self._check_node(node)
             if node is self.nodes[0]:
                 raise ConfigError(
-                    f"node={_describe(node)}: the driver's own node can't be killed: Ray would end this process with it"
+                    f"node={_describe_node(node)}: the driver's own node can't be killed,"
+                    " because Ray would terminate this process with it"
                 )
-        raylets = [psutil.Process(raylet.pid) for node in victims for raylet in ray_private.raylets_of(node)]
-        for process in [one for raylet in raylets for one in (raylet, *raylet.children(recursive=True))]:
+
+        # List all processes before killing any, so that the nodes die together and no orphan is missed.
+        victim_processes = []
+        for node in victims:
+            for raylet in ray_private.raylets_of(node):
+                raylet_process = psutil.Process(raylet.pid)
+                victim_processes += [raylet_process, *raylet_process.children(recursive=True)]
+        for process in victim_processes:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
+
         for node in victims:
             self.forget_node(node)
 
     def forget_node(self, node: Any) -> None:
-        """Remove what is left of a node that has died."""
+        """Remove a dead node from `nodes`, and kill its remaining helper processes. `kill_node` does this itself."""
         self._check_node(node)
         self.nodes.remove(node)
-        self._changed = True
-        self._cluster.remove_node(node, allow_graceful=False)  # reaps the raylet, and ends its helper processes
+        self._nodes_changed = True
+        self._cluster.remove_node(node, allow_graceful=False)
 
     def drain_node(self, node: Any, *, seconds: float = 60.0) -> None:
         """Tell Ray that a node will be preempted in `seconds`. The node keeps working until it is killed."""
         self._check_node(node)
         if not seconds > 0:
             raise ConfigError(f"seconds={seconds!r}: must be more than 0")
-        self._changed = True
+        self._nodes_changed = True
         ray_private.drain_node(self.address, node.node_id, seconds)
 
     # -- shutdown ----------------------------------------------------------------------------------------------------
 
     def as_new(self) -> bool:
-        """Return whether another test can use the cluster: no node was added or lost, and nothing runs on it.
+        """Return whether another test can reuse the cluster: its nodes are unchanged, and nothing is running on them.
 
-        Waits up to 5 s for processes that are ending.
+        The method waits up to 5 seconds for processes that are still exiting.
         """
-        if self._shut_down or self._changed or any(_raylet_ended(node) for node in self.nodes):
+        if self._is_shut_down or self._nodes_changed or any(_has_raylet_exited(node) for node in self.nodes):
             return False
+
         deadline = time.monotonic() + RELEASE_TIMEOUT
-        while self._in_use():
+        while self._is_in_use():
             if time.monotonic() > deadline:
                 return False
             time.sleep(0.05)
         return True
 
     def shutdown(self) -> None:
-        """Disconnect, and end the cluster and everything that was started in it."""
-        if self._shut_down:
+        """Disconnect, and kill the cluster together with every process that was started in it."""
+        if self._is_shut_down:
             return
-        self._shut_down = True
+        self._is_shut_down = True
         try:
             self.disconnect()
         finally:
@@ -310,39 +365,51 @@ class LocalCluster:
 
     # -- internals ---------------------------------------------------------------------------------------------------
 
-    def _in_use(self) -> bool:
-        """Return whether anything of a run is left. Actors and placement groups are checked only while connected."""
-        if any("RAYLAUNCH_RUN_ID" in environment for _, environment in processes(self._mark)):
+    def _is_in_use(self) -> bool:
+        """Return whether a run has left processes, actors, placement groups or reserved resources behind.
+
+        While this process is disconnected from Ray, only the processes can be checked.
+        """
+        if any("RAYLAUNCH_RUN_ID" in environment for _, environment in cluster_processes(self._cluster_id)):
             return True
-        if not self._connected:
+        if not self._is_connected:
             return False
-        groups = any(info["state"] != "REMOVED" for info in placement_group_table().values())
-        actors = ray.util.list_named_actors(all_namespaces=True)
-        return bool(groups or actors or _amounts(ray.available_resources()) != _amounts(ray.cluster_resources()))
+
+        has_placement_groups = any(info["state"] != "REMOVED" for info in placement_group_table().values())
+        has_named_actors = bool(ray.util.list_named_actors(all_namespaces=True))
+        if has_placement_groups or has_named_actors:
+            return True
+        return _cpus_and_gpus(ray.available_resources()) != _cpus_and_gpus(ray.cluster_resources())
 
     def _reap(self) -> None:
-        """End all processes of the cluster that are left, also those in sessions of their own."""
-        assert self._reaper.stdin is not None, "it was given a pipe"
+        """Kill the cluster's remaining processes, including processes that have started their own session."""
+        assert self._reaper.stdin is not None, "the reaper was started with a pipe"
         self._reaper.stdin.close()
-        # Not 0: the reaper did not start, or some processes have not ended.
-        if self._reaper.wait(2 * KILL_SECONDS) != 0 and not cluster_reaper.reap(self._mark):
-            left = [pid for pid, _ in processes(self._mark)]
-            raise RuntimeError(f"processes {left} of the cluster have not ended {KILL_SECONDS:g} s after SIGKILL")
+        exit_code = self._reaper.wait(timeout=2 * KILL_TIMEOUT)
+        if exit_code == 0:
+            return
+
+        # The reaper failed to start, or some processes survived. Try again from this process.
+        if not cluster_reaper.reap(self._cluster_id):
+            pids = [pid for pid, _ in cluster_processes(self._cluster_id)]
+            raise RuntimeError(f"processes {pids} of the cluster are still alive {KILL_TIMEOUT:g} s after SIGKILL")
 
     def _check_not_shut_down(self) -> None:
-        if self._shut_down:
+        if self._is_shut_down:
             raise ConfigError("this LocalCluster has been shut down")
 
     def _check_connected(self) -> None:
         self._check_not_shut_down()
-        if not self._connected or not ray.is_initialized():
+        if not self._is_connected or not ray.is_initialized():
             raise ConfigError("this process is not connected to its LocalCluster; call its connect()")
 
     def _check_node(self, node: Any) -> None:
         self._check_not_shut_down()
-        if not any(node is known for known in self.nodes):
-            known = ", ".join(map(_describe, self.nodes))
-            raise ConfigError(f"node={_describe(node)}: must be one of the cluster's `nodes`, which are {known}")
+        if not any(node is live_node for live_node in self.nodes):
+            node_ids = ", ".join(map(_describe_node, self.nodes))
+            raise ConfigError(
+                f"node={_describe_node(node)}: must be one of the cluster's `nodes`, which are {node_ids}"
+            )
 
 
 def _check_count(name: str, value: Any, minimum: int) -> None:
@@ -353,8 +420,8 @@ def _check_count(name: str, value: Any, minimum: int) -> None:
 def _check_main_thread() -> None:
     if threading.current_thread() is not threading.main_thread():
         raise ConfigError(
-            "LocalCluster: nodes can be started only on the main thread: Ray sets a signal handler there, and the nodes"
-            " end with the thread that started them"
+            "LocalCluster: nodes can be started only on the main thread, because Ray installs a signal handler, and"
+            " because a node dies when the thread that started it exits"
         )
 
 
@@ -366,12 +433,13 @@ def _check_not_connected() -> None:
         )
 
 
-def _describe(node: Any) -> str:
+def _describe_node(node: Any) -> str:
+    """Return a node's ID for an error message, or a shortened repr if the value isn't a node."""
     return str(getattr(node, "node_id", None) or repr(node))[:60]
 
 
-def _amounts(resources: dict[str, float]) -> dict[str, float]:
-    """Return only CPUs and GPUs: some memory is always in use."""
+def _cpus_and_gpus(resources: dict[str, float]) -> dict[str, float]:
+    """Return the CPU and GPU counts. Memory is left out, because even an idle cluster uses some."""
     return {name: resources.get(name, 0.0) for name in ("CPU", "GPU")}
 
 
@@ -380,39 +448,44 @@ def _run_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name.startswith("raylaunch-")]
 
 
-def _raylet_ended(node: Any) -> bool:
+def _has_raylet_exited(node: Any) -> bool:
     return all(raylet.poll() is not None for raylet in ray_private.raylets_of(node))
 
 
-def _rank_of(worker: Process) -> int:
-    """Return the pid of a worker's rank: a process forked for it, or else the worker itself."""
-    name = exit_record_path("", worker).name
+def _rank_pid(worker: Process) -> int:
+    """Return the pid of the process that runs a worker's rank.
+
+    Usually this is the worker itself. With `isolation="process"` or a script, the rank is a separate session leader,
+    which is recognized by the worker's open exit record or by a token in its environment.
+    """
+    exit_record_name = exit_record_path("", worker).name
     for process in psutil.process_iter():
-        with contextlib.suppress(psutil.Error, OSError):  # it has ended, or belongs to another user
+        with contextlib.suppress(psutil.Error, OSError):  # The process has exited, or belongs to another user.
             if process.pid != worker.pid and os.getsid(process.pid) == process.pid:
-                held = {os.path.basename(path) for path in open_files(process.pid)}
+                open_file_names = {os.path.basename(path) for path in open_files(process.pid)}
                 token = process.environ().get("RAYLAUNCH_TOKEN", "")
-                if name in held or token.endswith(f"-{worker.pid}-{worker.started}"):
+                if exit_record_name in open_file_names or token.endswith(f"-{worker.pid}-{worker.started}"):
                     return int(process.pid)
     return worker.pid
 
 
 class ClusterKeeper:
-    """Keeps a test's cluster for the next test, if that needs the same arguments and nothing has changed in it."""
+    """Reuses a cluster between tests, as long as they request the same arguments and leave its nodes unchanged."""
 
     def __init__(self) -> None:
         self._cluster: LocalCluster | None = None
         self._arguments: dict[str, Any] = {}
 
     def take(self, arguments: dict[str, Any]) -> LocalCluster:
-        """Return an unused cluster with these arguments. This process is its driver."""
-        if self._cluster is None or arguments != self._arguments or not self._reconnect(self._cluster):
+        """Connect to an idle cluster with the given `LocalCluster` arguments, starting a new cluster if necessary."""
+        if self._cluster is None or arguments != self._arguments or not self._try_reconnect(self._cluster):
             self.close()
-            self._cluster, self._arguments = LocalCluster(**arguments), arguments
+            self._cluster = LocalCluster(**arguments)
+            self._arguments = arguments
         return self._cluster
 
     def give_back(self) -> None:
-        """Disconnect from the cluster, which ends the test's runs. Shut it down if the test has changed it."""
+        """Disconnect, which terminates the test's runs. Shut the cluster down if it can't be reused."""
         if self._cluster is None:
             return
         try:
@@ -425,17 +498,19 @@ class ClusterKeeper:
 
     def close(self) -> None:
         """Shut the cluster down."""
-        cluster, self._cluster = self._cluster, None
+        cluster = self._cluster
+        self._cluster = None
         if cluster is not None:
             cluster.shutdown()
 
     @staticmethod
-    def _reconnect(cluster: LocalCluster) -> bool:
-        if not cluster.as_new():  # it was shut down or has died since the last test
+    def _try_reconnect(cluster: LocalCluster) -> bool:
+        """Reconnect to the previous test's cluster, and return whether the cluster can be reused."""
+        if not cluster.as_new():  # The cluster was shut down or has died since the previous test.
             return False
         try:
             cluster.connect()
-        except (OSError, RuntimeError):  # it runs, but doesn't answer
+        except (OSError, RuntimeError):  # The cluster is running, but doesn't answer.
             return False
         return cluster.as_new()
 
@@ -445,32 +520,33 @@ class ClusterKeeper:
 
 @contextlib.contextmanager
 def sigterm_untouched() -> Iterator[None]:
-    """Restore the SIGTERM handler at the end of the block.
+    """Restore the SIGTERM handler at the end of the `with` block.
 
-    Ray 2.60 sets its own handler, which ends the cluster and raises SystemExit. pytest then reports a failed test. The
-    handler isn't needed: the kernel ends a cluster's processes with the process that started them (PR_SET_PDEATHSIG).
+    Ray 2.60 installs a handler that shuts down the cluster and raises SystemExit, which pytest reports as a failed
+    test. That handler isn't needed, because the kernel kills a cluster's processes when their parent dies
+    (PR_SET_PDEATHSIG).
     """
-    before = signal.getsignal(signal.SIGTERM)
+    previous_handler = signal.getsignal(signal.SIGTERM)
     try:
         yield
     finally:
-        if before is not None and threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGTERM, before)
+        if previous_handler is not None and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, previous_handler)
 
 
 @contextlib.contextmanager
 def environment(variables: dict[str, str | None]) -> Iterator[None]:
-    """Change environment variables of this process for the block. None removes a variable."""
-    before = {name: os.environ.get(name) for name in variables}
+    """Set environment variables for the duration of the `with` block. A value of None removes the variable."""
+    previous_values = {name: os.environ.get(name) for name in variables}
     set_environment(variables)
     try:
         yield
     finally:
-        set_environment(before)
+        set_environment(previous_values)
 
 
 def set_environment(variables: dict[str, str | None]) -> None:
-    """Set environment variables of this process. None removes a variable."""
+    """Set environment variables of this process. A value of None removes the variable."""
     for name, value in variables.items():
         if value is None:
             os.environ.pop(name, None)

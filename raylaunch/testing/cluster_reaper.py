@@ -1,8 +1,11 @@
-"""The reaper of a LocalCluster: ends all processes that were started in it, when the cluster or its creator ends.
+"""A helper program that kills all processes of a `LocalCluster` when the cluster shuts down or its owner dies.
 
-It is a separate program, `python cluster_reaper.py MARK PIDFD`, so it survives a SIGKILL of the creator. In that case
-the kernel ends the cluster's main processes (Ray 2.60), but Ray's agents continue for a minute, and processes that
-workers have started in their own sessions never end. It imports nothing of raylaunch, to start fast.
+`LocalCluster` starts it as `python cluster_reaper.py CLUSTER_ID PIDFD`, where the pidfd refers to the process that owns
+the cluster. As a separate process, the reaper survives a SIGKILL of the owner. In that case the kernel kills the
+cluster's main processes (Ray 2.60), but Ray's agents would linger for a minute, and processes that workers have started
+in new sessions would never exit.
+
+The program imports nothing from raylaunch, so that it starts quickly.
 """
 
 from __future__ import annotations
@@ -15,42 +18,48 @@ import sys
 import time
 from collections.abc import Iterator
 
-#: This environment variable marks every process of a cluster, and everything that they start.
-MARK = "RAYLAUNCH_LOCAL_CLUSTER"
-#: How long a process may take to end after SIGKILL, in seconds.
-KILL_SECONDS = 10.0
+#: Every process of a cluster inherits this environment variable, whose value identifies the cluster.
+CLUSTER_ID_VARIABLE = "RAYLAUNCH_LOCAL_CLUSTER"
+#: How long a process may take to exit after SIGKILL, in seconds.
+KILL_TIMEOUT = 10.0
 
 
-def processes(mark: str) -> Iterator[tuple[int, dict[str, str]]]:
-    """Yield the pid and the initial environment of every process with this mark."""
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+def cluster_processes(cluster_id: str) -> Iterator[tuple[int, dict[str, str]]]:
+    """Yield the pid and the initial environment of every process that belongs to the cluster."""
+    pids = [int(name) for name in os.listdir("/proc") if name.isdigit()]
+    for pid in pids:
         with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", encoding="utf-8", errors="replace") as file:
-            environment = dict(entry.partition("=")[::2] for entry in file.read().split("\0"))
-            if environment.get(MARK) == mark:
+            environment = {}
+            for entry in file.read().split("\0"):
+                name, _, value = entry.partition("=")
+                environment[name] = value
+            if environment.get(CLUSTER_ID_VARIABLE) == cluster_id:
                 yield pid, environment
 
 
-def reap(mark: str) -> bool:
-    """Kill all processes with this mark. Returns whether they have ended."""
-    until = time.monotonic() + KILL_SECONDS
-    while left := [pid for pid, _ in processes(mark)]:
-        for pid in left:
+def reap(cluster_id: str) -> bool:
+    """Kill all processes of the cluster, and return whether they have all exited within `KILL_TIMEOUT`."""
+    deadline = time.monotonic() + KILL_TIMEOUT
+    while remaining_pids := [pid for pid, _ in cluster_processes(cluster_id)]:
+        for pid in remaining_pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             return False
         time.sleep(0.02)
     return True
 
 
 def main() -> None:
-    """Wait until stdin is closed or the creator has ended; then reap. Exit code 1: some processes have not ended."""
-    mark, pidfd = sys.argv[1], int(sys.argv[2])
+    """Wait until stdin is closed or the owner dies, then kill the cluster. Exit with code 1 if a process survives."""
+    cluster_id = sys.argv[1]
+    owner_pidfd = int(sys.argv[2])
+
     poller = select.poll()
-    poller.register(0)
-    poller.register(pidfd, select.POLLIN)
+    poller.register(sys.stdin)
+    poller.register(owner_pidfd, select.POLLIN)
     poller.poll()
-    sys.exit(0 if reap(mark) else 1)
+    sys.exit(0 if reap(cluster_id) else 1)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,8 @@
-"""`check_resume`: the experiment that shows whether a training function resumes exactly."""
+"""`check_resume`, which tests whether a training function resumes exactly after a failure.
+
+The check runs in the test's process, and launches the function with and without a killed rank. In each rank, an
+observer records a small summary of the State's entries between steps. The ranks return these records for comparison.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ from raylaunch.state.loop import Position
 from raylaunch.state.restore import is_comparable, is_same
 from raylaunch.state.saver import Saver
 
-#: A larger tensor is recorded as this many of its elements, and the norms of this many blocks.
+#: A tensor with more elements is summarized by about this many sampled elements and the norms of this many blocks.
 SUMMARY_LENGTH = 32
 
 _NOT_REPEATABLE = (
@@ -38,16 +42,19 @@ _USUAL_CAUSES = """The usual causes are:
 - DDP with three or more ranks rounds differently after a restart. This needs a larger tolerance."""
 
 
-class Boundary(NamedTuple):
-    """A point between two steps. `state` numbers the States of the function."""
+class StepBoundary(NamedTuple):
+    """A point between two steps. Boundaries sort in the order in which training reaches them."""
 
-    state: int
+    #: A function may create several States. They are numbered from 0, in the order of their creation.
+    state_index: int
+    #: The number of finished steps.
     step: int
+    #: Whether the State's loop has finished.
     is_complete: bool
 
 
-#: For each rank, the summaries of its entries at each boundary, by key.
-Records = Sequence[Mapping[Boundary, Mapping[str, Any]]]
+#: `records[rank][boundary][key]` is the summary of one saved value, such as "model.weight".
+Records = Sequence[Mapping[StepBoundary, Mapping[str, Any]]]
 
 
 def check_resume(
@@ -63,74 +70,90 @@ def check_resume(
 ) -> None:
     """Check that a failure doesn't change the result of a function that trains with `raylaunch.State`.
 
-        def test_training_resumes():
-            raylaunch.testing.check_resume(train, args=(small_config,), kill_at=7)
+    The function runs once without a failure and once with a killed rank. The entries of its State are compared between
+    the two runs, step by step. If they differ, a third run shows whether the function is deterministic at all. Use a
+    small model and few steps.
 
-    The function is run once without a failure and once with a killed rank. After each step, the entries of its State
-    are compared between the two runs. If they differ, a third run shows whether the function is repeatable at all. The
-    State's `path` is neither read nor written, but other effects of the function happen in each run. Use a small model
-    and few steps. Sets, random generators and stateful loaders are compared only through their effect on other entries.
+    The State's `path` is neither read nor written, but the function's other side effects occur in every run. Sets,
+    random generators and stateful loaders aren't compared directly, so a difference in them is detected only if it
+    affects another entry.
 
     Args:
         train_fn: The training function, as for `raylaunch.run`.
-        args: Its positional arguments.
-        kwargs: Its keyword arguments.
+        args: The positional arguments for `train_fn`.
+        kwargs: The keyword arguments for `train_fn`.
         num_workers: The number of ranks.
-        kill_at: The number of finished steps after which the last rank is killed. The default is just after the middle.
+        kill_at: The number of finished steps after which the highest rank is killed. By default, the rank is killed
+            just after the middle of training.
         rtol: The relative tolerance for floating-point numbers.
         atol: The absolute tolerance for floating-point numbers.
-        options: Further arguments of `raylaunch.Launcher`, such as `use_gpu` or `isolation`.
+        options: Further arguments for `raylaunch.Launcher`, such as `use_gpu` or `isolation`.
 
     Raises:
         AssertionError: The runs differ. The message names the first step and the first entry that differ.
-        ConfigError: An argument is invalid, or the function has no loop of a State that reaches `kill_at`.
-        RunFailedError: The function has failed.
+        ConfigError: An argument is invalid, the function doesn't loop over `State.steps` or `State.epochs`, or it runs
+            fewer than `kill_at` steps.
+        RunFailedError: The training function itself failed.
+
+    Example:
+        ::
+
+            def test_training_resumes():
+                raylaunch.testing.check_resume(train, args=(small_config,), kill_at=7)
     """
     if not callable(train_fn):
         raise ConfigError(f"train_fn={train_fn!r}: must be a function. For a script, pass its main function")
     num_workers = integer("num_workers", num_workers, 1)
     kill_at = None if kill_at is None else integer("kill_at", kill_at, 1)
 
-    with Launcher(num_workers=num_workers, **{"spares": 0, **options}) as launcher:
+    options.setdefault("spares", 0)
+    with Launcher(num_workers=num_workers, **options) as launcher:
 
         def record(kill_at: int | None) -> Records:
             call = {"train_fn": train_fn, "args": args, "kwargs": kwargs or {}, "kill_at": kill_at}
-            return launcher.run(_train_and_record, kwargs=call, max_restarts=int(kill_at is not None)).values
+            max_restarts = 0 if kill_at is None else 1
+            return launcher.run(_train_and_record, kwargs=call, max_restarts=max_restarts).values
 
-        undisturbed = record(None)
-        last_step = max((boundary.step for boundary in undisturbed[0] or ()), default=0)
+        reference = record(kill_at=None)
+        last_step = max((boundary.step for boundary in reference[0] or ()), default=0)
         if not last_step:
             raise ConfigError("train_fn has made no step in a loop over state.steps or state.epochs")
-        if kill_at is None:  # The exact middle is often the end of an epoch, where fewer things can go wrong.
+        if kill_at is None:
+            # Avoid the exact middle. It is often the end of an epoch, where fewer mistakes would show.
             kill_at = max(1, min(last_step // 2 + 1, last_step - 1))
         if kill_at > last_step:
             raise ConfigError(f"kill_at={kill_at}: train_fn makes only {last_step} steps")
-        difference = _first_difference(undisturbed, record(kill_at), rtol=rtol, atol=atol)
-        if not difference:
+
+        difference = _first_difference(reference, record(kill_at), rtol=rtol, atol=atol)
+        if difference is None:
             return
-        if repeated_difference := _first_difference(undisturbed, record(None), rtol=rtol, atol=atol):
+
+        repeated_difference = _first_difference(reference, record(kill_at=None), rtol=rtol, atol=atol)
+        if repeated_difference is not None:
             raise AssertionError(f"{_NOT_REPEATABLE} The first difference: {repeated_difference}.")
     raise AssertionError(f"A failure after {kill_at} steps has changed the training: {difference}. {_USUAL_CAUSES}")
 
 
 def _train_and_record(
     train_fn: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], kill_at: int | None
-) -> dict[Boundary, dict[str, Any]]:
-    """Run the function in a rank, and return the summaries of its entries."""
+) -> dict[StepBoundary, dict[str, Any]]:
+    """Run the training function in a rank, and return the summaries of its State's entries at each boundary."""
     context = get_context()
     is_victim = context.restart_count == 0 and context.rank == context.world_size - 1
-    state_numbers = itertools.count()
+    state_indices = itertools.count()
     records = {}
 
     def observe(contents: Contents, saver: Saver) -> Callable[[Position], None]:
-        number = next(state_numbers)
+        state_index = next(state_indices)
 
         def at_boundary(position: Position) -> None:
             if is_victim and position.step == kill_at:
-                saver.wait_briefly()  # The snapshot of this step is then complete.
+                # Let this step's snapshot finish, so that the run resumes from exactly this step.
+                saver.wait_briefly()
                 os.kill(os.getpid(), signal.SIGKILL)
-            boundary = Boundary(state=number, step=position.step, is_complete=position.completed_total is not None)
-            records[boundary] = {key: _summary(value) for key, value in contents.values().items()}
+            is_complete = position.completed_total is not None
+            boundary = StepBoundary(state_index=state_index, step=position.step, is_complete=is_complete)
+            records[boundary] = {key: _summarize(value) for key, value in contents.values().items()}
 
         return at_boundary
 
@@ -139,35 +162,50 @@ def _train_and_record(
     return records
 
 
-def _summary(value: Any) -> Any:
+def _summarize(value: Any) -> Any:
+    """Return a small stand-in for a value, or None if the value can't be compared."""
     if is_array(value):
-        value = torch.tensor(value.copy()) if value.dtype.kind in "bifc" else value.tolist()
+        is_numeric = value.dtype.kind in "bifc"  # NumPy's codes for bool, int, float and complex.
+        value = torch.tensor(value.copy()) if is_numeric else value.tolist()
     if not isinstance(value, torch.Tensor):
         return value if is_comparable(value) else None
-    numbers = (torch.view_as_real(value) if value.is_complex() else value).flatten()
+
+    if value.is_complex():
+        value = torch.view_as_real(value)
+    numbers = value.flatten()
     if len(numbers) <= SUMMARY_LENGTH:
         return numbers.tolist()
-    samples = numbers[:: len(numbers) // SUMMARY_LENGTH].tolist()
-    return samples + [block.double().norm().item() for block in numbers.chunk(SUMMARY_LENGTH)]
+    stride = len(numbers) // SUMMARY_LENGTH
+    samples = numbers[::stride].tolist()
+    block_norms = [block.double().norm().item() for block in numbers.chunk(SUMMARY_LENGTH)]
+    return samples + block_norms
 
 
-def _first_difference(expected: Records, actual: Records, *, rtol: float, atol: float) -> str:
-    """Describe the first difference, or return "". After a failure, `actual` begins at the resumed step."""
+def _first_difference(expected: Records, actual: Records, *, rtol: float, atol: float) -> str | None:
+    """Describe the first difference between the records of two runs, or return None if the runs agree."""
+    # The records of a run with a failure begin at the resumed step, so compare only the common boundaries.
     for boundary in sorted(expected[0].keys() & actual[0].keys()):
         for rank, (expected_records, actual_records) in enumerate(zip(expected, actual, strict=True)):
-            first = expected_records.get(boundary, {})
-            second = actual_records.get(boundary, {})
-            for key in {**first, **second}:
-                if not _is_close(first.get(key), second.get(key), rtol=rtol, atol=atol):
+            expected_entries = expected_records.get(boundary, {})
+            actual_entries = actual_records.get(boundary, {})
+            for key in {**expected_entries, **actual_entries}:
+                if not _is_close(expected_entries.get(key), actual_entries.get(key), rtol=rtol, atol=atol):
                     return f"{key} differs on rank {rank} after {boundary.step} steps"
+
     expected_end = max(expected[0])
     actual_end = max(actual[0], default=expected_end)
-    return "" if actual_end == expected_end else f"the loop ends after {actual_end.step} steps, not {expected_end.step}"
+    if actual_end != expected_end:
+        return f"the loop ends after {actual_end.step} steps, not {expected_end.step}"
+    return None
 
 
 def _is_close(first: Any, second: Any, *, rtol: float, atol: float) -> bool:
+    """Return whether two summaries are equal, allowing the tolerances for floats."""
     if isinstance(first, (list, tuple)) and isinstance(second, (list, tuple)):
         pairs = zip(first, second, strict=False)
         return len(first) == len(second) and all(_is_close(*pair, rtol=rtol, atol=atol) for pair in pairs)
+
     are_floats = isinstance(first, float) and isinstance(second, float)
-    return (are_floats and math.isclose(first, second, rel_tol=rtol, abs_tol=atol)) or is_same(first, second)
+    if are_floats and math.isclose(first, second, rel_tol=rtol, abs_tol=atol):
+        return True
+    return is_same(first, second)

@@ -26,8 +26,8 @@ NONE = {"CPU": 4.0}
         ("cuda:0", "cuda", (0,)),
         ("cuda:0,2-3", "cuda", (0, 2, 3)),
         ("cuda: 0, 1 - 2 ,5", "cuda", (0, 1, 2, 5)),
-        ("cpu:*", "cpu", (None,)),
-        ("auto:*", "auto", (None,)),
+        ("cpu:*", "cpu", ("*",)),
+        ("auto:*", "auto", ("*",)),
         ("cuda:0,0", "cuda", (0, 0)),
         ("cuda:3-3", "cuda", (3,)),
     ],
@@ -71,7 +71,7 @@ items = st.one_of(
     st.tuples(indices, indices)
     .filter(lambda pair: pair[0] <= pair[1])
     .map(lambda pair: (f"{pair[0]}-{pair[1]}", list(range(pair[0], pair[1] + 1)))),
-    st.just(("*", [None])),
+    st.just(("*", ["*"])),
 )
 spaces = st.sampled_from(["", " ", "  "])
 

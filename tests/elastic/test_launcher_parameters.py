@@ -14,8 +14,8 @@ from facts import facts
 import raylaunch
 from raylaunch import ConfigError, ElasticLauncher
 from raylaunch.elastic.device_strings import NodeDevices
-from raylaunch.elastic.params import RUN_OPTIONS, WITHOUT_EFFECT, Params
-from raylaunch.elastic.rank_launch import announced_id, options_of
+from raylaunch.elastic.params import IGNORED_PARAMETERS, RUN_OPTIONS, Params
+from raylaunch.elastic.rank_launch import announce_run, build_options
 
 
 def test_the_constructor_and_the_parameters_have_the_same_defaults():
@@ -111,14 +111,16 @@ def test_impossible_parameters_are_refused_by_freeze(given, words):
 
 def test_a_different_thread_count_is_reported():
     environ = {"OMP_NUM_THREADS": "4"}
-    assert Params().threads_note(environ) == Params(omp_num_threads=4).threads_note(environ) == ""
-    assert Params(omp_num_threads=2).threads_note({}) == ""
-    said = Params(omp_num_threads=2).threads_note(environ)
+    assert Params().omp_threads_warning(environ) is None
+    assert Params(omp_num_threads=4).omp_threads_warning(environ) is None
+    assert Params(omp_num_threads=2).omp_threads_warning({}) is None
+    said = Params(omp_num_threads=2).omp_threads_warning(environ)
+    assert said is not None
     assert re.search("omp_num_threads=2.*OMP_NUM_THREADS=4", said)
 
 
 def test_parameters_without_effect_are_reported_if_given():
-    assert Params().without_effect() == []
+    assert Params().describe_ignored_parameters() == []
     given = {
         "rdzv_endpoint": "host:29500",
         "rdzv_backend": "c10d",
@@ -129,8 +131,8 @@ def test_parameters_without_effect_are_reported_if_given():
         "monitor_interval": 1,
         "start_method": "fork",
     }
-    assert given.keys() == WITHOUT_EFFECT.keys()
-    said = dataclasses.replace(Params(), **given).without_effect()
+    assert given.keys() == IGNORED_PARAMETERS.keys()
+    said = dataclasses.replace(Params(), **given).describe_ignored_parameters()
     assert re.search("master_port=29500.*rank 0", said[5])
     assert len(said) == len(given)
 
@@ -143,8 +145,8 @@ def test_parameters_become_a_run_specification():
         omp_num_threads=3,
         run_options={"spares": 2, "env": {"A": "1"}, "resources_per_worker": {"CPU": 2}, "preload": ["json"]},
     )
-    options = options_of(params, NodeDevices("cuda", 4, 2, (0, 3)), "gloo")
-    spec = options.spec(announced_id(params))
+    options = build_options(params, NodeDevices("cuda", 4, 2, (0, 3)), "gloo")
+    spec = options.spec(announce_run(params))
     assert (spec.bounds.min_workers, spec.bounds.max_workers, spec.bounds.unit) == (4, 16, 4)
     assert spec.resources_per_worker == {"CPU": 2.0, "GPU": 0.5}
     assert (spec.run_id[:7], spec.spares) == ("my-run-", 2)
@@ -154,12 +156,12 @@ def test_parameters_become_a_run_specification():
     for resources, words in (({"GPU": 1}, "GPU.*devices"), (5, "resources_per_worker.*=5")):
         given = dataclasses.replace(params, run_options={"resources_per_worker": resources})
         with pytest.raises(ConfigError, match=words):
-            options_of(given, NodeDevices("cpu", 1), "gloo")
+            build_options(given, NodeDevices("cpu", 1), "gloo")
 
 
 def test_save_then_stop_extends_the_time_for_a_stop():
     def stop_timeout(**parameters):
-        return options_of(Params(**parameters), NodeDevices("cpu", 1), "gloo").timeouts.stop
+        return build_options(Params(**parameters), NodeDevices("cpu", 1), "gloo").timeouts.stop
 
     assert stop_timeout(save_timeout=90) == raylaunch.Timeouts().stop
     assert stop_timeout(on_interrupt="save_then_stop", save_timeout=90) == 90

@@ -84,7 +84,7 @@ def test_repeated_gpus_are_shared_with_gloo(on_gpus):
 
 def test_a_rank_with_wrong_gpus_fails_without_a_restart(on_gpus, monkeypatch):
     """Another job took a GPU in between: the driver's check against that is disabled here."""
-    monkeypatch.setattr(gpu_indices, "chosen_gpus", lambda options, *_: contextlib.nullcontext(options))
+    monkeypatch.setattr(gpu_indices, "steer_to_gpus", lambda options, *_: contextlib.nullcontext(options))
     with pytest.raises(RunFailedError, match=r"GPU 0,.*in use") as caught:
         on_gpus("cuda:3", max_restarts=5)
     assert isinstance(caught.value, ConfigError)

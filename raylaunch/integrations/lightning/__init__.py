@@ -1,15 +1,21 @@
-"""`Snapshots`, a callback that makes the `Trainer` of Lightning resume by itself.
+"""`Snapshots`, a callback that lets Lightning's `Trainer` resume automatically after a failure or a change of size.
 
-callback.py     the public callback, which passes Lightning's hooks to the current call of `fit`
-support.py      Lightning's undocumented names, and the programs that State can't serve
-fit.py          one call of `fit`: chooses the starting point, and finds the boundaries between the steps
-resume.py       brings a new process back to the boundary at which a snapshot was taken
-resizing.py     converts the settings that are counted in batches to another world size
-loader.py       follows the loaders that Lightning creates
-data.py         resumes the training loader in the middle of an epoch, at any world size
-contents.py     the parts of a training that State saves, and their restoration
-fallback.py     resumes from Lightning's own checkpoints where State can't serve
-files.py        keeps the names of Lightning's checkpoints the same when steps are repeated
+Lightning's own checkpoints don't restore the position in an ordinary DataLoader, and are too slow to write after every
+step. The callback therefore saves the training with `raylaunch.State`, and restores Lightning's loop and data order
+itself. For this purpose it wraps a few of Lightning's methods for the duration of `Trainer.fit`.
+
+Read the modules in this order:
+
+- callback.py defines the public callback, which forwards Lightning's hooks to a `FitSession`.
+- fit.py defines `FitSession`, which chooses where to resume from, and saves between steps.
+- resume.py returns a new process to the point at which a snapshot was taken.
+- contents.py saves and restores callbacks, schedulers and other state besides the weights and optimizers.
+- data.py defines a batch sampler that can resume in the middle of an epoch, at any world size.
+- loader.py installs that batch sampler in each training loader.
+- resizing.py adjusts settings such as `accumulate_grad_batches` to a new world size.
+- files.py lets `ModelCheckpoint` overwrite the files of steps that are repeated after a failure.
+- fallback.py resumes from Lightning's own checkpoints if State doesn't support the program.
+- support.py lists the Lightning internals that the integration uses, and detects unsupported programs.
 """
 
 from raylaunch.integrations.lightning.callback import Snapshots

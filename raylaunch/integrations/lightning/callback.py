@@ -1,4 +1,7 @@
-"""The callback `Snapshots`. It passes Lightning's hooks to the current call of `fit`."""
+"""The public callback `Snapshots`, whose hooks Lightning calls in every rank.
+
+The callback creates a `FitSession` for each call of `Trainer.fit`, and forwards the hooks to that session.
+"""
 
 from __future__ import annotations
 
@@ -14,44 +17,56 @@ try:
 except ModuleNotFoundError:
     from pytorch_lightning import Callback
 
-# State would import this slow module only during `fit`. That is too late for the spares, which can't repeat most of the
-# imports that follow `seed_everything`, because that function sets environment variables.
+# Import this slow module now, although State needs it only during `fit`. Spare workers speed up a recovery by repeating
+# a rank's imports in advance. They can't repeat most imports that follow `seed_everything`, because that function
+# changes environment variables.
 import raylaunch.state.storage  # noqa: F401
 from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError
 from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.lightning import support
-from raylaunch.integrations.lightning.fit import CHECKPOINT_KEY, Fit
+from raylaunch.integrations.lightning.fit import CHECKPOINT_KEY, FitSession
 from raylaunch.state.arguments import check_arguments, integer
 
 
 class Snapshots(Callback):  # type: ignore[misc]
-    """A Lightning callback that saves the training with `State`, and resumes it after a failure or a planned change.
+    """A Lightning callback that saves training progress with `State`, and resumes from it automatically.
 
-        trainer = lightning.Trainer(callbacks=[Snapshots("s3://bucket/run-7")])
+    `fit` resumes from the latest snapshot (in memory) or checkpoint (in `path`), and continues with the next sample. If
+    the world size has changed, the callback adjusts `accumulate_grad_batches` to keep the global batch size.
 
-    `fit` continues from the newest snapshot or checkpoint, at the next sample. At another world size,
-    `accumulate_grad_batches` is adapted, so that the steps stay the same. Before a planned change, `fit` raises
-    `PlannedExit`, so the code after `fit` runs only when training is complete. If State can't serve the program, the
-    callback says so, and resumes from Lightning's own checkpoints. docs/frameworks.md has the details.
+    Before a planned change, such as growth or the drain of a node, `fit` saves and raises `PlannedExit`. The code after
+    `fit` therefore runs only when training is complete.
+
+    If State doesn't support the program, as with DeepSpeed, the callback warns and resumes from Lightning's own
+    checkpoints instead. See docs/frameworks.md for details.
 
     Args:
-        path: A folder that all nodes share, or an fsspec URL. It belongs to one training, and must be trusted.
-        save_every: The time between two checkpoints in `path`, in seconds.
+        path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Use a separate path for
+            each experiment. Its files are unpickled, so use only a path that you trust.
+        save_every: The interval between checkpoints, in seconds.
         keep: The number of checkpoints to keep in `path`.
-        overhead: The share of the training time for which snapshots may block training, from 0 to 1.
-        skip_frozen: The modules whose frozen parameters never change, and aren't saved. "model" is the
-            `LightningModule`, and "model.backbone" is its attribute `backbone`. A PEFT model needn't be listed.
+        overhead: The fraction of the training time that may be spent on snapshots, from 0 to 1.
+        skip_frozen: The names of modules whose frozen parameters never change and needn't be saved. "model" is the
+            `LightningModule`, and "model.backbone" is its attribute `backbone`. PEFT models are detected automatically.
 
     Raises:
         StateUsageError: An argument is invalid.
+
+    Example:
+        ::
+
+            trainer = lightning.Trainer(max_epochs=10, callbacks=[Snapshots("s3://bucket/run-7")])
+            trainer.fit(module, train_loader)
     """
 
     def __new__(cls, *_: Any, **__: Any) -> Snapshots:  # noqa: PYI034 - Self needs Python 3.11
-        """Create an instance that the `Trainer` of `pytorch_lightning` accepts too, if that package is in use."""
-        other_package = sys.modules.get("pytorch_lightning")
-        needs_other_base = cls is Snapshots and other_package is not None and other_package.Callback is not Callback
-        return object.__new__(_for_both_packages() if needs_other_base else cls)
+        """Create an instance that also works with the standalone package `pytorch_lightning`, if that is imported."""
+        standalone_package = sys.modules.get("pytorch_lightning")
+        needs_both_bases = (
+            cls is Snapshots and standalone_package is not None and standalone_package.Callback is not Callback
+        )
+        return object.__new__(_class_for_both_packages() if needs_both_bases else cls)
 
     def __init__(
         self,
@@ -63,10 +78,11 @@ class Snapshots(Callback):  # type: ignore[misc]
         skip_frozen: Collection[str] = (),
     ) -> None:
         if path is None:
-            raise StateUsageError("path=None: Snapshots needs a folder that all nodes share, or a URL")
+            raise StateUsageError("path=None: Snapshots needs a directory that all nodes share, or a URL")
         check_arguments(
             {"model": None}, path=path, per_rank={}, skip_frozen=skip_frozen, save_every=save_every, overhead=overhead
         )
+
         self._path = os.fspath(path).rstrip("/")
         self._options = {
             "save_every": save_every,
@@ -74,93 +90,102 @@ class Snapshots(Callback):  # type: ignore[misc]
             "overhead": overhead,
             "skip_frozen": list(skip_frozen),
         }
-        self._fit: Fit | None = None
+        self._session: FitSession | None = None
         self._finished_fits = 0
 
     def setup(self, trainer: Any, _module: Any, stage: str) -> None:
-        """Begin a call of `fit`."""
+        """Start a session if Lightning is setting up `fit` for real training."""
         if stage != "fit" or trainer.fast_dev_run or _is_tuning(trainer):
             return
+
         _check_world_size(trainer)
         if sum(isinstance(callback, Snapshots) for callback in trainer.callbacks) > 1:
             raise StateUsageError("the Trainer has several Snapshots callbacks. Keep only one of them")
-        # The state must be loaded before the other callbacks start, and saved before they finish.
+
+        # Run first, so that the state is loaded before the other callbacks start, and saved before they finish.
         trainer.callbacks = [self, *(callback for callback in trainer.callbacks if callback is not self)]
-        # After a restart, the program repeats its earlier calls of `fit`, and each must find its own final state.
+
+        # A program may call `fit` several times, and repeats all calls after a restart. Each call has its own path, so
+        # that a completed call finds its own final state.
         path = f"{self._path}/fit-{self._finished_fits + 1}" if self._finished_fits else self._path
-        self._fit = Fit(trainer, path, self._options)
-        self._fit.set_up()
+        self._session = FitSession(trainer, path, self._options)
+        self._session.set_up()
 
     def on_fit_start(self, *_: Any) -> None:
         """Load the saved state."""
-        if self._fit is not None:
-            self._fit.on_fit_start()
+        if self._session is not None:
+            self._session.on_fit_start()
 
     def on_train_start(self, *_: Any) -> None:
         """Restore the step and the epoch."""
-        if self._fit is not None:
-            self._fit.on_train_start()
+        if self._session is not None:
+            self._session.on_train_start()
 
     def on_train_epoch_start(self, *_: Any) -> None:
         """Restore the position in the data."""
-        if self._fit is not None:
-            self._fit.on_train_epoch_start()
+        if self._session is not None:
+            self._session.on_train_epoch_start()
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-        """Report the step, if this release of Lightning offers no earlier place for that."""
-        if self._fit is not None and support.lacks(trainer, support.ADVANCE):
-            self._fit.before_batch()
+        """Handle the step boundary here if this Lightning version lacks `advance`, which is normally wrapped."""
+        if self._session is not None and support.missing_attributes(trainer, support.ADVANCE):
+            self._session.before_batch()
 
     def on_validation_batch_end(self, *_: Any, **__: Any) -> None:
         """Report progress, so that a long validation doesn't count as a hang."""
         get_context().progress()
-        if self._fit is not None:
-            self._fit.loaders.has_validated = True
+        if self._session is not None:
+            self._session.loaders.has_validated = True
 
     def on_test_batch_end(self, *_: Any, **__: Any) -> None:
-        """Report progress."""
+        """Report progress, so that a long test doesn't count as a hang."""
         get_context().progress()
 
     def on_predict_batch_end(self, *_: Any, **__: Any) -> None:
-        """Report progress."""
+        """Report progress, so that a long prediction doesn't count as a hang."""
         get_context().progress()
 
     def on_save_checkpoint(self, _trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
-        """Add the order of the data to a Lightning checkpoint, so that it can be resumed in the middle of an epoch."""
-        if self._fit is not None and (position := self._fit.position()) is not None:
+        """Add the data order to a Lightning checkpoint, so that training can resume in the middle of an epoch."""
+        if self._session is None:
+            return
+        position = self._session.data_position()
+        if position is not None:
             checkpoint[CHECKPOINT_KEY] = position
 
     def on_train_end(self, *_: Any) -> None:
         """Save the final state."""
-        if self._fit is not None:
-            self._fit.on_train_end()
+        if self._session is not None:
+            self._session.on_train_end()
 
     def on_exception(self, trainer: Any, _module: Any, exception: BaseException) -> None:
-        """End a call of `fit` without saving, because a step may be half done."""
+        """Close the session without saving, because the current step may be incomplete."""
         self._release()
         if isinstance(exception, PlannedExit):
-            for logger in trainer.loggers:  # Lightning is about to tell each logger that the training has failed.
+            # Lightning is about to tell each logger that training has failed, but a planned exit isn't a failure.
+            for logger in trainer.loggers:
                 undo = contextlib.ExitStack()
                 support.wrap_method(undo, logger, "finalize", functools.partial(_finalize_as_success, undo))
 
     def teardown(self, *_: Any, **__: Any) -> None:
-        """End a call of `fit`."""
-        if self._fit is not None:
+        """Close the session after `fit` has completed."""
+        if self._session is not None:
             self._finished_fits += 1
         self._release()
 
     def _release(self) -> None:
-        fit = self._fit
-        self._fit = None
-        if fit is not None:
-            fit.release()
+        session = self._session
+        self._session = None
+        if session is not None:
+            session.release()
 
 
 @functools.cache
-def _for_both_packages() -> type[Snapshots]:
+def _class_for_both_packages() -> type[Snapshots]:
     """Return a subclass that is also a callback of `pytorch_lightning`, which is a copy of `lightning.pytorch`."""
 
     def reduce(callback: Snapshots) -> tuple[Any, ...]:
+        # pickle can't import this dynamic class. The placeholder path is overwritten by the pickled attributes.
         return Snapshots, ("unpickled",), vars(callback)
 
     bases = (Snapshots, sys.modules["pytorch_lightning"].Callback)
@@ -168,14 +193,20 @@ def _for_both_packages() -> type[Snapshots]:
 
 
 def _finalize_as_success(undo: contextlib.ExitStack, finalize: Callable[[str], None], _status: str) -> None:
+    """Stand in for one call of a logger's `finalize`, and report success regardless of the given status."""
     undo.close()
     finalize("success")
 
 
 def _is_tuning(trainer: Any) -> bool:
-    """Return whether this call of `fit` runs trials, whose steps must not be saved."""
-    finders = [item for item in trainer.callbacks if support.is_a(item, "LearningRateFinder", "BatchSizeFinder")]
-    if finders and not any(getattr(finder, support.TUNER_MARK, False) for finder in finders):
+    """Return whether `fit` searches for a learning rate or a batch size. Such trial steps must not be saved."""
+    finders = [
+        callback
+        for callback in trainer.callbacks
+        if support.is_instance_by_name(callback, "LearningRateFinder", "BatchSizeFinder")
+    ]
+    is_called_by_tuner = any(getattr(finder, support.TUNER_FLAG, False) for finder in finders)
+    if finders and not is_called_by_tuner:
         warn_once(
             f"Snapshots saves nothing, because {type(finders[0]).__name__} runs trials inside of fit, so a failure"
             " costs the whole training. Remove that callback, and use lightning's Tuner before fit",
@@ -185,10 +216,12 @@ def _is_tuning(trainer: Any) -> bool:
 
 
 def _check_world_size(trainer: Any) -> None:
-    launched = get_context().world_size
-    if launched > 1 and trainer.world_size != launched:
+    """Raise `StateUsageError` if the Trainer isn't configured for the number of ranks that were launched."""
+    launched_ranks = get_context().world_size
+    if launched_ranks > 1 and trainer.world_size != launched_ranks:
         raise StateUsageError(
-            f"the launcher has started {launched} ranks, but the Trainer has the world size {trainer.world_size}, so"
-            " the ranks wouldn't train together. Create it with devices=int(os.environ['LOCAL_WORLD_SIZE']),"
+            f"the launcher has started {launched_ranks} ranks, but the Trainer has the world size"
+            f" {trainer.world_size}, so the ranks wouldn't train together."
+            " Create it with devices=int(os.environ['LOCAL_WORLD_SIZE']),"
             " num_nodes=int(os.environ['GROUP_WORLD_SIZE']) and a distributed strategy, such as strategy='ddp'"
         )

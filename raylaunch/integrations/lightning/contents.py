@@ -1,7 +1,11 @@
-"""The parts of a training that State saves, and their restoration.
+"""Saves and restores the parts of a Lightning training other than the weights and the optimizer state.
 
-State saves the module and the optimizers itself. This module has the rest of a Lightning checkpoint, and the facts that
-Lightning's checkpoints lack, such as the parameters that a callback has unfrozen.
+State handles the module and the optimizers directly. `FitSession` and `PendingResume` use this module for the rest:
+
+- The *extras* are the remaining contents of a Lightning checkpoint, such as the states of callbacks and schedulers,
+  together with the logged metrics.
+- The *structure* is what fine-tuning may change besides values: which parameters are frozen, which submodules are in
+  training mode, and which parameter groups were added to the optimizers.
 """
 
 from __future__ import annotations
@@ -9,41 +13,45 @@ from __future__ import annotations
 import collections
 import copy
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import torch
 
-from raylaunch.integrations.lightning.support import CHECKPOINT_ATTRIBUTES, is_a
+from raylaunch.integrations.lightning.support import CHECKPOINT_ATTRIBUTES, is_instance_by_name
 from raylaunch.state.objects import unwrapped_names
 from raylaunch.state.tensors import local_part
 
-#: Tensors up to this size are saved by each rank. Scores and statistics often differ between the ranks, which State
-#: doesn't allow for the tensors that it saves only once.
-_SMALL_BYTES = 8192
+#: Tensors up to this size are converted to plain values, which every rank saves for itself. State saves an ordinary
+#: tensor only once and requires it to be equal on all ranks, but scores and statistics often differ between ranks.
+_SMALL_TENSOR_BYTES = 8192
 #: The hooks that run again before the first step of a resumed training.
 _REPEATED_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
-#: The attributes of submodules that freezing changes.
-_MODES = ("training", "track_running_stats")
-#: State's names of the facts that `load_structure` restores.
+#: The attributes that change when a submodule is frozen.
+_MODE_ATTRIBUTES = ("training", "track_running_stats")
+#: State normally compares these properties with the saved state. Here `load_structure` restores them instead.
 RESTORED_PROPERTIES = ("requires_grad", "sizes of the groups")
 
 
 class ComputedEntry:
-    """An entry of State that is computed for each snapshot. The caller applies the loaded contents itself."""
+    """A State entry whose contents are computed by a function at each snapshot.
+
+    Loading the entry only stores the contents in `pinned_contents`. The caller applies them to the Trainer.
+    """
 
     def __init__(self, compute: Callable[[], dict[str, Any]]) -> None:
         self._compute = compute
-        #: The contents until training runs, or else None. Before that, a callback may be unable to give its state.
-        self.held: dict[str, Any] | None = {}
+        #: Until training starts, `state_dict` returns these contents, because a callback may be unable to provide its
+        #: state that early. The caller then sets this attribute to None.
+        self.pinned_contents: dict[str, Any] | None = {}
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the contents."""
-        return self._compute() if self.held is None else self.held
+        """Return the pinned contents, if there are any, or else compute the current contents."""
+        return self._compute() if self.pinned_contents is None else self.pinned_contents
 
     def load_state_dict(self, contents: dict[str, Any]) -> None:
-        """Hold the loaded contents."""
-        self.held = contents
+        """Store the loaded contents without applying them."""
+        self.pinned_contents = contents
 
 
 class SmallTensor:
@@ -57,6 +65,7 @@ class SmallTensor:
 
 
 def _map_values(value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Apply `convert` to each leaf of nested dicts, lists and tuples, and return the results in the same structure."""
     if type(value) in (dict, collections.OrderedDict):
         return type(value)((key, _map_values(item, convert)) for key, item in value.items())
     if type(value) in (list, tuple):
@@ -65,54 +74,77 @@ def _map_values(value: Any, convert: Callable[[Any], Any]) -> Any:
 
 
 def _pack(value: Any) -> Any:
-    is_small = type(value) is torch.Tensor and value.layout is torch.strided and value.nbytes <= _SMALL_BYTES
+    """Convert a small dense tensor to a `SmallTensor`. Return any other value unchanged."""
+    is_small = type(value) is torch.Tensor and value.layout is torch.strided and value.nbytes <= _SMALL_TENSOR_BYTES
     return SmallTensor(value) if is_small else value
 
 
 def _unpacked_copy(value: Any, device: torch.device) -> Any:
+    """Return a copy of a value, converting a `SmallTensor` back to a tensor."""
     if isinstance(value, SmallTensor):
         tensor = torch.tensor(value.values, dtype=value.dtype, device="cpu" if value.is_on_cpu else device)
         return tensor.reshape(value.shape)
     return value.detach().clone() if isinstance(value, torch.Tensor) else copy.deepcopy(value)
 
 
-# -- callbacks, schedulers, the data module and the hooks ------------------------------------------------------------
+# -- the extras ------------------------------------------------------------------------------------------------------
 
 
 def _stateful_objects(trainer: Any) -> dict[str, Any]:
-    """Return the objects whose state dicts belong to a checkpoint, under the keys that Lightning uses."""
+    """Return the precision plugin and the data module, by their keys in a Lightning checkpoint."""
     owners = [owner for owner in (trainer.precision_plugin, trainer.datamodule) if owner is not None]
     return {type(owner).__qualname__: owner for owner in owners}
 
 
-def _checkpoint_writers(trainer: Any) -> list[Any]:
-    return [callback for callback in trainer.callbacks if is_a(callback, "ModelCheckpoint")]
+def _checkpoint_callbacks(trainer: Any) -> list[Any]:
+    return [callback for callback in trainer.callbacks if is_instance_by_name(callback, "ModelCheckpoint")]
 
 
 def _recomputed_items(trainer: Any) -> dict[str, Any]:
     """Return the items of a checkpoint that hooks may expect, but that needn't be saved."""
-    package = next(cls for cls in type(trainer).__mro__ if cls.__name__ == "Trainer" and "lightning" in cls.__module__)
+    # The Trainer comes from either `lightning` or `pytorch_lightning`, and the user may have subclassed it.
+    trainer_class = next(
+        cls for cls in type(trainer).__mro__ if cls.__name__ == "Trainer" and "lightning" in cls.__module__
+    )
+    package_name = trainer_class.__module__.partition(".")[0]
     return {
-        "pytorch-lightning_version": sys.modules[package.__module__.partition(".")[0]].__version__,
+        "pytorch-lightning_version": sys.modules[package_name].__version__,
         "hyper_parameters": dict(trainer.lightning_module.hparams),
         "optimizer_states": [optimizer.state_dict() for optimizer in trainer.optimizers],
     }
 
 
+def _nonempty_states(owners: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+    """Return the state dict of each object under its key. Empty states are omitted, as in Lightning."""
+    states = {}
+    for key, owner in owners:
+        state = owner.state_dict()
+        if state:
+            states[key] = state
+    return states
+
+
+def _checkpoint_attributes(callback: Any) -> dict[str, Any]:
+    """Return the attributes of a `ModelCheckpoint` that its state dict doesn't restore."""
+    return {name: getattr(callback, name) for name in CHECKPOINT_ATTRIBUTES if hasattr(callback, name)}
+
+
 def save_extras(trainer: Any) -> dict[str, Any]:
-    """Return what a Lightning checkpoint has beside the module's weights and the optimizers."""
+    """Return the logged metrics and the contents of a Lightning checkpoint, without the weights and the optimizers."""
     module = trainer.lightning_module
     weights = module.state_dict()
     recomputed = _recomputed_items(trainer)
+
+    # Build a complete checkpoint first, because the `on_save_checkpoint` hooks may read or change any item.
     checkpoint = {
         **recomputed,
         "epoch": trainer.current_epoch,
         "global_step": trainer.global_step,
         "state_dict": dict(weights),
         "loops": {"fit_loop": trainer.fit_loop.state_dict()},
-        "callbacks": {callback.state_key: state for callback in trainer.callbacks if (state := callback.state_dict())},
+        "callbacks": _nonempty_states((callback.state_key, callback) for callback in trainer.callbacks),
         "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
-        **{key: state for key, owner in _stateful_objects(trainer).items() if (state := owner.state_dict())},
+        **_nonempty_states(_stateful_objects(trainer).items()),
     }
     for callback in trainer.callbacks:
         callback.on_save_checkpoint(trainer, module, checkpoint)
@@ -120,29 +152,29 @@ def save_extras(trainer: Any) -> dict[str, Any]:
 
     for key in recomputed:
         checkpoint.pop(key, None)
-    # A hook may have replaced weights, for example by their average. Unchanged weights are saved as None.
+    # Keep only the weights that a hook has replaced, for example with an average. None marks an unchanged weight.
     checkpoint["state_dict"] = {
         name: None if value is weights.get(name) else value for name, value in checkpoint.get("state_dict", {}).items()
     }
+
     extras = {
         "checkpoint": checkpoint,
         "callback_metrics": dict(trainer.callback_metrics),
         "logged_metrics": dict(trainer.logged_metrics),
         "writers": {
-            writer.state_key: {name: getattr(writer, name) for name in CHECKPOINT_ATTRIBUTES if hasattr(writer, name)}
-            for writer in _checkpoint_writers(trainer)
+            callback.state_key: _checkpoint_attributes(callback) for callback in _checkpoint_callbacks(trainer)
         },
     }
     return dict(_map_values(extras, _pack))
 
 
-def load_extras(trainer: Any, saved: dict[str, Any], *, default_writers: Collection[Any]) -> None:
-    """Load a copy of the result of `save_extras`, in Lightning's order. The loop's counters aren't loaded.
+def load_extras(trainer: Any, saved: dict[str, Any], *, callbacks_without_dirpath: Collection[Any]) -> None:
+    """Restore the extras, in the order in which Lightning loads a checkpoint. The loop's counters aren't restored.
 
     Args:
         trainer: The `Trainer`.
-        saved: The result of `save_extras`.
-        default_writers: The instances of `ModelCheckpoint` for which the user has chosen no folder.
+        saved: The result of `save_extras`. It is copied, so it can be loaded more than once.
+        callbacks_without_dirpath: The `ModelCheckpoint` callbacks that the user created without a `dirpath`.
     """
     module = trainer.lightning_module
     extras = _map_values(saved, lambda value: _unpacked_copy(value, trainer.strategy.root_device))
@@ -151,98 +183,121 @@ def load_extras(trainer: Any, saved: dict[str, Any], *, default_writers: Collect
     checkpoint["state_dict"] = {
         name: weights.get(name) if value is None else value for name, value in checkpoint["state_dict"].items()
     }
+
     module.on_load_checkpoint(checkpoint)
     for key, owner in _stateful_objects(trainer).items():
         if key in checkpoint:
             owner.load_state_dict(checkpoint[key])
+
     for callback in trainer.callbacks:
         callback.on_load_checkpoint(trainer, module, checkpoint)
     for callback in trainer.callbacks:
-        if state := checkpoint.get("callbacks", {}).get(callback.state_key):
-            # The default folder contains the logger's version, which is new in each process. In another folder,
-            # `ModelCheckpoint` would forget its best score.
-            if callback in default_writers:
+        state = checkpoint.get("callbacks", {}).get(callback.state_key)
+        if state:
+            # The default directory contains the logger's version number, which changes with each restart. Keep the
+            # saved directory, because `ModelCheckpoint` forgets its best score when its directory changes.
+            if callback in callbacks_without_dirpath:
                 callback.dirpath = state.get("dirpath", callback.dirpath)
             callback.load_state_dict(state)
-    for writer in _checkpoint_writers(trainer):
-        vars(writer).update(extras["writers"].get(writer.state_key, {}))
+    for callback in _checkpoint_callbacks(trainer):
+        vars(callback).update(extras["writers"].get(callback.state_key, {}))
+
     for config, state in zip(trainer.lr_scheduler_configs, checkpoint.get("lr_schedulers", ()), strict=False):
         config.scheduler.load_state_dict(state)
     trainer.callback_metrics.update(extras["callback_metrics"])
     trainer.logged_metrics.update(extras["logged_metrics"])
 
 
-# -- the module and the optimizers -----------------------------------------------------------------------------------
+# -- the structure ---------------------------------------------------------------------------------------------------
 
 
-def _parameters(module: torch.nn.Module) -> dict[str, Any]:
+def _parameters_by_name(module: torch.nn.Module) -> dict[str, Any]:
     return dict(module.named_parameters())
 
 
 def save_structure(trainer: Any, *, first_group_counts: list[int]) -> dict[str, Any]:
-    """Return the frozen parameters, the modes of the submodules, and the groups that were added to the optimizers."""
+    """Return which parameters are frozen, the modes of the submodules, and the added parameter groups.
+
+    `first_group_counts` contains the number of parameter groups that each optimizer had when training began.
+    """
     module = trainer.lightning_module
-    parameters = _parameters(module)
+    parameters = _parameters_by_name(module)
     names = {id(parameter): name for name, parameter in parameters.items()}
-    added_groups = [
-        [
-            {**_map_values(group, _pack), "params": [names.get(id(parameter)) for parameter in group["params"]]}
-            for group in optimizer.param_groups[count:]
-        ]
-        for optimizer, count in zip(trainer.optimizers, first_group_counts, strict=True)
-    ]
+
+    added_groups = []
+    for optimizer, initial_count in zip(trainer.optimizers, first_group_counts, strict=True):
+        groups = []
+        for group in optimizer.param_groups[initial_count:]:
+            parameter_names = [names.get(id(parameter)) for parameter in group["params"]]
+            groups.append({**_map_values(group, _pack), "params": parameter_names})
+        added_groups.append(groups)
+
+    modes = {}
+    for name, child in module.named_modules():
+        attributes = vars(child)
+        modes[name] = {mode: attributes[mode] for mode in _MODE_ATTRIBUTES if mode in attributes}
+
     return {
         "requires_grad": {name: parameter.requires_grad for name, parameter in parameters.items()},
-        "modes": {
-            name: {mode: vars(child)[mode] for mode in _MODES if mode in vars(child)}
-            for name, child in module.named_modules()
-        },
+        "modes": modes,
         "first_group_counts": first_group_counts,
         "added_groups": added_groups,
     }
 
 
 def load_structure(trainer: Any, structure: dict[str, Any]) -> None:
-    """Apply the result of `save_structure`. State then finds the groups for which it has saved optimizer state."""
+    """Restore the result of `save_structure`. The parameter groups must exist before State loads the optimizers."""
     module = trainer.lightning_module
-    parameters = _parameters(module)
+    parameters = _parameters_by_name(module)
     for name, parameter in parameters.items():
         parameter.requires_grad_(structure["requires_grad"].get(name, parameter.requires_grad))
     for name, child in module.named_modules():
         vars(child).update(structure["modes"].get(name, {}))
+
     saved_groups = zip(structure["first_group_counts"], structure["added_groups"], strict=True)
-    for optimizer, (count, groups) in zip(trainer.optimizers, saved_groups, strict=False):
-        for group in groups[max(0, len(optimizer.param_groups) - count) :]:
+    for optimizer, (initial_count, added_groups) in zip(trainer.optimizers, saved_groups, strict=False):
+        already_added_count = max(0, len(optimizer.param_groups) - initial_count)
+        for group in added_groups[already_added_count:]:
             options = _map_values(group, lambda value: _unpacked_copy(value, trainer.strategy.root_device))
             options["params"] = [parameters[name] for name in group["params"] if name in parameters]
             optimizer.param_groups.append(options)
 
 
 def peft_keys(module: torch.nn.Module) -> list[str]:
-    """Return State's keys of the PEFT models that are being trained. A PEFT model that is all frozen may be an EMA."""
-    unwrapped = unwrapped_names(module)
-    return [
-        unwrapped(f"model.{name}.").strip(".")
-        for name, child in module.named_modules()
-        if "peft_config" in vars(child) and any(parameter.requires_grad for parameter in child.parameters())
-    ]
+    """Return the State keys, such as "model.backbone", of the PEFT models that are being trained.
+
+    A completely frozen PEFT model is omitted. It may be a moving average, whose weights change and must be saved.
+    """
+    unwrap_name = unwrapped_names(module)
+    keys = []
+    for name, child in module.named_modules():
+        is_peft_model = "peft_config" in vars(child)
+        if is_peft_model and any(parameter.requires_grad for parameter in child.parameters()):
+            keys.append(unwrap_name(f"model.{name}.").strip("."))
+    return keys
 
 
-class Backup:
-    """The loaded weights and hyperparameters, which are restored again after the hooks that a resume repeats."""
+class ModelBackup:
+    """A copy of the weights and the optimizers' parameter groups, taken just after State has loaded them.
+
+    A resume runs hooks such as `on_train_start` a second time, and `restore` undoes their changes. The weights are
+    copied only if the program has a hook that might change them.
+    """
 
     def __init__(self, trainer: Any, *, skip_frozen: Collection[str]) -> None:
         self._trainer = trainer
         self._groups = [[(group, dict(group)) for group in optimizer.param_groups] for optimizer in trainer.optimizers]
         self._weights: dict[str, torch.Tensor] = {}
+
         module = trainer.lightning_module
-        if not any(_has_own_start_hook(owner) for owner in (module, *trainer.callbacks)):
+        if not any(_has_custom_start_hook(owner) for owner in (module, *trainer.callbacks)):
             return
-        unwrapped = unwrapped_names(module)
+
+        unwrap_name = unwrapped_names(module)
         prefixes = tuple(f"{key}." for key in skip_frozen)
         for name, value in module.state_dict(keep_vars=True).items():
             is_frozen = isinstance(value, torch.nn.Parameter) and not value.requires_grad
-            is_skipped = is_frozen and f"model.{unwrapped(name)}".startswith(prefixes)
+            is_skipped = is_frozen and f"model.{unwrap_name(name)}".startswith(prefixes)
             if isinstance(value, torch.Tensor) and not is_skipped:
                 self._weights[name] = local_part(value.detach()).to("cpu", copy=True)
 
@@ -250,15 +305,18 @@ class Backup:
         """Undo the changes since the backup was made."""
         for optimizer, groups in zip(self._trainer.optimizers, self._groups, strict=True):
             optimizer.param_groups[:] = [group for group, _ in groups]
-            for group, items in groups:
-                group.update(items)
+            for group, saved_options in groups:
+                group.update(saved_options)
+
         weights = self._trainer.lightning_module.state_dict()
         for name, value in self._weights.items():
             local_part(weights[name]).copy_(value)
 
 
-def _has_own_start_hook(owner: Any) -> bool:
-    """Return whether a module or a callback has code of the user that runs again after a resume."""
-    modules = [getattr(getattr(owner, hook), "__module__", None) or "" for hook in _REPEATED_HOOKS]
-    is_library = [name.startswith(("lightning.", "pytorch_lightning.", "raylaunch.")) for name in modules]
-    return not all(is_library) or is_a(owner, "BaseFinetuning")
+def _has_custom_start_hook(owner: Any) -> bool:
+    """Return whether a module or callback runs user code in one of the hooks that a resume repeats."""
+    for hook_name in _REPEATED_HOOKS:
+        defining_module = getattr(getattr(owner, hook_name), "__module__", None) or ""
+        if not defining_module.startswith(("lightning.", "pytorch_lightning.", "raylaunch.")):
+            return True
+    return is_instance_by_name(owner, "BaseFinetuning")  # Its hooks belong to Lightning, but call the user's methods.

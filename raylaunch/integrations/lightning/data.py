@@ -1,7 +1,13 @@
-"""Resumes the training loader in the middle of an epoch, at any world size.
+"""A batch sampler that resumes the training loader in the middle of an epoch, at any world size.
 
-The batches of an epoch are those that the ranks had at the training's first world size. At another size, these same
-batches are dealt out to the present ranks. So each step keeps its samples, and each batch keeps its weight in the loss.
+loader.py installs `ResumableBatchSampler` in each training loader. The sampler solves two problems.
+
+To repeat the order of an interrupted epoch, it records the states of the random generators at the moment when the epoch
+is shuffled. After a restart, it shuffles again from those states and skips the finished batches.
+
+To keep the steps the same at a new world size, it computes the batches that all ranks would have had at the *initial*
+world size, with which training began. It then distributes these batches round-robin among the current ranks. Each step
+thus keeps its samples, and each batch keeps its weight in the loss.
 """
 
 from __future__ import annotations
@@ -11,7 +17,7 @@ import itertools
 import math
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import (
@@ -31,14 +37,15 @@ from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.lightning.support import WRAPPED_SAMPLER
 from raylaunch.state.generators import derive_seed
 
-#: These samplers determine their order when the first index is taken, from torch's generator or from their own.
+#: These samplers shuffle when their first index is requested, using either torch's global generator or their own.
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Order:
-    """The settings that determine the batches of all ranks."""
+class BatchOrder:
+    """The settings that determine the batches of all ranks. The fields are saved in checkpoints."""
 
+    #: The number of data-parallel ranks for which the batches are formed.
     ranks: int
     batch_size: int
     #: The number of samples in an epoch.
@@ -51,155 +58,196 @@ class Order:
     drop_last: bool = False
 
 
-def problem_of_loader(loader: Any, *, rank: int, ranks: int) -> str:
-    """Return the reason why the position of a loader can't be restored, or ""."""
+class _ResumePoint(NamedTuple):
+    """Where the next iteration of a `ResumableBatchSampler` begins."""
+
+    position: dict[str, Any]
+    finished_batches: int
+
+
+def loader_fallback_reason(loader: Any, *, rank: int, world_size: int) -> str | None:
+    """Return the reason why a loader can't resume in the middle of an epoch, or None if it can."""
     if not isinstance(loader, DataLoader) or type(loader).__iter__ is not DataLoader.__iter__:
         return f"the training loader is a {type(loader).__name__}"
     if isinstance(loader.dataset, IterableDataset):
         return "the training data set is iterable"
     if type(loader.batch_sampler) is not BatchSampler:
         return "the training loader doesn't form its batches with torch's BatchSampler"
+
     sampler = loader.batch_sampler.sampler
-    chooser = _chooser(sampler)
-    if chooser is not None and type(chooser) not in (SequentialSampler, *_RANDOM_SAMPLERS):
-        return f"the order of the sampler {type(chooser).__name__} is unknown"
-    place = (sampler.rank, sampler.num_replicas) if isinstance(sampler, DistributedSampler) else (0, 1)
-    if place != (rank, ranks):
+    base_sampler = _base_sampler(sampler)
+    if base_sampler is not None and type(base_sampler) not in (SequentialSampler, *_RANDOM_SAMPLERS):
+        return f"the order of the sampler {type(base_sampler).__name__} is unknown"
+
+    if isinstance(sampler, DistributedSampler):
+        is_sharded_correctly = sampler.rank == rank and sampler.num_replicas == world_size
+    else:
+        is_sharded_correctly = rank == 0 and world_size == 1
+    if not is_sharded_correctly:
         return "no DistributedSampler divides the training data among the data-parallel ranks"
-    return ""
+    return None
 
 
-def with_batches(loader: Any, batches: Batches) -> Any:
-    """Return a copy of a loader with another batch sampler. The constructor of a subclass has unknown arguments."""
-    duplicate = copy.copy(loader)
-    vars(duplicate)["batch_sampler"] = batches  # A DataLoader refuses an assignment.
-    torch_private.forget_persistent_workers(duplicate)
-    return duplicate
+def with_batch_sampler(loader: Any, batch_sampler: ResumableBatchSampler) -> Any:
+    """Return a copy of a loader that uses the given batch sampler."""
+    # Copy the loader instead of constructing it, because a subclass may take unknown arguments.
+    new_loader = copy.copy(loader)
+    vars(new_loader)["batch_sampler"] = batch_sampler  # DataLoader forbids assigning this attribute.
+    torch_private.forget_persistent_workers(new_loader)
+    return new_loader
 
 
-def _chooser(sampler: Any) -> Any:
-    """Return the sampler that chooses the samples before they are divided, or None if all samples are used."""
+def _base_sampler(sampler: Any) -> Any:
+    """Return the sampler that selects the samples before they are divided among the ranks.
+
+    The result is None for a plain `DistributedSampler`, which divides the whole data set.
+    """
     if type(sampler).__name__ == "DistributedSamplerWrapper":
         return getattr(sampler.dataset, WRAPPED_SAMPLER, sampler)
     return None if type(sampler) is DistributedSampler else sampler
 
 
-class Batches:
-    """A batch sampler that records how an epoch's order was drawn, and can repeat that order from a given batch.
+class ResumableBatchSampler:
+    """A batch sampler that records how an epoch was shuffled, and can replay the epoch from any batch.
 
     Args:
-        loader: A loader for which `problem_of_loader` finds nothing.
-        trainer: The `Trainer`, which knows the epoch.
+        loader: A supported loader, that is, one for which `loader_fallback_reason` returns None.
+        trainer: The `Trainer`, which provides the current epoch.
         rank: The data-parallel rank.
-        ranks: The number of data-parallel ranks.
-        first_order: The order with which the training began, or None if it begins now.
-        limit: The user's `limit_train_batches`. It is applied here only at another world size.
+        world_size: The number of data-parallel ranks.
+        initial_order: The saved order with which training began, or None if training is beginning now.
+        limit: The user's `limit_train_batches`. At the initial world size, Lightning applies the limit. At any other
+            size, this class applies it.
     """
 
     def __init__(
-        self, loader: Any, *, trainer: Any, rank: int, ranks: int, first_order: Order | None, limit: float
+        self, loader: Any, *, trainer: Any, rank: int, world_size: int, initial_order: BatchOrder | None, limit: float
     ) -> None:
-        self._original = loader.batch_sampler
-        # Lightning calls `set_epoch` of this attribute, and programs read the other two.
-        self.sampler = self._original.sampler
-        self.batch_size = self._original.batch_size
-        self.drop_last = self._original.drop_last
+        self._original_batch_sampler = loader.batch_sampler
+        # Mirror BatchSampler's attributes: Lightning calls `sampler.set_epoch`, and user code may read the others.
+        self.sampler = self._original_batch_sampler.sampler
+        self.batch_size = self._original_batch_sampler.batch_size
+        self.drop_last = self._original_batch_sampler.drop_last
+
         self._trainer = trainer
         self._rank = rank
-        self._ranks = ranks
-        self._chooser = _chooser(self.sampler)
-        self.order = self._own_order()
-        # With a single rank, Lightning may use no DistributedSampler at all.
-        self._is_dealt = first_order is not None and (
-            first_order.ranks != ranks or (first_order.seed is None) != (self.order.seed is None)
-        )
-        if first_order is not None and self._is_dealt:
-            self._adopt(first_order, generator=loader.generator)
-        self._limit = limit if self.order.ranks != ranks else 1.0
-        generators = (loader.generator, getattr(self._chooser, "generator", None))
-        self._generators = [generator for generator in dict.fromkeys(generators) if generator is not None]
-        #: The states of the generators when the current order was drawn, or None if that is still to come.
-        self._draw: dict[str, Any] | None = None
-        #: The saved position and the number of finished batches, until the resumed epoch has begun.
-        self._resumption: tuple[dict[str, Any], int] | None = None
-        #: Whether the loader's iterator is older than the last call of `resume`.
-        self.is_stale = False
+        self._world_size = world_size
+        self._base_sampler = _base_sampler(self.sampler)
+        self.order = self._order_of_loader()
 
-    def _own_order(self) -> Order:
-        order = Order(
-            ranks=self._ranks,
+        #: Whether this class forms the batches itself, instead of passing on the original sampler's batches.
+        self._is_redistributed = False
+        if initial_order is not None:
+            has_size_changed = initial_order.ranks != world_size
+            # With a single rank, Lightning may or may not use a DistributedSampler.
+            had_distributed_sampler = initial_order.seed is not None
+            has_distributed_sampler = self.order.seed is not None
+            if has_size_changed or had_distributed_sampler != has_distributed_sampler:
+                self._is_redistributed = True
+                self._adopt_initial_order(initial_order, generator=loader.generator)
+        self._limit = limit if self.order.ranks != world_size else 1.0
+
+        # The loader and its sampler may share a generator, so remove duplicates.
+        generators = (loader.generator, getattr(self._base_sampler, "generator", None))
+        self._generators = [generator for generator in dict.fromkeys(generators) if generator is not None]
+        #: The states of the generators when the current epoch was shuffled, or None before the shuffle.
+        self._shuffle_states: dict[str, Any] | None = None
+        #: `resume` sets this attribute, and the next iteration consumes it.
+        self._resume_point: _ResumePoint | None = None
+        #: Whether the loader's iterator must be recreated, because it was created before the position was restored.
+        self.needs_new_iterator = False
+
+    def _order_of_loader(self) -> BatchOrder:
+        """Return the order that the user's loader would produce in this process."""
+        order = BatchOrder(
+            ranks=self._world_size,
             batch_size=self.batch_size,
-            length=len(self.sampler.dataset if self._chooser is None else self._chooser),
-            is_random=isinstance(self._chooser, _RANDOM_SAMPLERS),
+            length=len(self.sampler.dataset if self._base_sampler is None else self._base_sampler),
+            is_random=isinstance(self._base_sampler, _RANDOM_SAMPLERS),
         )
         if not isinstance(self.sampler, DistributedSampler):
             return order
         return replace(order, seed=self.sampler.seed, shuffle=self.sampler.shuffle, drop_last=self.sampler.drop_last)
 
-    def _adopt(self, first: Order, *, generator: torch.Generator | None) -> None:
+    def _adopt_initial_order(self, initial_order: BatchOrder, *, generator: torch.Generator | None) -> None:
+        """Switch to the order with which training began, keeping the current length of the data set."""
         batch_size = self.batch_size
-        if first.ranks != self._ranks and batch_size * self._ranks == first.batch_size * first.ranks:
-            batch_size = first.batch_size
+        has_size_changed = initial_order.ranks != self._world_size
+        has_same_total = batch_size * self._world_size == initial_order.batch_size * initial_order.ranks
+        if has_size_changed and has_same_total:
+            batch_size = initial_order.batch_size
             warn_once(
                 f"the program has adapted its batch size to the world size, but Snapshots keeps the batch size"
                 f" {batch_size}, and adapts accumulate_grad_batches instead",
                 topic="batch size",
             )
-        self.order = replace(first, length=self.order.length, batch_size=batch_size)
-        if first.is_random and not isinstance(self._chooser, _RANDOM_SAMPLERS):  # Lightning has replaced the sampler.
-            self._chooser = RandomSampler(range(self.order.length), generator=generator)
+
+        self.order = replace(initial_order, length=self.order.length, batch_size=batch_size)
+        # With several ranks, Lightning replaces a RandomSampler with a DistributedSampler. Recreate the RandomSampler.
+        if initial_order.is_random and not isinstance(self._base_sampler, _RANDOM_SAMPLERS):
+            self._base_sampler = RandomSampler(range(self.order.length), generator=generator)
 
     def position(self, *, is_in_epoch: bool) -> dict[str, Any]:
-        """Return the plain values that `resume` needs beside the number of finished batches."""
-        has_drawn = is_in_epoch and self._draw is not None
-        draw = self._draw if has_drawn else {"torch": None, "generators": self._generator_states()}
-        return {"order": asdict(self.order), "draw": draw}
+        """Return the order settings and generator states that `resume` needs, as plain values."""
+        if is_in_epoch and self._shuffle_states is not None:
+            shuffle_states = self._shuffle_states
+        else:
+            # The next shuffle is still to come, so save the current states.
+            shuffle_states = {"torch": None, "generators": self._generator_states()}
+        return {"order": asdict(self.order), "draw": shuffle_states}
 
-    def check(self, saved: Order) -> None:
+    def check_compatible(self, saved_order: BatchOrder) -> None:
         """Raise `StateUsageError` if the batch size has changed, and warn if the number of samples has changed."""
-        if saved.batch_size != self.order.batch_size:
+        if saved_order.batch_size != self.order.batch_size:
             raise StateUsageError(
-                f"the saved training has the batch size {saved.batch_size}, but the loader has {self.batch_size}, which"
-                " would change the samples of each step and the schedule. Use the old batch size, or give Snapshots"
-                " another path. At another world size, accumulate_grad_batches is adapted automatically"
+                f"the saved training has the batch size {saved_order.batch_size}, but the loader has"
+                f" {self.batch_size}, which would change the samples of each step and the schedule."
+                " Use the old batch size, or give Snapshots another path."
+                " At another world size, accumulate_grad_batches is adapted automatically"
             )
-        if saved.length != self.order.length:
+        if saved_order.length != self.order.length:
             warn_once(
-                f"an epoch had {saved.length} samples, and has {self.order.length} now. The order of the samples"
+                f"an epoch had {saved_order.length} samples, and has {self.order.length} now. The order of the samples"
                 " changes, so the current epoch may repeat or skip some",
                 topic="data length",
             )
 
-    def resume(self, position: dict[str, Any], *, finished: int) -> None:
-        """Let the next iteration repeat the order of a saved position, without its first `finished` batches."""
+    def resume(self, position: dict[str, Any], *, finished_batches: int) -> None:
+        """Make the next iteration repeat the saved order, and skip the batches that are already finished."""
         seed = position["order"]["seed"]
-        if not self._is_dealt and seed is not None and self.order.seed is not None:
-            self.sampler.seed = seed  # A program without a fixed seed has another one in each process.
+        if not self._is_redistributed and seed is not None and self.order.seed is not None:
+            # Unless the program fixes its seed, the sampler's seed differs after each restart.
+            self.sampler.seed = seed
             self.order = replace(self.order, seed=seed)
+
         self._set_generators(position["draw"])
-        self._resumption = (position, finished)
-        self.is_stale = True
+        self._resume_point = _ResumePoint(position=position, finished_batches=finished_batches)
+        self.needs_new_iterator = True
 
     def resume_between_epochs(self, position: dict[str, Any]) -> None:
-        """Restore the generators from which the next epoch's order is drawn."""
-        self.resume(position, finished=0)
-        self._resumption = None
+        """Restore the generators that will shuffle the next epoch."""
+        self.resume(position, finished_batches=0)
+        self._resume_point = None
 
-    def resume_from_checkpoint(self, position: dict[str, Any], *, finished: int, is_own: bool) -> None:
-        """Continue where the user's checkpoint was written, as far as that is known.
+    def resume_from_checkpoint(
+        self, position: dict[str, Any], *, finished_batches: int, is_same_training: bool
+    ) -> None:
+        """Continue from the position in the user's `ckpt_path`. Warn if the order of that epoch can't be repeated.
 
         Args:
             position: The position in the checkpoint. It is empty if the checkpoint was written without `Snapshots`.
-            finished: The number of finished batches of the epoch.
-            is_own: Whether this training has written the checkpoint.
+            finished_batches: The number of batches of the current epoch that this rank has finished.
+            is_same_training: Whether the checkpoint was written under a `Snapshots` callback with the same path.
         """
-        if not finished:
-            # Lightning has started the loader's workers before it has told the sampler the epoch.
-            self.is_stale = self.order.seed is not None
+        if not finished_batches:
+            # Lightning starts the loader's workers before it calls the DistributedSampler's `set_epoch`, so they may
+            # have prefetched batches of the wrong epoch.
+            self.needs_new_iterator = self.order.seed is not None
             return
+
         has_same_order = position.get("order") == asdict(self.order)
-        if is_own:
-            self.check(Order(**position["order"]))
+        if is_same_training:
+            self.check_compatible(BatchOrder(**position["order"]))
         elif not has_same_order:
             if position or self.order.is_random:
                 warn_once(
@@ -208,82 +256,101 @@ class Batches:
                     topic="unknown order",
                 )
             position = self.position(is_in_epoch=False)
-        self.resume(position, finished=finished)
+        self.resume(position, finished_batches=finished_batches)
 
     def __len__(self) -> int:
-        if not self._is_dealt:
-            return len(self._original)
-        return math.ceil(self.first_batch_count() * self.order.ranks / self._ranks)
+        if not self._is_redistributed:
+            return len(self._original_batch_sampler)
+        return math.ceil(self.initial_batch_count() * self.order.ranks / self._world_size)
 
-    def first_batch_count(self) -> int:
-        """Return the number of batches that each rank has in an epoch at the first world size."""
+    def initial_batch_count(self) -> int:
+        """Return the number of batches per rank and epoch at the initial world size, after `limit_train_batches`."""
         samples = self._samples_per_rank()
         count = samples // self.order.batch_size if self.drop_last else math.ceil(samples / self.order.batch_size)
-        return min(count, self._limit) if isinstance(self._limit, int) else int(count * self._limit)
+        if isinstance(self._limit, int):
+            return min(count, self._limit)
+        return int(count * self._limit)  # A float is a fraction of the epoch.
 
     def _samples_per_rank(self) -> int:
         order = self.order
         return order.length // order.ranks if order.drop_last else math.ceil(order.length / order.ranks)
 
     def __iter__(self) -> Iterator[list[int]]:
-        self._draw = None
-        self.is_stale = False
+        self._shuffle_states = None
+        self.needs_new_iterator = False
         return self._iterate()
 
     def _iterate(self) -> Iterator[list[int]]:
-        """Yield the batches. Like the original sampler, this generator draws only when the first batch is taken."""
-        finished = 0
+        """Yield the batches. Like torch's samplers, shuffle only when the first batch is requested."""
+        finished_batches = 0
         torch_state = None
-        if self._resumption is not None:
-            position, finished = self._resumption
-            self._resumption = None
+        if self._resume_point is not None:
+            position, finished_batches = self._resume_point
+            self._resume_point = None
             self._set_generators(position["draw"])
             torch_state = position["draw"]["torch"]
-        if torch_state is None and self._is_dealt:  # All ranks must draw alike, whatever their own seeds are.
-            seed = derive_seed(self._trainer.current_epoch)
-            torch_state = _state_of(torch.Generator().manual_seed(seed))
 
-        batches = itertools.islice(self._deal() if self._is_dealt else self._original, finished, None)
+        # To redistribute batches, all ranks must shuffle identically, even if their own seeds differ.
+        if torch_state is None and self._is_redistributed:
+            seed = derive_seed(self._trainer.current_epoch)
+            torch_state = _encode_state(torch.Generator().manual_seed(seed))
+
+        epoch_batches = self._redistributed_batches() if self._is_redistributed else self._original_batch_sampler
+        batches = itertools.islice(epoch_batches, finished_batches, None)
+        # Taking the first batch triggers the shuffle. Only the shuffle may see the substituted generator state.
         with torch.random.fork_rng(devices=[], enabled=torch_state is not None):
             if torch_state is not None:
-                _set_state(torch.default_generator, torch_state)
-            self._draw = {"torch": _state_of(torch.default_generator), "generators": self._generator_states()}
+                _restore_state(torch.default_generator, torch_state)
+            self._shuffle_states = {
+                "torch": _encode_state(torch.default_generator),
+                "generators": self._generator_states(),
+            }
             first_batch = list(itertools.islice(batches, 1))
         yield from first_batch
         yield from batches
 
-    def _deal(self) -> Iterator[list[int]]:
-        """Yield this rank's share of the batches that all ranks would have at the first world size."""
+    def _redistributed_batches(self) -> Iterator[list[int]]:
+        """Yield this rank's share of the batches that all ranks would have at the initial world size."""
         order = self.order
-        samples = list(self._chooser) if order.is_random else range(order.length)
+        # Shuffle and pad the samples exactly as DistributedSampler did at the initial world size.
+        samples = list(self._base_sampler) if order.is_random else range(order.length)
         shuffler = DistributedSampler(samples, num_replicas=1, rank=0, shuffle=order.shuffle, seed=order.seed or 0)
         shuffler.set_epoch(self._trainer.current_epoch)
         padded_length = self._samples_per_rank() * order.ranks
-        padded = [samples[index] for index in itertools.islice(itertools.cycle(shuffler), padded_length)]
-        total = self.first_batch_count() * order.ranks
-        if total % self._ranks:
+        padded_indices = itertools.islice(itertools.cycle(shuffler), padded_length)
+        padded_samples = [samples[index] for index in padded_indices]
+
+        total_batches = self.initial_batch_count() * order.ranks
+        if total_batches % self._world_size:
             warn_once(
-                f"the {total} batches of an epoch can't be divided among {self._ranks} ranks, so the epoch's last step"
-                f" repeats {-total % self._ranks} of its first batches",
+                f"the {total_batches} batches of an epoch can't be divided among {self._world_size} ranks,"
+                f" so the epoch's last step repeats {-total_batches % self._world_size} of its first batches",
                 topic="padding",
             )
-        stride = order.batch_size * order.ranks
-        for number in range(self._rank, len(self) * self._ranks, self._ranks):
-            index, first_rank = divmod(number % total, order.ranks)
-            yield padded[index * stride + first_rank : (index + 1) * stride : order.ranks]
+
+        # In each round, every initial rank took one batch. The batches are numbered by round, and then by rank.
+        samples_per_round = order.batch_size * order.ranks
+        for batch_number in range(self._rank, len(self) * self._world_size, self._world_size):
+            round_index, initial_rank = divmod(batch_number % total_batches, order.ranks)
+            start = round_index * samples_per_round + initial_rank
+            stop = (round_index + 1) * samples_per_round
+            yield padded_samples[start : stop : order.ranks]
 
     def _generator_states(self) -> list[str]:
-        return [_state_of(generator) for generator in self._generators]
+        return [_encode_state(generator) for generator in self._generators]
 
-    def _set_generators(self, draw: dict[str, Any]) -> None:
-        for generator, state in zip(self._generators, draw["generators"], strict=False):
-            _set_state(generator, state)
+    def _set_generators(self, shuffle_states: dict[str, Any]) -> None:
+        for generator, state in zip(self._generators, shuffle_states["generators"], strict=False):
+            _restore_state(generator, state)
 
 
-def _state_of(generator: torch.Generator) -> str:
-    """Return a generator's state as text, which may differ between the ranks, and which any checkpoint can hold."""
+def _encode_state(generator: torch.Generator) -> str:
+    """Return a generator's state as a hex string.
+
+    State allows a string, unlike a tensor, to differ between ranks. A string also fits into any checkpoint format.
+    """
     return bytes(generator.get_state().tolist()).hex()
 
 
-def _set_state(generator: torch.Generator, state: str) -> None:
+def _restore_state(generator: torch.Generator, state: str) -> None:
     generator.set_state(torch.frombuffer(bytearray.fromhex(state), dtype=torch.uint8))

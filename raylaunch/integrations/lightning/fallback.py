@@ -1,7 +1,8 @@
-"""Resumes from Lightning's own checkpoints, for the programs that State can't serve.
+"""Saves and resumes with Lightning's own checkpoints. `FitSession` uses this module if State doesn't support a program.
 
-Each complete checkpoint of the training is recorded in an index, whether it comes from `ModelCheckpoint` or from this
-module. So a new process finds the newest checkpoint without a `ckpt_path`, and never loads an incomplete checkpoint.
+Every completed checkpoint is recorded in an index file, whether `ModelCheckpoint` or this module wrote it. After a
+restart, the index identifies the latest checkpoint, so the user needn't pass a `ckpt_path`, and a partially written
+checkpoint is never loaded.
 """
 
 from __future__ import annotations
@@ -13,11 +14,12 @@ from typing import Any
 
 from raylaunch.context import get_context
 from raylaunch.integrations.common import warn_once
-from raylaunch.integrations.lightning.files import absolute, exists, read_json, write_json
-from raylaunch.integrations.lightning.support import CONNECTOR_NAMES, has_stopped_early, lacks
+from raylaunch.integrations.lightning.files import absolute_url, exists, read_json, write_json
+from raylaunch.integrations.lightning.support import CONNECTOR_NAMES, has_stopped_early, missing_attributes
 
-#: The index lists at most this many checkpoints. `ModelCheckpoint` may have deleted the newest ones.
-_INDEX_LENGTH = 100
+#: How many recent checkpoints the index lists. Older entries are useful because `ModelCheckpoint` may delete newer
+#: files.
+_MAX_INDEX_LENGTH = 100
 
 
 def _index_url(path: str) -> str:
@@ -25,21 +27,21 @@ def _index_url(path: str) -> str:
 
 
 def read_index(trainer: Any, path: str) -> dict[str, Any] | None:
-    """Return the index with the checkpoints that still exist, or None if there is none. All ranks call this."""
+    """Return the index without its deleted checkpoints, or None if no index exists. All ranks must call this."""
     index = read_json(_index_url(path)) if trainer.is_global_zero else None
     if index is not None:
         index["checkpoints"] = [checkpoint for checkpoint in index["checkpoints"] if exists(checkpoint["url"])]
-    shared: dict[str, Any] | None = trainer.strategy.broadcast(index)
-    return shared
+    broadcast_index: dict[str, Any] | None = trainer.strategy.broadcast(index)
+    return broadcast_index
 
 
-class Fallback:
+class CheckpointFallback:
     """Writes and finds the Lightning checkpoints of one training. All ranks call each method together.
 
     Args:
         trainer: The `Trainer`.
-        path: The path of `Snapshots`.
-        reason: Why State can't serve.
+        path: The `path` argument of `Snapshots`.
+        reason: The reason why State can't be used, for the warning.
         index: The result of `read_index`.
         save_every: The longest time between two checkpoints, in seconds.
         keep: The number of checkpoints to keep in `path`.
@@ -57,67 +59,89 @@ class Fallback:
         self._checkpoints: list[dict[str, Any]] = [] if index is None else index["checkpoints"]
         self._saved_at = time.monotonic()
         self._is_complete = False
-        text = (
+
+        message = (
             f"Snapshots falls back to Lightning's checkpoints, because {reason}. A failure now costs the steps since"
             f" the last checkpoint, which is at most {save_every:g} s old (save_every). After a restart in the middle"
             " of an epoch, samples may be repeated and others left out. Another world size changes the global batch"
         )
-        if lacks(trainer, *CONNECTOR_NAMES):
-            text += f". Training can't resume by itself: pass the newest checkpoint in {path}/lightning as ckpt_path"
-        warn_once(text, topic="fallback")
+        if missing_attributes(trainer, *CONNECTOR_NAMES):
+            message += f". Training can't resume by itself: pass the newest checkpoint in {path}/lightning as ckpt_path"
+        warn_once(message, topic="fallback")
 
     def resume(self, load: Callable[..., int], user_path: Any) -> None:
-        """Load the user's checkpoint or the newest recorded one. `load` reads a checkpoint and returns its step."""
+        """Load the latest indexed checkpoint, unless the user's checkpoint is outside the index and has a higher step.
+
+        Args:
+            load: A function that makes Lightning read a checkpoint, and returns its step. The last call takes effect.
+            user_path: The `ckpt_path` that the user passed to `fit`, or None.
+        """
         newest = self._checkpoints[-1] if self._checkpoints else None
-        is_recorded = user_path and any(absolute(user_path) == checkpoint["url"] for checkpoint in self._checkpoints)
+        is_recorded = user_path and any(
+            absolute_url(user_path) == checkpoint["url"] for checkpoint in self._checkpoints
+        )
         if newest is None or (user_path and not is_recorded):
             user_step = load(user_path)
             if newest is None or user_step > newest["step"]:
                 return
-        load(newest["url"], weights_only=False)  # This training has written the file.
+
+        # This training wrote the file, so it is safe to unpickle.
+        load(newest["url"], weights_only=False)
         if newest["has_stopped_early"]:
             self._trainer.should_stop = True
 
     def record(self, filepath: Any) -> None:
         """Add a checkpoint to the index, after all ranks have written it."""
         trainer = self._trainer
-        url = absolute(filepath)
+        url = absolute_url(filepath)
         newest = {
             "url": url,
             "step": trainer.global_step,
             "has_stopped_early": self._is_complete and has_stopped_early(trainer),
         }
-        checkpoints = [checkpoint for checkpoint in self._checkpoints if checkpoint["url"] != url] + [newest]
-        own = [checkpoint for checkpoint in checkpoints if checkpoint["url"].startswith(self._own_url(""))]
-        obsolete = own[: -self._keep]
-        recent = checkpoints[-_INDEX_LENGTH:]
-        self._checkpoints = [item for item in checkpoints if item not in obsolete and (item in recent or item in own)]
+        checkpoints = [checkpoint for checkpoint in self._checkpoints if checkpoint["url"] != url]
+        checkpoints.append(newest)
+
+        # Only the checkpoints that this class wrote are subject to `keep`. They stay indexed until they are deleted.
+        managed_prefix = self._managed_url("")
+        managed_checkpoints = [checkpoint for checkpoint in checkpoints if checkpoint["url"].startswith(managed_prefix)]
+        obsolete_checkpoints = managed_checkpoints[: -self._keep]
+        recent_checkpoints = checkpoints[-_MAX_INDEX_LENGTH:]
+        self._checkpoints = []
+        for checkpoint in checkpoints:
+            is_relevant = checkpoint in recent_checkpoints or checkpoint in managed_checkpoints
+            if is_relevant and checkpoint not in obsolete_checkpoints:
+                self._checkpoints.append(checkpoint)
         self._saved_at = time.monotonic()
+
+        # Only rank 0 writes, and only if a restart hasn't replaced it in the meantime.
         if not (trainer.is_global_zero and get_context().is_current()):
             return
         write_json(_index_url(self._path), {"reason": self._reason, "checkpoints": self._checkpoints})
-        for checkpoint in obsolete:
+        for checkpoint in obsolete_checkpoints:
             with contextlib.suppress(FileNotFoundError):
                 trainer.strategy.remove_checkpoint(checkpoint["url"])
 
     def between_steps(self) -> bool:
         """Write a checkpoint if one is due, report the step, and return whether training continues."""
         trainer = self._trainer
-        if trainer.strategy.broadcast(time.monotonic() - self._saved_at >= self._save_every):
+        is_due = time.monotonic() - self._saved_at >= self._save_every
+        if trainer.strategy.broadcast(is_due):  # Rank 0's clock decides for all ranks.
             self.save()
         total = trainer.max_steps if trainer.max_steps > 0 else None
         return get_context().between_steps(trainer.global_step, total, save=self.save)
 
-    def save(self, name: str = "step") -> None:
-        """Write a checkpoint to the path of `Snapshots`, unless this step has one."""
-        url = self._own_url(f"{name}-{self._trainer.global_step}.ckpt")
+    def save(self, prefix: str = "step") -> None:
+        """Write a checkpoint for the current step, unless the latest checkpoint already has the same name."""
+        url = self._managed_url(f"{prefix}-{self._trainer.global_step}.ckpt")
         if not self._checkpoints or self._checkpoints[-1]["url"] != url:
             self._trainer.save_checkpoint(url, weights_only=False)
 
     def complete(self) -> None:
-        """Write the last checkpoint, so that a rerun trains no further."""
+        """Write the final checkpoint, so that running the program again repeats no steps."""
         self._is_complete = True
         self.save("final")
 
-    def _own_url(self, name: str) -> str:
-        return f"{absolute(self._path)}/lightning/{name}"
+    def _managed_url(self, name: str) -> str:
+        """Return the URL of a file in the directory to which this class writes its checkpoints."""
+        return f"{absolute_url(self._path)}/lightning/{name}"

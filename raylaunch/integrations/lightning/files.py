@@ -1,7 +1,10 @@
-"""Keeps the names of Lightning's checkpoints the same when steps are repeated, and reads and writes small records.
+"""Lets `ModelCheckpoint` overwrite the checkpoints of steps that are repeated after a failure.
 
-`ModelCheckpoint` adds a suffix such as "-v1" if a file exists. A failure may cost a step whose checkpoint has been
-written. Without this module, the stale file would then keep its name, even if that is "last.ckpt".
+Suppose that `ModelCheckpoint` writes "last.ckpt" at step 100, a rank fails, and training resumes at step 99. At step
+100, `ModelCheckpoint` would find the existing file and write "last-v1.ckpt", so "last.ckpt" would stay stale forever.
+To prevent this, `FitSession` records the step of each file, and hides stale files from `ModelCheckpoint`.
+
+The module also contains the fsspec helpers that fallback.py uses.
 """
 
 from __future__ import annotations
@@ -15,19 +18,19 @@ from typing import Any
 
 from fsspec.core import url_to_fs
 
-from raylaunch.integrations.lightning.support import is_a, wrap_method
+from raylaunch.integrations.lightning.support import is_instance_by_name, wrap_method
 
 #: The number of recent checkpoints that are recorded.
-_RECORDED_FILES = 100
+_MAX_RECORDED_FILES = 100
 
 
-def absolute(path: Any) -> str:
+def absolute_url(path: Any) -> str:
     """Return a URL as it is, and a local path as an absolute path."""
     return str(path) if "://" in str(path) else os.path.realpath(path)
 
 
 def exists(url: str) -> bool:
-    """Return whether a file or a folder exists."""
+    """Return whether a file or a directory exists."""
     filesystem, path = url_to_fs(url)
     return bool(filesystem.exists(path))
 
@@ -39,50 +42,62 @@ def read_json(url: str) -> Any:
 
 
 def write_json(url: str, value: Any) -> None:
-    """Replace a JSON file, so that no reader finds a part of it."""
+    """Write a JSON file under a temporary name and rename it, so that readers never see a partial file."""
     filesystem, file = url_to_fs(url)
-    filesystem.makedirs(file.rpartition("/")[0], exist_ok=True)
+    directory = file.rpartition("/")[0]
+    filesystem.makedirs(directory, exist_ok=True)
     filesystem.pipe_file(f"{file}.partial", json.dumps(value).encode())
     filesystem.mv(f"{file}.partial", file)
 
 
 class CheckpointNames:
-    """Records the step at which a training writes each Lightning checkpoint. All ranks call each method together.
+    """Records the step at which each Lightning checkpoint is written. All ranks must call each method together.
 
-    Errors of the storage are ignored, whatever their type. Without the record, a file only gets a suffix.
+    Storage errors of any type are ignored. If the record is lost, the only effect is a suffix in a file name.
     """
 
     def __init__(self, trainer: Any, path: str) -> None:
         self._trainer = trainer
-        self._url = f"{path}/lightning/files.json"
-        self._steps: dict[str, int] = {}
-        #: The files that were written in steps that a failure has undone, and that haven't been replaced yet.
-        self._lost: set[str] = set()
+        self._record_url = f"{path}/lightning/files.json"
+        self._steps_by_url: dict[str, int] = {}
+        #: The files that were written after the resumed step and haven't been overwritten yet.
+        self._stale_urls: set[str] = set()
 
     def record(self, filepath: Any) -> None:
         """Record a checkpoint that is about to be written."""
-        url = absolute(filepath)
-        self._lost.discard(url)
-        self._steps.pop(url, None)
-        self._steps[url] = self._trainer.global_step
-        self._steps = dict(list(self._steps.items())[-_RECORDED_FILES:])
+        url = absolute_url(filepath)
+        self._stale_urls.discard(url)
+        # Remove the file first, so that it moves to the end of the dict.
+        self._steps_by_url.pop(url, None)
+        self._steps_by_url[url] = self._trainer.global_step
+        recent_files = list(self._steps_by_url.items())[-_MAX_RECORDED_FILES:]
+        self._steps_by_url = dict(recent_files)
+
         if self._trainer.is_global_zero:
             with contextlib.suppress(Exception):
-                write_json(self._url, self._steps)
+                write_json(self._record_url, self._steps_by_url)
 
-    def replace_lost(self, undo: contextlib.ExitStack, *, resumed_step: int) -> None:
-        """Let `ModelCheckpoint` replace the files of the steps after `resumed_step`. Its state must be loaded."""
+    def allow_overwriting_stale_files(self, undo: contextlib.ExitStack, *, resumed_step: int) -> None:
+        """Let `ModelCheckpoint` overwrite the files that were written after `resumed_step`.
+
+        Call this after restoring the callbacks, so that the files that they list as their best models are protected.
+        """
         steps = None
         if self._trainer.is_global_zero:
             with contextlib.suppress(Exception):
-                steps = read_json(self._url)
-        self._steps = self._trainer.strategy.broadcast(steps or {})
-        self._lost.update(url for url, step in self._steps.items() if step > resumed_step)
+                steps = read_json(self._record_url)
+        self._steps_by_url = self._trainer.strategy.broadcast(steps or {})
+
+        self._stale_urls.update(url for url, step in self._steps_by_url.items() if step > resumed_step)
         for callback in self._trainer.callbacks:
-            if is_a(callback, "ModelCheckpoint"):
-                self._lost.difference_update(absolute(path) for path in callback.best_k_models)
-                wrap_method(undo, callback, "file_exists", functools.partial(_exists_unless_lost, self._lost))
+            if is_instance_by_name(callback, "ModelCheckpoint"):
+                self._stale_urls.difference_update(absolute_url(path) for path in callback.best_k_models)
+                wrap_method(
+                    undo, callback, "file_exists", functools.partial(_exists_and_is_not_stale, self._stale_urls)
+                )
 
 
-def _exists_unless_lost(lost: set[str], file_exists: Callable[..., bool], filepath: Any, trainer: Any) -> bool:
-    return file_exists(filepath, trainer) and absolute(filepath) not in lost
+def _exists_and_is_not_stale(
+    stale_urls: set[str], file_exists: Callable[..., bool], filepath: Any, trainer: Any
+) -> bool:
+    return file_exists(filepath, trainer) and absolute_url(filepath) not in stale_urls

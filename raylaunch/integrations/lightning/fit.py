@@ -1,8 +1,21 @@
-"""One call of `Trainer.fit` under `Snapshots`: chooses the starting point, and saves between the steps.
+"""Saves and resumes one call of `Trainer.fit`. The `Snapshots` callback creates a `FitSession` in every rank.
 
-Training starts from State (resume.py), from the user's checkpoint, which Lightning loads itself, or from scratch. In
-the last two cases, State is created at the first boundary between two steps. If State can't serve the program, a
-`Fallback` takes its place, at the start or at a later boundary.
+Training has three possible starting points:
+
+- A saved State. The session loads it as soon as the optimizers exist, and resume.py does the rest.
+- The user's checkpoint, that is, the `ckpt_path` argument of `fit`. Lightning loads this checkpoint itself.
+- Nothing, in which case training starts from scratch.
+
+The session saves only at a *step boundary*: after an optimizer step, including any validation and checkpoints that
+follow it, and before the next batch is fetched. Lightning has no hook there, so the session wraps the epoch loop's
+`advance` method. At each boundary, it advances State's step iterator, which takes a snapshot or writes a checkpoint
+when one is due. If no State was loaded, the session creates the State at the first boundary.
+
+Lightning calls the session in this order: `set_up`, `_choose_starting_point`, `on_fit_start`, `on_train_start`, then
+`on_train_epoch_start` for each epoch and `_advance` for each batch, and finally `on_train_end` and `release`. Some
+strategies call `_choose_starting_point` after `on_fit_start`.
+
+If State turns out not to support the program, at the start or at a later boundary, a `CheckpointFallback` takes over.
 """
 
 from __future__ import annotations
@@ -17,95 +30,111 @@ from typing import Any
 from raylaunch.errors import PlannedExit, StateUsageError
 from raylaunch.integrations import common
 from raylaunch.integrations.lightning import contents, support
-from raylaunch.integrations.lightning.fallback import Fallback, read_index
+from raylaunch.integrations.lightning.fallback import CheckpointFallback, read_index
 from raylaunch.integrations.lightning.files import CheckpointNames
-from raylaunch.integrations.lightning.loader import Loaders
-from raylaunch.integrations.lightning.resizing import Resizing
-from raylaunch.integrations.lightning.resume import FitProgress, Resume
-from raylaunch.integrations.lightning.support import is_a, lacks, wrap_method
+from raylaunch.integrations.lightning.loader import LoaderTracker
+from raylaunch.integrations.lightning.resizing import WorldSizeAdapter
+from raylaunch.integrations.lightning.resume import FitProgress, PendingResume
+from raylaunch.integrations.lightning.support import is_instance_by_name, missing_attributes, wrap_method
 from raylaunch.state import SavedState, State
 from raylaunch.state.driven import DrivenState
 from raylaunch.state.generators import get_generators, preserve_cpu_generators
 
-#: The key under which a Lightning checkpoint has the position in the data.
+#: The key under which the position in the data is stored in a Lightning checkpoint.
 CHECKPOINT_KEY = "raylaunch"
 
 
-class Fit:
-    """Saves and resumes one call of `fit`. It is created in the hook `setup`, and must be closed by `release`."""
+class FitSession:
+    """Saves and resumes one call of `fit`. The creator must call `set_up` first, and `release` at the end."""
 
     def __init__(self, trainer: Any, path: str, options: dict[str, Any]) -> None:
         self._trainer = trainer
         self._path = path
-        self._options = options
+        self._state_options = options
+        #: Closing this stack reverts every method and setting of the Trainer that the session has replaced.
         self._undo = contextlib.ExitStack()
-        self._resizing = Resizing(trainer, self._undo)
-        self.loaders = Loaders(trainer, self._resizing)
-        self._files = CheckpointNames(trainer, path)
-        self._default_writers = [
-            callback for callback in trainer.callbacks if is_a(callback, "ModelCheckpoint") and callback.dirpath is None
+        self._size_adapter = WorldSizeAdapter(trainer, self._undo)
+        self.loaders = LoaderTracker(trainer, self._size_adapter)
+        self._checkpoint_names = CheckpointNames(trainer, path)
+        self._callbacks_without_dirpath = [
+            callback
+            for callback in trainer.callbacks
+            if is_instance_by_name(callback, "ModelCheckpoint") and callback.dirpath is None
         ]
 
         # The starting point.
-        self._saved: SavedState | None = None
-        #: The progress in `_saved`, unless the user's checkpoint or the fallback is used instead.
+        self._saved_state: SavedState | None = None
+        #: The progress in `_saved_state`, or None if training doesn't resume from State.
         self._saved_progress: FitProgress | None = None
-        #: The resume from State, until the training has got back to the saved boundary.
-        self._resume: Resume | None = None
-        #: The user's checkpoint, and the position in it if training continues from there.
-        self._user_path: Any = None
+        #: The resume in progress. It becomes None when training has returned to the saved step boundary.
+        self._resume: PendingResume | None = None
+        self._user_ckpt_path: Any = None
+        #: The data position in the user's checkpoint, or None if training doesn't resume from that checkpoint.
+        #: The dict is empty if the checkpoint was written without `Snapshots`.
         self._user_position: dict[str, Any] | None = None
 
         # Saving, either with State or with the fallback.
-        self._fallback: Fallback | None = None
+        self._fallback: CheckpointFallback | None = None
         self._state: DrivenState | None = None
         self._steps: Iterator[int] | None = None
         self._entry = contents.ComputedEntry(self._compute_entry)
         self._optimizers: list[Any] = []
         self._first_group_counts: list[int] = []
 
-        # The place in the loop. `FitProgress` describes the values of the epoch.
+        # The current position in Lightning's loop. `FitProgress` documents the first three attributes.
         self._is_in_epoch = False
         self._group_counts: list[int] = []
         self._epoch_generators: dict[str, Any] = {}
         #: The value of `global_step` at the last boundary, or None before the first batch.
         self._boundary_step: int | None = None
+        #: With manual optimization, whether an optimizer has stepped since the last boundary.
         self._has_optimized = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Leave this object out of a pickled `Trainer`, which the spawned workers of a loader may get."""
+        """Pickle the session as None. A loader's spawned workers may receive a pickled copy of the `Trainer`."""
         return type(None), ()
 
     # -- the start ---------------------------------------------------------------------------------------------------
 
     def set_up(self) -> None:
-        """Look for saved progress, and connect to Lightning. The module may create its loader right after this."""
+        """Look for saved progress, and wrap Lightning's methods.
+
+        This must happen in the `setup` hook, because the user's module may create its loader immediately afterwards.
+        """
         trainer = self._trainer
-        self._saved = State.peek(self._path)
+        self._saved_state = State.peek(self._path)
         try:
             index = read_index(trainer, self._path)
-        except Exception:  # A run that has a snapshot outlives an outage of the storage, whatever error that causes.
-            if self._saved is None or not self._saved.in_memory:
+        except Exception:
+            # A snapshot lets the run continue during a storage outage, which can raise errors of any type.
+            if self._saved_state is None or not self._saved_state.in_memory:
                 raise
-            index = trainer.strategy.broadcast(None)
-        if reason := support.problem_of_trainer(trainer) or (index["reason"] if index else ""):
-            self._fall_back(reason, index=index)
-            if self._saved is not None and index is None:
-                common.warn_once(f"the fallback can't load the state of step {self._saved.step}", topic="unused state")
-        elif self._saved is not None:
-            if "lightning.progress" not in self._saved.values:
-                raise StateUsageError(f"{self._path} has the State of another program. Give Snapshots another path")
-            self._saved_progress = FitProgress.unpickle(self._saved.values["lightning.progress"])
-            self._resizing.adapt(self._saved_progress.position)
+            index = trainer.strategy.broadcast(None)  # The other ranks are waiting for rank 0 in `read_index`.
 
-        self._wrap(trainer.strategy, "process_dataloader", Fit._process_loader)
-        self._wrap(trainer, "save_checkpoint", Fit._save_checkpoint)
-        if not lacks(trainer, *support.CONNECTOR_NAMES):
-            self._wrap(self._connector, "resume_start", Fit._choose_start)
-        if not lacks(trainer, support.ADVANCE):
-            self._wrap(trainer.fit_loop.epoch_loop, "advance", Fit._advance)
+        reason = support.trainer_fallback_reason(trainer)
+        if reason is None and index:
+            reason = index["reason"]  # A training that has used the fallback once keeps using it.
+        if reason:
+            self._fall_back(reason, index=index)
+            if self._saved_state is not None and index is None:
+                common.warn_once(
+                    f"the fallback can't load the state of step {self._saved_state.step}", topic="unused state"
+                )
+        elif self._saved_state is not None:
+            if "lightning.progress" not in self._saved_state.values:
+                raise StateUsageError(f"{self._path} has the State of another program. Give Snapshots another path")
+            self._saved_progress = FitProgress.unpickle(self._saved_state.values["lightning.progress"])
+            self._size_adapter.adapt(self._saved_progress.position)
+
+        self._wrap(trainer.strategy, "process_dataloader", FitSession._process_loader)
+        self._wrap(trainer, "save_checkpoint", FitSession._save_checkpoint)
+        if not missing_attributes(trainer, *support.CONNECTOR_NAMES):
+            self._wrap(self._connector, "resume_start", FitSession._choose_starting_point)
+        if not missing_attributes(trainer, support.ADVANCE):
+            self._wrap(trainer.fit_loop.epoch_loop, "advance", FitSession._advance)
 
     def _wrap(self, owner: Any, name: str, method: Callable[..., Any]) -> None:
+        """Redirect a Lightning method to a method of this session, which receives the original as an argument."""
         # Unlike a bound method, a partial function can be unpickled without this object.
         wrap_method(self._undo, owner, name, functools.partial(method, self))
 
@@ -113,8 +142,13 @@ class Fit:
     def _connector(self) -> Any:
         return self._trainer._checkpoint_connector  # noqa: SLF001 - see `support.CONNECTOR_NAMES`
 
-    def _choose_start(self, resume_start: Callable[..., None], user_path: Any = None, **user_options: Any) -> None:
-        """Load the user's checkpoint, unless there is newer progress. Lightning calls this in every `fit`."""
+    def _choose_starting_point(
+        self, resume_start: Callable[..., None], user_path: Any = None, **user_options: Any
+    ) -> None:
+        """Load the user's checkpoint, unless State has newer progress.
+
+        This method wraps the checkpoint connector's `resume_start`, which Lightning calls in every `fit`.
+        """
         connector = vars(self._connector)
 
         def load(path: Any, **options: Any) -> int:
@@ -124,113 +158,136 @@ class Fit:
         if self._fallback is not None:
             self._fallback.resume(load, user_path)
             return
-        self._user_path = user_path
-        saved = None
-        if self._saved is not None and self._saved_progress is not None:
-            saved = replace(self._saved, step=self._saved_progress.global_step)
-        has_snapshot = saved is not None and saved.in_memory
+
+        self._user_ckpt_path = user_path
+        saved_state = None
+        if self._saved_state is not None and self._saved_progress is not None:
+            # State counts step boundaries, which may differ from `global_step`. Compare in Lightning's unit.
+            saved_state = replace(self._saved_state, step=self._saved_progress.global_step)
+        has_snapshot = saved_state is not None and saved_state.in_memory
+
         # The frozen parameters that State leaves out may come from the user's checkpoint.
-        needs_weights = bool(self._skip_frozen())
-        checkpoint_step = load(None if has_snapshot and not needs_weights else user_path)
+        needs_weights = bool(self._skip_frozen_keys())
+        can_skip_checkpoint = has_snapshot and not needs_weights
+        checkpoint_step = load(None if can_skip_checkpoint else user_path)
         checkpoint = connector["_loaded_checkpoint"]
-        if common.prefers_state(saved, checkpoint_step):
+
+        if common.prefers_state(saved_state, checkpoint_step):
             if checkpoint and needs_weights:
                 self._trainer.strategy.load_model_state_dict(checkpoint, strict=False)
+            # Keep Lightning from restoring anything else from the user's checkpoint.
             connector.update(_loaded_checkpoint={}, _ckpt_path=None)
             if self._trainer.strategy.restore_checkpoint_after_setup:
                 self._load_state()
         elif checkpoint:
             self._saved_progress = None
-            self._start_from(checkpoint)
+            self._prepare_user_checkpoint(checkpoint)
 
-    def _start_from(self, checkpoint: dict[str, Any]) -> None:
-        """Prepare for Lightning's own resume from the user's checkpoint."""
+    def _prepare_user_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """Adapt the user's checkpoint and the Trainer to the current world size, before Lightning resumes from it."""
         position = checkpoint.get(CHECKPOINT_KEY)
         self._user_position = {}
         if position is None:
             return
-        resizing = self._resizing
-        is_same_size = position["ranks"] == resizing.ranks
-        can_adapt = position["path"] == self._path and (self.loaders.training is None or is_same_size)
-        if resizing.first_order is None and can_adapt:
-            resizing.adapt(position)
-        if resizing.first_order is not None or is_same_size:
+
+        size_adapter = self._size_adapter
+        is_same_size = position["ranks"] == size_adapter.world_size
+        is_same_training = position["path"] == self._path
+        # A loader that already exists can no longer be adapted to another world size.
+        can_adapt = is_same_training and (self.loaders.train_loader is None or is_same_size)
+        if size_adapter.initial_order is None and can_adapt:
+            size_adapter.adapt(position)
+
+        if size_adapter.initial_order is not None or is_same_size:
             self._user_position = position
-            resizing.scale_counters(checkpoint["loops"]["fit_loop"], saved_ranks=position["ranks"])
+            size_adapter.scale_counters(checkpoint["loops"]["fit_loop"], saved_world_size=position["ranks"])
         else:
             self._user_position = {"ranks": position["ranks"]}
             common.warn_once(
-                f"ckpt_path was written by {position['ranks']} ranks, and there are {resizing.ranks} now."
+                f"ckpt_path was written by {position['ranks']} ranks, and there are {size_adapter.world_size} now."
                 " accumulate_grad_batches isn't adapted to that checkpoint, so check that the global batch is the"
                 " intended one",
                 topic="size of the checkpoint",
             )
 
     def on_fit_start(self) -> None:
-        """Load State, now that the optimizers exist. Some strategies read the user's checkpoint only after this."""
+        """Load the saved State, now that the optimizers exist.
+
+        If the strategy reads the user's checkpoint only after this hook, `_choose_starting_point` loads the State.
+        """
         self._first_group_counts = self._count_groups()
         if self._saved_progress is not None and not self._trainer.strategy.restore_checkpoint_after_setup:
             self._load_state()
 
     def _load_state(self) -> None:
+        """Restore the module, the optimizers and the callbacks. This is stage 1 in resume.py."""
         trainer = self._trainer
         assert self._saved_progress is not None
         contents.load_structure(trainer, self._saved_progress.structure)
         self._create_state(first_step=0)
-        if not self._entry.held:
+        if not self._entry.pinned_contents:
             raise StateUsageError(f"the saved state in {self._path} has disappeared or is damaged. Choose another path")
-        self._resume = Resume(
+
+        self._resume = PendingResume(
             trainer,
-            self._entry.held,
-            resizing=self._resizing,
-            skip_frozen=self._skip_frozen(),
-            default_writers=self._default_writers,
+            self._entry.pinned_contents,
+            size_adapter=self._size_adapter,
+            skip_frozen=self._skip_frozen_keys(),
+            callbacks_without_dirpath=self._callbacks_without_dirpath,
         )
+
         # If the newest state was damaged, the loaded progress is older than `_saved_progress`.
         progress = self._resume.progress
         self._first_group_counts = progress.structure["first_group_counts"]
         self.loaders.has_validated = progress.has_validated
-        self._files.replace_lost(self._undo, resumed_step=progress.global_step)
+        self._checkpoint_names.allow_overwriting_stale_files(self._undo, resumed_step=progress.global_step)
         support.override(self._undo, trainer, "num_sanity_val_steps", 0)
 
     def _create_state(self, *, first_step: int) -> None:
+        """Create the State, whose constructor loads the latest snapshot or checkpoint."""
         trainer = self._trainer
         self._optimizers = list(trainer.optimizers)
         entries = {"model": trainer.lightning_module, "lightning": self._entry}
         entries |= {f"optimizer{number}": optimizer for number, optimizer in enumerate(self._optimizers)}
-        if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
+        scaler = getattr(trainer.precision_plugin, "scaler", None)
+        if scaler is not None:
             entries["scaler"] = scaler
-        options = self._options | {"skip_frozen": self._skip_frozen()}
+
+        options = self._state_options | {"skip_frozen": self._skip_frozen_keys()}
         self._state = DrivenState(
             entries, restored_properties=contents.RESTORED_PROPERTIES, path=self._path, first_step=first_step, **options
         )
 
-    def _skip_frozen(self) -> list[str]:
-        return [*self._options["skip_frozen"], *contents.peft_keys(self._trainer.lightning_module)]
+    def _skip_frozen_keys(self) -> list[str]:
+        """Return the keys of the modules whose frozen parameters aren't saved."""
+        return [*self._state_options["skip_frozen"], *contents.peft_keys(self._trainer.lightning_module)]
 
     def on_train_start(self) -> None:
-        """Begin to count the steps of manual optimization, and restore the loop's counters."""
+        """Watch for optimizer steps under manual optimization, and restore the loop's counters when resuming."""
         trainer = self._trainer
         if not trainer.lightning_module.automatic_optimization:
             for optimizer in trainer.optimizers:
                 # `global_step` doesn't count the steps of an optimizer that is used without Lightning's wrapper.
                 if hasattr(optimizer, "register_step_post_hook"):
                     self._undo.enter_context(optimizer.register_step_post_hook(self._after_optimizer_step))
+
         if self._resume is not None:
-            vars(self._connector)["_ckpt_path"] = self._user_path  # `ModelCheckpoint` never deletes this file.
+            # `ModelCheckpoint` never deletes the file in `_ckpt_path`, so this protects the user's checkpoint.
+            vars(self._connector)["_ckpt_path"] = self._user_ckpt_path
             self._resume.on_train_start()
 
     def on_train_epoch_start(self) -> None:
-        """Prepare a resumed epoch. The other callbacks and the module get this hook afterwards."""
+        """Continue a pending resume, and record the state before the other callbacks and the module run this hook."""
         resume = self._resume
         if resume is not None:
-            if self.loaders.batches is not None:
-                resume.position_loader(self.loaders.batches)
+            if self.loaders.batch_sampler is not None:
+                resume.position_loader(self.loaders.batch_sampler)
             if resume.progress.is_in_epoch:
                 resume.rewind_to_start_of_epoch()
             else:
                 self._finish_resume()
                 self._begin_steps()
+
         self._group_counts = self._count_groups()
         self._epoch_generators = get_generators()
         self._is_in_epoch = True
@@ -241,6 +298,7 @@ class Fit:
         self._resume = None
 
     def _count_groups(self) -> list[int]:
+        """Return the number of parameter groups of each optimizer."""
         return [len(getattr(optimizer, "param_groups", ())) for optimizer in self._trainer.optimizers]
 
     # -- the data ----------------------------------------------------------------------------------------------------
@@ -250,86 +308,107 @@ class Fit:
             return process(loader)
         return self.loaders.process(process, loader)
 
-    def position(self) -> dict[str, Any] | None:
-        """Return the order of the data and the size of a step, as plain values. None: the loader isn't served."""
-        if self.loaders.batches is None or self._fallback is not None:
+    def data_position(self) -> dict[str, Any] | None:
+        """Return the data order and the step size as plain values, or None if there is no resumable loader."""
+        if self.loaders.batch_sampler is None or self._fallback is not None:
             return None
         return {
-            **self.loaders.batches.position(is_in_epoch=self._is_in_epoch),
+            **self.loaders.batch_sampler.position(is_in_epoch=self._is_in_epoch),
             "path": self._path,
-            "ranks": self._resizing.ranks,
-            "batches_per_step": self._trainer.accumulate_grad_batches * self._resizing.ranks,
+            "ranks": self._size_adapter.world_size,
+            "batches_per_step": self._trainer.accumulate_grad_batches * self._size_adapter.world_size,
         }
 
     # -- the steps ---------------------------------------------------------------------------------------------------
 
     def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
+        """Wrap the epoch loop's `advance`, which fetches one batch and trains on it."""
         if self._fallback is None:
             self._prepare_batch(fetcher)
         self.before_batch()
         advance(fetcher)
 
     def _prepare_batch(self, fetcher: Any) -> None:
-        """Check and position the loader, before the first batch of this process and of each epoch."""
+        """Check the loader at the start of each epoch. Before this process's first batch, also restore its position."""
         self._finish_resume()
-        finished = self._trainer.fit_loop.epoch_loop.batch_progress.current.completed
-        is_first = self._boundary_step is None
-        if finished and not is_first:
+        finished_batches = self._trainer.fit_loop.epoch_loop.batch_progress.current.completed
+        is_first_batch = self._boundary_step is None
+        if finished_batches and not is_first_batch:
             return
-        if problem := self.loaders.problem() or support.problem_of_training(self._trainer, fetcher):
-            self._fall_back(problem, index=None)
+
+        reason = self.loaders.fallback_reason() or support.loop_fallback_reason(self._trainer, fetcher)
+        if reason is not None:
+            self._fall_back(reason, index=None)
             return
-        batches = self.loaders.batches
-        assert batches is not None
-        self._resizing.adapt_to_epoch(batches)
-        if not is_first:
+
+        batch_sampler = self.loaders.batch_sampler
+        assert batch_sampler is not None
+        self._size_adapter.adapt_to_epoch(batch_sampler)
+        if not is_first_batch:
             return
+
         if self._user_position is not None:
-            is_own = self._user_position.get("path") == self._path
-            batches.resume_from_checkpoint(self._user_position, finished=finished, is_own=is_own)
-        if batches.is_stale:
+            is_same_training = self._user_position.get("path") == self._path
+            batch_sampler.resume_from_checkpoint(
+                self._user_position, finished_batches=finished_batches, is_same_training=is_same_training
+            )
+        if batch_sampler.needs_new_iterator:
+            # Recreate the loader's iterator, without letting it advance the global generators.
             with preserve_cpu_generators():
                 iter(fetcher)
-        fetcher.fetched = finished
-        self._resizing.warn_about_world_sizes()
+        fetcher.fetched = finished_batches
+        self._size_adapter.warn_about_world_sizes()
 
     def before_batch(self) -> None:
-        """If a step has ended, save as far as that is due, and leave before a planned change."""
+        """At a step boundary, save if a snapshot or checkpoint is due. Raise `PlannedExit` if the rank must exit."""
         trainer = self._trainer
-        is_first = self._boundary_step is None
-        if not (is_first or self._has_optimized or trainer.global_step != self._boundary_step):
+        is_first_batch = self._boundary_step is None
+        is_boundary = is_first_batch or self._has_optimized or trainer.global_step != self._boundary_step
+        if not is_boundary:
             return
         self._boundary_step = trainer.global_step
         self._has_optimized = False
+
         if self._state is not None and list(trainer.optimizers) != self._optimizers:
             self._fall_back("the program has replaced its optimizers", index=None)
+
         if self._fallback is not None:
             if not self._fallback.between_steps():
                 raise PlannedExit
         elif self._steps is not None:
-            if not is_first:  # Otherwise, the step has begun at the start of the epoch.
+            # If the iterator exists before the first batch, `on_train_epoch_start` has already begun this step.
+            if not is_first_batch:
                 next(self._steps)
-        elif self._state is not None or not trainer.fit_loop.epoch_loop.restarting:
-            self._begin_steps()  # After Lightning's own restart, the first step is no boundary: validation may be due.
+        else:
+            # When Lightning resumes from the user's checkpoint, it may still have to run a validation for the
+            # saved step. This point then isn't a true boundary, so wait for the next one.
+            is_lightning_resuming = self._state is None and trainer.fit_loop.epoch_loop.restarting
+            if not is_lightning_resuming:
+                self._begin_steps()
 
     def _begin_steps(self) -> None:
+        """Start State's step iterator, creating the State first if none was loaded."""
         trainer = self._trainer
         if self._state is None:
-            # The user's checkpoint has won, so whatever State has saved must count as older.
-            outdated_step = -1 if self._saved is None else self._saved.step
-            self._create_state(first_step=max(trainer.global_step, outdated_step + 1))
-            self._entry.held = None
+            first_step = trainer.global_step
+            if self._saved_state is not None:
+                # The user's checkpoint was preferred. Start after State's saved step, so that State doesn't load it.
+                first_step = max(first_step, self._saved_state.step + 1)
+            self._create_state(first_step=first_step)
+            self._entry.pinned_contents = None
+
         assert self._state is not None
-        self._steps = self._state.steps_until_closed(expected_total=self._resizing.expected_steps())
+        self._steps = self._state.steps_until_closed(expected_total=self._size_adapter.expected_steps())
         next(self._steps)
-        self._entry.held = None
+        self._entry.pinned_contents = None
 
     def _after_optimizer_step(self, *_: Any) -> None:
         self._has_optimized = True
 
     def _compute_entry(self) -> dict[str, Any]:
+        """Return the current contents of the State entry "lightning"."""
         trainer = self._trainer
-        position = self.position()
+        position = self.data_position()
         assert position is not None
         progress = FitProgress(
             global_step=trainer.global_step,
@@ -338,7 +417,7 @@ class Fit:
             structure=contents.save_structure(trainer, first_group_counts=self._first_group_counts),
             group_counts=self._group_counts,
             epoch_generators=self._epoch_generators,
-            loader_epoch=self.loaders.epoch,
+            loader_epoch=self.loaders.creation_epoch,
             is_in_epoch=self._is_in_epoch,
             has_validated=self.loaders.has_validated,
             has_stopped_early=support.has_stopped_early(trainer),
@@ -348,16 +427,16 @@ class Fit:
     # -- the fallback and the end ------------------------------------------------------------------------------------
 
     def _fall_back(self, reason: str, *, index: dict[str, Any] | None) -> None:
-        """Continue with Lightning's checkpoints. The first of them takes over the progress that State has."""
+        """Switch to Lightning's checkpoints. If State was in use, write a checkpoint now to preserve the progress."""
         has_progress = self._state is not None
         self._abort_state()
-        self._fallback = Fallback(
+        self._fallback = CheckpointFallback(
             self._trainer,
             self._path,
             reason=reason,
             index=index,
-            save_every=self._options["save_every"],
-            keep=self._options["keep"],
+            save_every=self._state_options["save_every"],
+            keep=self._state_options["keep"],
         )
         if has_progress:
             self._fallback.save()
@@ -365,19 +444,25 @@ class Fit:
     def _save_checkpoint(
         self, save: Callable[..., None], filepath: Any, weights_only: bool | None = None, *args: Any, **options: Any
     ) -> None:
+        """Wrap `Trainer.save_checkpoint`, to record each checkpoint that Lightning writes."""
         if self._fallback is None:
-            self._files.record(filepath)
+            self._checkpoint_names.record(filepath)
         save(filepath, weights_only, *args, **options)
         if self._fallback is not None and not weights_only:
             self._fallback.record(filepath)
 
     def on_train_end(self) -> None:
-        """Save the final state. The other hooks of this name run afterwards, and run again in a rerun."""
+        """Save the final state.
+
+        The other `on_train_end` hooks run after this save, and run again if the completed program is restarted.
+        """
         self._is_in_epoch = False
         if self._fallback is not None:
             self._fallback.complete()
             return
+
         if self._resume is not None:
+            # The resume is still pending, so the loaded training had no steps left.
             if self._resume.progress.has_stopped_early:
                 advice = "It has stopped early, which is final"
             else:
@@ -388,15 +473,17 @@ class Fit:
                 " To begin again, choose another path",
                 topic=f"complete {self._path}",
             )
-        elif self._state is None and self.loaders.batches is not None:
+        elif self._state is None and self.loaders.batch_sampler is not None:
             self._begin_steps()
+
         if self._state is not None:
-            self._trainer.strategy.barrier()  # State waits only briefly, and rank 0 may be slow at an epoch's end.
+            # Rank 0 may be slow at the end of an epoch, and `close` waits only briefly for the other ranks.
+            self._trainer.strategy.barrier()
             self._state.close()
             self._state = None
 
     def release(self) -> None:
-        """Disconnect from Lightning, and release State without saving."""
+        """Restore the Trainer's original methods and settings, and release the State without saving."""
         self._undo.close()
         self._abort_state()
 

@@ -1,4 +1,7 @@
-"""Follows the loaders that Lightning creates, and gives each training loader a batch sampler that can be resumed."""
+"""Installs a resumable batch sampler in each training loader.
+
+Lightning passes every new loader to its strategy's `process_dataloader`. `FitSession` redirects these calls here.
+"""
 
 from __future__ import annotations
 
@@ -6,54 +9,60 @@ from collections.abc import Callable
 from typing import Any
 
 from raylaunch.integrations.lightning import data
-from raylaunch.integrations.lightning.resizing import Resizing
+from raylaunch.integrations.lightning.resizing import WorldSizeAdapter
 from raylaunch.state.generators import preserve_cpu_generators
 
 
-class Loaders:
-    """The loaders of one call of `fit`."""
+class LoaderTracker:
+    """Prepares the loaders of one call of `fit`, and remembers the current training loader."""
 
-    def __init__(self, trainer: Any, resizing: Resizing) -> None:
+    def __init__(self, trainer: Any, size_adapter: WorldSizeAdapter) -> None:
         self._trainer = trainer
-        self._resizing = resizing
-        self._problem = ""
-        #: The current training loader, and the epoch in which it was created.
-        self.training: Any = None
-        self.epoch = 0
-        #: The batch sampler of that loader, or None if its position can't be restored.
-        self.batches: data.Batches | None = None
-        #: Whether the training has begun a validation, in this process or in an earlier process.
+        self._size_adapter = size_adapter
+        self._fallback_reason: str | None = None
+        self.train_loader: Any = None
+        #: The epoch in which `train_loader` was created.
+        self.creation_epoch = 0
+        #: The batch sampler of `train_loader`, or None if the loader is unsupported or doesn't exist yet.
+        self.batch_sampler: data.ResumableBatchSampler | None = None
+        #: Whether any validation batch has run, including before a restart.
         self.has_validated = False
 
-    def process(self, process: Callable[[Any], Any], loader: Any) -> Any:
+    def process(self, process_dataloader: Callable[[Any], Any], loader: Any) -> Any:
         """Prepare a new loader, and pass it to the strategy's own `process_dataloader`."""
         trainer = self._trainer
         if not trainer.training:
-            # Persistent workers draw their seed only once, which the first process has done.
-            is_kept = getattr(loader, "persistent_workers", False) and not trainer.reload_dataloaders_every_n_epochs
-            if is_kept and self.has_validated:
+            # Starting persistent workers draws a seed from the global generator. If that already happened before the
+            # restart, start the workers now without advancing the generator a second time.
+            keeps_workers = (
+                getattr(loader, "persistent_workers", False) and not trainer.reload_dataloaders_every_n_epochs
+            )
+            if keeps_workers and self.has_validated:
                 with preserve_cpu_generators():
                     iter(loader)
-            return process(loader)
-        resizing = self._resizing
-        self.batches = None
-        self.epoch = trainer.current_epoch
-        self._problem = data.problem_of_loader(loader, rank=resizing.rank, ranks=resizing.ranks)
-        if not self._problem:
-            self.batches = data.Batches(
+            return process_dataloader(loader)
+
+        size_adapter = self._size_adapter
+        self.batch_sampler = None
+        self.creation_epoch = trainer.current_epoch
+        self._fallback_reason = data.loader_fallback_reason(
+            loader, rank=size_adapter.rank, world_size=size_adapter.world_size
+        )
+        if self._fallback_reason is None:
+            self.batch_sampler = data.ResumableBatchSampler(
                 loader,
                 trainer=trainer,
-                rank=resizing.rank,
-                ranks=resizing.ranks,
-                first_order=resizing.first_order,
-                limit=resizing.limit,
+                rank=size_adapter.rank,
+                world_size=size_adapter.world_size,
+                initial_order=size_adapter.initial_order,
+                limit=size_adapter.limit,
             )
-            loader = data.with_batches(loader, self.batches)
-        self.training = process(loader)
-        return self.training
+            loader = data.with_batch_sampler(loader, self.batch_sampler)
+        self.train_loader = process_dataloader(loader)
+        return self.train_loader
 
-    def problem(self) -> str:
-        """Return the reason why the position in the training data can't be restored, or ""."""
-        if self._trainer.train_dataloader is not self.training:
+    def fallback_reason(self) -> str | None:
+        """Return the reason why the position in the training data can't be restored, or None if it can."""
+        if self._trainer.train_dataloader is not self.train_loader:
             return "the training has several loaders"
-        return self._problem
+        return self._fallback_reason

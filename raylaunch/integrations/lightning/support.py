@@ -1,4 +1,9 @@
-"""The undocumented names of Lightning that the integration relies on, and the programs that State can't serve."""
+"""Lists the Lightning internals that the integration uses, and detects programs that State doesn't support.
+
+`FitSession` runs these checks before it relies on an internal name. A Lightning release that renames an attribute thus
+causes a warning and the fallback to Lightning's checkpoints, rather than an incorrect resume. The module also contains
+the helpers that patch a Trainer temporarily.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +15,16 @@ from typing import Any
 
 from raylaunch.integrations.common import missing_names
 
-#: The attributes of the `Trainer` through which a checkpoint is chosen. The fallback needs these too.
+#: The Trainer attributes that control which checkpoint Lightning loads. Even the fallback needs these attributes.
 CONNECTOR_NAMES = (
     "_checkpoint_connector.resume_start",
     "_checkpoint_connector._loaded_checkpoint",
     "_checkpoint_connector._ckpt_path",
 )
-#: The method that fetches and trains one batch. No hook runs between the end of a step and the next fetch. Its argument
-#: is the fetcher, which `iter` restarts.
+#: The method that fetches one batch and trains on it. It is wrapped because no hook runs between the end of a step and
+#: the next fetch. Its argument is Lightning's data fetcher, and `iter(fetcher)` recreates the loader's iterator.
 ADVANCE = "fit_loop.epoch_loop.advance"
-#: All undocumented attributes of the `Trainer` that are used (Lightning 2.6). If one is missing, the fallback is used.
+#: The undocumented Trainer attributes in use, as of Lightning 2.6. If any is missing, the integration falls back.
 UNDOCUMENTED_NAMES = (
     *CONNECTOR_NAMES,
     ADVANCE,
@@ -37,70 +42,82 @@ UNDOCUMENTED_NAMES = (
 )
 #: The key of `fit_loop.epoch_loop.batch_progress` in the state dict of the loop.
 BATCH_PROGRESS = "epoch_loop.batch_progress"
-#: The attributes of the `Trainer` and of the fetcher that exist only when the loader does.
-LATE_TRAINER_NAME = "val_check_batch"
-FETCHER_NAME = "fetched"
-#: The attributes of `ModelCheckpoint` that its state dict doesn't restore. They are saved if they exist. Without them,
-#: a resumed run may write one more checkpoint.
+#: An attribute of the Trainer and an attribute of the data fetcher. Both can be checked only after the loader exists.
+VALIDATION_INTERVAL_NAME = "val_check_batch"
+FETCHED_COUNT_NAME = "fetched"
+#: The attributes of `ModelCheckpoint` that its state dict doesn't restore. If a Lightning release lacks them, the only
+#: effect is that a resumed run may write an extra checkpoint.
 CHECKPOINT_ATTRIBUTES = (
     "current_score",
     "_last_global_step_saved",
     "_last_checkpoint_saved",
     "_defer_save_until_validation",
 )
-#: The attribute in which `DistributedSamplerWrapper.dataset` keeps the user's sampler. Without it, the loader isn't
-#: served.
+#: The attribute in which `DistributedSamplerWrapper.dataset` keeps the user's sampler. If the attribute is missing,
+#: such a loader causes the fallback.
 WRAPPED_SAMPLER = "_sampler"
-#: The attribute that marks the callbacks of the `Tuner`. Without it, tuning causes a needless warning.
-TUNER_MARK = "_early_exit"
+#: The attribute that Lightning's `Tuner` sets on its callbacks. If it is missing, tuning causes a needless warning.
+TUNER_FLAG = "_early_exit"
 
 
-def is_a(value: Any, *class_names: str) -> bool:
-    """Return whether a value is an instance of a named class. `lightning` and `pytorch_lightning` each have a copy."""
+def is_instance_by_name(value: Any, *class_names: str) -> bool:
+    """Return whether a value is an instance of a class with one of the given names.
+
+    `isinstance` isn't enough, because `lightning` and `pytorch_lightning` each define their own copy of every class.
+    """
     return any(cls.__name__ in class_names for cls in type(value).__mro__)
 
 
-def lacks(trainer: Any, *names: str) -> list[str]:
+def missing_attributes(trainer: Any, *names: str) -> list[str]:
     """Return the given attribute names that this release of Lightning doesn't have."""
     return missing_names(dict.fromkeys(names, trainer))
 
 
-def problem_of_trainer(trainer: Any) -> str:
-    """Return the reason why State can't serve this `Trainer`, or "". The loader is examined later."""
-    if missing := lacks(trainer, *UNDOCUMENTED_NAMES):
+def trainer_fallback_reason(trainer: Any) -> str | None:
+    """Return the reason why State doesn't support this Trainer, or None if it does. The loader is checked later."""
+    missing = missing_attributes(trainer, *UNDOCUMENTED_NAMES)
+    if missing:
         return f"this release of Lightning has no Trainer.{missing[0]}"
+
     strategy = trainer.strategy
-    is_known = is_a(strategy, "SingleDeviceStrategy", "DDPStrategy", "ModelParallelStrategy")
-    if not is_known or is_a(strategy, "DeepSpeedStrategy", "XLAStrategy", "SingleDeviceXLAStrategy"):
+    is_known = is_instance_by_name(strategy, "SingleDeviceStrategy", "DDPStrategy", "ModelParallelStrategy")
+    if not is_known or is_instance_by_name(strategy, "DeepSpeedStrategy", "XLAStrategy", "SingleDeviceXLAStrategy"):
         return f"State can't save the model of {type(strategy).__name__}"
+
     for callback in trainer.callbacks:
-        if is_a(callback, "StochasticWeightAveraging", "ModelPruning"):
+        if is_instance_by_name(callback, "StochasticWeightAveraging", "ModelPruning"):
             return f"{type(callback).__name__} rebuilds parts of the training while it runs"
-    return ""
+    return None
 
 
-def problem_of_training(trainer: Any, fetcher: Any) -> str:
-    """Return a reason for the fallback that shows only when the loader and the optimizers exist, or ""."""
-    missing = missing_names({LATE_TRAINER_NAME: trainer, FETCHER_NAME: fetcher})
+def loop_fallback_reason(trainer: Any, fetcher: Any) -> str | None:
+    """Run the checks that need the loader and the optimizers. Return the reason to fall back, or None."""
+    missing = missing_names({VALIDATION_INTERVAL_NAME: trainer, FETCHED_COUNT_NAME: fetcher})
     if BATCH_PROGRESS not in trainer.fit_loop.state_dict():
         missing.append(BATCH_PROGRESS)
     if missing:
         return f"the loop of this release of Lightning has no {missing[0]}"
+
     if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
         return "training_step takes its batches from dataloader_iter"
-    if any(is_a(optimizer, "ZeroRedundancyOptimizer") for optimizer in trainer.optimizers):
+    if any(is_instance_by_name(optimizer, "ZeroRedundancyOptimizer") for optimizer in trainer.optimizers):
         return "the state of a ZeroRedundancyOptimizer depends on the world size"
-    return ""
+    return None
 
 
 def is_out_of_time(trainer: Any) -> bool:
     """Return whether the training has used up `max_time`, by this rank's clock."""
-    remaining = [callback.time_remaining() for callback in trainer.callbacks if is_a(callback, "Timer")]
-    return any(seconds is not None and seconds <= 0 for seconds in remaining)
+    remaining_seconds = [
+        callback.time_remaining() for callback in trainer.callbacks if is_instance_by_name(callback, "Timer")
+    ]
+    return any(seconds is not None and seconds <= 0 for seconds in remaining_seconds)
 
 
 def has_stopped_early(trainer: Any) -> bool:
-    """Return whether the program has ended the training for good. A larger `max_time` continues a training."""
+    """Return whether the program has stopped training for good, for example through `EarlyStopping`.
+
+    Reaching `max_time` doesn't count, because the user can continue with a larger `max_time`.
+    """
     return bool(trainer.should_stop) and not is_out_of_time(trainer)
 
 
@@ -111,7 +128,7 @@ def override(undo: contextlib.ExitStack, trainer: Any, name: str, value: Any) ->
 
 
 def wrap_method(undo: contextlib.ExitStack, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a method of one object until `undo` is closed. The wrapper gets the original as its first argument."""
+    """Replace an object's method until `undo` is closed. The wrapper receives the original as its first argument."""
     original = getattr(owner, name)
     if name in vars(owner):
         undo.callback(setattr, owner, name, original)

@@ -1,13 +1,18 @@
-"""`train`, a function that makes the `Trainer` of Hugging Face Transformers resume by itself.
+"""`train`, a function that lets the Hugging Face `Trainer` resume automatically after a failure or a change of size.
 
-api.py          the public function, which chooses between State and the fallback
-support.py      the undocumented names of Transformers, Accelerate and TRL, and the programs that State can't serve
-resume.py       chooses the starting point, and gives Trainer its position
-snapshots.py    the callback that creates the State, and finds the boundaries between the steps
-contents.py     the parts of a training that State saves besides the tensors
-data.py         keeps the samples of each step the same, at any world size
-checkpoints.py  finds and reads Trainer's own checkpoints
-fallback.py     resumes from those checkpoints where State can't serve
+`train(trainer)` replaces `trainer.train()`, and saves the training with `raylaunch.State`. A callback alone isn't
+enough, because Trainer determines its position in the data before it calls any callback.
+
+Read the modules in this order:
+
+- api.py defines `train`, which chooses between State and the fallback.
+- resume.py chooses where to resume from, and makes Trainer start at that step.
+- snapshots.py defines the callback that creates the State and saves between steps.
+- contents.py defines the data that is saved in addition to the model, the optimizer and the scheduler.
+- data.py keeps the samples of each step the same at any world size.
+- checkpoints.py finds and reads Trainer's own checkpoints.
+- fallback.py resumes from Trainer's checkpoints if State doesn't support the program.
+- support.py lists the internals of Transformers, Accelerate and TRL in use, and detects unsupported programs.
 """
 
 from raylaunch.integrations.transformers.api import train

@@ -1,4 +1,7 @@
-"""The public function `train`."""
+"""The public function `train`, which the user's script calls in every rank.
+
+It first tries to train with State (resume.py), and otherwise uses Trainer's own checkpoints (fallback.py).
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,14 @@ from transformers import TrainerCallback
 from raylaunch.context import get_context
 from raylaunch.errors import CheckpointError, StateUsageError
 from raylaunch.integrations.transformers.fallback import train_with_checkpoints, warn_about_fallback
-from raylaunch.integrations.transformers.resume import UnsupportedError, train_with_state
-from raylaunch.integrations.transformers.support import has_adapters
+from raylaunch.integrations.transformers.resume import train_with_state
+from raylaunch.integrations.transformers.support import UnsupportedTrainerError, has_adapters
 
-#: The default of `path`, which selects a folder in Trainer's `output_dir`.
+#: A placeholder for the default `path`, which is a subdirectory of Trainer's `output_dir`.
 IN_OUTPUT_DIR = "<in output_dir>"
-#: The name of that folder. `push_to_hub` leaves out names that begin with an underscore.
-_FOLDER = "_raylaunch"
-#: The number of trainings that this process has finished, by `output_dir`.
+#: The name of that subdirectory. The leading underscore keeps `push_to_hub` from uploading it.
+_STATE_DIRECTORY = "_raylaunch"
+#: The number of `train` calls that this process has completed, for each `output_dir`.
 _finished_trainings: collections.Counter[str] = collections.Counter()
 
 
@@ -34,49 +37,59 @@ def train(
     overhead: float = 0.03,
     **options: Any,
 ) -> Any:
-    """Call `trainer.train()`, take snapshots between its steps, and resume by itself. All ranks call this function.
+    """Run `trainer.train()` with snapshots between steps, and resume automatically after a restart.
 
-        trainer = Trainer(model, args, train_dataset=dataset)
-        train(trainer)
-        trainer.save_model()
+    Call this function on all ranks. After a failure, training repeats about one step. After a planned change, such as
+    growth or the drain of a node, it repeats none. If the world size has changed, the function adjusts
+    `gradient_accumulation_steps` to keep the global batch size. It returns only when training is complete.
 
-    A failure costs about one step, and a planned change costs none. At another world size, the function adapts
-    `gradient_accumulation_steps`, so that the global batch stays the same. It returns only when training is complete.
-    Where State can't be used, as with DeepSpeed or FSDP, it warns and resumes from Trainer's checkpoints.
+    If `State` doesn't support the program, as with DeepSpeed or FSDP, the function warns and resumes from Trainer's own
+    checkpoints instead.
 
     Args:
         trainer: A `transformers.Trainer`, or an instance of a subclass.
-        resume_from_checkpoint: A checkpoint of Trainer, or True for the newest complete one in `output_dir`, if there
-            is any. It is the starting point unless State has something newer.
-        path: The `path` of the `State`. The default is the folder `_raylaunch` in `output_dir`, which all nodes must
-            then share. With None, snapshots are kept only in memory.
-        skip_frozen: `["model"]` leaves the frozen parameters out of the snapshots, and `[]` saves them. By default,
-            they are left out if the model is a PEFT model.
-        save_every: The time between two checkpoints of State, in seconds.
+        resume_from_checkpoint: The path of a Trainer checkpoint, or True for the latest complete checkpoint in
+            `output_dir`, if any. Training starts from this checkpoint unless State has saved newer progress.
+        path: The directory or URL for State's checkpoints. The default is `_raylaunch` in `output_dir`, which all nodes
+            must then share. If None, the state is kept only in memory.
+        skip_frozen: Pass `["model"]` to leave frozen parameters out of the snapshots, or `[]` to save them. By default,
+            they are left out only for a PEFT model.
+        save_every: The interval between State's checkpoints, in seconds.
         keep: The number of State's checkpoints to keep.
-        overhead: The share of the training time for which snapshots may block training, from 0 to 1.
-        options: Keyword arguments of `trainer.train`, such as `ignore_keys_for_eval`.
+        overhead: The fraction of the training time that may be spent on snapshots, from 0 to 1.
+        options: Keyword arguments for `trainer.train`, such as `ignore_keys_for_eval`.
 
     Returns:
         The `TrainOutput` of `trainer.train`.
 
     Raises:
-        PlannedExit: Training is interrupted for a planned change or a stop, after everything has been saved.
-        StateUsageError: An argument is invalid, or the world size doesn't divide the batches of a step.
-        StateError: The saved state doesn't fit the program, or its newest checkpoint is damaged.
+        PlannedExit: The rank must exit for a planned change or a stop, and has saved its state. Don't catch this
+            exception.
+        StateUsageError: An argument is invalid, or the global batch can't be divided evenly among the ranks.
+        StateError: The saved state doesn't match the program, or its latest checkpoint is damaged.
         CheckpointError: `path` can't be used.
+
+    Example:
+        ::
+
+            trainer = Trainer(model, args, train_dataset=dataset)
+            train(trainer)
+            trainer.save_model()
     """
     _check_world_size(trainer)
     if options.get("trial") is not None:
         raise StateUsageError("train() can't resume a trial of a hyperparameter search. Call trainer.train() for it")
+
+    # This callback stays installed, because `evaluate` often follows training. Remove any earlier instance first.
     trainer.pop_callback(_EvaluationProgress)
-    trainer.add_callback(_EvaluationProgress())  # It stays, because `evaluate` often follows the training.
+    trainer.add_callback(_EvaluationProgress())
 
     output_dir = os.path.abspath(trainer.args.output_dir)
     earlier_trainings = _finished_trainings[output_dir]
     has_default_path = path == IN_OUTPUT_DIR
     if has_default_path:
-        name = f"{_FOLDER}-{earlier_trainings + 1}" if earlier_trainings else _FOLDER
+        # A restarted program repeats all of its `train` calls, so each call needs its own directory.
+        name = f"{_STATE_DIRECTORY}-{earlier_trainings + 1}" if earlier_trainings else _STATE_DIRECTORY
         path = os.path.join(output_dir, name)
     if skip_frozen is None:
         skip_frozen = ["model"] if has_adapters(trainer.model) else []
@@ -88,32 +101,35 @@ def train(
         "overhead": overhead,
     }
 
-    problem = ""
+    fallback_reason = None
     try:
         output = train_with_state(trainer, resume_from_checkpoint, state_options=state_options, options=options)
-    except UnsupportedError as error:
-        problem = str(error)  # Training inside of this clause would add this error to each traceback.
+    except UnsupportedTrainerError as error:
+        # Run the fallback outside this handler, so that this error isn't chained to every later exception.
+        fallback_reason = str(error)
     except CheckpointError as error:
         if not has_default_path:
             raise
         raise CheckpointError(
-            f"{error}. train() saves in output_dir by default. Pass path=... with a folder that all nodes share or a"
+            f"{error}. train() saves in output_dir by default. Pass path=... with a directory that all nodes share or a"
             " URL, or path=None to keep snapshots only in memory"
         ) from error
-    if problem:
+
+    if fallback_reason is not None:
         if earlier_trainings and not resume_from_checkpoint:
             raise StateUsageError(
                 f"this program has already trained in {output_dir}. The new training would resume from those"
-                f" checkpoints, because {problem}. Give each training its own output_dir"
+                f" checkpoints, because {fallback_reason}. Give each training its own output_dir"
             )
-        warn_about_fallback(problem, trainer.args)
+        warn_about_fallback(fallback_reason, trainer.args)
         output = train_with_checkpoints(trainer, resume_from_checkpoint, options=options)
+
     _finished_trainings[output_dir] += 1
     return output
 
 
 class _EvaluationProgress(TrainerCallback):  # type: ignore[misc]
-    """Keeps a long evaluation from counting as a hang."""
+    """Reports progress during evaluation and gradient accumulation, so that neither is mistaken for a hang."""
 
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
         get_context().progress()
@@ -122,6 +138,7 @@ class _EvaluationProgress(TrainerCallback):  # type: ignore[misc]
 
 
 def _check_world_size(trainer: Any) -> None:
+    """Raise `StateUsageError` if Trainer isn't configured for the number of ranks that were launched."""
     world_size = get_context().world_size
     if trainer.args.world_size != world_size:
         raise StateUsageError(

@@ -1,4 +1,8 @@
-"""Finds and reads the checkpoints of a `Trainer`."""
+"""Finds the "checkpoint-N" directories that `Trainer` writes, and reads their metadata.
+
+resume.py and fallback.py use this module to choose a starting point. A failure can interrupt Trainer while it writes a
+checkpoint, so incomplete checkpoints must be recognized and skipped.
+"""
 
 from __future__ import annotations
 
@@ -16,29 +20,35 @@ from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.transformers.data import StepLayout
 from raylaunch.integrations.transformers.support import CONTROL_KEY, RANK_FILES, STATE_FILE
 
-#: The key of the first layout in `TrainerState.stateful_callbacks`, which Trainer writes into its checkpoints.
+#: The key of the initial `StepLayout` in `TrainerState.stateful_callbacks`, a dict that Trainer saves in its
+#: checkpoints.
 _LAYOUT_KEY = "raylaunch"
 
 
 @dataclass(frozen=True, kw_only=True)
 class TrainerCheckpoint:
-    """A complete checkpoint of Trainer."""
+    """The metadata of a complete Trainer checkpoint."""
 
     path: str
     step: int
-    #: The number of ranks that have written it, or 0 if that is unknown.
-    world_size: int
+    #: The number of ranks that wrote the checkpoint, or None if the number is unknown.
+    world_size: int | None
     #: The layout with which the training began, or None if a plain `trainer.train()` has written the checkpoint.
     layout: StepLayout | None
-    #: Whether a callback has ended the training after an evaluation.
+    #: Whether a callback stopped training after an evaluation, as early stopping does.
     is_stopped_early: bool
 
-    def first_layout(self, current: StepLayout) -> StepLayout:
-        """Return the layout with which the training began. A plain checkpoint tells only its world size."""
+    def initial_layout(self, current: StepLayout) -> StepLayout:
+        """Return the layout with which training began.
+
+        A checkpoint from a plain `trainer.train()` reveals only its world size. In that case, the batch size and the
+        accumulation are assumed to be unchanged.
+        """
         if self.layout is not None:
             return self.layout
-        if self.world_size in (0, current.world_size):
+        if self.world_size is None or self.world_size == current.world_size:
             return current
+
         layout = replace(current, world_size=self.world_size)
         warn_once(
             f"{self.path} was written at a world size of {self.world_size}, and doesn't record its global batch. A step"
@@ -49,62 +59,94 @@ class TrainerCheckpoint:
         return layout
 
 
-def read_checkpoint(folder: Path) -> TrainerCheckpoint | None:
-    """Describe a checkpoint. Return None if it is missing or incomplete."""
+def read_checkpoint(directory: Path) -> TrainerCheckpoint | None:
+    """Return the metadata of a checkpoint, or None if the checkpoint is missing or incomplete."""
     try:
-        state = json.loads((folder / STATE_FILE).read_bytes())
+        state = json.loads((directory / STATE_FILE).read_bytes())
     except (FileNotFoundError, NotADirectoryError, ValueError):
         return None
-    # Rank 0 writes trainer_state.json last, but doesn't wait for the files of the other ranks.
-    if not all(zipfile.is_zipfile(file) for pattern in (RANK_FILES, "*.pt") for file in folder.glob(pattern)):
-        return None
+
+    # Rank 0 writes trainer_state.json last, but doesn't wait for the other ranks. Their files are zip archives, so a
+    # truncated file can be detected.
+    for pattern in (RANK_FILES, "*.pt"):
+        if not all(zipfile.is_zipfile(file) for file in directory.glob(pattern)):
+            return None
+
     callbacks = state.get("stateful_callbacks") or {}
-    is_stopped = callbacks.get(CONTROL_KEY, {}).get("args", {}).get("should_training_stop", False)
+    control_flags = callbacks.get(CONTROL_KEY, {}).get("args", {})
+    is_stopped = control_flags.get("should_training_stop", False)
     step = state["global_step"]
     last_logs = [entry for entry in state["log_history"] if entry.get("step") == step]
     is_evaluated = any(name.startswith("eval_") for entry in last_logs for name in entry)
+    rank_files = list(directory.glob(RANK_FILES))
     return TrainerCheckpoint(
-        path=str(folder),
+        path=str(directory),
         step=step,
-        world_size=len(list(folder.glob(RANK_FILES))),
+        world_size=len(rank_files) if rank_files else None,
         layout=StepLayout(**callbacks[_LAYOUT_KEY]) if _LAYOUT_KEY in callbacks else None,
         is_stopped_early=is_stopped and is_evaluated and step < state["max_steps"],
     )
 
 
 def find_checkpoint(requested: Any, output_dir: str) -> TrainerCheckpoint | None:
-    """Return the checkpoint that `resume_from_checkpoint` selects, as rank 0 sees it. It is a collective."""
+    """Return the checkpoint that the user's `resume_from_checkpoint` selects, or None.
+
+    All ranks must call this function. Rank 0 reads the storage and broadcasts the result.
+    """
     if not requested:
         return None
-    found: list[TrainerCheckpoint | None] = [None]
+
+    checkpoint = None
     if get_context().rank == 0:
-        if requested is not True:
-            found = [read_checkpoint(Path(requested))]
-        if found[0] is None and (requested is True or _is_unfinished(requested, output_dir)):
-            found = [_newest_checkpoint(output_dir)]
-    broadcast_object_list(found)
-    return found[0]
+        if requested is True:
+            checkpoint = _newest_checkpoint(output_dir)
+        else:
+            checkpoint = read_checkpoint(Path(requested))
+            if checkpoint is None and _is_checkpoint_in_output_dir(requested, output_dir):
+                checkpoint = _newest_checkpoint(output_dir)
+
+    broadcast_buffer = [checkpoint]
+    broadcast_object_list(broadcast_buffer)
+    return broadcast_buffer[0]
 
 
-def require_checkpoint(requested: Any, output_dir: str) -> None:
-    """Raise `StateUsageError` if the user has named a checkpoint. The caller has found nothing to continue from."""
-    if requested and requested is not True and not _is_unfinished(requested, output_dir):
+def reject_missing_checkpoint(requested: Any, output_dir: str) -> None:
+    """Raise `StateUsageError` if the user asked for a specific checkpoint. Call this if there is nothing to resume."""
+    is_explicit_path = requested and requested is not True
+    if is_explicit_path and not _is_checkpoint_in_output_dir(requested, output_dir):
         raise StateUsageError(
-            f"resume_from_checkpoint={requested!r} is missing, or isn't a complete checkpoint of Trainer. Pass a folder"
-            " with a trainer_state.json, or True for the newest checkpoint in output_dir"
+            f"resume_from_checkpoint={requested!r} is missing, or isn't a complete checkpoint of Trainer."
+            " Pass a directory with a trainer_state.json, or True for the newest checkpoint in output_dir"
         )
 
 
-def _is_unfinished(requested: Any, output_dir: str) -> bool:
-    """Return whether an unreadable checkpoint may be the result of `get_last_checkpoint` after a failure."""
-    folder = Path(requested).resolve()
-    return folder.is_dir() and folder.parent == Path(output_dir).resolve() and folder.name.startswith("checkpoint-")
+def _is_checkpoint_in_output_dir(requested: Any, output_dir: str) -> bool:
+    """Return whether a path is an existing "checkpoint-*" directory in `output_dir`.
+
+    Many scripts pass the result of `get_last_checkpoint`, which may be incomplete after a failure. Such a checkpoint is
+    skipped instead of being reported as the user's mistake.
+    """
+    directory = Path(requested).resolve()
+    return (
+        directory.is_dir()
+        and directory.parent == Path(output_dir).resolve()
+        and directory.name.startswith("checkpoint-")
+    )
 
 
 def _newest_checkpoint(output_dir: str) -> TrainerCheckpoint | None:
-    folders = [path for path in Path(output_dir).glob("checkpoint-*") if path.name.partition("-")[2].isdecimal()]
-    folders.sort(key=lambda path: int(path.name.partition("-")[2]), reverse=True)
-    return next(filter(None, map(read_checkpoint, folders)), None)
+    """Return the complete checkpoint with the highest step, or None if there is no complete checkpoint."""
+    steps_by_directory = {}
+    for directory in Path(output_dir).glob("checkpoint-*"):
+        suffix = directory.name.removeprefix("checkpoint-")
+        if suffix.isdecimal():
+            steps_by_directory[directory] = int(suffix)
+
+    for directory in sorted(steps_by_directory, key=lambda path: steps_by_directory[path], reverse=True):
+        checkpoint = read_checkpoint(directory)
+        if checkpoint is not None:
+            return checkpoint
+    return None
 
 
 def record_layout(state: Any, layout: StepLayout) -> None:

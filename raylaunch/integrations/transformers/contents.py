@@ -1,4 +1,8 @@
-"""The parts of a training that State saves besides the tensors: Trainer's state, its sums, and the callbacks."""
+"""The data that is saved in addition to the tensors: `TrainerState`, the running sums for logging, and the callbacks.
+
+snapshots.py pickles a `TrainerProgress` into every snapshot and State checkpoint. resume.py reads it to choose the
+starting point, before any tensors are loaded.
+"""
 
 from __future__ import annotations
 
@@ -24,22 +28,27 @@ class TrainerProgress:
 
     #: The fields of `TrainerState`.
     fields: dict[str, Any]
+    #: The result of `export_callbacks`.
     callbacks: dict[str, list[Any]]
+    #: The running sums from which Trainer computes its logs, such as the loss, by attribute name.
     sums: dict[str, Any]
+    #: The world size at the time of the snapshot.
     world_size: int
+    #: The layout with which training began.
     layout: StepLayout
-    #: The step at which the sum of all losses began.
+    #: The step from which the total loss is summed: 0, or the step of the initial Trainer checkpoint.
     first_step: int
     steps_per_epoch: int
-    #: See `SampleOrder.generators`. None means that the next epoch hasn't begun.
+    #: The value of `RepeatableSampler.generators`, which is None between epochs.
     order_generators: dict[str, Any] | None
-    #: Whether the persistent workers of the evaluation have been started.
+    #: Whether an evaluation has run, and has thus started any persistent workers of the evaluation loaders.
     has_evaluated: bool
-    #: Whether a callback has ended the training after an evaluation.
+    #: Whether a callback stopped training after an evaluation, as early stopping does.
     is_stopped_early: bool
-    #: If a callback has ended the training, the id of that run.
+    #: The ID of the run in which a callback stopped training, or None if no callback did.
     stopped_in_run: str | None
-    #: The global random generators at the end of the training, for the code that follows. None before the end.
+    #: The states of the global random generators when training finished, or None if it hasn't finished. They make the
+    #: code after `train` reproducible.
     final_generators: dict[str, Any] | None
 
     @staticmethod
@@ -54,17 +63,21 @@ class TrainerProgress:
         return int(self.fields["global_step"])
 
     def is_stopped(self) -> bool:
-        """Return whether a callback's decision to stop still holds. A limit on time, say, holds only for its run."""
+        """Return whether a callback stopped training, and that decision still applies.
+
+        Early stopping is final. Any other stop, such as a time limit, applies only to restarts within the same run.
+        """
         context = get_context()
-        is_restart = context.generation > 1 or context.restart_count > 0  # torchrun may give all runs the same id.
+        # Comparing run IDs isn't enough, because torchrun may give all runs the same ID.
+        is_restart = context.generation > 1 or context.restart_count > 0
         return self.is_stopped_early or (is_restart and self.stopped_in_run == context.run_id)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Start:
-    """Where training begins: at the saved `progress`, or at the user's `checkpoint`, or with neither at step 0."""
+class StartingPoint:
+    """Where training starts: from State's `progress`, from a Trainer `checkpoint`, or at step 0 if both are None."""
 
-    #: The layout with which the training has begun.
+    #: The layout with which training originally began.
     layout: StepLayout
     progress: TrainerProgress | None = None
     #: Whether `progress` comes from a snapshot of this run, and not from a checkpoint of State.
@@ -73,26 +86,32 @@ class Start:
 
 
 def export_callbacks(trainer: Any) -> dict[str, list[Any]]:
-    """Return the states of the callbacks that are an `ExportableState`, by the names of their classes."""
-    return {name: [callback.state() for callback in group] for name, group in _exportable_callbacks(trainer).items()}
+    """Return the states of all callbacks that implement `ExportableState`, grouped by class name."""
+    states = {}
+    for class_name, callbacks in _exportable_callbacks(trainer).items():
+        states[class_name] = [callback.state() for callback in callbacks]
+    return states
 
 
 def restore_callbacks(trainer: Any, states: Mapping[str, Any]) -> None:
-    """Restore callbacks in place. Trainer would create new objects, to which the program has no reference."""
-    for name, group in _exportable_callbacks(trainer).items():
-        saved = states.get(name, [])
-        saved = saved[-len(group) :] if isinstance(saved, list) else [saved]
-        for callback, state in zip(group, saved, strict=False):
-            # A callback may keep its state in the arguments of its constructor. Those of early stopping are settings.
+    """Restore the callbacks in place. Trainer itself would replace them, leaving the user with outdated references."""
+    for class_name, callbacks in _exportable_callbacks(trainer).items():
+        saved_states = states.get(class_name, [])
+        # Trainer saves either a single state, or a list to which it appends the latest states.
+        saved_states = saved_states[-len(callbacks) :] if isinstance(saved_states, list) else [saved_states]
+        for callback, state in zip(callbacks, saved_states, strict=False):
+            # A callback may export its state as constructor arguments. The arguments of EarlyStoppingCallback are only
+            # settings, so the program's current values are kept.
             arguments = {} if isinstance(callback, EarlyStoppingCallback) else state.get("args", {})
             values = {key: value for key, value in arguments.items() if key in vars(callback)}
-            for key, value in (values | state.get("attributes", {})).items():
+            values |= state.get("attributes", {})
+            for key, value in values.items():
                 setattr(callback, key, value)
 
 
 def _exportable_callbacks(trainer: Any) -> dict[str, list[Any]]:
-    groups: dict[str, list[Any]] = {}
+    callbacks_by_class: dict[str, list[Any]] = {}
     for callback in trainer.callback_handler.callbacks:
         if isinstance(callback, ExportableState):
-            groups.setdefault(type(callback).__name__, []).append(callback)
-    return groups
+            callbacks_by_class.setdefault(type(callback).__name__, []).append(callback)
+    return callbacks_by_class

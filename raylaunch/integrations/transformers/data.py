@@ -1,7 +1,9 @@
-"""Keeps the samples of each step of a `Trainer` the same after a resume, at any world size.
+"""Keeps the samples of each `Trainer` step the same after a resume, at any world size.
 
-Trainer doesn't save its position in the data. It computes the position, the number of steps and the schedule from the
-number of finished steps and the length of its loader. So the loader must have the same steps in every process.
+Trainer doesn't save its position in the data. It derives the position, the total number of steps and the schedule from
+the number of finished steps and the length of its loader. A resume is therefore exact only if an epoch is divided into
+the same steps as before. resume.py ensures this with `adapted_accumulation`, which preserves the global batch size, and
+`RepeatableSampler`, which preserves the order and the length of an epoch.
 """
 
 from __future__ import annotations
@@ -13,22 +15,25 @@ from typing import Any
 
 from raylaunch.errors import StateUsageError
 from raylaunch.integrations.common import accumulation_steps, warn_about_world_sizes, warn_once
-from raylaunch.integrations.transformers.support import batch_sampler
+from raylaunch.integrations.transformers.support import global_batch_sampler
 from raylaunch.state.generators import get_generators, preserve_cpu_generators, set_generators
 
-_OPTION = "gradient_accumulation_steps"
+_ACCUMULATION_OPTION = "gradient_accumulation_steps"
 
 
 @dataclass(frozen=True, kw_only=True)
 class StepLayout:
-    """How a step is divided into batches. The layout with which a training has begun is saved."""
+    """How an optimizer step is divided: each of `world_size` ranks runs `accumulation` batches of `batch_size` samples.
+
+    The *initial* layout, with which training began, is saved and determines the global batch size from then on.
+    """
 
     world_size: int
     batch_size: int
     accumulation: int
 
     @classmethod
-    def of(cls, args: Any) -> StepLayout:
+    def from_arguments(cls, args: Any) -> StepLayout:
         """Return the layout that `TrainingArguments` describe."""
         return cls(
             world_size=args.world_size,
@@ -37,67 +42,82 @@ class StepLayout:
         )
 
     @property
-    def samples_per_round(self) -> int:
+    def samples_per_pass(self) -> int:
         """The number of samples in one forward pass of all ranks."""
         return self.batch_size * self.world_size
 
     @property
     def global_batch_size(self) -> int:
         """The number of samples in one step."""
-        return self.samples_per_round * self.accumulation
+        return self.samples_per_pass * self.accumulation
 
 
-def adapted_accumulation(first: StepLayout, current: StepLayout) -> int:
-    """Return the accumulation that keeps the first global batch. Raises `StateUsageError` if there is none."""
-    batches, remainder = divmod(first.global_batch_size, current.batch_size)
+def adapted_accumulation(initial: StepLayout, current: StepLayout) -> int:
+    """Return the value of `gradient_accumulation_steps` that preserves the initial global batch size.
+
+    Raises:
+        StateUsageError: The global batch can't be divided evenly at the current batch size and world size.
+    """
+    batches_per_step, remainder = divmod(initial.global_batch_size, current.batch_size)
     if remainder:
         raise StateUsageError(
-            f"the saved training has {first.global_batch_size} samples in a step, which can't be divided into batches"
-            f" of {current.batch_size}. Set per_device_train_batch_size={first.batch_size} again, or begin a new"
-            " training in another output_dir"
+            f"the saved training has {initial.global_batch_size} samples in a step, which can't be divided into"
+            f" batches of {current.batch_size}. Set per_device_train_batch_size={initial.batch_size} again, or begin a"
+            " new training in another output_dir"
         )
-    accumulation = accumulation_steps(batches, option=_OPTION)
-    warn_about_world_sizes(batches, option=_OPTION)
-    if current.batch_size != first.batch_size or current.accumulation not in (first.accumulation, accumulation):
+
+    accumulation = accumulation_steps(batches_per_step, option=_ACCUMULATION_OPTION)
+    warn_about_world_sizes(batches_per_step, option=_ACCUMULATION_OPTION)
+
+    has_batch_size_changed = current.batch_size != initial.batch_size
+    has_unexpected_accumulation = current.accumulation not in (initial.accumulation, accumulation)
+    if has_batch_size_changed or has_unexpected_accumulation:
         warn_once(
-            f"the training began with batches of {first.batch_size} and {_OPTION}={first.accumulation}, but the program"
-            f" now sets {current.batch_size} and {current.accumulation}. A step keeps its {first.global_batch_size}"
-            f" samples, so {_OPTION} is {accumulation}. For another global batch, begin a training in a new output_dir",
+            f"the training began with batches of {initial.batch_size} and"
+            f" {_ACCUMULATION_OPTION}={initial.accumulation}, but the program now sets {current.batch_size} and"
+            f" {current.accumulation}. A step keeps its {initial.global_batch_size} samples, so"
+            f" {_ACCUMULATION_OPTION} is {accumulation}."
+            " For another global batch, begin a training in a new output_dir",
             topic="batch size",
         )
     return accumulation
 
 
-class SampleOrder:
-    """Replaces the sampler of a loader. It yields the indices of that sampler, and can repeat the current epoch.
+class RepeatableSampler:
+    """Wraps a loader's sampler so that an epoch's order can be repeated. The constructor installs it in the loader.
 
-    Accelerate fills or cuts the end of an epoch, so that all ranks have equally many batches. The result depends on the
-    world size, so this sampler gives each epoch the length that it had at the first world size.
+    Accelerate pads or truncates an epoch so that all ranks have the same number of batches. The result depends on the
+    world size, so this sampler gives each epoch the length that it had at the initial world size.
 
     Attributes:
-        generators: The global generators from which the current epoch has drawn its order, or None before that.
+        generators: The states of the global random generators when the current epoch was shuffled, or None before the
+            shuffle. Assigning saved states makes the next iteration repeat the saved order.
     """
 
-    def __init__(self, loader: Any, *, first: StepLayout, current: StepLayout, even_batches: bool) -> None:
-        batches = batch_sampler(loader)
-        self._sampler = batches.sampler
+    def __init__(self, loader: Any, *, initial: StepLayout, current: StepLayout, even_batches: bool) -> None:
+        batch_sampler = global_batch_sampler(loader)
+        self._sampler = batch_sampler.sampler
         self._length = len(self._sampler)
         self.generators: dict[str, Any] | None = None
-        batches.sampler = self
+        batch_sampler.sampler = self
 
-        if (first.world_size, first.batch_size) == (current.world_size, current.batch_size):
+        if initial.world_size == current.world_size and initial.batch_size == current.batch_size:
             return
-        if batches.drop_last:
-            self._length -= self._length % first.samples_per_round
-        elif first.world_size > 1 and even_batches:
-            self._length += -self._length % first.samples_per_round
-        missing = -self._length % current.samples_per_round
-        if missing and (batches.drop_last or current.world_size > 1):
-            self._length += missing
+
+        # Round the length down or up to a whole number of forward passes, as happened with the initial layout.
+        if batch_sampler.drop_last:
+            self._length -= self._length % initial.samples_per_pass
+        elif initial.world_size > 1 and even_batches:
+            self._length += -self._length % initial.samples_per_pass
+
+        # The current layout may need further padding to fill its last forward pass.
+        padding = -self._length % current.samples_per_pass
+        if padding and (batch_sampler.drop_last or current.world_size > 1):
+            self._length += padding
             warn_once(
-                f"on {current.world_size} ranks, the last step of each epoch has {missing} more samples than before,"
+                f"on {current.world_size} ranks, the last step of each epoch has {padding} more samples than before,"
                 " because all ranks need a full batch. To avoid that, make the length of the data set a multiple of"
-                f" {first.global_batch_size}",
+                f" {initial.global_batch_size}",
                 topic="last step",
             )
 
@@ -117,4 +137,7 @@ class SampleOrder:
             with preserve_cpu_generators():
                 set_generators(self.generators)
                 indices = list(self._sampler)
-        yield from itertools.islice(itertools.chain.from_iterable(itertools.repeat(indices)), self._length)
+
+        # If the epoch is padded, the extra samples come from its beginning.
+        repeated_indices = itertools.chain.from_iterable(itertools.repeat(indices))
+        yield from itertools.islice(repeated_indices, self._length)

@@ -1,9 +1,11 @@
-"""Runs a `Trainer` on a `State`, from the newest starting point.
+"""Chooses where a `Trainer` resumes, and runs it with a `State`. The public function `train` calls this module.
 
-Trainer takes its position from a checkpoint folder, before any callback runs. So `train` first looks at the saved
-step, and gives Trainer a temporary folder that contains only that step. A callback then creates the State, which loads
-the tensors and everything else. The callback takes snapshots at the beginning of a step or an epoch, when the log, the
-evaluation and the checkpoint of the last step are done.
+Trainer reads its position from a checkpoint directory before it calls any callback. But the State can be loaded only in
+a callback, because the optimizer doesn't exist earlier. Resuming from State therefore has two stages:
+
+1. This module peeks at the saved step, and passes Trainer a temporary stub checkpoint that contains the step but no
+   tensors. From the stub, Trainer computes the epoch and the number of batches to skip.
+2. `StateCallback` (snapshots.py) creates the State, which loads the tensors and everything else.
 """
 
 from __future__ import annotations
@@ -19,101 +21,117 @@ from transformers import TrainerState
 from raylaunch.errors import StateUsageError
 from raylaunch.integrations.common import prefers_state, warn_once
 from raylaunch.integrations.transformers import support
-from raylaunch.integrations.transformers.checkpoints import find_checkpoint, require_checkpoint
-from raylaunch.integrations.transformers.contents import PROGRESS_KEY, Start, TrainerProgress
-from raylaunch.integrations.transformers.data import SampleOrder, StepLayout, adapted_accumulation
+from raylaunch.integrations.transformers.checkpoints import find_checkpoint, reject_missing_checkpoint
+from raylaunch.integrations.transformers.contents import PROGRESS_KEY, StartingPoint, TrainerProgress
+from raylaunch.integrations.transformers.data import RepeatableSampler, StepLayout, adapted_accumulation
 from raylaunch.integrations.transformers.snapshots import StateCallback
-from raylaunch.integrations.transformers.support import replaced, skipping_finished_training
+from raylaunch.integrations.transformers.support import override_attributes, skip_training_if_finished
 from raylaunch.state import State
-
-
-class UnsupportedError(Exception):
-    """State can't serve this Trainer, for the reason in the message."""
 
 
 def train_with_state(
     trainer: Any, requested: Any, *, state_options: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Any:
-    """Train, and return the `TrainOutput`. Raises `UnsupportedError` before training if State can't serve.
+    """Train with snapshots, and return the `TrainOutput`.
 
     Args:
         trainer: The Trainer.
         requested: The user's `resume_from_checkpoint`.
-        state_options: The keyword arguments of `State`.
-        options: The keyword arguments of `trainer.train`.
+        state_options: The keyword arguments for `State`.
+        options: The keyword arguments for `trainer.train`.
+
+    Raises:
+        UnsupportedTrainerError: State doesn't support the Trainer or its loader. Training hasn't started.
     """
-    if problem := support.problem_of_trainer(trainer):
-        raise UnsupportedError(problem)
+    support.check_trainer(trainer)
     args = trainer.args
-    start = _find_start(args, requested, state_options["path"])
-    first = start.layout
-    current = StepLayout.of(args)
+    start = _find_starting_point(args, requested, state_options["path"])
+    initial_layout = start.layout
+    current_layout = StepLayout.from_arguments(args)
 
     # With group_by_length, the order of the samples depends on the product of the batch size and the accumulation.
-    first_accumulation = max(1, first.batch_size * first.accumulation // current.batch_size)
-    with replaced(args, gradient_accumulation_steps=first_accumulation):
+    # Create the loader with the initial value of that product.
+    initial_accumulation = max(1, initial_layout.batch_size * initial_layout.accumulation // current_layout.batch_size)
+    with override_attributes(args, gradient_accumulation_steps=initial_accumulation):
         loader = trainer.get_train_dataloader()
-    if problem := support.problem_of_loader(loader, current.batch_size):
-        raise UnsupportedError(problem)
+    support.check_loader(loader, current_layout.batch_size)
     if start.progress is None and start.checkpoint is None:
-        require_checkpoint(requested, args.output_dir)
-    accumulation = adapted_accumulation(first, current)
-    order = SampleOrder(loader, first=first, current=current, even_batches=trainer.accelerator.even_batches)
-    callback = StateCallback(trainer, start=start, order=order, state_options=state_options)
+        reject_missing_checkpoint(requested, args.output_dir)
+
+    accumulation = adapted_accumulation(initial_layout, current_layout)
+    sampler = RepeatableSampler(
+        loader, initial=initial_layout, current=current_layout, even_batches=trainer.accelerator.even_batches
+    )
+    callback = StateCallback(trainer, start=start, sampler=sampler, state_options=state_options)
 
     with contextlib.ExitStack() as stack:
-        folder = None
+        checkpoint_path = None
         if start.progress is not None:
-            folder = stack.enter_context(_folder_with_position(trainer, start.progress))
+            checkpoint_path = stack.enter_context(_stub_checkpoint(trainer, start.progress))
         elif start.checkpoint is not None:
-            folder = start.checkpoint.path
+            checkpoint_path = start.checkpoint.path
             is_stopped = start.checkpoint.is_stopped_early and requested is True
-            stack.enter_context(skipping_finished_training(trainer, start.checkpoint.step, is_stopped=is_stopped))
+            stack.enter_context(skip_training_if_finished(trainer, start.checkpoint.step, is_stopped=is_stopped))
             if args.ignore_data_skip:
                 warn_once("ignore_data_skip has no effect: finished batches are skipped at no cost", topic="data skip")
-        stack.enter_context(replaced(args, gradient_accumulation_steps=accumulation, ignore_data_skip=False))
-        stack.enter_context(_handing_over(trainer, loader))
-        # As the first callback, it restores the state before the others see it, and saves it before they change it.
+
+        stack.enter_context(override_attributes(args, gradient_accumulation_steps=accumulation, ignore_data_skip=False))
+        stack.enter_context(_use_loader_once(trainer, loader))
+        # Run first, to restore the state before other callbacks read it, and to save it before they change it.
         trainer.callback_handler.callbacks.insert(0, callback)
         stack.callback(trainer.remove_callback, callback)
         stack.enter_context(callback.resources)
-        output = trainer.train(resume_from_checkpoint=folder, **options)
-        callback.finish(trainer.state)  # A subclass may have kept the summary from `on_log`.
+
+        output = trainer.train(resume_from_checkpoint=checkpoint_path, **options)
+        # The callback normally finishes in `on_log`, but a subclass of Trainer may not log the final summary.
+        callback.finish(trainer.state)
+
     if callback.train_loss is not None:
         output.metrics["train_loss"] = callback.train_loss
         output = output._replace(training_loss=callback.train_loss)
     return output
 
 
-def _find_start(args: Any, requested: Any, path: Any) -> Start:
+def _find_starting_point(args: Any, requested: Any, path: Any) -> StartingPoint:
+    """Choose between the saved State, the requested Trainer checkpoint, and starting from scratch."""
     checkpoint = find_checkpoint(requested, args.output_dir)
-    saved = State.peek(path)
-    if saved is None:
-        layout = StepLayout.of(args)
-        return Start(layout=layout if checkpoint is None else checkpoint.first_layout(layout), checkpoint=checkpoint)
-    if PROGRESS_KEY not in saved.values:
+    saved_state = State.peek(path)
+    if saved_state is None:
+        layout = StepLayout.from_arguments(args)
+        if checkpoint is not None:
+            layout = checkpoint.initial_layout(layout)
+        return StartingPoint(layout=layout, checkpoint=checkpoint)
+
+    if PROGRESS_KEY not in saved_state.values:
         raise StateUsageError(f"{path} has the State of another program. Pass another path to train()")
-    progress = TrainerProgress.unpickle(saved.values[PROGRESS_KEY])
-    if checkpoint is None or prefers_state(saved, checkpoint.step):
-        return Start(layout=progress.layout, progress=progress, in_memory=saved.in_memory)
-    return Start(layout=checkpoint.layout or progress.layout, checkpoint=checkpoint)
+    progress = TrainerProgress.unpickle(saved_state.values[PROGRESS_KEY])
+    if checkpoint is None or prefers_state(saved_state, checkpoint.step):
+        return StartingPoint(layout=progress.layout, progress=progress, in_memory=saved_state.in_memory)
+    return StartingPoint(layout=checkpoint.layout or progress.layout, checkpoint=checkpoint)
 
 
-def _handing_over(trainer: Any, loader: Any) -> contextlib.AbstractContextManager[None]:
-    """Make Trainer train with this loader. A callback that asks for a loader later gets a new one, as usual."""
-    original = trainer.get_train_dataloader
-    unused = [loader]
-    return replaced(trainer, get_train_dataloader=lambda: unused.pop() if unused else original())
+def _use_loader_once(trainer: Any, loader: Any) -> contextlib.AbstractContextManager[None]:
+    """Make the next call of `trainer.get_train_dataloader` return `loader`. Later calls create loaders as usual."""
+    create_loader = trainer.get_train_dataloader
+    unused_loaders = [loader]
+
+    def get_train_dataloader() -> Any:
+        if unused_loaders:
+            return unused_loaders.pop()
+        return create_loader()
+
+    return override_attributes(trainer, get_train_dataloader=get_train_dataloader)
 
 
 @contextlib.contextmanager
-def _folder_with_position(trainer: Any, progress: TrainerProgress) -> Iterator[str]:
-    """Yield a checkpoint from which Trainer computes its epoch and the batches to skip, and loads nothing else."""
+def _stub_checkpoint(trainer: Any, progress: TrainerProgress) -> Iterator[str]:
+    """Yield a temporary checkpoint directory that contains only the position, and keep Trainer from loading weights."""
     args = trainer.args
     position = TrainerState(
         global_step=progress.step,
         best_model_checkpoint=progress.fields["best_model_checkpoint"],  # Trainer checks that it still exists.
-        num_input_tokens_seen=progress.fields["num_input_tokens_seen"],  # The speed counts only later tokens.
+        # Trainer subtracts this count when it computes the tokens per second.
+        num_input_tokens_seen=progress.fields["num_input_tokens_seen"],
         # Trainer warns if these values differ from its arguments.
         train_batch_size=args.train_batch_size,
         logging_steps=args.logging_steps,
@@ -121,10 +139,10 @@ def _folder_with_position(trainer: Any, progress: TrainerProgress) -> Iterator[s
         save_steps=args.save_steps,
     )
     with (
-        tempfile.TemporaryDirectory() as folder,
-        replaced(args, eval_on_start=False),
-        replaced(trainer, _load_from_checkpoint=lambda *_, **__: None),
-        skipping_finished_training(trainer, progress.step, is_stopped=progress.is_stopped()),
+        tempfile.TemporaryDirectory() as directory,
+        override_attributes(args, eval_on_start=False),
+        override_attributes(trainer, _load_from_checkpoint=lambda *_, **__: None),
+        skip_training_if_finished(trainer, progress.step, is_stopped=progress.is_stopped()),
     ):
-        position.save_to_json(os.path.join(folder, support.STATE_FILE))
-        yield folder
+        position.save_to_json(os.path.join(directory, support.STATE_FILE))
+        yield directory

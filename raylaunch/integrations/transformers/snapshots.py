@@ -1,4 +1,9 @@
-"""The callback that saves a `Trainer` in a `State`, and restores it."""
+"""The callback that saves and restores a `Trainer` with a `State`. resume.py installs it as the first callback.
+
+A handwritten loop iterates over `State.steps`, and State saves between the iterations. Here Trainer owns the loop, so
+the callback advances that iterator by hand, at the beginning of each step or epoch. At these points, Trainer has
+finished logging, evaluating and saving the previous step, so a snapshot includes the effects of all three.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +21,19 @@ from raylaunch.errors import StateError
 from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.transformers import support
 from raylaunch.integrations.transformers.checkpoints import record_layout
-from raylaunch.integrations.transformers.contents import Start, TrainerProgress, export_callbacks, restore_callbacks
-from raylaunch.integrations.transformers.data import SampleOrder
+from raylaunch.integrations.transformers.contents import (
+    StartingPoint,
+    TrainerProgress,
+    export_callbacks,
+    restore_callbacks,
+)
+from raylaunch.integrations.transformers.data import RepeatableSampler
 from raylaunch.state import State
 from raylaunch.state.generators import get_generators, set_generators
 
-#: The fields of `TrainerState` that Trainer sets from the current program, or has already read from the folder.
-_CURRENT_FIELDS = (
+#: These fields of `TrainerState` aren't copied from a snapshot. Trainer computes them from the current arguments, or
+#: has already read them from the stub checkpoint (see resume.py).
+_FIELDS_NOT_RESTORED = (
     "max_steps",
     "num_train_epochs",
     "train_batch_size",
@@ -34,65 +45,80 @@ _CURRENT_FIELDS = (
 
 
 class _StoppedError(Exception):
-    """Leaves the `with` block of a State without marking its loop as complete."""
+    """Raised to exit a State's `with` block without marking the training as complete."""
 
 
 class StateCallback(TrainerCallback):  # type: ignore[misc]
-    """Creates the State and drives its loop. The callback is also the State's entry for the `TrainerProgress`.
+    """Creates the State and advances it with Trainer's steps.
+
+    The callback is also an entry of that State: its `state_dict` contains the `TrainerProgress`.
 
     Args:
         trainer: The Trainer.
         start: The point from which training continues.
-        order: The sampler of Trainer's loader.
-        state_options: The keyword arguments of `State`.
+        sampler: The sampler of the training loader.
+        state_options: The keyword arguments for `State`.
 
     Attributes:
-        resources: Closes the State.
-        train_loss: After a resume, the mean loss of the whole training. Trainer's covers only this process's steps.
+        resources: An exit stack that owns the State. The caller must enter it around `trainer.train`.
+        train_loss: The mean loss including the steps before a resume, which Trainer's own mean omits. It is None unless
+            a resumed training has finished.
     """
 
-    def __init__(self, trainer: Any, *, start: Start, order: SampleOrder, state_options: Mapping[str, Any]) -> None:
+    def __init__(
+        self, trainer: Any, *, start: StartingPoint, sampler: RepeatableSampler, state_options: Mapping[str, Any]
+    ) -> None:
         self.resources = contextlib.ExitStack()
         self.train_loss: float | None = None
         self._trainer = trainer
         self._start = start
-        self._order = order
-        self._sums = support.names_of_sums(trainer)
+        self._sampler = sampler
+        self._sum_names = support.running_sum_names(trainer)
         self._state_options = dict(state_options)
         self._first_step = 0 if start.checkpoint is None else start.checkpoint.step
         self._steps_per_epoch = 0
-        #: The pickled progress that State has loaded, until training continues.
-        self._loaded: bytes | None = None
+        #: The pickled progress that State has loaded. It is reset to None when the first step begins.
+        self._loaded_progress: bytes | None = None
         self._steps: Iterator[int] | None = None
-        #: Whether Trainer's next `on_epoch_begin` is for an epoch that has begun in an earlier process.
+        #: Whether the next `on_epoch_begin` belongs to an epoch that had already begun before the restart.
         self._continues_epoch = start.checkpoint is not None
-        #: The last step whose evaluation began before any callback had asked to stop.
+        #: The last step that was evaluated while no callback had asked to stop. A stop at this step counts as early
+        #: stopping.
         self._evaluated_step: int | None = None
         self._has_evaluated = False
+        #: Whether Trainer has logged its final summary.
         self._has_summary = False
         self._is_finished = False
 
-    # -- the entry ---------------------------------------------------------------------------------------------------
+    # -- the State entry "progress" ----------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, bytes]:
         """Return the pickled progress."""
-        # As bytes, because State would otherwise visit each entry of the log. The underscore marks it as no setting.
-        return {"_pickled": self._loaded or pickle.dumps(self._progress())}
+        # Pickling keeps State from traversing the whole log history. The underscore tells State that the value isn't a
+        # hyperparameter to compare after a resume.
+        return {"_pickled": self._loaded_progress or pickle.dumps(self._capture_progress())}
 
     def load_state_dict(self, saved: Mapping[str, bytes]) -> None:
-        """Keep the pickled progress. It is applied once its step is known to be the expected one."""
-        self._loaded = saved["_pickled"]
+        """Store the pickled progress. `on_train_begin` applies it after checking that the expected step was loaded."""
+        self._loaded_progress = saved["_pickled"]
 
-    def _progress(self) -> TrainerProgress:
+    def _capture_progress(self) -> TrainerProgress:
+        """Collect the current progress from the Trainer."""
         trainer = self._trainer
         state = trainer.state
         fields = dict(vars(state))
-        sums = {name: getattr(trainer, name) for name in self._sums if hasattr(trainer, name)}
-        sums = {name: value.item() if isinstance(value, torch.Tensor) else value for name, value in sums.items()}
-        if self._has_summary:  # A process that resumes from here makes the summary again.
+        sums = {}
+        for name in self._sum_names:
+            if hasattr(trainer, name):
+                value = getattr(trainer, name)
+                sums[name] = value.item() if isinstance(value, torch.Tensor) else value
+
+        # Trainer computes the final summary again after a resume, so save the values from before the summary.
+        if self._has_summary:
             fields["log_history"] = state.log_history[:-1]
             if "_total_loss_scalar" in sums:
                 sums["_total_loss_scalar"] -= sums.get("_tr_loss", 0.0)
+
         is_stopped = self._is_finished and state.global_step < state.max_steps
         return TrainerProgress(
             fields=fields,
@@ -102,7 +128,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             layout=self._start.layout,
             first_step=self._first_step,
             steps_per_epoch=self._steps_per_epoch,
-            order_generators=self._order.generators,
+            order_generators=self._sampler.generators,
             has_evaluated=self._has_evaluated,
             is_stopped_early=is_stopped and self._evaluated_step == state.global_step,
             stopped_in_run=get_context().run_id if is_stopped else None,
@@ -110,19 +136,24 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         )
 
     def _restore(self, progress: TrainerProgress) -> None:
+        """Apply saved progress to the Trainer and its callbacks."""
         trainer = self._trainer
         state = trainer.state
-        vars(state).update({name: value for name, value in progress.fields.items() if name not in _CURRENT_FIELDS})
+        restored_fields = {name: value for name, value in progress.fields.items() if name not in _FIELDS_NOT_RESTORED}
+        vars(state).update(restored_fields)
+        # Trainer's value is 0 if `skip_training_if_finished` has taken effect.
         state.num_train_epochs = state.num_train_epochs or progress.fields["num_train_epochs"]
         state.compute_steps(trainer.args, state.max_steps)
         restore_callbacks(trainer, progress.callbacks)
+
         for name, value in progress.sums.items():
             if isinstance(getattr(trainer, name, None), torch.Tensor):
                 getattr(trainer, name).fill_(value)
-            elif name == "current_flos":  # Trainer adds up the values of all ranks.
+            elif name == "current_flos":  # Trainer sums this count over the ranks, so scale it to the world size.
                 trainer.current_flos = value * (progress.world_size / trainer.args.world_size)
             else:
                 setattr(trainer, name, value)
+
         self._first_step = progress.first_step
         self._has_evaluated = progress.has_evaluated
 
@@ -132,25 +163,27 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         """Create the State, and restore the progress. The optimizer and the scheduler exist by now."""
         trainer = self._trainer
         start = self._start
-        if missing := support.lacks(trainer, *self._sums):
+        missing = support.missing_attributes(trainer, *self._sum_names)
+        if missing:
             warn_once(
                 f"this version of Transformers lacks Trainer's {', '.join(missing)}. After a resume, the first logged"
                 " loss and the final summary may cover only the steps since the resume",
                 topic="sums",
             )
+
         self._steps_per_epoch = max(1, math.ceil(len(train_dataloader) / args.gradient_accumulation_steps))
         if start.progress is not None and args.dataloader_persistent_workers:
-            self._start_workers(train_dataloader, start.progress)
+            self._start_persistent_workers(train_dataloader, start.progress)
         self._state = self.resources.enter_context(self._create_state(objects))
         self._check_loaded_step(state.global_step)
 
-        if self._loaded is not None:
-            progress = TrainerProgress.unpickle(self._loaded)
+        if self._loaded_progress is not None:
+            progress = TrainerProgress.unpickle(self._loaded_progress)
             # Trainer expects a key for each callback when it writes a checkpoint.
             state.stateful_callbacks = {name: {} for name in export_callbacks(trainer)}
             state.stateful_callbacks[support.CONTROL_KEY] = control.state()
             self._restore(progress)
-            self._order.generators = progress.order_generators
+            self._sampler.generators = progress.order_generators
             self._continues_epoch = progress.order_generators is not None
             if progress.steps_per_epoch != self._steps_per_epoch:
                 warn_once(
@@ -164,6 +197,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         record_layout(state, start.layout)
 
     def _create_state(self, objects: Mapping[str, Any]) -> State:
+        """Create the State from the objects that Trainer passes to its callbacks. This loads any saved state."""
         model = objects["model"]
         entries = {"model": model, "optimizer": objects["optimizer"], "scheduler": objects["lr_scheduler"]}
         if self._trainer.accelerator.scaler is not None:
@@ -171,63 +205,76 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         return State({**entries, "progress": self}, first_step=self._first_step, **self._state_options)
 
     def _check_loaded_step(self, step: int) -> None:
-        """Raise an error if State has skipped a damaged state, from which Trainer has already taken its position."""
-        has_lost_progress = self._start.progress is not None and self._loaded is None
+        """Raise an error unless State has loaded the step at which Trainer is positioned.
+
+        If the latest snapshot or checkpoint is damaged, State loads an older one. But Trainer has already taken its
+        position from the latest, and would skip the samples in between.
+        """
+        has_lost_progress = self._start.progress is not None and self._loaded_progress is None
         if self._state.step == step and not has_lost_progress:
             return
-        if self._start.in_memory:  # State has dropped the snapshot, so a restart cures this error.
+
+        # State has discarded a damaged snapshot, so raise an ordinary error that leads to a restart.
+        if self._start.in_memory:
             raise RuntimeError(f"the snapshot of step {step} is damaged. The next restart continues from an older step")
         raise StateError(
             f"the checkpoint of step {step} in {self._state_options['path']} is damaged, and Trainer can't go back once"
-            f" it has begun. Delete the checkpoints after step {self._state.step} from that folder, and start the"
-            " program again. It then continues from that step"
+            f" it has begun. Delete the checkpoints after step {self._state.step} from that directory, and start"
+            " the program again. It then continues from that step"
         )
 
-    def _start_workers(self, loader: Any, progress: TrainerProgress) -> None:
-        """Start the persistent workers that the saved process had. Each start draws a number from the generator."""
-        loaders = [loader] if progress.step or progress.order_generators else []
+    def _start_persistent_workers(self, train_loader: Any, progress: TrainerProgress) -> None:
+        """Start the persistent DataLoader workers that were running when the progress was saved.
+
+        Starting them draws a seed from the global generator, so it must happen before that generator is restored.
+        """
+        has_started_training = progress.step or progress.order_generators
+        loaders = [train_loader] if has_started_training else []
         if progress.has_evaluated:
             datasets = self._trainer.eval_dataset
             names = list(datasets) if isinstance(datasets, dict) else [None]
             loaders += [self._trainer.get_eval_dataloader(name) for name in names]
-        for started in loaders:
-            iter(getattr(started, "base_dataloader", started))
-        self._order.generators = None
+
+        for loader in loaders:
+            iter(getattr(loader, "base_dataloader", loader))
+        self._sampler.generators = None  # Discard the shuffle that starting the workers has triggered.
 
     # -- the loop ----------------------------------------------------------------------------------------------------
 
     def on_epoch_begin(self, _args: Any, state: Any, _control: Any, **_: Any) -> None:
-        """Let State save before the epoch draws its order, unless the epoch is a resumed one."""
+        """Let State save before a new epoch is shuffled. Do nothing for an epoch that is being resumed."""
         if self._continues_epoch:
             self._continues_epoch = False
             return
+
         if state.global_step % self._steps_per_epoch:
             warn_once(
                 "a callback has cut an epoch short. Trainer computes its position from the number of steps, so samples"
                 " may be repeated or skipped after a resume",
                 topic="short epoch",
             )
-        self._order.generators = None
+        self._sampler.generators = None
         self._advance(state)
 
     def on_step_begin(self, _args: Any, state: Any, _control: Any, **_: Any) -> None:
-        """Let State save, and leave before a planned change."""
+        """Let State save, and raise `PlannedExit` if the rank must exit."""
         self._advance(state)
 
     def _advance(self, state: Any) -> None:
-        """Let State's loop reach Trainer's step. The first call restores the random generators."""
+        """Advance State's step iterator to Trainer's step. The first call restores the random generators."""
         if self._steps is None:
-            if self._loaded is not None:
-                # The other callbacks have seen the beginning of the training, and perhaps of this epoch, twice.
-                self._restore(TrainerProgress.unpickle(self._loaded))
-                self._loaded = None
+            if self._loaded_progress is not None:
+                # Restore again to undo the other callbacks' `on_train_begin` and `on_epoch_begin`. The saved progress
+                # already includes the effects of these hooks.
+                self._restore(TrainerProgress.unpickle(self._loaded_progress))
+                self._loaded_progress = None
             self._steps = self._state.steps(state.max_steps)
         elif self._state.step == state.global_step:
             return
         next(self._steps, None)
 
     def on_evaluate(self, _args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Record the evaluation. The other callbacks may stop the training next."""
+        """Record the evaluation, before other callbacks can react to it by stopping the training."""
         self._has_evaluated = self._trainer.eval_dataset is not None
         if not control.should_training_stop:
             self._evaluated_step = state.global_step
@@ -235,11 +282,12 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
     # -- the end -----------------------------------------------------------------------------------------------------
 
     def on_log(self, _args: Any, state: Any, _control: Any, *, logs: dict[str, Any], **_: Any) -> None:
-        """Finish at Trainer's summary, which is the last event before Trainer loads the best model."""
+        """Save the final state when Trainer logs its summary, which is the last hook before it loads the best model."""
         if self._is_finished or not support.SUMMARY_KEYS.issubset(logs):
             return
         self._has_summary = True
         self.finish(state)
+
         total_loss = getattr(self._trainer, "_total_loss_scalar", None)
         if self._start.progress is not None and total_loss is not None:
             self.train_loss = total_loss / max(1, state.global_step - self._first_step)
@@ -252,13 +300,14 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             return
         self._is_finished = True
         if state.global_step % self._steps_per_epoch == 0:
-            self._order.generators = None
+            self._sampler.generators = None
+
         if self._steps is None:
             self._finish_without_steps(state)
         elif state.global_step >= state.max_steps:
             self._advance(state)
         else:
-            # A callback has stopped the training. State's loop stays incomplete, because a later run may continue it.
+            # A callback has stopped training. Save, but don't mark the State as complete: a later run may continue.
             with contextlib.suppress(_StoppedError), self.resources:
                 if self._state.step < state.global_step:
                     self._state.save()
@@ -268,9 +317,9 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         self.resources.close()
 
     def _finish_without_steps(self, state: Any) -> None:
-        """Finish a training that had already ended when this process loaded it. State's loop never begins."""
-        if self._loaded is not None:
-            progress = TrainerProgress.unpickle(self._loaded)
+        """Finish a training that was already over when it was loaded, so that this process ran no steps."""
+        if self._loaded_progress is not None:
+            progress = TrainerProgress.unpickle(self._loaded_progress)
             restore_callbacks(self._trainer, progress.callbacks)
             if self._start.in_memory and self._state_options["path"] is not None:
                 self._state.save()  # The failure may have interrupted the last checkpoint.

@@ -1,4 +1,9 @@
-"""The undocumented names on which the integration relies, and the programs that State can't serve."""
+"""Lists the framework internals that the integration uses, and detects programs that State doesn't support.
+
+resume.py runs these checks before training. A release of Transformers or Accelerate that renames an attribute thus
+causes a warning and the fallback to Trainer's checkpoints, rather than an incorrect resume. The module also contains
+the helpers that patch a Trainer temporarily.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +17,8 @@ from transformers import Trainer
 
 from raylaunch.integrations.common import missing_names, warn_once
 
-#: Attributes of Trainer. If one is missing, `train` falls back to Trainer's checkpoints.
-NAMES = (
+#: The undocumented Trainer attributes in use. If any is missing, `train` falls back to Trainer's checkpoints.
+REQUIRED_ATTRIBUTES = (
     "_load_from_checkpoint",
     "accelerator.even_batches",
     "accelerator.parallelism_config",
@@ -26,11 +31,13 @@ NAMES = (
     "set_initial_training_values",
     "state.compute_steps",
 )
-#: Trainer's sums since its last log. They exist only during training, so a missing one causes only a warning.
-SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "current_flos")
-#: The sums of TRL's trainers. Some of these trainers don't have both.
-TRL_SUMS = ("_metrics", "_total_train_tokens")
-#: A subclass that overrides one of these methods restores more than State knows about, or has another loop.
+#: The attributes in which Trainer accumulates values for its logs. They exist only once training has begun, when it is
+#: too late to fall back, so a missing attribute causes only a warning.
+RUNNING_SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "current_flos")
+#: The corresponding attributes of TRL's trainers. Not every TRL trainer has both.
+TRL_RUNNING_SUMS = ("_metrics", "_total_train_tokens")
+#: A subclass that overrides any of these methods is unsupported: it has its own loop, or restores data that State
+#: doesn't save.
 RESUMING_METHODS = (
     "_inner_training_loop",
     "_run_epoch",
@@ -41,10 +48,11 @@ RESUMING_METHODS = (
     "_load_callback_state",
 )
 
-#: The classes of a prepared loader whose position can be restored. They are compared by name and aren't imported, so a
-#: renamed class causes the fallback. Both have a `batch_sampler`, and the loader has a `base_dataloader`.
-LOADER = "accelerate.DataLoaderShard"
-BATCHES_OF_A_RANK = "accelerate.BatchSamplerShard"
+#: The supported classes of a loader that Accelerate has prepared, and of its batch sampler. Classes are compared by
+#: name, so that a renamed class causes the fallback instead of an ImportError. The integration uses the `batch_sampler`
+#: attribute of both classes, and the loader's `base_dataloader`.
+LOADER_CLASS = "accelerate.DataLoaderShard"
+SHARDED_BATCH_SAMPLER_CLASS = "accelerate.BatchSamplerShard"
 #: The order of these samplers depends only on the epoch.
 REPEATABLE_SAMPLERS = ("accelerate.SeedableRandomSampler", "torch.SequentialSampler")
 #: Unless they have a `generator` of their own, these samplers draw an epoch's order from the global generator.
@@ -54,42 +62,55 @@ GLOBALLY_RANDOM_SAMPLERS = (
     "torch.SubsetRandomSampler",
 )
 
-#: The file of a checkpoint that contains the `TrainerState`, and the files of which each rank writes one.
+#: The checkpoint file that contains the `TrainerState`.
 STATE_FILE = "trainer_state.json"
+#: Each rank writes one checkpoint file that matches this pattern.
 RANK_FILES = "rng_state*.pth"
 #: The key of the `TrainerControl` in `TrainerState.stateful_callbacks`.
 CONTROL_KEY = "TrainerControl"
-#: The keys by which Trainer's last log, the summary, is recognized.
+#: These keys identify the summary that Trainer logs at the end of training.
 SUMMARY_KEYS = frozenset({"train_loss", "total_flos"})
 
 
-def lacks(trainer: Any, *names: str) -> list[str]:
+class UnsupportedTrainerError(Exception):
+    """State doesn't support this Trainer. The message gives the reason, and `train` includes it in its warning."""
+
+
+def missing_attributes(trainer: Any, *names: str) -> list[str]:
     """Return the given attribute names that this release of Trainer doesn't have."""
     return missing_names(dict.fromkeys(names, trainer))
 
 
 def has_adapters(model: Any) -> bool:
-    """Return whether a model has the adapters of PEFT."""
+    """Return whether a model has PEFT adapters."""
     return bool(getattr(model, "peft_config", None))
 
 
-def names_of_sums(trainer: Any) -> list[str]:
+def running_sum_names(trainer: Any) -> list[str]:
     """Return the names of the attributes in which a Trainer adds up values for its log."""
     is_from_trl = any(cls.__module__.startswith("trl.") for cls in type(trainer).__mro__)
-    return [*SUMS, *(name for name in TRL_SUMS if is_from_trl and hasattr(trainer, name))]
+    names = list(RUNNING_SUMS)
+    if is_from_trl:
+        names += [name for name in TRL_RUNNING_SUMS if hasattr(trainer, name)]
+    return names
 
 
-def problem_of_trainer(trainer: Any) -> str:
-    """Return why State can't serve a Trainer, or an empty string. The loader is examined later."""
-    if missing := lacks(trainer, *NAMES):
-        return f"this version of Transformers or Accelerate lacks Trainer's {', '.join(missing)}"
+def check_trainer(trainer: Any) -> None:
+    """Raise `UnsupportedTrainerError` if State doesn't support the Trainer. `check_loader` checks the loader."""
+    missing = missing_attributes(trainer, *REQUIRED_ATTRIBUTES)
+    if missing:
+        raise UnsupportedTrainerError(
+            f"this version of Transformers or Accelerate lacks Trainer's {', '.join(missing)}"
+        )
+
     args = trainer.args
     tensors = [value for value in trainer.model.state_dict().values() if isinstance(value, torch.Tensor)]
     has_special_tensors = any(type(tensor) is not torch.Tensor or tensor.is_quantized for tensor in tensors)
-    overridden = [
+    overridden_methods = [
         name for name in RESUMING_METHODS if getattr(type(trainer), name, None) is not getattr(Trainer, name, None)
     ]
-    problems = {
+
+    conditions_by_reason = {
         "State can't save DeepSpeed's engine": trainer.is_deepspeed_enabled,
         "State can't save Trainer's FSDP": trainer.is_fsdp_enabled,
         "State can't save Trainer's model parallelism": trainer.accelerator.parallelism_config is not None,
@@ -99,67 +120,79 @@ def problem_of_trainer(trainer: Any) -> str:
         "split_batches divides one batch among the ranks": trainer.accelerator.split_batches,
         "batches may arrive in any order": args.dataloader_num_workers and not args.dataloader_in_order,
         "the order of the samples isn't seeded": not trainer.accelerator.use_seedable_sampler,
-        f"{type(trainer).__name__} overrides {', '.join(overridden)}": overridden,
+        f"{type(trainer).__name__} overrides {', '.join(overridden_methods)}": overridden_methods,
     }
-    return next((problem for problem, applies in problems.items() if applies), "")
+    for reason, applies in conditions_by_reason.items():
+        if applies:
+            raise UnsupportedTrainerError(reason)
 
 
-def problem_of_loader(loader: Any, batch_size: int) -> str:
-    """Return why the position of a prepared loader can't be restored, or an empty string."""
-    batches = batch_sampler(loader)
-    if _class_name(loader) != LOADER or type(batches) is not BatchSampler or batches.batch_size != batch_size:
-        return "the position in an iterable data set, or in dispatched or custom batches, can't be restored"
-    sampler = batches.sampler
+def check_loader(loader: Any, batch_size: int) -> None:
+    """Raise `UnsupportedTrainerError` if the training loader can't resume in the middle of an epoch."""
+    batch_sampler = global_batch_sampler(loader)
+    has_standard_classes = _class_name(loader) == LOADER_CLASS and type(batch_sampler) is BatchSampler
+    if not has_standard_classes or batch_sampler.batch_size != batch_size:
+        raise UnsupportedTrainerError(
+            "the position in an iterable data set, or in dispatched or custom batches, can't be restored"
+        )
+
+    sampler = batch_sampler.sampler
     is_globally_random = _class_name(sampler) in GLOBALLY_RANDOM_SAMPLERS and sampler.generator is None
     if not is_globally_random and _class_name(sampler) not in REPEATABLE_SAMPLERS:
-        return f"the order of the {type(sampler).__name__} can't be restored"
-    return ""
+        raise UnsupportedTrainerError(f"the order of the {type(sampler).__name__} can't be restored")
 
 
-def batch_sampler(loader: Any) -> Any:
-    """Return the sampler of a prepared loader that yields the batches of all ranks, or None."""
-    batches: Any = getattr(loader, "batch_sampler", None)
-    return batches.batch_sampler if _class_name(batches) == BATCHES_OF_A_RANK else batches
+def global_batch_sampler(loader: Any) -> Any:
+    """Return the batch sampler whose batches Accelerate divides among the ranks, or None if the loader has none."""
+    batch_sampler: Any = getattr(loader, "batch_sampler", None)
+    return batch_sampler.batch_sampler if _class_name(batch_sampler) == SHARDED_BATCH_SAMPLER_CLASS else batch_sampler
 
 
 def _class_name(value: Any) -> str:
+    """Return the top-level package and the name of a value's class, such as "torch.SequentialSampler"."""
     package = type(value).__module__.partition(".")[0]
     return f"{package}.{type(value).__name__}"
 
 
 @contextlib.contextmanager
-def replaced(owner: Any, **values: Any) -> Iterator[None]:
-    """Set attributes of an object, or hide its methods, until the end of the block."""
-    own_values = {name: vars(owner)[name] for name in values if name in vars(owner)}
+def override_attributes(owner: Any, **values: Any) -> Iterator[None]:
+    """Override attributes or methods of one object for the duration of the `with` block."""
+    original_values = {name: vars(owner)[name] for name in values if name in vars(owner)}
     vars(owner).update(values)
     try:
         yield
     finally:
         for name in values:
             del vars(owner)[name]
-        vars(owner).update(own_values)
+        vars(owner).update(original_values)
 
 
 @contextlib.contextmanager
-def skipping_finished_training(trainer: Any, step: int, *, is_stopped: bool) -> Iterator[None]:
-    """Give Trainer no epochs if a resumed training is over. Within an epoch, it would make at least one more step."""
+def skip_training_if_finished(trainer: Any, step: int, *, is_stopped: bool) -> Iterator[None]:
+    """Make Trainer run zero epochs if the resumed training is already over.
+
+    Once Trainer has entered an epoch, it runs at least one step before it checks whether to stop.
+    """
     original = trainer.set_initial_training_values
     output_dir = trainer.args.output_dir
 
     def initial_values(*arguments: Any, **keywords: Any) -> tuple[Any, ...]:
-        epochs, *others, max_steps = original(*arguments, **keywords)
+        epochs, *other_values, max_steps = original(*arguments, **keywords)
         if step >= max_steps:
-            ending = f"is already complete, after {step} steps. To train longer, raise max_steps or num_train_epochs"
+            explanation = (
+                f"is already complete, after {step} steps. To train longer, raise max_steps or num_train_epochs"
+            )
         elif is_stopped:
-            ending = f"was ended by a callback at step {step}, so no further step is made"
+            explanation = f"was ended by a callback at step {step}, so no further step is made"
         else:
-            return (epochs, *others, max_steps)
+            return (epochs, *other_values, max_steps)
+
         warn_once(
-            f"the training in {output_dir} {ending}. To begin again, choose another output_dir, and another path if"
-            " you pass one to train()",
+            f"the training in {output_dir} {explanation}. To begin again, choose another output_dir, and another path"
+            " if you pass one to train()",
             topic=f"finished {output_dir}",
         )
-        return (0, *others, max_steps)
+        return (0, *other_values, max_steps)
 
-    with replaced(trainer, set_initial_training_values=initial_values):
+    with override_attributes(trainer, set_initial_training_values=initial_values):
         yield

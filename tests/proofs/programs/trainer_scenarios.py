@@ -157,7 +157,7 @@ def make_trainer(folder: Path, *, kind: str, length: int, dropout: float, argume
         trainer.accelerator.native_amp = True
         trainer.accelerator.unscale_gradients = lambda: trainer.accelerator.scaler.unscale_(trainer.optimizer.optimizer)
     if kind == "missing_name":
-        support.NAMES += ("a_name_of_another_version",)
+        support.REQUIRED_ATTRIBUTES += ("a_name_of_another_version",)
     return trainer
 
 
