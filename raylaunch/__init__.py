@@ -81,7 +81,10 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Import on first use what needs torch, or would double the import time of this package."""
+    """Import `State` and the `elastic` package on first use.
+
+    `State` needs torch, and `elastic` would double the time that `import raylaunch` takes.
+    """
     if name == "State":
         return importlib.import_module("raylaunch.state").State
     if name in ("elastic", "ElasticLauncher", "get_current_launcher"):

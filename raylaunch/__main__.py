@@ -1,4 +1,4 @@
-"""`python -m raylaunch`: the same as the `raylaunch` command."""
+"""The entry point of `python -m raylaunch`, which is equivalent to the `raylaunch` executable."""
 
 import sys
 

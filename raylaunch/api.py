@@ -1,19 +1,35 @@
-"""`raylaunch.run` and `raylaunch.Launcher`: they check their arguments and pass them to the driver."""
+"""The main entry points of the package: `raylaunch.run` and `raylaunch.Launcher`.
+
+Both are called in the user's process, which becomes the driver of the run. They collect their arguments in the
+dataclasses of `options.py`, which validate them, and then hand over to `core/driver/session.py`. That module imports
+Ray, so it is imported only after the arguments have been validated.
+
+Each parameter corresponds to a field in `options.py`. `tests/test_api_signatures.py` checks that their names, types and
+defaults agree.
+"""
 
 from __future__ import annotations
 
-import functools
-import inspect
 import itertools
-import re
-import textwrap
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
+from raylaunch.core.system.user_env import DEFAULT_COPY_ENV
 from raylaunch.errors import ConfigError, LauncherClosedError
-from raylaunch.options import LauncherArguments, Options, RunArguments, RunOptions, plain, random_id, spelling_checked
+from raylaunch.options import (
+    DEFAULT_NUM_WORKERS,
+    LauncherArguments,
+    Options,
+    RunArguments,
+    RunOptions,
+    Timeouts,
+    plain,
+    random_id,
+    spelling_checked,
+)
 from raylaunch.plugins import PLUGINS
 from raylaunch.result import RunResult
 
@@ -24,158 +40,429 @@ if TYPE_CHECKING:
     from raylaunch.core.driver.session import Session
 
 P = ParamSpec("P")
-T = TypeVar("T")
-S = TypeVar("S")
 R = TypeVar("R")
 
-#: A launcher takes some arguments of `run` when it is created, and the others for each run.
-_ELSEWHERE = {
+#: A launcher accepts some arguments of `run` in its constructor, and the rest in its `run` method. This is the advice
+#: for a user who passes an argument to the wrong place.
+_MISPLACED_ARGUMENT_ADVICE = {
     **{item.name: "pass it to `Launcher(...)`" for item in fields(Options)},
     **{item.name: "pass it to `Launcher.run`" for item in fields(RunOptions)},
 }
 
 
-def _takes(options: Callable[P, T]) -> Callable[[Callable[[T], R]], Callable[P, R]]:
-    """Turn a function of one options object into a function of that class's fields, also for type checkers."""
-    return lambda function: _documented(lambda *args, **kwargs: function(options(*args, **kwargs)), function, options)
+def _explain_unknown_arguments(function: Callable[P, R]) -> Callable[P, R]:
+    """Make a misspelt or misplaced keyword argument raise a `ConfigError` that suggests a correction."""
+    return spelling_checked(function, _MISPLACED_ARGUMENT_ADVICE)
 
 
-def _method_takes(options: Callable[P, T]) -> Callable[[Callable[[S, T], R]], Callable[Concatenate[S, P], R]]:
-    """`_takes` for a method."""
-    return lambda method: _documented(
-        lambda self, *args, **kwargs: method(self, options(*args, **kwargs)), method, options
-    )
+@_explain_unknown_arguments
+def run(
+    train_fn: Callable[..., Any],
+    *,
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+    datasets: Mapping[str, Any] | None = None,
+    max_restarts: int = 3,
+    no_retry: Sequence[type[BaseException]] = (),
+    on_report: Callable[[Any], object] | None = None,
+    num_workers: int | tuple[int, int] = DEFAULT_NUM_WORKERS,
+    world_sizes: Sequence[int] | None = None,
+    use_gpu: bool = False,
+    workers_per_node: int | None = None,
+    resources_per_worker: Mapping[str, float] | None = None,
+    placement_strategy: str = "PACK",
+    label_selector: Mapping[str, str] | None = None,
+    topology_label: str | None = None,
+    exclude_nodes: Sequence[str] = (),
+    backend: str | None = "auto",
+    no_progress: int | None = 5,
+    grow: bool = True,
+    spares: int | str = "auto",
+    preload: Sequence[str] = ("torch",),
+    timeouts: Timeouts | None = None,
+    virtual_local_rank: bool = False,
+    isolation: str = "actor",
+    health_check: Callable[[], Any] | Sequence[str] | None = None,
+    env: Mapping[str, str] | None = None,
+    copy_env: Sequence[str] = DEFAULT_COPY_ENV,
+    runtime_env: Mapping[str, Any] | None = None,
+    log_dir: str | os.PathLike[str] | None = None,
+    run_id: str | None = None,
+) -> RunResult:
+    """Run `train_fn` on every rank of a torch process group in a Ray cluster, and recover from failures.
 
+    When a rank fails, raylaunch kills the other ranks and forms a new process group from new processes. The lifetime of
+    one process group is called a *generation*. Each generation calls `train_fn` from the beginning, so the function
+    should load its latest checkpoint, for example with `State`. In an elastic run, a new generation has the largest
+    allowed world size for which the cluster has capacity.
 
-def _documented(wrapper: Any, function: Callable[..., Any], options: Any) -> Any:
-    """Make `wrapper` look like `function`, with the fields of `options` as its parameters and its Args section."""
-    functools.update_wrapper(wrapper, function)
-    own = inspect.signature(function)
-    *before, _ = own.parameters.values()
-    wrapper.__signature__ = own.replace(parameters=[*before, *inspect.signature(options).parameters.values()])
-    wrapper.__annotations__ = get_type_hints(options) | {"return": own.return_annotation}
-    entries = [
-        textwrap.fill(f"{item.name}: {item.metadata['description']}", 112, subsequent_indent="    ")
-        for item in fields(options)
-    ]
-    summary, *sections = re.split(r"\n\n(?=Returns:|Raises:)", inspect.cleandoc(function.__doc__ or ""))
-    wrapper.__doc__ = "\n\n".join([summary, "Args:\n" + textwrap.indent("\n".join(entries), "    "), *sections])
-    return spelling_checked(wrapper, _ELSEWHERE)
+    If this process is already connected to Ray, the run uses that connection. Otherwise raylaunch connects to your
+    cluster or, if there is none, starts a local Ray instance that exits with this process.
 
+    Example:
+        Run on two to four workers, depending on the capacity of the cluster::
 
-@_takes(RunArguments)
-def run(arguments: RunArguments) -> RunResult:
-    """Run `train_fn` on the ranks of one torch process group in a Ray cluster, and recover from failures.
+            def train(lr):
+                context = raylaunch.get_context()
+                return f"rank {context.rank} trained with lr={lr}"
 
-    When a rank fails, the whole group ends and is formed again in new processes, with as many ranks as the cluster has
-    room for between the minimum and the maximum, or with the largest of `world_sizes` that fits. `train_fn` then starts
-    from its beginning and should load its last checkpoint. Uses the existing Ray session or your cluster, or starts a
-    Ray that ends with this process.
+            result = raylaunch.run(train, kwargs={"lr": 0.1}, num_workers=(2, 4))
+            print(result[0])  # rank 0 trained with lr=0.1
+
+    Args:
+        train_fn: The function that each rank calls on its main thread. It must be importable on the workers, or be
+            defined in `__main__`.
+        args: The positional arguments for `train_fn`, which are the same on every rank. A Ray `ObjectRef` is passed on
+            without being resolved.
+        kwargs: The keyword arguments for `train_fn`.
+        datasets: Ray Data datasets, by name. Each dataset is split evenly among the ranks of a generation. A rank
+            obtains its shard from `Context.dataset_shard`.
+        max_restarts: The number of restarts that are allowed without progress, or -1 for no limit. The count is reset
+            whenever training passes its highest step so far, as reported through `State` or `Context.progress`. If the
+            program reports no steps, the limit applies to the whole run. The loss of a node counts as one failure.
+            Growth and drains don't count.
+        no_retry: Exception types that fail the run immediately, without a restart.
+        on_report: A callback that receives a `Report` whenever a rank calls `Context.report`. It runs in the thread
+            that called `run`.
+        num_workers: The number of ranks, or a pair `(minimum, maximum)` for an elastic run. The default is 1.
+        world_sizes: The world sizes to which an elastic run is restricted, such as `(8, 16, 32)`. The run uses the
+            largest size that fits the cluster, and grows only when a larger size fits. With this option you can omit
+            `num_workers`. If you pass both, every size must lie within the bounds of `num_workers`.
+        use_gpu: Whether to reserve a GPU for each worker.
+        workers_per_node: The number of workers to place on each node. If it is set, the run grows and shrinks by whole
+            nodes.
+        resources_per_worker: The Ray resources to reserve for each worker, such as `{"CPU": 4}`. The default is one
+            CPU, plus one GPU if `use_gpu` is true.
+        placement_strategy: The strategy with which Ray places the minimum number of workers. It is "PACK", "SPREAD",
+            "STRICT_PACK" or "STRICT_SPREAD".
+        label_selector: The Ray labels that a node must have to be used.
+        topology_label: The name of a Ray label that identifies the rack or NVLink domain of each node. Nodes with the
+            same value are assigned neighbouring ranks.
+        exclude_nodes: Nodes that the run must not use. Identify each node by its address, its hostname, or at least the
+            first 8 characters of its id.
+        backend: The backend of the process group, which raylaunch initialises before it calls `train_fn`. "auto"
+            selects NCCL on GPUs and gloo on CPUs. Pass None if your framework initialises the process group itself.
+        no_progress: The run fails when this many consecutive generations have failed without passing the highest step
+            so far, even if `max_restarts` allows more restarts. None disables this check. It applies only to programs
+            that report their steps.
+        grow: Whether to re-form a running process group with more ranks when resources become available.
+        spares: The number of spare workers on each node. A spare is a process that is started in advance, so that a
+            recovery needn't wait for a new process. "auto" starts one spare for each rank.
+        preload: The modules that each worker imports in advance, before it becomes a rank.
+        timeouts: The timeouts of the run. None selects the defaults of `Timeouts`.
+        virtual_local_rank: If true, each worker sees only its own GPU, as device 0, and its LOCAL_RANK is 0.
+        isolation: With "actor", each rank is a Ray actor. With "process", each rank is a plain process that isn't
+            connected to Ray.
+        health_check: A function without arguments, or a command line as a list of strings. After a rank has failed, the
+            check runs on its node before another rank starts there. The node is excluded if the check returns False,
+            raises an exception, or exits with a nonzero code.
+        env: Environment variables to set in the workers.
+        copy_env: Glob patterns, such as `("MY_*",)`. The driver's environment variables whose names match a pattern are
+            copied to the workers.
+        runtime_env: The Ray runtime environment of the workers.
+        log_dir: The directory in which raylaunch creates a subdirectory, named after the run id, for the journal and
+            the output of the ranks. By default the logs are stored with Ray's session logs. The driver also prints the
+            output of up to 16 ranks.
+        run_id: The id of the run, which consists of up to 64 letters, digits, dots, underscores and hyphens. The
+            default is a random id.
 
     Returns:
-        The return values by rank, and information about the run.
+        A `RunResult`, which contains the return value of each rank and information about the run.
 
     Raises:
-        ConfigError: an argument is invalid. Nothing was started.
-        NoProgressError: `no_progress` generations in a row have failed without progress.
-        RunStoppedError: `raylaunch stop` has stopped the run.
-        RunFailedError: the run failed. The error is also an instance of the type of the exception that `train_fn`
-            raised.
-        PlacementTimeout: the cluster had no room for the run within `timeouts.placement`, at its start or after a
-            failure.
-        KeyboardInterrupt: Ctrl-C, or `ray.cancel` of the calling task; the run was stopped first.
-        BaseException: whatever `on_report` has raised; the run was stopped first.
+        ConfigError: An argument is invalid. Nothing was started.
+        RunFailedError: The run failed. If `train_fn` raised an exception, the error is also an instance of that
+            exception's type.
+        NoProgressError: The run reached the limit set by `no_progress`.
+        RunStoppedError: The run was stopped with `raylaunch stop`.
+        PlacementTimeout: The resources for the minimum number of workers didn't become available within
+            `timeouts.placement`, either at the start or after a failure.
+        KeyboardInterrupt: The user pressed Ctrl-C, or the calling Ray task was cancelled. The run is stopped first.
+        BaseException: Any exception that `on_report` raises. The run is stopped first.
     """
-    from raylaunch.core.driver.session import launch  # after the checks, because it imports Ray
+    arguments = RunArguments(
+        train_fn=train_fn,
+        args=args,
+        kwargs=kwargs,
+        datasets=datasets,
+        max_restarts=max_restarts,
+        no_retry=no_retry,
+        on_report=on_report,
+        num_workers=num_workers,
+        world_sizes=world_sizes,
+        use_gpu=use_gpu,
+        workers_per_node=workers_per_node,
+        resources_per_worker=resources_per_worker,
+        placement_strategy=placement_strategy,
+        label_selector=label_selector,
+        topology_label=topology_label,
+        exclude_nodes=exclude_nodes,
+        backend=backend,
+        no_progress=no_progress,
+        grow=grow,
+        spares=spares,
+        preload=preload,
+        timeouts=timeouts,
+        virtual_local_rank=virtual_local_rank,
+        isolation=isolation,
+        health_check=health_check,
+        env=env,
+        copy_env=copy_env,
+        runtime_env=runtime_env,
+        log_dir=log_dir,
+        run_id=run_id,
+    )
 
-    return launch(arguments, arguments.run_id or random_id(), arguments, plugins=PLUGINS)
+    from raylaunch.core.driver.session import launch
+
+    # `RunArguments` is both an `Options` and a `RunOptions`, so it serves for both parameters.
+    return launch(arguments, run_id or random_id(), arguments, plugins=PLUGINS)
 
 
 class Launcher:
-    """Reserves workers once for several runs, which follow one another, each in new processes.
+    """Reserves resources once, and uses them for several consecutive runs.
 
-        with raylaunch.Launcher(num_workers=4, use_gpu=True) as launcher:
-            launcher.run(pretrain)
-            launcher.run(finetune, kwargs={"lr": 1e-4})
+    A launcher is a context manager. Entering the `with` block requests the resources without waiting for them, and
+    leaving the block releases them. Every run uses new processes. The launcher starts these processes in advance, so
+    the next run starts as quickly as a recovery. A failed run doesn't affect later runs, and each run has its own
+    `max_restarts`.
 
-    Entering the block starts to reserve workers, without waiting for them. Leaving the block releases them. Between two
-    runs a warm process waits in every slot, so that the next run starts as fast as a recovery. A failed run doesn't
-    affect the next one, which has its own `max_restarts`.
+    The arguments of `raylaunch.run` are divided between the constructor, which configures the workers, and
+    `Launcher.run`, which specifies the function to call.
 
-    The arguments have the same meaning and defaults as those of `raylaunch.run`. Between two runs the launcher reserves
-    new resources even with `grow=False`.
+    Example:
+        Pretrain and then fine-tune on the same four GPUs::
+
+            with raylaunch.Launcher(num_workers=4, use_gpu=True) as launcher:
+                launcher.run(pretrain)
+                launcher.run(finetune, kwargs={"lr": 1e-4})
 
     Attributes:
-        name: the launcher's name. `raylaunch.testing` finds the current run by it.
+        name: The name of the launcher. The functions of `raylaunch.testing` use this name to find the current run.
     """
 
-    @_method_takes(LauncherArguments)
-    def __init__(self, arguments: LauncherArguments) -> None:
-        """Check the arguments. Nothing starts before the with block.
+    @_explain_unknown_arguments
+    def __init__(
+        self,
+        *,
+        num_workers: int | tuple[int, int] = DEFAULT_NUM_WORKERS,
+        world_sizes: Sequence[int] | None = None,
+        use_gpu: bool = False,
+        workers_per_node: int | None = None,
+        resources_per_worker: Mapping[str, float] | None = None,
+        placement_strategy: str = "PACK",
+        label_selector: Mapping[str, str] | None = None,
+        topology_label: str | None = None,
+        exclude_nodes: Sequence[str] = (),
+        backend: str | None = "auto",
+        no_progress: int | None = 5,
+        grow: bool = True,
+        spares: int | str = "auto",
+        preload: Sequence[str] = ("torch",),
+        timeouts: Timeouts | None = None,
+        virtual_local_rank: bool = False,
+        isolation: str = "actor",
+        health_check: Callable[[], Any] | Sequence[str] | None = None,
+        env: Mapping[str, str] | None = None,
+        copy_env: Sequence[str] = DEFAULT_COPY_ENV,
+        runtime_env: Mapping[str, Any] | None = None,
+        log_dir: str | os.PathLike[str] | None = None,
+        name: str | None = None,
+    ) -> None:
+        """Validate the arguments. Nothing is started until the `with` block is entered.
+
+        `raylaunch.run` describes the arguments in more detail.
+
+        Args:
+            num_workers: The number of ranks (1 by default), or a pair `(minimum, maximum)`.
+            world_sizes: The world sizes to which elastic runs are restricted.
+            use_gpu: Whether to reserve a GPU for each worker.
+            workers_per_node: The number of workers to place on each node.
+            resources_per_worker: The Ray resources to reserve for each worker.
+            placement_strategy: The strategy with which Ray places the minimum number of workers.
+            label_selector: The Ray labels that a node must have to be used.
+            topology_label: The Ray label that identifies the rack or NVLink domain of each node.
+            exclude_nodes: Nodes that must not be used.
+            backend: The backend of the process group, or None if the program initialises the process group itself.
+            no_progress: The number of consecutive failed generations without progress after which a run fails.
+            grow: Whether a running process group may grow. Between runs, the launcher reserves newly available
+                resources even if this is false.
+            spares: The number of spare workers on each node.
+            preload: The modules that each worker imports in advance.
+            timeouts: The timeouts of each run.
+            virtual_local_rank: Whether each worker sees only its own GPU.
+            isolation: Whether each rank is a Ray actor ("actor") or a plain process ("process").
+            health_check: A function or command line that checks a node after a failure.
+            env: Environment variables to set in the workers.
+            copy_env: Glob patterns for the environment variables to copy from the driver to the workers.
+            runtime_env: The Ray runtime environment of the workers.
+            log_dir: The directory under which the journal and the output of the ranks are stored.
+            name: The name of the launcher in the cluster, which is random by default. Its runs have the ids `name-1`,
+                `name-2`, and so on.
 
         Raises:
-            ConfigError: an argument is invalid.
+            ConfigError: An argument is invalid.
         """
-        self.name: str = plain(arguments.name or random_id())
-        self._options = arguments
+        self._options = LauncherArguments(
+            num_workers=num_workers,
+            world_sizes=world_sizes,
+            use_gpu=use_gpu,
+            workers_per_node=workers_per_node,
+            resources_per_worker=resources_per_worker,
+            placement_strategy=placement_strategy,
+            label_selector=label_selector,
+            topology_label=topology_label,
+            exclude_nodes=exclude_nodes,
+            backend=backend,
+            no_progress=no_progress,
+            grow=grow,
+            spares=spares,
+            preload=preload,
+            timeouts=timeouts,
+            virtual_local_rank=virtual_local_rank,
+            isolation=isolation,
+            health_check=health_check,
+            env=env,
+            copy_env=copy_env,
+            runtime_env=runtime_env,
+            log_dir=log_dir,
+            name=name,
+        )
+        self.name: str = plain(name or random_id())
         self._session: Session | None = None
-        self._left = False
-        self._numbers = itertools.count(1)
-        self._requested: set[RunHandle] = set()
+        self._is_closed = False
+        self._run_numbers = itertools.count(1)
+        self._unfinished_runs: set[RunHandle] = set()
 
-    @_method_takes(RunOptions)
-    def run(self, call: RunOptions) -> RunResult:
-        """Run `train_fn` on the launcher's workers and wait for its result. Runs that were submitted before come first.
+    @_explain_unknown_arguments
+    def run(
+        self,
+        train_fn: Callable[..., Any],
+        *,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        datasets: Mapping[str, Any] | None = None,
+        max_restarts: int = 3,
+        no_retry: Sequence[type[BaseException]] = (),
+        on_report: Callable[[Any], object] | None = None,
+    ) -> RunResult:
+        """Run `train_fn` on the launcher's workers, and wait for the result.
 
-        Return value and exceptions are those of `raylaunch.run`. The generation numbers continue from run to run, and
-        all runs share one journal. Ctrl-C stops this run, but not the launcher.
+        The run starts after all previously submitted runs have finished. All runs of a launcher share one journal, and
+        the generation numbers continue from run to run. Ctrl-C stops the run but doesn't close the launcher.
+
+        `raylaunch.run` describes the arguments and the exceptions in more detail.
+
+        Args:
+            train_fn: The function that each rank calls.
+            args: The positional arguments for `train_fn`.
+            kwargs: The keyword arguments for `train_fn`.
+            datasets: Ray Data datasets to split among the ranks, by name.
+            max_restarts: The number of restarts that are allowed without progress, or -1 for no limit.
+            no_retry: Exception types that fail the run without a restart.
+            on_report: A callback that receives a `Report` whenever a rank calls `Context.report`.
+
+        Returns:
+            A `RunResult`, which contains the return value of each rank and information about the run.
 
         Raises:
-            LauncherClosedError: it was called outside of the with block.
+            ConfigError: An argument is invalid.
+            RunFailedError: The run failed.
+            LauncherClosedError: The method was called outside the `with` block.
         """
-        run, session = self._request(call)
-        return session.result(run)
+        run_options = RunOptions(
+            train_fn=train_fn,
+            args=args,
+            kwargs=kwargs,
+            datasets=datasets,
+            max_restarts=max_restarts,
+            no_retry=no_retry,
+            on_report=on_report,
+        )
+        handle, session = self._enqueue_run(run_options)
+        return session.result(handle)
 
-    @_method_takes(RunOptions)
-    def submit(self, call: RunOptions) -> futures.Future[RunResult]:
-        """Start a run as `run` does, but return a future of its result at once.
+    @_explain_unknown_arguments
+    def submit(
+        self,
+        train_fn: Callable[..., Any],
+        *,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        datasets: Mapping[str, Any] | None = None,
+        max_restarts: int = 3,
+        no_retry: Sequence[type[BaseException]] = (),
+        on_report: Callable[[Any], object] | None = None,
+    ) -> futures.Future[RunResult]:
+        """Queue a run of `train_fn`, and return a future without waiting for the run.
 
-        Runs are executed in the order of their submission. The future's `cancel` withdraws a run that hasn't begun.
-        Leaving the with block waits for all runs. If an exception leaves the block, the current run is stopped, and the
-        others fail with `LauncherClosedError`.
+        Runs execute one at a time, in the order in which they were submitted. Leaving the `with` block waits for all
+        runs. If the block raises an exception, the current run is stopped, and the queued runs fail with
+        `LauncherClosedError`.
+
+        Example:
+            Try two learning rates, one after the other::
+
+                with raylaunch.Launcher(num_workers=4) as launcher:
+                    futures = [launcher.submit(train, args=(lr,)) for lr in (0.1, 0.01)]
+                results = [future.result() for future in futures]
+
+        Args:
+            train_fn: The function that each rank calls.
+            args: The positional arguments for `train_fn`.
+            kwargs: The keyword arguments for `train_fn`.
+            datasets: Ray Data datasets to split among the ranks, by name.
+            max_restarts: The number of restarts that are allowed without progress, or -1 for no limit.
+            no_retry: Exception types that fail the run without a restart.
+            on_report: Must be None. The callback needs a thread that waits for the run, so only `run` supports it.
+
+        Returns:
+            A future for the `RunResult`. Cancelling the future withdraws the run if it hasn't started yet.
 
         Raises:
-            ConfigError: `on_report` is set. It needs a thread that waits for the run.
+            ConfigError: An argument is invalid, or `on_report` is set.
+            LauncherClosedError: The method was called outside the `with` block.
         """
-        if call.on_report is not None:
+        run_options = RunOptions(
+            train_fn=train_fn,
+            args=args,
+            kwargs=kwargs,
+            datasets=datasets,
+            max_restarts=max_restarts,
+            no_retry=no_retry,
+            on_report=on_report,
+        )
+        if on_report is not None:
             raise ConfigError("on_report: is called in the thread that waits for the run, so use `run`, not `submit`")
-        run, _ = self._request(call)
-        return run.future
+        handle, _ = self._enqueue_run(run_options)
+        return handle.future
 
-    def _request(self, call: RunOptions) -> tuple[RunHandle, Session]:
+    def _enqueue_run(self, run_options: RunOptions) -> tuple[RunHandle, Session]:
+        """Pickle the function and queue its run. Return the handle of the run and the session that executes it."""
         from raylaunch.core.pickling.serialization import pack
 
         session = self._session
         if session is None:
-            why = "is closed" if self._left else "isn't open yet"
+            problem = "is closed" if self._is_closed else "isn't open yet"
             raise LauncherClosedError(
-                f"launcher {self.name} {why}: call it inside `with raylaunch.Launcher(...) as ...:`"
+                f"launcher {self.name} {problem}: call it inside `with raylaunch.Launcher(...) as ...:`"
             )
-        packed = pack(call, self._options.isolation)
-        run = session.request(
-            packed,
-            f"{self.name}-{next(self._numbers)}",
-            call.max_restarts,
-            on_report=call.on_report,
-            datasets=call.datasets,
+
+        pickled_call = pack(run_options, self._options.isolation)
+        handle = session.request(
+            pickled_call,
+            f"{self.name}-{next(self._run_numbers)}",
+            run_options.max_restarts,
+            on_report=run_options.on_report,
+            datasets=run_options.datasets,
         )
-        self._requested.add(run)
-        run.future.add_done_callback(lambda _: self._requested.discard(run))
-        return run, session
+        self._unfinished_runs.add(handle)
+        handle.future.add_done_callback(lambda _: self._unfinished_runs.discard(handle))
+        return handle, session
 
     def __enter__(self) -> Launcher:  # noqa: PYI034 - Self needs Python 3.11
-        """Start to reserve workers."""
-        if self._session is not None or self._left:
+        """Connect to Ray and request the resources, without waiting for them to become available."""
+        if self._session is not None or self._is_closed:
             raise LauncherClosedError(f"launcher {self.name} can be entered only once; create another one")
         from raylaunch.core.driver.console_logging import announce
         from raylaunch.core.driver.session import Session
@@ -185,19 +472,22 @@ class Launcher:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Wait for the submitted runs, unless an exception leaves the block. Then release everything."""
+        """Wait for the submitted runs, unless the block raised an exception, and then release the resources."""
         from raylaunch.core.driver.run_handle import wait
         from raylaunch.core.driver.signals import requests_counted
 
-        session, self._session, self._left = self._session, None, True
+        session = self._session
+        self._is_closed = True
+        self._session = None
         assert session is not None, "__exit__ without __enter__"
+
         with requests_counted():
             try:
-                if kind is None:
-                    wait([run.future for run in list(self._requested)])
+                if error_type is None:
+                    wait([handle.future for handle in list(self._unfinished_runs)])
             except BaseException as interrupt:
                 session.__exit__(type(interrupt), interrupt, interrupt.__traceback__)
                 raise
-            session.__exit__(kind, error, trace)
+            session.__exit__(error_type, error, traceback)

@@ -1,8 +1,12 @@
-"""`raylaunch.get_context()`: rank, device and run of the current process.
+"""The `Context`, through which a training program learns its rank and communicates with raylaunch.
 
-Outside of a run the context is torchrun's, or else rank 0 of 1, so that a program also runs without raylaunch. A
-process belongs to only one generation, so its context never changes. Ranks and their child processes read it from
-environment variables; a function's rank does so before it loads train_fn.
+Ranks and their child processes call `get_context`, which builds the context from environment variables. A rank that
+runs a function sets its context earlier, before it loads `train_fn`. A process belongs to only one generation, so its
+context never changes.
+
+Steps and notices pass through the control page, a small memory-mapped file that the rank shares with its node agent.
+Outside a raylaunch run there is no control page, and the methods that use it do nothing. The same program therefore
+also runs under torchrun, or as a single process.
 """
 
 from __future__ import annotations
@@ -24,22 +28,28 @@ if TYPE_CHECKING:
 
     from raylaunch.core.rank.step_loop import StepLoop
 
-#: Step numbers must be lower than this, so that a step and a rank together fit into 64 bits (`rank/step_loop.py`).
+#: The exclusive upper bound for step numbers. `rank/step_loop.py` packs a step and a rank into one 64-bit integer.
 STEPS_LIMIT = 10**14
 
 
-def _always() -> bool:
+def _always_current() -> bool:
     return True
 
 
 @dataclass(frozen=True)
 class Notice:
-    """A request to save a checkpoint before a drain, growth or a stop. A newer notice replaces an older one."""
+    """A request to the ranks to save their state between two steps, and perhaps to exit afterwards.
+
+    raylaunch sends a notice before it gives up a draining node, grows the run, or stops the run. A newer notice
+    replaces the previous notice. See `Context.poll_notice`.
+    """
 
     #: A sequence number, with which a program can tell whether it has already handled this notice.
     number: int
+    #: A human-readable reason for the notice.
     reason: str
-    #: When the nodes or processes terminate, in seconds since the epoch; None: unknown.
+    #: The time at which the nodes or processes will be terminated, in seconds since the epoch, or None if it is
+    #: unknown.
     deadline: float | None
     #: Whether the ranks should exit after saving. Otherwise they continue.
     leaves: bool
@@ -47,7 +57,19 @@ class Notice:
 
 @dataclass(frozen=True)
 class Context:
-    """The rank and run of this process. The names are those of torchrun; `node_rank` is its GROUP_RANK."""
+    """Describes the rank of the current process, and the run to which it belongs.
+
+    Call `get_context` to obtain the context. The attributes are named after torchrun's environment variables, except
+    that `node_rank` corresponds to GROUP_RANK.
+
+    Example:
+        Move the model to this rank's device, and print on one rank only::
+
+            context = raylaunch.get_context()
+            model.to(context.device)
+            if context.rank == 0:
+                print(f"training on {context.world_size} ranks")
+    """
 
     rank: int = 0
     local_rank: int = 0
@@ -55,21 +77,21 @@ class Context:
     local_world_size: int = 1
     node_rank: int = 0
     run_id: str = ""
-    #: The number of the current process group. It increases whenever the group is re-formed.
+    #: The number of the current generation. It increases whenever the process group is re-formed.
     generation: int = 0
-    #: The number of restarts after failures so far, the same on all ranks. It can exceed `max_restarts`, because
-    #: progress renews that budget.
+    #: The number of restarts after failures so far, which is the same on all ranks. It can exceed `max_restarts`, which
+    #: limits only the restarts without progress.
     restart_count: int = 0
     max_restarts: int = 0
     #: A device string for torch, such as "cuda:1" or "cpu". Under torchrun, it is a GPU if CUDA is available.
     device: str = "cpu"
     master_addr: str = "127.0.0.1"
     master_port: int = 0
-    #: The world sizes that this run can have, in ascending order. It is a tuple, or a `range` if the bounds of an
-    #: elastic run allow more than 1024 sizes. Outside of raylaunch, it has only the current world size.
+    #: The world sizes that this run can have, in ascending order. The value is a tuple, or a `range` if the bounds of
+    #: an elastic run allow more than 1024 sizes. Outside a raylaunch run, it contains only the current world size.
     world_sizes: Sequence[int] = field(default=(), repr=False)
-    _is_current: Callable[[], bool] = field(default=_always, repr=False, compare=False)
-    #: The control page that this rank shares with its node's agent. Internal.
+    _is_current: Callable[[], bool] = field(default=_always_current, repr=False, compare=False)
+    #: The path of the control page that this rank shares with its node agent. It is for internal use only.
     rank_file: Path | None = field(default=None, repr=False, compare=False)
     _shards: Callable[[str, int], Any] | None = field(default=None, repr=False, compare=False)
 
@@ -78,115 +100,191 @@ class Context:
             object.__setattr__(self, "world_sizes", (self.world_size,))
 
     def is_current(self) -> bool:
-        """Return whether this process's generation is the live one. Call it before committing a checkpoint.
+        """Return whether this process still belongs to the current generation of the run.
 
-        This queries the coordinator, which takes a few milliseconds, or longer while the coordinator restarts. If it
-        returns False, don't commit: the generation has been replaced, or the coordinator was unreachable for
-        `timeouts.lease`.
+        Call this method before you commit a checkpoint, so that a rank that has been replaced doesn't overwrite the
+        work of its successor. The call queries the coordinator, which takes a few milliseconds, or longer while the
+        coordinator restarts.
+
+        Example:
+            Commit a checkpoint by renaming it::
+
+                torch.save(model.state_dict(), temporary_path)
+                if context.is_current():
+                    os.replace(temporary_path, checkpoint_path)
+
+        Returns:
+            False if the generation has been replaced, or if the coordinator was unreachable for `timeouts.lease`.
         """
         return self._is_current()
 
     def between_steps(self, step: int, total: int | None = None, save: Callable[[], Any] | None = None) -> bool:
-        """Return whether training continues. All ranks call it between two steps, and get the same answer.
+        """Report the current step, act on any notice, and return whether training should continue.
 
-            while step < total and context.between_steps(step, total, save=save):
-                train_step()
-                step += 1
+        Every rank must call this method before each step, and all ranks receive the same answer. Before a drain, growth
+        or a stop, the method calls `save` on all ranks at the same step and returns False. The program should then
+        return from the training function or exit the script. This way no steps are lost, and the change doesn't count
+        as a failure. If a notice requests only a checkpoint, the method calls `save` and returns True.
 
-        Before a planned change (a drain, growth or a stop), all ranks call `save` and get False at the same step; they
-        should then return from the function or end the script. If only a checkpoint is needed, they call `save` and get
-        True. Planned changes therefore lose no steps, and don't count as failures.
+        The method always returns True outside a run, and in child processes such as data loader workers. A call takes a
+        few microseconds, because the ranks reach agreement asynchronously.
 
-        It always returns True outside of a run, and in a rank's child processes, such as data loader workers. A call
-        takes a few microseconds, because the ranks reach agreement asynchronously.
+        Example:
+            Use the method in the condition of the training loop::
+
+                while step < total and context.between_steps(step, total, save=save):
+                    train_step()
+                    step += 1
 
         Args:
-            step: the number of finished steps, the same on all ranks. After a restart, it must continue from the
-                checkpoint's step. See `progress`.
-            total: the total number of steps, if it is known.
-            save: saves a checkpoint, and blocks until it is complete. All ranks call it at the same step.
+            step: The number of finished steps, which must be the same on all ranks. After a restart, continue counting
+                from the step of the checkpoint. See also `progress`.
+            total: The total number of steps, if it is known.
+            save: A function without arguments that saves a checkpoint, and blocks until the checkpoint is complete.
 
         Raises:
-            ConfigError: an argument is invalid.
-            RuntimeError: the ranks are at different steps. The message names two of them.
+            ConfigError: An argument is invalid.
+            RuntimeError: The ranks passed different steps. The message names two ranks that disagree.
         """
-        finished = _steps("step", step)
-        expected = None if total is None else _steps("total", total)
+        finished_steps = _validate_step_count("step", step)
+        total_steps = None if total is None else _validate_step_count("total", total)
         if save is not None and not callable(save):
             raise ConfigError(f"save={save!r}: must be a function without arguments")
         loop = self._loop
         if loop is None or not loop.is_rank_process:
             return True
-        loop.reached(finished, expected, before_step=True)
-        return loop.between(finished, save, self.rank, self.world_size)
+        loop.reached(finished_steps, total_steps, before_step=True)
+        return loop.between(finished_steps, save, self.rank, self.world_size)
 
     @property
     def notice(self) -> Notice | None:
-        """The newest notice of this generation, or None. For programs that can't call `between_steps`.
+        """The result of calling `poll_notice`. This alias exists for compatibility with existing programs.
 
-        On a new notice, save a checkpoint on all ranks. If `notice.leaves` is true, then return from the function or
-        end the script with exit code 0.
+        Reading the property has the same side effects as the call, so prefer `poll_notice`.
+        """
+        return self.poll_notice()
+
+    def poll_notice(self) -> Notice | None:
+        """Return the latest notice of this generation, or None, and tell raylaunch that the program handles notices.
+
+        This method is for programs that can't call `between_steps`. Call it regularly. When it returns a new notice,
+        save a checkpoint on all ranks. If `notice.leaves` is true, then return from the training function or exit the
+        script with code 0. A notice can reach the ranks at different steps, so the ranks must agree on when to save.
+
+        The call has two side effects. It records that the program polls for notices, so that raylaunch gives the
+        program time to save. If the notice requests an exit, the call also acknowledges that request, so that raylaunch
+        doesn't mistake the exit for the end of training.
+
+        Example:
+            Exit on all ranks as soon as any rank has been asked to exit::
+
+                notice = context.poll_notice()
+                should_exit = notice is not None and notice.leaves
+                if distutils.all_reduce(should_exit, device=context.device):
+                    save_checkpoint()
+                    return
         """
         loop = self._loop
         if loop is None:
             return None
+
         page = loop.page
         page.asks = 1
         if not page.notice:
             return None
-        leaves = bool(page.leaves)
-        if leaves:
+
+        should_exit = bool(page.leaves)
+        if should_exit:
             page.left = 1
-        return Notice(page.notice, page.reason.decode(errors="replace"), page.deadline or None, leaves)
+        return Notice(
+            number=page.notice,
+            reason=page.reason.decode(errors="replace"),
+            deadline=page.deadline or None,
+            leaves=should_exit,
+        )
 
     def progress(self, step: int | None = None) -> None:
-        """Report that training has reached this step. It takes about a microsecond.
+        """Tell raylaunch that training has made progress.
 
-        `max_restarts` then counts only the failures since the run reached its highest step, so a long run doesn't
-        exhaust it. After a restart, steps must continue from the checkpoint's step. Any rank may call this. Calls
-        without a step keep hang detection from firing, for example during a long evaluation.
+        If a program reports its steps, `max_restarts` counts only the failures since the run reached its highest step.
+        Occasional failures then don't exhaust the restarts of a long run. Any rank may call this method, which takes
+        about a microsecond.
+
+        Example:
+            Report each finished step::
+
+                for step in range(first_step, total):
+                    train_step()
+                    context.progress(step + 1)
+
+        Args:
+            step: The number of finished steps. After a restart, continue counting from the step of the checkpoint. Omit
+                the step to signal only that the rank isn't hung, for example during a long evaluation.
+
+        Raises:
+            ConfigError: `step` isn't a non-negative integer below 1e14.
         """
-        finished = None if step is None else _steps("step", step)
+        finished_steps = None if step is None else _validate_step_count("step", step)
         loop = self._loop
-        if loop is not None and finished is not None:
-            loop.reached(finished)
-        elif loop is not None:
+        if loop is None:
+            return
+        if finished_steps is not None:
+            loop.reached(finished_steps)
+        else:
             loop.moved()
 
     def report(self, metrics: Mapping[str, Any]) -> None:
-        """Send metrics to the run's `on_report`, `raylaunch status` and `raylaunch report`, such as `{"loss": 0.3}`.
+        """Send metrics to the `on_report` callback, to `raylaunch status` and to the HTML report.
 
-        Any rank may call it, also from its threads and child processes. It isn't a barrier, and waits neither for the
-        driver nor for the callback. Outside of a run it only checks its argument.
+        Any rank may call this method, from any thread or child process. The call doesn't wait for the other ranks, the
+        driver or the callback. Outside a run, it only validates its argument.
+
+        Example:
+            Report the loss of the current step::
+
+                context.report({"loss": loss, "epoch": epoch})
 
         Args:
-            metrics: values by name: numbers (also NaN), strings, None, and lists and dictionaries of these; at most
-                1 MiB as JSON. Keys and paths become strings. A tensor or an array becomes its `item()` if it has one
-                element, and otherwise its `tolist()`; both wait for its GPU.
+            metrics: The values to report, by name. A value can be a number (including NaN), a string, None, or a list
+                or dictionary of such values. Dictionary keys and paths are converted to strings. A tensor or array is
+                converted with `item()` if it has one element, and with `tolist()` otherwise, which synchronises with
+                the GPU. The metrics may take at most 1 MiB as JSON.
 
         Raises:
-            ConfigError: a name or a value is invalid. The message says which.
+            ConfigError: A name or a value is invalid.
         """
-        from raylaunch.plugins.reports.rank_metrics import append_report, encode_report  # keeps `import raylaunch` fast
+        # The late import keeps `import raylaunch` fast.
+        from raylaunch.plugins.reports.rank_metrics import append_report, encode_report
 
         loop = self._loop
-        step = loop.page.reached - 1 if loop is not None and loop.page.reached else None
+        step = None
+        if loop is not None and loop.page.reached:
+            # The control page stores the step plus one, so that zero can mean that no step was reported.
+            step = loop.page.reached - 1
+
         line = encode_report(self.run_id, self.rank, self.generation, step, metrics)
         if self.rank_file is not None:
             append_report(self.rank_file.parent, line)
 
     def dataset_shard(self, name: str) -> Any:
-        """Return this rank's shard of one of the run's `datasets`, as a `ray.data.DataIterator`.
+        """Return this rank's shard of a dataset, as a `ray.data.DataIterator`.
 
-            for batch in context.dataset_shard("train").iter_torch_batches(batch_size=64, device=context.device):
-                train_step(batch)
+        Each pass over the shard is one epoch, which starts when all ranks have begun to iterate. Up to `world_size - 1`
+        rows are dropped, so that all shards have the same number of rows. After a restart, reading starts again from
+        the beginning of the dataset.
 
-        Each loop over it is one epoch, which starts when all ranks have begun their loops. All shards have the same
-        number of rows; up to `world_size - 1` rows are dropped for that. After a restart, reading starts from the
-        beginning.
+        Example:
+            Train for one epoch::
+
+                shard = context.dataset_shard("train")
+                for batch in shard.iter_torch_batches(batch_size=64, device=context.device):
+                    train_step(batch)
+
+        Args:
+            name: A key of the `datasets` argument of `raylaunch.run`.
 
         Raises:
-            ConfigError: the run has no dataset of this name, or this is a child process of the rank.
+            ConfigError: The run has no dataset with this name, or the caller is a child process of the rank.
         """
         if self._shards is None:
             raise ConfigError(
@@ -201,20 +299,21 @@ class Context:
 
 
 class _TorchrunContext(Context):
-    """The context of a rank that torchrun has started, without raylaunch.
+    """The context of a rank that was started by torchrun instead of raylaunch.
 
-    The device is determined at its first use. Asking for it imports torch and starts CUDA's driver, after which a
-    program can't set CUDA_VISIBLE_DEVICES anymore. A program that only reads its rank must not have these effects.
+    The device is determined lazily. Determining it imports torch and initialises the CUDA driver, after which changes
+    to CUDA_VISIBLE_DEVICES have no effect. A program that only reads its rank must not trigger that initialisation.
     """
 
     def __init__(self, **fields: Any) -> None:
         super().__init__(**fields)
         if "device" not in fields:
+            # The dataclass has stored its default device, which would hide the cached property.
             del vars(self)["device"]
 
     @functools.cached_property
     def device(self) -> str:
-        """The GPU with the index LOCAL_RANK, or the CPU. Ranks share GPUs if they see fewer, or each sees its own."""
+        """The GPU whose index is LOCAL_RANK modulo the number of visible GPUs, or the CPU if no GPU is visible."""
         import torch
 
         count = torch.cuda.device_count() if torch.cuda.is_available() else 0
@@ -223,50 +322,70 @@ class _TorchrunContext(Context):
 
 @functools.cache
 def step_loop(path: Path) -> StepLoop:
-    """Return the `StepLoop` for a control page. It is kept outside the context, which programs may copy and pickle."""
+    """Return this process's `StepLoop` for the control page at `path`.
+
+    The loop is cached here rather than stored in the context, because programs may copy and pickle the context.
+    """
     # These imports take longer than `import raylaunch`.
     from raylaunch.core.protocol.control_page import ControlPage, open_control_page
     from raylaunch.core.rank.step_loop import StepLoop
 
     try:
         page = open_control_page(path)
-    except OSError:  # a full disk must not end the training: the rank follows its peers
+    except OSError:
+        # A full disk must not stop training. With a private page, the rank still learns of notices from the other
+        # ranks.
         page = ControlPage()
     return StepLoop(page)
 
 
-def _steps(name: str, value: Any) -> int:
-    """Validate a step count and return it as an int. Integers of numpy and torch are accepted."""
+def _validate_step_count(name: str, value: Any) -> int:
+    """Validate a number of steps and return it as an `int`. NumPy and torch integers are accepted too."""
     try:
-        number = -1 if isinstance(value, bool) else operator.index(value)
+        count = None if isinstance(value, bool) else operator.index(value)
     except TypeError:
-        number = -1
-    if not 0 <= number < STEPS_LIMIT:
+        count = None
+    if count is None or not 0 <= count < STEPS_LIMIT:
         raise ConfigError(f"{name}={value!r}: must be a number of steps, from 0 to {STEPS_LIMIT:.0e}")
-    return number
+    return count
 
 
 _context: Context | None = None
 
 
 def get_context() -> Context:
-    """Return the context of this process."""
+    """Return the `Context` of the current process.
+
+    The function also works under torchrun. In a process that no launcher has started, the context describes rank 0 with
+    a world size of 1.
+
+    Example:
+        Select this rank's share of the input files::
+
+            context = raylaunch.get_context()
+            files = all_files[context.rank :: context.world_size]
+    """
     if _context is None and "TORCHELASTIC_RUN_ID" in os.environ:
-        with contextlib.suppress(KeyError, ValueError):  # the variables were changed or removed
+        with contextlib.suppress(KeyError, ValueError):  # The program may have changed or removed the variables.
             enter_context(context_in(os.environ))
     return _context or Context()
 
 
 def enter_context(context: Context) -> None:
-    """Set the context of this process, once."""
+    """Set the context that `get_context` returns in this process."""
     global _context  # noqa: PLW0603 - one context per process
     _context = context
 
 
 def context_in(environ: Mapping[str, str]) -> Context:
-    """Return the context that a rank's environment variables describe. Raises KeyError, ValueError."""
+    """Build a context from the environment variables of a rank.
+
+    Raises:
+        KeyError: A variable is missing.
+        ValueError: A variable is malformed.
+    """
     local_rank = int(environ["LOCAL_RANK"])
-    place: dict[str, Any] = dict(  # noqa: C408 - these are keyword arguments
+    torchrun_fields: dict[str, Any] = dict(  # noqa: C408 - these are keyword arguments
         rank=int(environ["RANK"]),
         local_rank=local_rank,
         world_size=int(environ["WORLD_SIZE"]),
@@ -278,25 +397,29 @@ def context_in(environ: Mapping[str, str]) -> Context:
         master_port=int(environ["MASTER_PORT"]),
     )
     if "RAYLAUNCH_AGENT" not in environ:
-        return _TorchrunContext(**place, run_id=environ["TORCHELASTIC_RUN_ID"])
-    from raylaunch.core.protocol.control_page import control_page_path  # keeps `import raylaunch` fast
+        return _TorchrunContext(**torchrun_fields, run_id=environ["TORCHELASTIC_RUN_ID"])
+    # The late import keeps `import raylaunch` fast.
+    from raylaunch.core.protocol.control_page import control_page_path
 
-    generation, lease = int(environ["RAYLAUNCH_GENERATION"]), float(environ["RAYLAUNCH_LEASE"])
-    directory = environ["RAYLAUNCH_AGENT"]
+    generation = int(environ["RAYLAUNCH_GENERATION"])
+    lease = float(environ["RAYLAUNCH_LEASE"])
+    agent_directory = environ["RAYLAUNCH_AGENT"]
     return Context(
-        **place,
-        device=f"cuda:{local_rank}" if environ.get("CUDA_VISIBLE_DEVICES") else "cpu",  # some scripts remove it
+        **torchrun_fields,
+        # Some scripts remove CUDA_VISIBLE_DEVICES from the environment.
+        device=f"cuda:{local_rank}" if environ.get("CUDA_VISIBLE_DEVICES") else "cpu",
         run_id=environ["RAYLAUNCH_RUN_ID"],
         generation=generation,
         world_sizes=decode_world_sizes(environ.get("RAYLAUNCH_WORLD_SIZES", "")),
-        _is_current=lambda: ask_agent(directory, f"{IS_CURRENT} {generation}", lease),
-        rank_file=control_page_path(_own_exit_record(environ)),
+        _is_current=lambda: ask_agent(agent_directory, f"{IS_CURRENT} {generation}", lease),
+        rank_file=control_page_path(_exit_record_path(environ)),
     )
 
 
-def _own_exit_record(environ: Mapping[str, str]) -> Path:
-    """Return the exit record of the rank's worker. See `token_of` in `protocol/exit_record.py`."""
-    from pathlib import Path  # lazy: a tenth of the time of `import raylaunch`
+def _exit_record_path(environ: Mapping[str, str]) -> Path:
+    """Return the path of this rank's exit record. `protocol/exit_record.py` defines the format of the token."""
+    # At the top of the module, this import would take a tenth of the time of `import raylaunch`.
+    from pathlib import Path
 
-    _, pid, started = environ["RAYLAUNCH_TOKEN"].rsplit("-", 2)
-    return Path(environ["RAYLAUNCH_AGENT"], f"{pid}-{started}.txt")
+    _, pid, start_time = environ["RAYLAUNCH_TOKEN"].rsplit("-", 2)
+    return Path(environ["RAYLAUNCH_AGENT"], f"{pid}-{start_time}.txt")

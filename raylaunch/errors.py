@@ -1,20 +1,24 @@
-"""The exceptions that raylaunch raises, and the types that describe how a worker ended.
+"""The exceptions that raylaunch raises, and the records that describe how a worker terminated.
 
     RaylaunchError
-    ├── ConfigError          an invalid argument (also a ValueError)
-    │   └── RunInUseError    a run with this id is already active in the cluster
-    ├── RunFailedError       a run that ended without success; `.root_cause` says why
-    │   ├── NoProgressError  `no_progress` generations in a row have failed without progress
-    │   ├── RunStoppedError  `raylaunch stop` has stopped the run
-    │   └── PlacementTimeout the cluster had no room within `timeouts.placement` (also a TimeoutError)
-    ├── StateError           a `State` can't be saved or restored (also a RuntimeError)
-    │   ├── CheckpointError  the storage has failed, which a restart may cure
-    │   └── StateUsageError  a `State` was used wrongly (also a ConfigError)
-    ├── LauncherClosedError  a launcher was used outside of its with block (also a RuntimeError)
-    └── InternalError        a bug in raylaunch: the coordinator got an event that is impossible in its state
+    ├── ConfigError           An argument is invalid (also a ValueError).
+    │   └── RunInUseError     A run with this id is already active in the cluster.
+    ├── RunFailedError        The run didn't succeed. Its `root_cause` describes why.
+    │   ├── NoProgressError   Too many consecutive generations failed without progress.
+    │   ├── RunStoppedError   The run was stopped with `raylaunch stop`.
+    │   └── PlacementTimeout  The resources didn't become available in time (also a TimeoutError).
+    ├── StateError            A `State` can't be saved or restored (also a RuntimeError).
+    │   ├── CheckpointError   The storage failed, perhaps only temporarily.
+    │   └── StateUsageError   A `State` was used incorrectly (also a ConfigError).
+    ├── LauncherClosedError   A launcher was used outside its `with` block (also a RuntimeError).
+    └── InternalError         raylaunch has a bug.
 
-`Ending` and `Failure` are values, not exceptions. They are sent to the coordinator, which bases its decisions on them,
-and written to the journal. This module needs only the standard library, because the coordinator imports it.
+`Ending` and `Failure` are plain records, not exceptions. When a worker terminates, its node agent reports an `Ending`
+to the coordinator. The coordinator adds the rank, the node and the time to make a `Failure`, and decides whether to
+restart. Both records are written to the journal. If the run fails, the driver raises a `RunFailedError` that contains
+the failures.
+
+This module depends only on the standard library, because the coordinator imports it.
 """
 
 from __future__ import annotations
@@ -32,110 +36,155 @@ from typing import Any
 from raylaunch.exception_pickling import built_in_base, pickle_exception
 
 #: Signal numbers for the coordinator, which must not import `signal`.
-SIGABRT, SIGTERM = int(_signal.SIGABRT), int(_signal.SIGTERM)
+SIGABRT = int(_signal.SIGABRT)
+SIGTERM = int(_signal.SIGTERM)
 
-#: `Ending.error_type` if the node is at fault: its versions differ from the driver's, or no rank can start there.
+#: The value of `Ending.error_type` when the node is at fault, because its package versions differ from the driver's
+#: versions or because it can't start a rank.
 UNHEALTHY = "Unhealthy"
 
-#: Maximum length of an `Ending`'s message and traceback, in characters. Longer ones are truncated. The exception
-#: itself is sent to the driver separately, in full.
+#: The message and the traceback of an `Ending` are truncated to these numbers of characters. The complete exception is
+#: sent to the driver separately.
 MESSAGE_LIMIT = 2_000
 TRACEBACK_LIMIT = 20_000
-#: Maximum length of a message's first line within a sentence, in characters.
+#: The maximum number of characters that `Ending.describe` quotes from the message of an exception.
 LINE_LIMIT = 160
 
-#: NCCL's text for ncclSystemError, and the texts with which such an error says that a peer has ended.
-_SYSTEM_ERROR = re.compile("ncclSystemError|unhandled system error")
-_PEER_ENDED = re.compile("Connection (refused|reset|closed)|connection abort|Broken pipe")
-#: The line of a traceback that names the exception. It follows the last frame, which is indented.
-_RAISED = re.compile(r'^  File ".*\n(?:  (?!File ").*\n)*([\w.]+)(?::|$)', re.MULTILINE)
+#: Matches the message of an ncclSystemError.
+_NCCL_SYSTEM_ERROR = re.compile("ncclSystemError|unhandled system error")
+#: Matches the details of an ncclSystemError that was caused by the termination of a peer.
+_PEER_DISCONNECTED = re.compile("Connection (refused|reset|closed)|connection abort|Broken pipe")
+#: Captures the name of the exception in a traceback. The name is on the first unindented line after the last frame.
+_EXCEPTION_LINE = re.compile(r'^  File ".*\n(?:  (?!File ").*\n)*([\w.]+)(?::|$)', re.MULTILINE)
 #: The escape sequences for colours and fonts, which many libraries put into their exceptions.
-_COLOUR = re.compile(r"\x1b\[[0-9;:]*m")
+_COLOUR_SEQUENCE = re.compile(r"\x1b\[[0-9;:]*m")
 #: Control characters except tab and newline, and the characters that reverse the direction of text. Lone surrogates
 #: are included, because Python writes them as raw bytes in the C locale.
-_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 _PERMANENT_ERRORS = ("raylaunch.errors.StateError", "raylaunch.errors.StateUsageError")
 
 
 class EndKind(str, enum.Enum):
-    """The ways in which a worker can end."""
+    """The ways in which a worker can terminate."""
 
-    RETURNED = "returned"  # train_fn returned, or called sys.exit(0)
-    RAISED = "raised"  # train_fn raised
-    EXITED = "exited"  # the process ended with an exit code: sys.exit(3), os._exit(7)
-    SIGNALED = "signaled"  # a signal ended the process, and it is known which
-    OUT_OF_MEMORY = "out_of_memory"  # Ray's memory monitor killed it or its node's agent (`node/ray_errors.py`)
-    KILLED = "killed"  # the process is gone, and it is not known how it ended
-    LEFT = "left"  # train_fn destroyed the process group and continued
-    NODE_LOST = "node_lost"  # its whole node was lost
-    UNRESPONSIVE = "unresponsive"  # its process runs, but sent no heartbeat for `timeouts.unresponsive`
-    HUNG = "hung"  # alive, but neither this rank nor any other has made progress: see docs/hangs.md
-    TIMED_OUT = "timed_out"  # a phase took longer than its timeout
-    CANNOT_WORK = "cannot_work"  # a restart can't help: wrong versions, a function that doesn't load
+    #: The training function returned, or called `sys.exit(0)`.
+    RETURNED = "returned"
+    #: The training function raised an exception.
+    RAISED = "raised"
+    #: The process exited with an exit code, for example through `sys.exit(3)` or `os._exit(7)`.
+    EXITED = "exited"
+    #: The process was terminated by a known signal.
+    SIGNALED = "signaled"
+    #: Ray's memory monitor killed the worker or its node agent (see `node/ray_errors.py`).
+    OUT_OF_MEMORY = "out_of_memory"
+    #: The process died, and neither an exit code nor a signal is known.
+    KILLED = "killed"
+    #: The training function destroyed the process group but kept running.
+    LEFT = "left"
+    #: The worker's node was lost.
+    NODE_LOST = "node_lost"
+    #: The process is alive, but sent no heartbeat for `timeouts.unresponsive`.
+    UNRESPONSIVE = "unresponsive"
+    #: The process is alive, but no rank is making progress (see docs/hangs.md).
+    HUNG = "hung"
+    #: A phase of the run exceeded its timeout.
+    TIMED_OUT = "timed_out"
+    #: The worker has a problem that a restart can't fix, such as wrong versions or a function that can't be loaded.
+    CANNOT_WORK = "cannot_work"
 
 
 @dataclass(frozen=True)
 class Ending:
-    """How one worker ended.
+    """A record of how a worker terminated.
 
-    `collateral`: usually a consequence of another worker's end, such as "connection closed by peer". `fatal`: a restart
-    can't help, or the user named the exception in `no_retry`.
+    Example:
+        Describe a worker that was killed::
+
+            Ending(EndKind.SIGNALED, signal=9).describe()  # "killed by SIGKILL"
     """
 
+    #: The way in which the worker terminated.
     kind: EndKind
+    #: The exit code of the process, if it exited.
     exit_code: int | None = None
+    #: The number of the signal, if a signal terminated the process.
     signal: int | None = None
+    #: The name of the exception's class, if the worker raised an exception.
     error_type: str = ""
+    #: The message of the exception, or other details about the termination.
     message: str = ""
+    #: The traceback of the exception. Without an exception, this may contain stacks or the last lines of stderr.
     traceback: str = ""
+    #: Whether the error is of a kind that the failure of another worker causes, such as "connection closed by peer".
     collateral: bool = False
+    #: Whether the run must fail at once, because a restart can't help or the exception is listed in `no_retry`.
     fatal: bool = False
-    #: The pid of the process that ended, if it isn't the worker's own process but a command's. 0: the worker's own.
+    #: If the worker ran a script in a separate process, this is the pid of that process. Otherwise it is 0.
     pid: int = 0
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "message", _truncate(_encodable(self.message), MESSAGE_LIMIT))
-        object.__setattr__(self, "traceback", _truncate(_encodable(self.traceback), TRACEBACK_LIMIT))
+        object.__setattr__(self, "message", _truncate(_escape_surrogates(self.message), MESSAGE_LIMIT))
+        object.__setattr__(self, "traceback", _truncate(_escape_surrogates(self.traceback), TRACEBACK_LIMIT))
         if self.is_permanent:
             object.__setattr__(self, "fatal", True)
 
     @property
     def is_permanent(self) -> bool:
-        """Whether the worker has raised an error of raylaunch that would recur after a restart.
+        """Whether the worker raised a raylaunch error that would recur after a restart.
 
-        The traceback is searched, because the error file of torch's `@record` names a class without its module.
-        A collateral error isn't permanent: the loss of a peer may have interrupted a collective in `load_state_dict`.
+        A collateral error is never permanent, because the loss of a peer may have interrupted a collective in
+        `load_state_dict`.
         """
         if self.collateral:
             return False
-        raised = _RAISED.findall(self.traceback)
-        return bool(raised) and raised[-1] in _PERMANENT_ERRORS
+        # `error_type` isn't sufficient here, because the error file of torch's `@record` omits the module of the class.
+        exception_names = _EXCEPTION_LINE.findall(self.traceback)
+        return bool(exception_names) and exception_names[-1] in _PERMANENT_ERRORS
 
     @property
     def ambiguous(self) -> bool:
-        """Whether it is collateral but may be the node's own fault: an ncclSystemError, as from broken InfiniBand."""
-        return self.collateral and bool(_SYSTEM_ERROR.search(self.message)) and not _PEER_ENDED.search(self.message)
+        """Whether the error is classified as collateral, but could also be a fault of the worker's own node.
+
+        This applies to an ncclSystemError that doesn't mention a lost connection. Broken InfiniBand hardware causes
+        such errors, for example.
+        """
+        if not self.collateral or _PEER_DISCONNECTED.search(self.message):
+            return False
+        return bool(_NCCL_SYSTEM_ERROR.search(self.message))
 
     def describe(self) -> str:
-        """Return a clause such as `killed by SIGKILL` or `raised ValueError: no such column`."""
-        if self.kind is EndKind.SIGNALED:
-            text = f"killed by {signal_name(self.signal)}"
-        elif self.kind is EndKind.EXITED:
-            text = f"exited with code {self.exit_code}"
-        elif self.kind is EndKind.RAISED:
-            # messages of gloo and NCCL begin with a source file in brackets
-            first_line = re.sub(r"^\[[^\]]*\]\s*", "", self.message.strip().split("\n", 1)[0])
-            if self.collateral:  # and end with general advice
-                first_line = first_line.split(". ", 1)[0]
-            what = f"{self.error_type}: {first_line[:LINE_LIMIT]}" if first_line else self.error_type
-            return f"lost a peer ({what})" if self.collateral and not self.ambiguous else f"raised {what}"
-        elif self.kind is EndKind.CANNOT_WORK:
+        """Return a clause such as "killed by SIGKILL" or "raised ValueError: no such column"."""
+        if self.kind is EndKind.RAISED:
+            return self._describe_exception()
+        if self.kind is EndKind.CANNOT_WORK:
             return self.message
-        elif self.kind is EndKind.KILLED and self.message.strip():
-            text = "died"
+
+        details = self.message.strip()
+        if self.kind is EndKind.SIGNALED:
+            summary = f"killed by {signal_name(self.signal)}"
+        elif self.kind is EndKind.EXITED:
+            summary = f"exited with code {self.exit_code}"
+        elif self.kind is EndKind.KILLED and details:
+            summary = "died"
         else:
-            text = _DESCRIPTIONS[self.kind]
-        return f"{text} ({self.message.strip().splitlines()[0]})" if self.message.strip() else text
+            summary = _DESCRIPTIONS[self.kind]
+
+        if not details:
+            return summary
+        return f"{summary} ({details.splitlines()[0]})"
+
+    def _describe_exception(self) -> str:
+        first_line = self.message.strip().partition("\n")[0]
+        # The messages of gloo and NCCL begin with a source location in brackets, and end with generic advice. Neither
+        # part helps the user.
+        first_line = re.sub(r"^\[[^\]]*\]\s*", "", first_line)
+        if self.collateral:
+            first_line = first_line.partition(". ")[0]
+
+        summary = f"{self.error_type}: {first_line[:LINE_LIMIT]}" if first_line else self.error_type
+        if self.collateral and not self.ambiguous:
+            return f"lost a peer ({summary})"
+        return f"raised {summary}"
 
 
 _DESCRIPTIONS = {
@@ -152,38 +201,59 @@ _DESCRIPTIONS = {
 
 @dataclass(frozen=True)
 class Failure:
-    """One worker's failure, and where it happened. `rank` is None for a worker without a rank."""
+    """A record of how, where and when a worker failed. See `RunFailedError` for an example."""
 
+    #: How the worker terminated.
     ending: Ending
+    #: The global rank, or None if the worker hadn't been assigned a rank.
     rank: int | None = None
+    #: The local rank, or None if the worker hadn't been assigned a rank.
     local_rank: int | None = None
-    node: str = ""  # Ray node id, hexadecimal
-    host: str = ""  # the node's address
+    #: The id of the Ray node, in hexadecimal.
+    node: str = ""
+    #: The address of the node.
+    host: str = ""
+    #: The pid of the failed process, or 0 if it is unknown.
     pid: int = 0
+    #: The generation in which the worker failed.
     generation: int = 0
-    phase: str = ""  # what the worker was doing: "forming", "running", ...
-    at: float = 0.0  # when the coordinator received it, in seconds of the driver's monotonic clock
+    #: The phase in which the worker failed, such as "forming" or "running".
+    phase: str = ""
+    #: The time at which the failure was reported to the coordinator, in seconds on the driver's monotonic clock.
+    at: float = 0.0
 
     def describe(self) -> str:
-        """Return a sentence such as `rank 2 (node 3f2a, pid 71) killed by SIGKILL while running`."""
+        """Return a sentence such as "rank 2 (node 3f2a, pid 71) killed by SIGKILL while running"."""
         if self.ending.kind is EndKind.NODE_LOST:
-            why = f" ({self.ending.message})" if self.ending.message else ""
-            return f"node {short_id(self.node)} was lost{why}"
-        who = "a worker without a rank" if self.rank is None else f"rank {self.rank}"
-        place = [f"node {short_id(self.node)}"] if self.node else []
-        place += [f"pid {self.pid}"] if self.pid else []
-        where = f" ({', '.join(place)})" if place else ""
-        if self.ending.kind is EndKind.CANNOT_WORK:  # its message is a full sentence
-            return f"{who}{where}: {self.ending.message}"
-        return f"{who}{where} {self.ending.describe()}{' while ' + self.phase if self.phase else ''}"
+            reason = f" ({self.ending.message})" if self.ending.message else ""
+            return f"node {short_id(self.node)} was lost{reason}"
+
+        location = []
+        if self.node:
+            location.append(f"node {short_id(self.node)}")
+        if self.pid:
+            location.append(f"pid {self.pid}")
+        worker = _describe_rank(self.rank)
+        if location:
+            worker += f" ({', '.join(location)})"
+
+        if self.ending.kind is EndKind.CANNOT_WORK:
+            # The message is already a complete sentence.
+            return f"{worker}: {self.ending.message}"
+        phase = f" while {self.phase}" if self.phase else ""
+        return f"{worker} {self.ending.describe()}{phase}"
+
+
+def _describe_rank(rank: int | None) -> str:
+    return "a worker without a rank" if rank is None else f"rank {rank}"
 
 
 class RaylaunchError(Exception):
-    """Base class of all exceptions that raylaunch raises on purpose."""
+    """The base class of raylaunch's errors."""
 
 
 class ConfigError(RaylaunchError, ValueError):
-    """An invalid argument. The message names the argument, its value and what is allowed."""
+    """An argument is invalid. The message names the argument, its value and the allowed values."""
 
 
 class RunInUseError(ConfigError):
@@ -193,23 +263,28 @@ class RunInUseError(ConfigError):
 class StateError(RaylaunchError, RuntimeError):
     """A `State` can't be saved or restored.
 
-    A restart would raise the same error, so the run ends at once. The only exception is `CheckpointError`.
+    A restart would raise the same error again, so the run fails immediately. Only the subclass `CheckpointError` leads
+    to a restart.
     """
 
 
 class CheckpointError(StateError):
-    """A checkpoint can't be written, or the storage can't be reached. This may pass, so the run restarts as usual."""
+    """A checkpoint can't be written, or the storage can't be reached.
+
+    The problem may be temporary, so the run restarts as it does after other failures.
+    """
 
 
 class StateUsageError(StateError, ConfigError):
-    """A `State` has got an invalid argument, or its methods were called in the wrong order."""
+    """A `State` received an invalid argument, or its methods were called in the wrong order."""
 
 
 class PlannedExit(SystemExit):
-    """Ends a rank before a planned change or a stop, after its `State` has saved everything.
+    """Raised by the loops of `State` to exit a rank gracefully, after the state has been saved.
 
-    The loops of `State` raise this exception. Like `sys.exit(0)`, it ends the function or the script without an error,
-    and `except Exception` doesn't catch it. After a planned change, raylaunch starts the program again.
+    This happens when the run grows, gives up a draining node, or is stopped. Like `sys.exit(0)`, the exception exits
+    the function or script without an error, and `except Exception` doesn't catch it. Unless the run was stopped,
+    raylaunch then starts the program again.
     """
 
     def __init__(self, code: int = 0) -> None:
@@ -217,26 +292,40 @@ class PlannedExit(SystemExit):
 
 
 class LauncherClosedError(RaylaunchError, RuntimeError):
-    """A launcher was used before its with block was entered or after it was left."""
+    """A `Launcher` was used outside its `with` block."""
 
 
 class InternalError(RaylaunchError):
-    """The coordinator got an event that is impossible in its state; the state is unchanged. Please report this bug."""
+    """The coordinator received an event that is impossible in its current state, and left that state unchanged.
+
+    This indicates a bug in raylaunch. Please report it.
+    """
 
 
 class RunFailedError(RaylaunchError):
-    """A run ended without success.
+    """The run didn't succeed.
 
-    When the root cause is an `Exception` that train_fn raised, the error is also an instance of that exception's type,
-    so that `except torch.OutOfMemoryError` works. The error then has that exception's attributes too, except those
-    whose names are listed below. The original exception is its `__cause__`. The error can always be pickled.
+    If the root cause is an `Exception` that `train_fn` raised, this error is also an instance of that exception's type,
+    so that a handler such as `except torch.OutOfMemoryError` works in the driver. The error then also exposes the
+    attributes of the original exception, although the attributes listed below take precedence. The original exception
+    is available as `__cause__`. A `RunFailedError` can always be pickled.
+
+    Example:
+        Find out where a run failed::
+
+            try:
+                raylaunch.run(train, num_workers=4)
+            except raylaunch.RunFailedError as error:
+                if error.root_cause is not None:
+                    print(error.root_cause.host, error.root_cause.describe())
 
     Attributes:
-        message: what happened, where, why, and what to do.
-        root_cause: the failure that caused the others, or None if no worker failed, as when the cluster has no room.
-        failures: every failure of the last generation, by rank.
-        run_id: the run's id.
-        journal: path of the run's journal, or "".
+        message: A description of the problem, with advice on how to solve it.
+        root_cause: The failure that caused the other failures. It is None if no worker failed, for example if the
+            cluster lacked the capacity for the run.
+        failures: All failures of the last generation, by rank.
+        run_id: The id of the run.
+        journal: The path of the run's journal, or an empty string if there is no journal.
     """
 
     message: str
@@ -245,8 +334,8 @@ class RunFailedError(RaylaunchError):
     run_id: str
     journal: str
 
-    # __new__, __init__, __str__ and __reduce__ don't call super(): `run_failed` makes subclasses with a second base,
-    # whose constructor may have required arguments (UnicodeDecodeError, CalledProcessError).
+    # The following methods deliberately don't call `super()`. `run_failed` creates subclasses with a second base class,
+    # such as UnicodeDecodeError or CalledProcessError, whose constructor may require other arguments.
     def __new__(cls, *_args: Any, **_kwargs: Any) -> RunFailedError:  # noqa: PYI034, D102 - shared by all subclasses
         instance: RunFailedError = built_in_base(cls).__new__(cls)
         return instance
@@ -269,11 +358,10 @@ class RunFailedError(RaylaunchError):
     def __str__(self) -> str:
         lines = [self.message]
         if self.root_cause is not None and self.root_cause.ending.traceback:
-            rank = self.root_cause.rank
-            who = "a worker without a rank" if rank is None else f"rank {rank}"
-            lines += ["", f"Remote traceback of {who}:", self.root_cause.ending.traceback.rstrip()]
-            # The cause is repeated at the end: Ray's job server (2.60) shows only the last ten lines of a failed job's
-            # log.
+            worker = _describe_rank(self.root_cause.rank)
+            lines += ["", f"Remote traceback of {worker}:", self.root_cause.ending.traceback.rstrip()]
+            # Repeat the root cause at the end, because the job server of Ray 2.60 shows only the last ten lines of a
+            # failed job's log.
             lines += ["", f"root cause: {self.root_cause.describe()}"]
         if self.journal:
             lines += ["", f"journal: {self.journal}"]
@@ -284,50 +372,68 @@ class RunFailedError(RaylaunchError):
 
     def __reduce__(self) -> tuple[Any, ...]:
         arguments = (self.message, self.root_cause, self.failures, self.run_id, self.journal)
-        cause = None if self.__cause__ is None else pickle_exception(self.__cause__, pickle.dumps)
-        return _rebuild, (_importable_type(type(self)), arguments, cause)
+        pickled_cause = None if self.__cause__ is None else pickle_exception(self.__cause__, pickle.dumps)
+        return _unpickle_run_error, (_importable_type(type(self)), arguments, pickled_cause)
 
 
 class PlacementTimeout(RunFailedError, TimeoutError):  # noqa: N818 - a common name for it
-    """The cluster had no room within `timeouts.placement`. The message lists the wanted and the free resources."""
+    """The resources for the run didn't become available within `timeouts.placement`.
+
+    The message lists the requested resources and the free resources.
+    """
 
 
 class NoProgressError(RunFailedError):
-    """`no_progress` generations in a row have failed without a new highest step."""
+    """Too many consecutive generations failed without passing the highest step so far. See the `no_progress` option."""
 
 
 class RunStoppedError(RunFailedError):
-    """The run was stopped on request, as by `raylaunch stop`."""
+    """The run was stopped on request, for example with `raylaunch stop`."""
 
 
 def run_failed(error: RunFailedError, cause: BaseException | None) -> RunFailedError:
-    """Return `error` with `cause` as its `__cause__`, and if possible also as an instance of the cause's type.
+    """Combine the error of a run with the exception that a rank raised, and return the error to raise.
 
-    Only `Exception` subclasses that are not used for control flow are possible: a SystemExit would end the program
-    silently, and a StopIteration would end a loop.
+    The result has `cause` as its `__cause__`. If possible, the result is a copy of `error` whose class inherits from
+    the classes of both exceptions, so that a handler for either class catches it.
     """
     if cause is None:
         return error
-    control_flow: tuple[type[BaseException], ...] = (StopIteration, StopAsyncIteration)
-    group = getattr(builtins, "ExceptionGroup", None)  # Python 3.11
-    if group is not None:
-        control_flow += (group,)
-    plain = type(error)
-    if plain is not PlacementTimeout and isinstance(cause, Exception) and not isinstance(cause, control_flow):
-        with contextlib.suppress(Exception):  # some types can't be a base class: return the plain error
-            combined = type(type(cause).__name__, (plain, type(cause)), _namespace_for(cause))
-            error = combined(error.message, error.root_cause, error.failures, error.run_id, error.journal)
+
+    error_class = type(error)
+    if error_class is not PlacementTimeout and _is_ordinary_exception(cause):
+        # Some classes can't be subclassed. The error then keeps its own class.
+        with contextlib.suppress(Exception):
+            cause_class = type(cause)
+            combined_class = type(cause_class.__name__, (error_class, cause_class), _namespace_for(cause))
+            error = combined_class(error.message, error.root_cause, error.failures, error.run_id, error.journal)
             vars(error)["args"] = cause.args
     error.__cause__ = cause
     return error
 
 
+def _is_ordinary_exception(error: BaseException) -> bool:
+    """Return whether an exception has no special meaning for Python's control flow.
+
+    A `RunFailedError` must not inherit such a meaning. As a SystemExit it would exit the driver silently, and as a
+    StopIteration it would silently terminate a loop.
+    """
+    special_classes: tuple[type[BaseException], ...] = (StopIteration, StopAsyncIteration)
+    exception_group = getattr(builtins, "ExceptionGroup", None)  # It was added in Python 3.11.
+    if exception_group is not None:
+        special_classes += (exception_group,)
+    return isinstance(error, Exception) and not isinstance(error, special_classes)
+
+
 #: The attributes that a `RunFailedError` keeps, even if its cause has attributes with the same names.
-_OWN_ATTRIBUTES = ("message", "root_cause", "failures", "run_id", "journal")
+_RUN_ERROR_ATTRIBUTES = ("message", "root_cause", "failures", "run_id", "journal")
 
 
 class _CauseAttribute:
-    """A descriptor that reads an attribute of the original exception, until the attribute is assigned on the error."""
+    """A descriptor that forwards reads of an attribute to the original exception.
+
+    It has no `__set__` method, so a value that is assigned to the `RunFailedError` takes precedence.
+    """
 
     def __init__(self, cause: BaseException, name: str) -> None:
         self._cause = cause
@@ -338,10 +444,10 @@ class _CauseAttribute:
 
 
 def _namespace_for(cause: BaseException) -> dict[str, Any]:
-    """Return the namespace of a class whose instance has the attributes of `cause`.
+    """Return a class namespace that forwards attribute reads to `cause`.
 
-    `__getattr__` alone isn't enough, because Python would first find what the class inherits from the cause's class: a
-    default value, or an empty field such as `OSError.errno`.
+    Defining `__getattr__` isn't enough, because Python calls it only for missing attributes. The combined class
+    inherits default values and empty fields, such as `OSError.errno`, and Python would find these first.
     """
 
     def get_dynamic_attribute(_error: RunFailedError, name: str) -> Any:
@@ -352,8 +458,9 @@ def _namespace_for(cause: BaseException) -> dict[str, Any]:
     names = [name for name in dir(cause) if not name.startswith("__") and not hasattr(RunFailedError, name)]
     return {
         **{name: _CauseAttribute(cause, name) for name in names},
-        # The cause's class may be immutable, or have read-only properties with these names.
-        **dict.fromkeys((*_OWN_ATTRIBUTES, "args")),
+        # Keep these attributes assignable, even if the class of the cause is immutable or defines read-only properties
+        # with the same names.
+        **dict.fromkeys((*_RUN_ERROR_ATTRIBUTES, "args")),
         "__setattr__": BaseException.__setattr__,
         "__getattr__": get_dynamic_attribute,
         "__module__": RunFailedError.__module__,
@@ -361,45 +468,61 @@ def _namespace_for(cause: BaseException) -> dict[str, Any]:
 
 
 def _importable_type(cls: type[RunFailedError]) -> type[RunFailedError]:
-    """Return the importable base class of a class that `run_failed` has made."""
-    return next(
-        base for base in cls.__mro__ if base in (PlacementTimeout, NoProgressError, RunStoppedError, RunFailedError)
-    )
+    """Return the nearest base class that pickle can import. The combined classes are created at run time."""
+    importable_classes = (PlacementTimeout, NoProgressError, RunStoppedError, RunFailedError)
+    return next(base for base in cls.__mro__ if base in importable_classes)
 
 
-def _rebuild(cls: type[RunFailedError], arguments: tuple[Any, ...], cause: bytes | None) -> RunFailedError:
+def _unpickle_run_error(cls: type[RunFailedError], arguments: tuple[Any, ...], cause: bytes | None) -> RunFailedError:
+    """Recreate an error from the values that `RunFailedError.__reduce__` returned."""
     try:
         original = pickle.loads(cause) if cause is not None else None  # noqa: S301 - made by __reduce__
-    except Exception:  # the cause's class isn't importable here
+    except Exception:  # The class of the cause may not be importable in this process.
         original = None
     return run_failed(cls(*arguments), original)
 
 
 def ending_of(error: BaseException, *, collateral: bool = False, fatal: bool = False, skip_frames: int = 0) -> Ending:
-    """Return the `Ending` of a worker whose train_fn raised `error`. `sys.exit(0)` and `sys.exit()` mean success."""
+    """Return the `Ending` of a worker whose training function raised `error`.
+
+    `sys.exit(0)` and `sys.exit()` count as a normal return. The outermost `skip_frames` frames are omitted from the
+    traceback.
+    """
     trace = error.__traceback__
     for _ in range(skip_frames):
-        trace = trace.tb_next if trace is not None and trace.tb_next is not None else trace
+        if trace is not None and trace.tb_next is not None:
+            trace = trace.tb_next
+
     try:
-        text = "".join(_traceback.format_exception(type(error), error, trace))
-    except Exception as inner:  # the user's __str__ or __repr__ raises
-        text = f"(the traceback can't be shown: {type(inner).__name__})"
+        traceback_text = "".join(_traceback.format_exception(type(error), error, trace))
+    except Exception as formatting_error:  # The user's `__str__` or `__repr__` may raise anything.
+        traceback_text = f"(the traceback can't be shown: {type(formatting_error).__name__})"
     try:
         message = str(error)
-    except Exception as inner:
-        message = f"(its message can't be shown: {type(inner).__name__})"
+    except Exception as formatting_error:
+        message = f"(its message can't be shown: {type(formatting_error).__name__})"
+
     if isinstance(error, SystemExit):
         code = error.code
         if code is None or code == 0:
             return Ending(EndKind.RETURNED)
-        number = int(code) if isinstance(code, int) else 1  # as in Python, sys.exit("text") means code 1
-        note = "" if isinstance(code, int) else message
-        return Ending(EndKind.EXITED, exit_code=number, message=note, traceback=text, collateral=collateral)
+        # As in Python itself, `sys.exit("text")` results in exit code 1.
+        exit_code = int(code) if isinstance(code, int) else 1
+        exit_message = "" if isinstance(code, int) else message
+        return Ending(
+            EndKind.EXITED, exit_code=exit_code, message=exit_message, traceback=traceback_text, collateral=collateral
+        )
+
     name = type(error).__qualname__
     module = type(error).__module__
     error_type = name if module in ("builtins", "__main__") else f"{module}.{name}"
     return Ending(
-        EndKind.RAISED, error_type=error_type, message=message, traceback=text, collateral=collateral, fatal=fatal
+        EndKind.RAISED,
+        error_type=error_type,
+        message=message,
+        traceback=traceback_text,
+        collateral=collateral,
+        fatal=fatal,
     )
 
 
@@ -417,15 +540,16 @@ def short_id(node: str) -> str:
 
 
 def printable(text: str) -> str:
-    """Return text that can't control a terminal: colours are removed, and control characters are shown as escapes.
+    """Make text safe to print on a terminal, by removing colours and escaping control characters.
 
-    Messages quote exceptions, which may quote a data set, and journals, which may come from another user.
+    Messages can contain untrusted text. An exception may quote a dataset, and a journal may come from another user.
     """
-    plain = _COLOUR.sub("", text).replace("\r\n", "\n")
-    return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], plain)
+    text = _COLOUR_SEQUENCE.sub("", text)
+    text = text.replace("\r\n", "\n")
+    return _CONTROL_CHARACTER.sub(lambda match: ascii(match[0]).strip("'"), text)
 
 
-def _encodable(text: str) -> str:
+def _escape_surrogates(text: str) -> str:
     """Escape the characters that UTF-8 can't encode, such as lone surrogates."""
     return text.encode("utf-8", "backslashreplace").decode()
 
@@ -434,7 +558,7 @@ def _truncate(text: str, limit: int) -> str:
     """Return `text`, truncated in the middle if it is too long."""
     if len(text) <= limit:
         return text
-    half = limit // 2 - 20
+    half = limit // 2 - 20  # This leaves 40 characters for the marker in the middle.
     return f"{text[:half]}\n[... {len(text) - 2 * half} characters ...]\n{text[-half:]}"
 
 

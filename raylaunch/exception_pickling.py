@@ -1,8 +1,9 @@
-"""Pickles an exception with all of its attributes.
+"""Pickles an exception with all of its attributes, so that the driver can inspect an exception that a rank raised.
 
-By default, Python unpickles an exception by calling its class with `args`. That fails, or gives wrong values, if the
-constructor takes other arguments than it passes to its base class. Values in `__slots__` are lost. So this module
-restores an exception without its constructor, unless the class defines its own way of pickling.
+By default, Python unpickles an exception by calling its class with `args`. If the constructor's parameters differ from
+the arguments that it passes to its base class, that call fails or produces wrong values. Values in `__slots__` are lost
+as well. This module therefore restores an exception without calling its constructor, unless the class customises
+pickling itself.
 
 This module imports only the standard library, because `errors.py` imports it.
 """
@@ -15,15 +16,16 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-#: The size of the longest pickled exception, in bytes. An exception may refer to a whole model.
+#: The maximum size of a pickled exception, in bytes. A limit is needed because an exception may refer to a whole model.
 EXCEPTION_LIMIT = 10_000_000
 
-_HEAP_TYPE = 1 << 9  # Py_TPFLAGS_HEAPTYPE: a class made by Python code
+#: CPython's Py_TPFLAGS_HEAPTYPE flag, which is set on classes that are defined in Python code.
+_HEAP_TYPE = 1 << 9
 _PICKLING_METHODS = frozenset({"__reduce__", "__reduce_ex__", "__setstate__"})
 
 
 class UnsentAttribute:
-    """Replaces the value of an exception's attribute that can't be pickled, or that is too large."""
+    """A placeholder for an attribute of an exception whose value is too large or can't be pickled."""
 
     def __init__(self, type_name: str) -> None:
         self._type_name = type_name
@@ -33,31 +35,40 @@ class UnsentAttribute:
 
 
 def pickle_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> bytes | None:
-    """Return a pickle of an exception that is known to load, or None if its class or its `args` can't be pickled."""
+    """Pickle an exception with `dumps`, and verify that the result can be unpickled.
+
+    Attributes that are too large or can't be pickled are replaced by placeholders. The result is None if the class or
+    the `args` of the exception can't be pickled.
+    """
     attributes = _attributes_of(error)
-    forms: list[Any] = [_Parts(error, attributes), error]
-    if _has_own_pickling(type(error)):
-        forms.reverse()
-    for form in forms:
+    representations: list[Any] = [_ExceptionParts(error, attributes), error]
+    if _customises_pickling(type(error)):
+        representations.reverse()
+    for representation in representations:
         with contextlib.suppress(Exception, SystemExit):  # Picklers and constructors may raise anything.
-            data = dumps(form)
+            data = dumps(representation)
             if len(data) > EXCEPTION_LIMIT:
                 break
             if isinstance(pickle.loads(data), BaseException):  # noqa: S301 - created here
                 return data
 
+    # Neither representation worked, so try again without the attributes that are to blame.
     for name, value in attributes.items():
-        if _checked_pickle(value, dumps) is None:
+        if _try_pickle(value, dumps) is None:
             attributes[name] = UnsentAttribute(type(value).__name__)
-    return _checked_pickle(_Parts(error, attributes), dumps)
+    return _try_pickle(_ExceptionParts(error, attributes), dumps)
 
 
 def built_in_base(cls: type) -> Any:
-    """Return the nearest base class that is written in C. OSError, for example, only accepts its own `__new__`."""
+    """Return the nearest base class that is implemented in C.
+
+    An instance must be allocated by the `__new__` method of that class. OSError, for example, rejects
+    `Exception.__new__`.
+    """
     return next(base for base in cls.__mro__ if not base.__flags__ & _HEAP_TYPE)
 
 
-def _checked_pickle(value: Any, dumps: Callable[[Any], bytes]) -> bytes | None:
+def _try_pickle(value: Any, dumps: Callable[[Any], bytes]) -> bytes | None:
     """Return the pickle of a value, or None if the value doesn't survive a round trip or is too large."""
     with contextlib.suppress(Exception, SystemExit):
         data = dumps(value)
@@ -67,8 +78,10 @@ def _checked_pickle(value: Any, dumps: Callable[[Any], bytes]) -> bytes | None:
     return None
 
 
-def _has_own_pickling(cls: type) -> bool:
-    return any(base.__flags__ & _HEAP_TYPE and _PICKLING_METHODS & vars(base).keys() for base in cls.__mro__)
+def _customises_pickling(cls: type) -> bool:
+    """Return whether the class, or a base class that is written in Python, defines a pickling method."""
+    python_classes = [base for base in cls.__mro__ if base.__flags__ & _HEAP_TYPE]
+    return any(_PICKLING_METHODS.intersection(vars(base)) for base in python_classes)
 
 
 def _attributes_of(error: BaseException) -> dict[str, Any]:
@@ -77,7 +90,7 @@ def _attributes_of(error: BaseException) -> dict[str, Any]:
     for base in type(error).__mro__:
         for name, descriptor in vars(base).items():
             is_field = isinstance(descriptor, types.MemberDescriptorType) and not name.startswith("__")
-            # The object that lacks an attribute is often the model. Python doesn't pickle that object either.
+            # Skip `AttributeError.obj`, which is often the whole model. Python doesn't pickle that field either.
             if not is_field or (base is AttributeError and name == "obj"):
                 continue
             with contextlib.suppress(AttributeError):  # The slot is empty.
@@ -88,8 +101,8 @@ def _attributes_of(error: BaseException) -> dict[str, Any]:
     return attributes
 
 
-class _Parts:
-    """Pickles as an exception that is rebuilt without its constructor."""
+class _ExceptionParts:
+    """A stand-in for an exception. Unpickling the stand-in produces the exception, through `_rebuild_exception`."""
 
     def __init__(self, error: BaseException, attributes: dict[str, Any]) -> None:
         self._error = error
@@ -100,6 +113,7 @@ class _Parts:
 
 
 def _rebuild_exception(cls: type[BaseException], args: tuple[Any, ...], attributes: dict[str, Any]) -> BaseException:
+    """Create an exception without calling its `__init__` method, and restore its attributes."""
     error: BaseException = built_in_base(cls).__new__(cls, *args)
     for name, value in {"args": args, **attributes}.items():
         descriptor = getattr(cls, name, None)

@@ -1,8 +1,10 @@
-"""`python -m raylaunch.launch`: `raylaunch run` with the behaviour of torch.distributed.launch.
+"""The entry point of `python -m raylaunch.launch`, which replaces `python -m torch.distributed.launch`.
 
-Without --use-env, a Python script gets --local-rank=N as its first argument. A file that isn't a Python script is
-executed as a program. --node_rank and --master_addr are accepted but have no effect: the coordinator assigns ranks and
-the master address.
+It differs from `raylaunch run` in two ways. A Python script receives --local-rank=N as its first argument, unless
+--use-env is given. A file that isn't a Python script is executed directly.
+
+--node_rank and --master_addr are accepted but have no effect, because the coordinator assigns the ranks and chooses the
+master address.
 """
 
 from __future__ import annotations

@@ -1,15 +1,21 @@
-"""The options of `run` and `Launcher`, each declared once with type, default, check and description.
+"""The options of `run` and `Launcher`, as dataclasses that validate their values.
 
-To add an option, add a field to the class that says who may see it. The signatures and docstrings of `run` and
-`Launcher` are generated from the fields (`api.py`), and ElasticLauncher's `run_options` accept them. A flag for
-`raylaunch run` is one entry with `passed_on=True` in `torchrun/options.py`.
+Every front end (`api.py`, `raylaunch run`, `elastic_launch` and `ElasticLauncher`) builds these objects in the driver.
+Each option is a field with a type, a default and a check. The docstring of `raylaunch.run` describes the meaning of
+each option.
 
-    SharedOptions   plain data: the coordinator, the journal and every node get it, as `spec.<name>`
-    Options         adds what may hold secrets or code, and stays with the driver unless `WorkerConfig` passes it on
-    RunOptions      what may differ between the runs of a launcher
+The class in which an option is declared determines which processes can see its value:
 
-Constructing `Options` or `RunOptions` checks them, and raises a `ConfigError` that names the option, its value and what
-is allowed. This module imports neither Ray nor torch.
+- `SharedOptions` contains plain data without secrets. These options are copied into a `RunSpec`, which is written to
+  the journal and sent to the coordinator and to every node.
+- `Options` adds the options that may contain secrets or code. They stay in the driver, unless `WorkerConfig` passes
+  them on to the nodes.
+- `RunOptions` contains the function to call, and the other options that can differ between the runs of a `Launcher`.
+
+To add an option, add a field to one of these classes and a parameter to the functions in `api.py` (see ADR 24).
+
+The constructors of `Options` and `RunOptions` raise a `ConfigError` that names the invalid option, its value and the
+allowed values. This module imports neither Ray nor torch.
 """
 
 from __future__ import annotations
@@ -30,12 +36,14 @@ from typing import Any, ParamSpec, TypeVar
 from raylaunch.core.system.user_env import DEFAULT_COPY_ENV, check_env
 from raylaunch.errors import ConfigError
 
-#: Upper limit of a timeout, in seconds (three years): the operating system's timers can hold it.
+#: The longest allowed timeout, in seconds (about three years). The timers of the operating system can represent it.
 LONGEST_TIMEOUT = 1e8
-#: Upper limit of the minimum of `num_workers`; catches typos.
+#: The largest allowed value for the minimum number of workers. A larger value is almost certainly a typo.
 LARGEST_MINIMUM = 100_000
-#: Upper limit of the length of `world_sizes`, which must fit into an environment variable.
+#: The maximum length of `world_sizes`. The list must fit into an environment variable.
 MAX_LISTED_SIZES = 4096
+#: The value of `RunSpec.spares` that stands for `spares="auto"`.
+AUTO_SPARES = -1
 PLACEMENT_STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 BACKENDS = ("gloo", "nccl", "mpi", "ucc", "xccl")
 #: The syntax of a run id.
@@ -43,147 +51,205 @@ RUN_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 P = ParamSpec("P")
 R = TypeVar("R")
-#: Takes an option's name and value, and raises `ConfigError` if the value is invalid.
+#: A function that receives the name and the value of an option, and raises `ConfigError` if the value is invalid.
 Check = Callable[[str, Any], None]
 
 
-def spelling_checked(function: Callable[P, R], elsewhere: Mapping[str, str] | None = None) -> Callable[P, R]:
-    """Make `function` raise a ConfigError for an unknown argument, with the name of the most similar valid one.
+def spelling_checked(function: Callable[P, R], advice: Mapping[str, str] | None = None) -> Callable[P, R]:
+    """Wrap a function so that an unknown keyword argument raises a `ConfigError` that suggests a similar name.
 
-    `elsewhere`: the advice for arguments that belong in another place, by name.
+    Args:
+        function: The function to wrap.
+        advice: Hints for arguments that belong to a different function, by argument name. Such a hint is shown instead
+            of a similar name.
     """
     signature = inspect.signature(function)
-    names = [name for name in signature.parameters if name != "self"]
+    valid_names = [name for name in signature.parameters if name != "self"]
+
+    def hint_for(name: str) -> str:
+        # The late import keeps `import raylaunch` fast.
+        import difflib
+
+        if advice is not None and name in advice:
+            return advice[name]
+        similar_names = difflib.get_close_matches(name, valid_names, n=1, cutoff=0.5)
+        if similar_names:
+            return f"did you mean {similar_names[0]!r}?"
+        return f"the arguments are: {', '.join(valid_names)}"
 
     @functools.wraps(function)
-    def checked(*args: P.args, **kwargs: P.kwargs) -> R:
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
         for name in kwargs:
             if name not in signature.parameters:
-                import difflib  # keeps `import raylaunch` fast
-
-                near = difflib.get_close_matches(name, names, n=1, cutoff=0.5)
-                hint = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(names)}"
-                raise ConfigError(f"{name}: no such argument; {(elsewhere or {}).get(name, hint)}")
+                raise ConfigError(f"{name}: no such argument; {hint_for(name)}")
         return function(*args, **kwargs)
 
-    return checked
+    return wrapper
 
 
 @dataclass(frozen=True)
 class Timeouts:
-    """The timeouts of a run's phases, in seconds. Training itself has none.
+    """The timeouts of a run, in seconds. There is no timeout for training itself.
 
-    The defaults are choices, not measurements, except where a comment names a source.
+    The defaults were chosen rather than measured, except where a source is given.
+
+    Example:
+        Wait up to an hour for resources, and restart after ten minutes without progress::
+
+            timeouts = raylaunch.Timeouts(placement=3600, hang=600)
+            raylaunch.run(train, num_workers=8, timeouts=timeouts)
+
+    Raises:
+        ConfigError: A value isn't a number between 0 and 1e8. Only `placement`, `last_call`, `stop` and
+            `min_generation_age` may be 0.
     """
 
-    #: How long to wait for the minimum's resources; 0: fail if they aren't free. None: 600, but less for the first
-    #: start on a cluster that is too small and can't grow.
+    #: How long to wait for the resources of the minimum number of workers. With 0, the run fails unless the resources
+    #: are free. None means 600 s, except that a new run gives up sooner if the cluster is too small and can't grow.
     placement: float | None = None
-    #: From the placement of a worker's bundle until the worker is ready: process start and imports. After promotion,
-    #: the time to load the function.
+    #: How long a worker may take to start its process and import its modules, once its resources are reserved. The same
+    #: timeout applies again to loading the training function.
     start: float = 300.0
-    #: How long promoted workers may take to join the process group.
+    #: How long the ranks may take to join the process group.
     process_group: float = 300.0
-    #: How long to wait for more slots once the minimum is ready (torchrun: 30).
+    #: How long to wait for additional workers once the minimum number is ready. torchrun waits 30 s.
     last_call: float = 1.0
-    #: The grace period from SIGTERM to SIGKILL (torchrun: 30; `ray job stop` gives the driver 3).
+    #: The grace period between SIGTERM and SIGKILL. For comparison, torchrun allows 30 s, and `ray job stop` allows the
+    #: driver 3 s.
     stop: float = 10.0
-    #: A worker that can't reach its coordinator for this long exits. Longer than a coordinator's restart (1.7).
+    #: A worker exits if it can't reach the coordinator for this long. The default is well above the 1.7 s that Ray
+    #: needs to restart the coordinator.
     lease: float = 30.0
-    #: The ranks of a node that is unreachable for this long exit. One second later the others re-form.
+    #: If a node is unreachable for this long, its ranks exit. One second later, the remaining nodes form a new process
+    #: group.
     unreachable: float = 9.0
-    #: A worker that sends no heartbeat for this long has failed.
+    #: A worker is considered failed if it sends no heartbeat for this long.
     unresponsive: float = 300.0
-    #: A generation in which all ranks are idle for this long has failed. "auto": it is reported after 60, or five times
-    #: the longest pause between two steps, and ended only with proof or after torch's timeout. None: no detection.
+    #: A generation is considered hung, and fails, if all of its ranks are idle for this long. With "auto", raylaunch
+    #: warns after 60 s or five times the longest pause between two steps, whichever is longer. It then kills the ranks
+    #: only if it can prove the hang, or when torch's own timeout has expired. None disables hang detection.
     hang: float | str | None = "auto"
-    #: The minimum age of a generation before it is restarted to grow.
+    #: How long a generation must have run before it may be replaced by a larger generation.
     min_generation_age: float = 10.0
 
     def __post_init__(self) -> None:
-        for item in fields(self):
-            value = getattr(self, item.name)
-            if (value is None and item.name in ("placement", "hang")) or (value == "auto" and item.name == "hang"):
+        for timeout_field in fields(self):
+            name = timeout_field.name
+            value = getattr(self, name)
+            if value is None and name in ("placement", "hang"):
                 continue
-            must, others = f"timeouts.{item.name}={value!r}: must be", ', or "auto" or None' * (item.name == "hang")
-            if isinstance(value, bool) or not isinstance(value, (int, float)) or not abs(value) <= LONGEST_TIMEOUT:
-                raise ConfigError(f"{must} a finite number of seconds, at most 1e8{others}")
-            may_be_zero = item.name in ("placement", "last_call", "stop", "min_generation_age")
-            if value < 0 or (value == 0 and not may_be_zero):
-                raise ConfigError(f"{must} {'at least' if may_be_zero else 'above'} 0{others}")
-            object.__setattr__(self, item.name, float(value))
+            if value == "auto" and name == "hang":
+                continue
+            _check_timeout(name, value)
+            object.__setattr__(self, name, float(value))
 
     @property
     def longest_placement(self) -> float:
-        """`placement`, or its longest default."""
+        """The longest time that a run waits for resources, which is 600 s if `placement` is None."""
         return 600.0 if self.placement is None else self.placement
 
 
 Timeouts.__init__ = spelling_checked(Timeouts.__init__)  # type: ignore[method-assign]
 
 
+def _check_timeout(name: str, value: Any) -> None:
+    argument = f"timeouts.{name}={value!r}"
+    alternatives = ', or "auto" or None' if name == "hang" else ""
+
+    is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
+    is_in_range = is_number and abs(value) <= LONGEST_TIMEOUT
+    if not is_in_range:
+        raise ConfigError(f"{argument}: must be a finite number of seconds, at most 1e8{alternatives}")
+
+    may_be_zero = name in ("placement", "last_call", "stop", "min_generation_age")
+    if may_be_zero and value < 0:
+        raise ConfigError(f"{argument}: must be at least 0")
+    if not may_be_zero and value <= 0:
+        raise ConfigError(f"{argument}: must be above 0{alternatives}")
+
+
 @dataclass(frozen=True)
 class Bounds:
-    """`min_workers <= world_size <= max_workers`, in multiples of `unit` (workers_per_node, or 1)."""
+    """The world sizes that a run may have.
+
+    A run grows and shrinks in units of one bundle. Its world size is therefore a multiple of `unit` between
+    `min_workers` and `max_workers`, inclusive.
+    """
 
     min_workers: int
     max_workers: int
+    #: The number of workers in a bundle. It is `workers_per_node` if that option is set.
     unit: int = 1
-    #: The only sizes that are allowed, ascending from the minimum to the maximum. Empty: all sizes are allowed.
+    #: The sizes listed in the `world_sizes` option, in ascending order. The tuple is empty if that option isn't set.
     listed: tuple[int, ...] = ()
 
     @property
     def min_units(self) -> int:
-        """The minimum, in bundles."""
+        """The number of bundles that the smallest world size needs."""
         return self.min_workers // self.unit
 
     @property
     def max_units(self) -> int:
-        """The maximum, in bundles."""
+        """The number of bundles that the largest world size needs."""
         return self.max_workers // self.unit
 
     @property
     def sizes(self) -> Sequence[int]:
         """The allowed world sizes, in ascending order."""
-        largest = min(self.max_workers, sys.maxsize)  # `len` fails for a longer range
+        largest = min(self.max_workers, sys.maxsize)  # `len` fails for a longer range.
         return self.listed or range(self.min_workers, largest + 1, self.unit)
 
     def fitting_units(self, available: int) -> int:
-        """Return how many of the available bundles the largest allowed size uses. Below the minimum, that is all."""
+        """Return the number of bundles in the largest allowed world size that fits into `available` bundles.
+
+        If not even the smallest world size fits, the result is `available`.
+        """
         if not self.listed or available < self.min_units:
             return min(available, self.max_units)
-        return self.listed[bisect.bisect_right(self.listed, available * self.unit) - 1] // self.unit
+        available_workers = available * self.unit
+        index = bisect.bisect_right(self.listed, available_workers) - 1
+        return self.listed[index] // self.unit
 
 
-def option(default: Any, check: Check, description: str) -> Any:
-    """Declare an option, as a dataclass field."""
-    return field(default=default, metadata={"check": check, "description": description})
+def option(*, default: Any, check: Check) -> Any:
+    """Return the dataclass field for an option. `_check_fields` calls `check` with the option's name and value."""
+    return field(default=default, metadata={"check": check})
 
 
-def _must(requirement: str, holds: Callable[[Any], object]) -> Check:
-    """Return a check that refuses a value for which `holds` is false, with the message "must <requirement>"."""
+def _must(requirement: str, is_valid: Callable[[Any], object]) -> Check:
+    """Return a check that raises the error "must <requirement>" unless `is_valid(value)` is true."""
 
     def check(name: str, value: Any) -> None:
-        if not holds(value):
+        if not is_valid(value):
             raise ConfigError(f"{name}={value!r}: must {requirement}")
 
     return check
 
 
 def _optional(check: Check) -> Check:
-    return lambda name, value: None if value is None else check(name, value)
+    """Return a check that accepts None, and applies `check` to any other value."""
+
+    def check_unless_none(name: str, value: Any) -> None:
+        if value is not None:
+            check(name, value)
+
+    return check_unless_none
 
 
 def _one_of(*choices: str) -> Check:
     return _must(f"be one of {', '.join(choices)}", lambda value: value in choices)
 
 
-def _integer(minimum: int, alternative: str) -> Check:
-    return _must(f"be a whole number, at least {minimum}, or {alternative}", lambda n: _is_int(n) and n >= minimum)
+def _integer_at_least(minimum: int, alternative: str) -> Check:
+    """Return a check for an integer. `alternative` is another allowed value for the error message to mention."""
+    return _must(
+        f"be a whole number, at least {minimum}, or {alternative}", lambda value: _is_int(value) and value >= minimum
+    )
 
 
-def _strings(example: str) -> Check:
-    return _must(f"be a list or tuple of strings (none of them empty), as {example}", _are_strings)
+def _list_of_strings(example: str) -> Check:
+    """Return a check for a list or tuple of non-empty strings. The error message shows `example`."""
+    return _must(f"be a list or tuple of strings (none of them empty), such as {example}", _are_strings)
 
 
 def _is_int(value: object) -> bool:
@@ -198,94 +264,109 @@ def _are_labels(labels: object) -> bool:
     return isinstance(labels, Mapping) and all(isinstance(text, str) for text in (*labels, *labels.values()))
 
 
-def _are_keywords(arguments: object) -> bool:
+def _has_string_keys(arguments: object) -> bool:
     return isinstance(arguments, Mapping) and all(isinstance(name, str) for name in arguments)
 
 
 def _are_exception_types(items: object) -> bool:
-    return isinstance(items, (tuple, list)) and all(isinstance(t, type) and issubclass(t, BaseException) for t in items)
+    return isinstance(items, (tuple, list)) and all(
+        isinstance(item, type) and issubclass(item, BaseException) for item in items
+    )
 
 
-_boolean = _must("be True or False", lambda value: isinstance(value, bool))
-_identifier = _must(
+_check_boolean = _must("be True or False", lambda value: isinstance(value, bool))
+_check_identifier = _must(
     "be 1 to 64 letters, digits, '.', '_' or '-', and begin with a letter or digit",
     lambda value: value is None or (isinstance(value, str) and RUN_ID.fullmatch(value)),
 )
-check_max_restarts = _must("be a whole number, at least 0, or -1 for no limit", lambda n: _is_int(n) and n >= -1)
+check_max_restarts = _must(
+    "be a whole number, at least 0, or -1 for no limit", lambda value: _is_int(value) and value >= -1
+)
 
 
 def _check_num_workers(name: str, value: Any) -> None:
-    shown, pair = f"{name}={value!r}", _pair(value)
-    if len(pair) != 2 or not all(_is_int(number) for number in pair):
-        raise ConfigError(f"{shown}: must be a whole number, or a pair of them (minimum, maximum)")
-    low, high = pair
-    if min(low, high) < 1:
-        raise ConfigError(f"{shown}: must be at least 1")
-    if low > LARGEST_MINIMUM:
-        raise ConfigError(f"{shown}: the minimum must be at most {LARGEST_MINIMUM}")
-    if low > high:
-        raise ConfigError(f"{shown}: the minimum is above the maximum; did you mean ({high}, {low})?")
+    argument = f"{name}={value!r}"
+    bounds = _as_bounds(value)
+    if len(bounds) != 2 or not all(_is_int(number) for number in bounds):
+        raise ConfigError(f"{argument}: must be a whole number, or a pair of them (minimum, maximum)")
+    minimum, maximum = bounds
+    if min(minimum, maximum) < 1:
+        raise ConfigError(f"{argument}: must be at least 1")
+    if minimum > LARGEST_MINIMUM:
+        raise ConfigError(f"{argument}: the minimum must be at most {LARGEST_MINIMUM}")
+    if minimum > maximum:
+        raise ConfigError(f"{argument}: the minimum is above the maximum; did you mean ({maximum}, {minimum})?")
 
 
 def _check_world_sizes(name: str, value: Any) -> None:
-    shown = f"{name}={value!r}"
+    argument = f"{name}={value!r}"
     is_collection = isinstance(value, (tuple, list, range, set, frozenset))
     sizes = list(itertools.islice(value, MAX_LISTED_SIZES + 1)) if is_collection else []
     if not sizes or not all(_is_int(size) for size in sizes):
-        raise ConfigError(f"{shown}: must be a tuple, list or range of one or more whole numbers, as (8, 16, 32)")
+        raise ConfigError(
+            f"{argument}: must be a tuple, list or range of one or more whole numbers, such as (8, 16, 32)"
+        )
     if len(sizes) > MAX_LISTED_SIZES:
         raise ConfigError(f"{name}: must have at most {MAX_LISTED_SIZES} sizes; for any size, use num_workers instead")
     if min(sizes) < 1:
-        raise ConfigError(f"{shown}: each size must be at least 1")
+        raise ConfigError(f"{argument}: each size must be at least 1")
     if min(sizes) > LARGEST_MINIMUM:
-        raise ConfigError(f"{shown}: the smallest size must be at most {LARGEST_MINIMUM}")
+        raise ConfigError(f"{argument}: the smallest size must be at most {LARGEST_MINIMUM}")
 
 
-def _pair(num_workers: Any) -> tuple[int, ...]:
+def _as_bounds(num_workers: Any) -> tuple[int, ...]:
+    """Return `num_workers` as a tuple `(minimum, maximum)`. A single number is used for both bounds."""
     return tuple(num_workers) if isinstance(num_workers, (tuple, list)) else (num_workers, num_workers)
 
 
 def _check_resources(name: str, amounts: Any) -> None:
     if not isinstance(amounts, Mapping):
-        raise ConfigError(f"{name}={amounts!r}: must map resource names to amounts, as {{'CPU': 4}}")
+        raise ConfigError(f"{name}={amounts!r}: must map resource names to amounts, such as {{'CPU': 4}}")
     for resource, amount in amounts.items():
-        shown = f"{name}[{resource!r}]={amount!r}"
+        argument = f"{name}[{resource!r}]={amount!r}"
         if not isinstance(resource, str) or not resource.strip():
-            raise ConfigError(f"{shown}: a resource's name must be a string, and not empty")
-        if isinstance(amount, bool) or not isinstance(amount, numbers.Real) or not math.isfinite(amount) or amount < 0:
-            raise ConfigError(f"{shown}: must be a number, at least 0")
+            raise ConfigError(f"{argument}: a resource's name must be a string, and not empty")
+        is_number = isinstance(amount, numbers.Real) and not isinstance(amount, bool)
+        if not is_number or not math.isfinite(amount) or amount < 0:
+            raise ConfigError(f"{argument}: must be a number, at least 0")
 
 
 def _check_backend(name: str, backend: Any) -> None:
-    if backend != "auto" and not (isinstance(backend, str) and _backend_names(backend) <= set(BACKENDS)):
+    is_known = isinstance(backend, str) and _backend_names(backend) <= set(BACKENDS)
+    if backend != "auto" and not is_known:
         allowed = ", ".join(map(repr, ("auto", *BACKENDS)))
         raise ConfigError(f"{name}={backend!r}: must be one of {allowed}, a list such as 'cpu:gloo,cuda:nccl', or None")
 
 
 def _backend_names(backend: str) -> set[str]:
+    """Return the names of the backends in a string such as "gloo" or "cpu:gloo,cuda:nccl"."""
     return {part.rpartition(":")[2] for part in backend.split(",")}
 
 
 def _check_health_check(name: str, check: Any) -> None:
-    shown = f"{name}={check!r}"
-    if isinstance(check, (tuple, list)) and check and all(isinstance(word, str) and word for word in check):
+    argument = f"{name}={check!r}"
+    is_word_list = isinstance(check, (tuple, list)) and all(isinstance(word, str) and word for word in check)
+    if is_word_list and check:
         return
     if not callable(check):
-        raise ConfigError(f"{shown}: must be a function without arguments, or a command as a list of strings")
+        raise ConfigError(f"{argument}: must be a function without arguments, or a command as a list of strings")
     try:
         signature = _signature(check)
-    except (TypeError, ValueError):  # some builtins have no signature
+    except (TypeError, ValueError):  # Some built-in functions have no signature.
         return
     try:
         signature.bind()
     except TypeError as error:
-        raise ConfigError(f"{shown}: must be callable without arguments: {error}") from None
+        raise ConfigError(f"{argument}: must be callable without arguments: {error}") from None
     if inspect.iscoroutinefunction(check):
-        raise ConfigError(f"{shown}: must not be a coroutine function, which would check nothing")
+        raise ConfigError(f"{argument}: must not be a coroutine function, which would check nothing")
 
 
 def _signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Return the signature of a user's function. Since Python 3.14, its annotations may use undefined names."""
+    """Return the signature of a user's function without evaluating its annotations.
+
+    Since Python 3.14, annotations are evaluated lazily, so they may refer to undefined names.
+    """
     options: dict[str, Any] = {"follow_wrapped": follow_wrapped}
     if sys.version_info >= (3, 14):
         import annotationlib
@@ -295,12 +376,15 @@ def _signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> 
 
 
 def _check_on_report(name: str, callback: Any) -> None:
-    _must("be a function that takes a Report", callable)(name, callback)
-    if _is(inspect.iscoroutinefunction, callback) or _is(inspect.isgeneratorfunction, callback):
+    if not callable(callback):
+        raise ConfigError(f"{name}={callback!r}: must be a function that takes a Report")
+    is_coroutine = _function_matches(inspect.iscoroutinefunction, callback)
+    is_generator = _function_matches(inspect.isgeneratorfunction, callback)
+    if is_coroutine or is_generator:
         raise ConfigError(f"{name}={callback!r}: must be an ordinary function; calling this one would run nothing")
     try:
         _signature(callback, follow_wrapped=False).bind(None)
-    except ValueError:  # some builtins have no signature
+    except ValueError:  # Some built-in functions have no signature.
         return
     except TypeError as error:
         raise ConfigError(f"{name}={callback!r}: must take one argument, a Report: {error}") from None
@@ -308,13 +392,14 @@ def _check_on_report(name: str, callback: Any) -> None:
 
 def _check_args(name: str, args: Any) -> None:
     if not isinstance(args, (tuple, list)):
-        raise ConfigError(f"{name}={args!r}: must be a tuple of the positional arguments, as ({args!r},)")
+        raise ConfigError(f"{name}={args!r}: must be a tuple of the positional arguments, such as ({args!r},)")
 
 
 def _check_datasets(name: str, datasets: Any) -> None:
-    if not _are_keywords(datasets):  # the message leaves out the value: showing a dataset may start to read it
-        raise ConfigError(f"{name}: must map names to Ray Data's datasets, as {{'train': dataset}}")
-    ray_data = sys.modules.get("ray.data")  # if it is not imported, no value can be a Dataset
+    # The messages omit the value, because the repr of a dataset may start to read the data.
+    if not _has_string_keys(datasets):
+        raise ConfigError(f"{name}: must map names to Ray Data's datasets, such as {{'train': dataset}}")
+    ray_data = sys.modules.get("ray.data")  # If Ray Data hasn't been imported, no value can be a Dataset.
     for key, dataset in datasets.items():
         if ray_data is None or not isinstance(dataset, ray_data.Dataset):
             raise ConfigError(
@@ -324,144 +409,108 @@ def _check_datasets(name: str, datasets: Any) -> None:
 
 
 def _check_runtime_env(name: str, value: Any) -> None:
-    if not isinstance(value, Mapping):  # the message leaves out the value, which may hold secrets
+    if not isinstance(value, Mapping):  # The message omits the value, which may contain secrets.
         raise ConfigError(f"{name}: must be a dictionary, as in Ray, but is a {type(value).__name__}")
 
 
-def _check_folder(name: str, path: Any) -> None:
+def _check_directory(name: str, path: Any) -> None:
     if path == "" or not isinstance(path, (str, os.PathLike)):
         raise ConfigError(f"{name}={path!r}: must be a path")
     if "\0" in str(path):
         raise ConfigError(f"{name}={path!r}: the operating system allows no zero byte")
-    if "://" in str(path):  # it would become a folder below the working directory
-        raise ConfigError(f"{name}={path!r}: must be a folder, not a URL; mount the storage on all nodes")
+    if "://" in str(path):  # A URL would be treated as a relative path.
+        raise ConfigError(f"{name}={path!r}: must be a directory, not a URL; mount the storage on all nodes")
 
 
 class _DefaultNumber(int):
-    """A default that can be told from the same number given by the user."""
+    """An integer whose type shows that it is a default, and wasn't passed by the user."""
 
 
-#: `world_sizes` replaces this default, but may contradict an explicit `num_workers=1`.
-_DEFAULT_NUM_WORKERS = _DefaultNumber(1)
+#: The default of `num_workers`. `world_sizes` overrides the default, but must agree with an explicit `num_workers=1`.
+DEFAULT_NUM_WORKERS = _DefaultNumber(1)
 
 
 @dataclass(frozen=True, kw_only=True)
 class SharedOptions:
     """The options that every process may see. Their values must be plain data without secrets."""
 
-    num_workers: int | tuple[int, int] = option(
-        _DEFAULT_NUM_WORKERS, _check_num_workers, "the number of ranks; (minimum, maximum) for an elastic run."
-    )
-    world_sizes: Sequence[int] | None = option(
-        None,
-        _optional(_check_world_sizes),
-        "the only numbers of ranks that an elastic run may have, such as (8, 16, 32). The group forms with the largest"
-        " size that fits, and grows only when a larger size fits. `num_workers` can then be left out; if it is given,"
-        " all sizes must be within it.",
-    )
-    use_gpu: bool = option(False, _boolean, "whether each worker gets a GPU.")
-    workers_per_node: int | None = option(
-        None,
-        _optional(_integer(1, "None")),
-        "how many workers to place on each node; the run then grows and shrinks by whole nodes.",
-    )
-    resources_per_worker: Mapping[str, float] | None = option(
-        None,
-        _optional(_check_resources),
-        "what each worker reserves, as in Ray; by default one CPU, and one GPU with `use_gpu`.",
-    )
-    placement_strategy: str = option(
-        "PACK",
-        _one_of(*PLACEMENT_STRATEGIES),
-        "how Ray places the minimum: PACK, SPREAD, STRICT_PACK or STRICT_SPREAD.",
-    )
+    num_workers: int | tuple[int, int] = option(default=DEFAULT_NUM_WORKERS, check=_check_num_workers)
+    world_sizes: Sequence[int] | None = option(default=None, check=_optional(_check_world_sizes))
+    use_gpu: bool = option(default=False, check=_check_boolean)
+    workers_per_node: int | None = option(default=None, check=_optional(_integer_at_least(1, "None")))
+    resources_per_worker: Mapping[str, float] | None = option(default=None, check=_optional(_check_resources))
+    placement_strategy: str = option(default="PACK", check=_one_of(*PLACEMENT_STRATEGIES))
     label_selector: Mapping[str, str] | None = option(
-        None,
-        _optional(_must("map label names to values, all strings", _are_labels)),
-        "Ray labels that the nodes must have.",
+        default=None, check=_optional(_must("map label names to values, all strings", _are_labels))
     )
     topology_label: str | None = option(
-        None,
-        _optional(_must("be the name of a node label, as 'ray.io/gpu-domain'", lambda name: _are_strings([name]))),
-        "a Ray label that names each node's rack or NVLink domain; nodes with the same value get neighbouring ranks.",
+        default=None,
+        check=_optional(
+            _must("be the name of a node label, such as 'ray.io/gpu-domain'", lambda name: _are_strings([name]))
+        ),
     )
-    exclude_nodes: Sequence[str] = option(
-        (),
-        _strings("['10.0.0.7', 'gpu-12']"),
-        "nodes that are never used: their ids (at least 8 characters), addresses or hostnames.",
-    )
-    backend: str | None = option(
-        "auto",
-        _optional(_check_backend),
-        'the backend of the process group that is initialised before `train_fn` is called. "auto": nccl on GPUs, gloo'
-        " on CPUs. None: no process group, for frameworks that initialise it themselves.",
-    )
-    no_progress: int | None = option(
-        5,
-        _optional(_integer(1, "None")),
-        "the run ends after this many failed generations in a row without a new highest step, even if `max_restarts`"
-        " allows more; None: never. Needs a program that reports its steps.",
-    )
-    grow: bool = option(True, _boolean, "whether a running group is re-formed to use new resources, up to the maximum.")
+    exclude_nodes: Sequence[str] = option(default=(), check=_list_of_strings("['10.0.0.7', 'gpu-12']"))
+    backend: str | None = option(default="auto", check=_optional(_check_backend))
+    no_progress: int | None = option(default=5, check=_optional(_integer_at_least(1, "None")))
+    grow: bool = option(default=True, check=_check_boolean)
     spares: int | str = option(
-        "auto",
-        _must("be a whole number per node, at least 0, or 'auto'", lambda n: n >= 0 if _is_int(n) else n == "auto"),
-        'the number of warm spare processes per node, which make recoveries fast. "auto": one per worker.',
+        default="auto",
+        check=_must(
+            "be a whole number per node, at least 0, or 'auto'",
+            lambda value: value >= 0 if _is_int(value) else value == "auto",
+        ),
     )
-    preload: Sequence[str] = option(
-        ("torch",), _strings("('torch',)"), "modules that workers import in advance, before they become ranks."
-    )
+    preload: Sequence[str] = option(default=("torch",), check=_list_of_strings("('torch',)"))
     timeouts: Timeouts | None = option(
-        None,
-        _optional(_must("be a raylaunch.Timeouts", lambda value: isinstance(value, Timeouts))),
-        "the timeouts of the run's phases.",
+        default=None, check=_optional(_must("be a raylaunch.Timeouts", lambda value: isinstance(value, Timeouts)))
     )
-    virtual_local_rank: bool = option(
-        False, _boolean, "whether each worker sees only its own GPU, as device 0, with LOCAL_RANK=0."
-    )
-    isolation: str = option(
-        "actor",
-        _one_of("actor", "process"),
-        '"actor": each rank is a Ray actor. "process": it is a plain process that isn\'t connected to Ray.',
-    )
+    virtual_local_rank: bool = option(default=False, check=_check_boolean)
+    isolation: str = option(default="actor", check=_one_of("actor", "process"))
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunSpec(SharedOptions):
-    """All that the coordinator and the journal know about a run: the shared options, resolved by `Options.spec`."""
+    """The configuration of a run as the coordinator, the journal and the nodes see it.
+
+    `Options.spec` creates this object from the shared options, with their defaults resolved.
+    """
 
     run_id: str
-    #: -1: any number. The spec of a launcher has no budget of its own.
+    #: The number of allowed restarts, or -1 for no limit. With a `Launcher`, each run supplies its own value instead.
     max_restarts: int
     #: Whether the user has given a health check.
     health_check: bool = False
-    #: The driver's versions, by package name. Every node must have the same.
+    #: The versions installed on the driver, by package name. Every node must have the same versions.
     versions: dict[str, str] = field(default_factory=dict)
-    #: The patterns of the command's `{latest:GLOB}` placeholders.
+    #: The glob patterns of the `{latest:GLOB}` placeholders in the script's arguments.
     latest: tuple[str, ...] = ()
-    #: For each of the run's bundles, its index in the caller's placement group. Empty: the run has its own groups.
+    #: A run inside a Ray Tune trial borrows bundles from the caller's placement group. These are the indices of the
+    #: borrowed bundles. The tuple is empty if the run creates its own placement groups.
     borrowed: tuple[int, ...] = ()
     #: The names of the plugins that each process of the run loads.
     plugins: tuple[str, ...] = ()
 
-    # Shared options whose type is narrower once they are resolved.
+    # The following options are declared again, because their resolved values have narrower types.
     num_workers: tuple[int, int] = field()
-    #: In ascending order. The first and the last size are `num_workers`.
+    #: The allowed sizes in ascending order. The first and the last size equal the bounds in `num_workers`.
     world_sizes: tuple[int, ...] | None = None
     resources_per_worker: dict[str, float] = field()
-    #: -1: "auto".
+    #: The number of spares on each node, or `AUTO_SPARES`.
     spares: int = field()
     timeouts: Timeouts = field()
 
     @property
     def bounds(self) -> Bounds:
         """The world sizes that are allowed."""
-        return Bounds(*self.num_workers, self.workers_per_node or 1, self.world_sizes or ())
+        min_workers, max_workers = self.num_workers
+        return Bounds(min_workers, max_workers, unit=self.workers_per_node or 1, listed=self.world_sizes or ())
 
     def limited_to(self, units: int) -> RunSpec:
-        """Return the spec without the world sizes that need more than this many bundles, which hold the minimum."""
+        """Return a copy whose world sizes all fit into `units` bundles. The smallest world size must fit."""
         maximum = self.bounds.fitting_units(units) * self.bounds.unit
-        sizes = self.world_sizes and tuple(size for size in self.world_sizes if size <= maximum)
+        sizes = self.world_sizes
+        if sizes:
+            sizes = tuple(size for size in sizes if size <= maximum)
         return replace(self, num_workers=(self.bounds.min_workers, maximum), world_sizes=sizes)
 
     @property
@@ -471,33 +520,22 @@ class RunSpec(SharedOptions):
 
     @property
     def bundle_resources(self) -> dict[str, float]:
-        """What one bundle reserves."""
+        """The Ray resources that one bundle reserves."""
         return {name: amount * self.bounds.unit for name, amount in self.resources_per_worker.items()}
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class Options(SharedOptions):
-    """The options that `run` and `Launcher` have in common. Those declared here never reach journal or coordinator."""
+    """The options that `run` and the constructor of `Launcher` have in common.
 
-    health_check: Callable[[], Any] | Sequence[str] | None = option(
-        None,
-        _optional(_check_health_check),
-        "a function without arguments, or a command. It runs where a rank has failed, before another rank starts there."
-        " If it returns False, raises or exits with a code other than 0, the node is no longer used.",
-    )
-    env: Mapping[str, str] | None = option(None, _optional(check_env), "environment variables for the workers.")
-    copy_env: Sequence[str] = option(
-        DEFAULT_COPY_ENV, _strings("('MY_*',)"), "patterns of the driver's environment variables that the workers get."
-    )
-    runtime_env: Mapping[str, Any] | None = option(
-        None, _optional(_check_runtime_env), "Ray's runtime_env for the workers."
-    )
-    log_dir: str | os.PathLike[str] | None = option(
-        None,
-        _optional(_check_folder),
-        "where to create the run's log folder, which is named after the run id and has the journal and the ranks'"
-        " output; by default in Ray's session log folder. The driver's console shows it too, for up to 16 ranks.",
-    )
+    The fields that this class adds may contain secrets or code, so they never reach the journal or the coordinator.
+    """
+
+    health_check: Callable[[], Any] | Sequence[str] | None = option(default=None, check=_optional(_check_health_check))
+    env: Mapping[str, str] | None = option(default=None, check=_optional(check_env))
+    copy_env: Sequence[str] = option(default=DEFAULT_COPY_ENV, check=_list_of_strings("('MY_*',)"))
+    runtime_env: Mapping[str, Any] | None = option(default=None, check=_optional(_check_runtime_env))
+    log_dir: str | os.PathLike[str] | None = option(default=None, check=_optional(_check_directory))
 
     def __post_init__(self) -> None:
         _check_fields(self)
@@ -506,153 +544,137 @@ class Options(SharedOptions):
         self._check_gpus()
 
     def spec(self, run_id: str, max_restarts: int = 0) -> RunSpec:
-        """Return the shared options as plain data, with "auto" and the defaults that depend on others resolved."""
+        """Return a `RunSpec` that contains the shared options as plain data, with their defaults resolved."""
         values = {item.name: getattr(self, item.name) for item in fields(SharedOptions)}
         sizes = sorted(set(self.world_sizes or ()))
         values.update(
             run_id=run_id,
             max_restarts=max_restarts,
             health_check=self.health_check is not None,
-            num_workers=(sizes[0], sizes[-1]) if sizes else _pair(self.num_workers),
+            num_workers=(sizes[0], sizes[-1]) if sizes else _as_bounds(self.num_workers),
             world_sizes=sizes or None,
-            resources_per_worker=self._resources(),
+            resources_per_worker=self._resolved_resources(),
             placement_strategy=self.placement_strategy if self.workers_per_node is None else "STRICT_SPREAD",
             label_selector=self.label_selector or None,
             exclude_nodes=[name.strip() for name in self.exclude_nodes],
-            backend=self._backend(),
-            spares=-1 if self.spares == "auto" else self.spares,
+            backend=self._resolved_backend(),
+            spares=AUTO_SPARES if self.spares == "auto" else self.spares,
             timeouts=self.timeouts or Timeouts(),
         )
         return RunSpec(**plain(values))
 
-    def _resources(self) -> dict[str, float]:
-        amounts = {"CPU": 1, "GPU": int(self.use_gpu), **(self.resources_per_worker or {})}
+    def _resolved_resources(self) -> dict[str, float]:
+        """Return the resources of one worker, including the defaults and omitting amounts of zero."""
+        amounts = {"CPU": 1, "GPU": 1 if self.use_gpu else 0, **(self.resources_per_worker or {})}
         return {name: float(amount) for name, amount in amounts.items() if amount}
 
-    def _backend(self) -> str | None:
+    def _resolved_backend(self) -> str | None:
         if self.backend == "auto":
             return "nccl" if self.use_gpu else "gloo"
         return self.backend
 
     def _check_sizes(self) -> None:
-        """Refuse a listed world size that the run could never have."""
-        shown = f"world_sizes={self.world_sizes!r}"
-        minimum, maximum = _pair(self.num_workers)
+        """Check that every size in `world_sizes` agrees with `workers_per_node` and `num_workers`."""
+        argument = f"world_sizes={self.world_sizes!r}"
+        minimum, maximum = _as_bounds(self.num_workers)
         has_bounds = not isinstance(self.num_workers, _DefaultNumber)
         for size in self.world_sizes or ():
             if size % (self.workers_per_node or 1):
                 raise ConfigError(
-                    f"{shown}: {size} workers don't fill whole nodes; each size must be a multiple of"
+                    f"{argument}: {size} workers don't fill whole nodes; each size must be a multiple of"
                     f" workers_per_node={self.workers_per_node} (--nproc-per-node)"
                 )
             if has_bounds and not minimum <= size <= maximum:
                 allowed = f"only {minimum}" if minimum == maximum else f"{minimum} to {maximum}"
                 raise ConfigError(
-                    f"{shown}: has the size {size}, but num_workers (--num-workers, or --nnodes times --nproc-per-node)"
-                    f" allows {allowed}; remove that size, or leave out the bounds, which the listed sizes imply"
+                    f"{argument}: has the size {size}, but num_workers (--num-workers, or --nnodes times"
+                    f" --nproc-per-node) allows {allowed}; remove that size, or leave out the bounds, which the listed"
+                    " sizes imply"
                 )
 
     def _check_placement(self) -> None:
-        per_node = f"workers_per_node={self.workers_per_node}"
-        if not self._resources():
+        """Check that a worker reserves some resource, and that the other options agree with `workers_per_node`."""
+        per_node_argument = f"workers_per_node={self.workers_per_node}"
+        if not self._resolved_resources():
             raise ConfigError(f"resources_per_worker={self.resources_per_worker!r}: a worker must reserve something")
         if self.workers_per_node is None:
             return
         if self.placement_strategy == "STRICT_PACK":
-            raise ConfigError(f"placement_strategy='STRICT_PACK': {per_node} spreads the workers over different nodes")
-        if not self.world_sizes and any(number % self.workers_per_node for number in _pair(self.num_workers)):
-            raise ConfigError(f"num_workers={self.num_workers!r}: must be in multiples of {per_node}")
+            raise ConfigError(
+                f"placement_strategy='STRICT_PACK': {per_node_argument} spreads the workers over different nodes"
+            )
+        if not self.world_sizes and any(number % self.workers_per_node for number in _as_bounds(self.num_workers)):
+            raise ConfigError(f"num_workers={self.num_workers!r}: must be in multiples of {per_node_argument}")
 
     def _check_gpus(self) -> None:
-        gpus, backend = self._resources().get("GPU", 0.0), self._backend()
+        """Check that the number of GPUs per worker agrees with `use_gpu`, the backend and `workers_per_node`."""
+        gpus = self._resolved_resources().get("GPU", 0.0)
+        backend = self._resolved_backend()
         if bool(gpus) != self.use_gpu:
             problem = "asks for GPUs: also set use_gpu=True" if gpus else "asks for no GPU, but use_gpu=True"
             raise ConfigError(f"resources_per_worker={self.resources_per_worker!r} {problem}")
         if not gpus and "nccl" in _backend_names(backend or ""):
             raise ConfigError(f"backend={backend!r}: nccl needs use_gpu=True; on CPUs use 'gloo'")
-        shown = f"resources_per_worker['GPU']={gpus:g}"
+
+        argument = f"resources_per_worker['GPU']={gpus:g}"
         if gpus > 1 and not (self.virtual_local_rank and gpus.is_integer()):
             raise ConfigError(
-                f"{shown}: one worker drives one GPU; several (a whole number) need virtual_local_rank=True"
+                f"{argument}: one worker drives one GPU; several (a whole number) need virtual_local_rank=True"
                 " (--virtual-local-rank)"
             )
         if 0 < gpus < 1 and backend not in (None, "gloo"):
-            raise ConfigError(f"{shown}: workers that share a GPU need backend='gloo' (nccl refuses a GPU given twice)")
-        per_node = gpus * (self.workers_per_node or 1)
-        if per_node > 1 and not per_node.is_integer():
             raise ConfigError(
-                f"{shown}: workers_per_node={self.workers_per_node} makes {per_node:g} GPUs on each node: must be a"
-                " whole number, or at most one"
+                f"{argument}: workers that share a GPU need backend='gloo' (nccl refuses a GPU given twice)"
+            )
+
+        gpus_per_node = gpus * (self.workers_per_node or 1)
+        if gpus_per_node > 1 and not gpus_per_node.is_integer():
+            raise ConfigError(
+                f"{argument}: workers_per_node={self.workers_per_node} makes {gpus_per_node:g} GPUs on each node:"
+                " must be a whole number, or at most one"
             )
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class RunOptions:
-    """The function of one run, and how its failures are treated: the arguments of `Launcher.run`."""
+    """The arguments of `Launcher.run`, which specify the function to call and how to handle its failures."""
 
-    train_fn: Callable[..., Any] = field(
-        kw_only=False,
-        metadata={
-            "check": _must("be callable", callable),
-            "description": "the function to call on each worker's main thread. It must be importable on the workers,"
-            " or defined in `__main__`.",
-        },
-    )
-    args: Sequence[Any] = option(
-        (),
-        _check_args,
-        "its positional arguments, the same on every rank. ObjectRefs are passed on as ObjectRefs.",
-    )
+    train_fn: Callable[..., Any] = field(kw_only=False, metadata={"check": _must("be callable", callable)})
+    args: Sequence[Any] = option(default=(), check=_check_args)
     kwargs: Mapping[str, Any] | None = option(
-        None,
-        _optional(_must("map argument names to values", _are_keywords)),
-        "its keyword arguments.",
+        default=None, check=_optional(_must("map argument names to values", _has_string_keys))
     )
-    datasets: Mapping[str, Any] | None = option(
-        None,
-        _optional(_check_datasets),
-        "Ray Data's datasets by name. Each generation's ranks get equal shards of them from `Context.dataset_shard`.",
-    )
-    max_restarts: int = option(
-        3,
-        check_max_restarts,
-        "how many restarts are allowed without progress; -1 for any number. A new highest step, reported by `State` or"
-        " `Context.progress`, renews this budget. If no steps are reported, it is the limit for the whole run. A lost"
-        " node is one failure. Growth and drained nodes don't count.",
-    )
+    datasets: Mapping[str, Any] | None = option(default=None, check=_optional(_check_datasets))
+    max_restarts: int = option(default=3, check=check_max_restarts)
     no_retry: Sequence[type[BaseException]] = option(
-        (),
-        _must("be a tuple of exception types, as (ValueError,)", _are_exception_types),
-        "exception types that end the run at once.",
+        default=(), check=_must("be a tuple of exception types, such as (ValueError,)", _are_exception_types)
     )
-    on_report: Callable[[Any], object] | None = option(
-        None,
-        _optional(_check_on_report),
-        "a function that is called with a `Report` for each call of `Context.report`, in the caller's thread. An"
-        " exception in it stops the run, and reaches the caller.",
-    )
+    on_report: Callable[[Any], object] | None = option(default=None, check=_optional(_check_on_report))
 
     def __post_init__(self) -> None:
         _check_fields(self)
         self._check_call()
 
     def _check_call(self) -> None:
-        """Refuse a call that would fail on every rank, or do nothing."""
-        from raylaunch.core.pickling.pickled_call import function_name  # keeps `import raylaunch` fast
+        """Raise `ConfigError` if calling `train_fn` would fail on every rank, or wouldn't execute its body."""
+        # The late import keeps `import raylaunch` fast.
+        from raylaunch.core.pickling.pickled_call import function_name
 
-        fn, name = self.train_fn, function_name(self.train_fn)
-        if type(fn).__module__ == "ray.remote_function":  # without importing Ray
+        fn = self.train_fn
+        name = function_name(fn)
+        if type(fn).__module__ == "ray.remote_function":  # `isinstance` would require importing Ray.
             raise ConfigError(f"train_fn={name}: is a Ray task; pass the function without `ray.remote`")
-        if _is(inspect.iscoroutinefunction, fn):
-            called = name if inspect.isfunction(fn) else "train_fn"  # a method, a partial or an object has no such name
-            wrapped = f"lambda *args, **kwargs: asyncio.run({called}(*args, **kwargs))"
-            raise ConfigError(f"train_fn={name}: is a coroutine function; pass `{wrapped}`")
-        if _is(inspect.isgeneratorfunction, fn) or _is(inspect.isasyncgenfunction, fn):
+        if _function_matches(inspect.iscoroutinefunction, fn):
+            # The suggested code can refer only to a plain function by name, not to a method or a partial.
+            callee = name if inspect.isfunction(fn) else "train_fn"
+            suggestion = f"lambda *args, **kwargs: asyncio.run({callee}(*args, **kwargs))"
+            raise ConfigError(f"train_fn={name}: is a coroutine function; pass `{suggestion}`")
+        if _function_matches(inspect.isgeneratorfunction, fn) or _function_matches(inspect.isasyncgenfunction, fn):
             raise ConfigError(f"train_fn={name}: is a generator function; calling it would run nothing")
         try:
-            # The wrapper's own signature, not the wrapped function's: hydra.main's wrapper takes no arguments.
+            # A decorator may change the signature. For example, the wrapper of `hydra.main` takes no arguments.
             signature = _signature(fn, follow_wrapped=False)
-        except (TypeError, ValueError):  # some builtins have no signature
+        except (TypeError, ValueError):  # Some built-in functions have no signature.
             return
         try:
             signature.bind(*self.args, **(self.kwargs or {}))
@@ -664,7 +686,7 @@ class RunOptions:
 class RunArguments(Options, RunOptions):
     """The arguments of `raylaunch.run`."""
 
-    run_id: str | None = option(None, _identifier, "the run's id; by default a random one.")
+    run_id: str | None = option(default=None, check=_check_identifier)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -675,25 +697,26 @@ class RunArguments(Options, RunOptions):
 class LauncherArguments(Options):
     """The arguments of `raylaunch.Launcher`."""
 
-    name: str | None = option(
-        None,
-        _identifier,
-        "the launcher's name in the cluster; by default a random one. Its runs have the ids `name-1`, `name-2`, ...",
-    )
+    name: str | None = option(default=None, check=_check_identifier)
 
 
 def _check_fields(options: Options | RunOptions) -> None:
-    for item in fields(options):
-        item.metadata["check"](item.name, getattr(options, item.name))
+    """Run the check of every field on the field's value."""
+    for option_field in fields(options):
+        check = option_field.metadata["check"]
+        check(option_field.name, getattr(options, option_field.name))
 
 
-def _is(kind: Callable[[Any], bool], fn: Any) -> bool:
-    """Whether a function, or an object's `__call__`, is of this kind."""
-    return kind(fn) or kind(getattr(type(fn), "__call__", None))  # noqa: B004 - inspected, not called
+def _function_matches(predicate: Callable[[Any], bool], fn: Any) -> bool:
+    """Return whether a predicate is true for a function, or for the `__call__` method of a callable object."""
+    return predicate(fn) or predicate(getattr(type(fn), "__call__", None))  # noqa: B004 - inspected, not called
 
 
 def plain(value: Any) -> Any:
-    """Return a copy without the user's enums and subclasses, which other processes may be unable to import."""
+    """Return a copy of an option's value in which enums and subclasses are replaced by their base types.
+
+    Other processes may be unable to import the user's classes, and so couldn't unpickle the original value.
+    """
     if isinstance(value, Timeouts):
         return Timeouts(**{item.name: plain(getattr(value, item.name)) for item in fields(Timeouts)})
     if isinstance(value, Mapping):
@@ -701,7 +724,7 @@ def plain(value: Any) -> Any:
     if isinstance(value, (tuple, list)):
         return tuple(map(plain, value))
     if isinstance(value, str):
-        return str.__str__(value)  # `str` would return an enum's name
+        return str.__str__(value)  # For an enum member, `str(value)` would return the name instead of the value.
     if value is None or isinstance(value, bool):
         return value
     return int(value) if _is_int(value) else float(value)
@@ -713,27 +736,36 @@ def random_id() -> str:
 
 
 def excluded_as(names: Sequence[str], node: str, address: str, hostname: str) -> str:
-    """Return which of the names in `exclude_nodes` means this node, or "".
+    """Return the entry of `exclude_nodes` that matches a node, or an empty string if no entry matches.
 
-    A name may be the node's id or at least its first 8 characters, its address, or its hostname, with or without the
-    domain.
+    An entry can be the node's address, its hostname with or without the domain, or at least the first 8 characters of
+    its id.
     """
-    host = hostname.lower()
+    hostname = hostname.lower()
+    short_hostname = hostname.partition(".")[0]
     for name in names:
-        low = name.lower()
-        same_host = host in (low, low.partition(".")[0]) or low == host.partition(".")[0]
-        if name == address or same_host or (len(name) >= 8 and node.startswith(low)):
+        lower_name = name.lower()
+        short_name = lower_name.partition(".")[0]
+        matches_hostname = hostname in (lower_name, short_name) or lower_name == short_hostname
+        matches_id = len(name) >= 8 and node.startswith(lower_name)
+        if name == address or matches_hostname or matches_id:
             return name
     return ""
 
 
 def describe_resources(resources: Mapping[str, float]) -> str:
     """Return resources as text, such as `{CPU: 1, GPU: 0.5}`."""
-    return "{" + ", ".join(f"{name}: {amount:g}" for name, amount in sorted(resources.items()) if amount) + "}"
+    entries = [f"{name}: {amount:g}" for name, amount in sorted(resources.items()) if amount]
+    return "{" + ", ".join(entries) + "}"
 
 
-def count_fitting(wanted: Mapping[str, float], node: Mapping[str, float]) -> int:
-    """Return how many times the wanted resources fit on an empty node. Ray counts resources in ten-thousandths."""
-    return min(
-        int(round(node.get(name, 0.0) * 1e4) // round(amount * 1e4)) for name, amount in wanted.items() if amount
-    )
+def count_fitting(request: Mapping[str, float], capacity: Mapping[str, float]) -> int:
+    """Return how many copies of a resource request fit into the capacity of a node."""
+    counts = []
+    for name, amount in request.items():
+        if amount:
+            # Ray counts resources in whole ten-thousandths. Doing the same avoids floating-point errors.
+            available_units = round(capacity.get(name, 0.0) * 1e4)
+            requested_units = round(amount * 1e4)
+            counts.append(available_units // requested_units)
+    return min(counts)

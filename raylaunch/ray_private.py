@@ -1,8 +1,12 @@
-"""The calls of Ray's private API, for what has no public equivalent.
+"""Wrappers for the private Ray APIs that raylaunch uses because there is no public equivalent.
 
-A new release of Ray may break any of them. That costs one feature, with one warning, and the run goes on. A few
-functions replace a name in Ray, for the reasons in ADR 22. The files `test_ray_private*.py` test each function on
-its own, and `make matrix` runs them with the oldest and the newest supported release.
+The driver, the command-line tools and `raylaunch.testing` call these functions. No other module may import Ray's
+private modules.
+
+A new release of Ray may break any of these APIs. The affected wrapper then logs one warning and returns a fallback
+value, so that the run continues without that feature. A few functions patch Ray, for the reasons given in ADR 22. The
+`test_ray_private*.py` files test each function, and `make matrix` runs those tests with the oldest and the newest
+supported release.
 """
 
 from __future__ import annotations
@@ -25,12 +29,12 @@ import ray
 
 logger = logging.getLogger("raylaunch")
 
-#: The timeout of a write to the key-value store, in seconds. The store may be restarting.
+#: The timeout for a write to Ray's key-value store, in seconds. The store doesn't respond while it is restarting.
 STORE_SECONDS = 10.0
 #: Ray's log monitor doesn't forward lines with this prefix from a worker's log to the driver's console.
 UNFORWARDED = ":task_name:"
-#: What Python raises if a private name is gone, or has another signature or result.
-_CHANGED = (ImportError, AttributeError, TypeError, KeyError)
+#: The exceptions that indicate that a private API was removed, or has changed its signature or its result.
+_API_CHANGE_ERRORS = (ImportError, AttributeError, TypeError, KeyError)
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -38,29 +42,34 @@ R = TypeVar("R")
 
 @functools.cache
 def _warn_once(feature: str, error: str) -> None:
-    logger.warning("with Ray %s, raylaunch can't %s, and goes on without that: %s", ray.__version__, feature, error)
+    logger.warning("raylaunch can't %s with Ray %s; continuing without it: %s", feature, ray.__version__, error)
 
 
 @contextlib.contextmanager
-def _tolerated(feature: str) -> Iterator[None]:
-    """Turn a change of Ray's private API in the block into a warning."""
+def _tolerate_api_change(feature: str) -> Iterator[None]:
+    """Log a warning instead of raising an exception if the block fails because Ray's private API has changed."""
     try:
         yield
-    except _CHANGED as error:
+    except _API_CHANGE_ERRORS as error:
         _warn_once(feature, repr(error))
 
 
-def _optional(feature: str, default: Callable[[], Any] = lambda: None) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Make a function return `default()` if Ray's private API has changed. `feature`: what is lost then."""
+def _optional_feature(
+    feature: str, fallback: Callable[[], Any] = lambda: None
+) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    """Return a decorator that makes a function warn and return `fallback()` if Ray's private API has changed.
+
+    `feature` completes the warning "raylaunch can't ...".
+    """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         @functools.wraps(function)
-        def call(*args: P.args, **kwargs: P.kwargs) -> Any:
-            with _tolerated(feature):
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
+            with _tolerate_api_change(feature):
                 return function(*args, **kwargs)
-            return default()
+            return fallback()
 
-        return call
+        return wrapper
 
     return decorate
 
@@ -68,64 +77,72 @@ def _optional(feature: str, default: Callable[[], Any] = lambda: None) -> Callab
 # -- the cluster -----------------------------------------------------------------------------------------------------
 
 
-@_optional("notice drained nodes", dict)
+@_optional_feature("detect drained nodes", fallback=dict)
 def draining_nodes() -> dict[str, int]:
-    """Return the deadline of each draining node, in milliseconds since the epoch; 0: unknown."""
+    """Return the deadline of each draining node in milliseconds since the epoch, or 0 if the deadline is unknown."""
     return dict(ray._private.state.state.get_draining_nodes())
 
 
-@_optional("read the free resources of each node", dict)
+@_optional_feature("read the free resources of each node", fallback=dict)
 def free_resources() -> dict[str, dict[str, float]]:
     """Return the free resources of each node. `ray.available_resources()` returns only their sum."""
     return dict(ray._private.state.state.available_resources_per_node())
 
 
-@_optional("tell which resources actors hold", list)
+@_optional_feature("tell which resources actors hold", fallback=list)
 def actors_outside_of_groups() -> list[tuple[str, dict[str, float]]]:
-    """Return the node and resources of each living actor in no placement group, except for this one."""
+    """Return the node id and the resources of each live actor outside any placement group, except the caller."""
     from ray.core.generated import gcs_pb2
 
     table = ray._private.state.state._connect_and_get_accessor().get_actor_table(None, "ALIVE")
-    own = ray.get_runtime_context().get_worker_id()
-    return [
-        (actor.address.node_id.hex(), dict(actor.required_resources))
-        for actor in map(gcs_pb2.ActorTableData.FromString, table)
-        if not actor.placement_group_id and actor.address.worker_id.hex() != own
-    ]
+    caller_id = ray.get_runtime_context().get_worker_id()
+    actors = []
+    for row in table:
+        actor = gcs_pb2.ActorTableData.FromString(row)
+        is_caller = actor.address.worker_id.hex() == caller_id
+        if not actor.placement_group_id and not is_caller:
+            actors.append((actor.address.node_id.hex(), dict(actor.required_resources)))
+    return actors
 
 
-@_optional("tell which tasks and actors wait for resources", list)
+@_optional_feature("tell which tasks and actors wait for resources", fallback=list)
 def pending_requests() -> list[dict[str, float]]:
-    """Return the resources that waiting tasks and actors need, each kind once."""
+    """Return the distinct resource requests of the tasks and actors that are waiting to be scheduled."""
     from ray.autoscaler.v2.sdk import get_cluster_resource_state
 
-    state = get_cluster_resource_state(_store())
-    return [dict(one.request.resources_bundle) for one in state.pending_resource_requests]
+    state = get_cluster_resource_state(_gcs_client())
+    return [dict(demand.request.resources_bundle) for demand in state.pending_resource_requests]
 
 
-@_optional("tell whether the driver is a task", bool)
+@_optional_feature("tell whether the driver is a task", fallback=bool)
 def in_worker() -> bool:
-    """Return whether this process runs a Ray task or actor. `get_task_id()` would log a warning in a driver."""
+    """Return whether this process runs a Ray task or actor.
+
+    The public `get_task_id()` could answer this too, but it logs a warning when it is called in a driver.
+    """
     return bool(ray.get_runtime_context().worker.mode == ray.WORKER_MODE)
 
 
-@_optional("tell whether the driver has started the cluster", bool)
+@_optional_feature("tell whether the driver has started the cluster", fallback=bool)
 def started_here() -> bool:
-    """Return whether this process has started its cluster. A session's name ends with the pid of its starter."""
+    """Return whether this process started the cluster to which it is connected.
+
+    The name of a Ray session ends with the pid of the process that started the cluster.
+    """
     return bool(ray.get_runtime_context().get_session_name().endswith(f"_{os.getpid()}"))
 
 
 # -- joining a cluster -----------------------------------------------------------------------------------------------
 
 
-@_optional("tell whether the driver has its own Ray", bool)
+@_optional_feature("tell whether the driver has its own Ray", fallback=bool)
 def has_private_ray() -> bool:
-    """Return whether `ray.init` has started a new Ray for this process, instead of connecting to a cluster."""
+    """Return whether `ray.init` started a new Ray instance for this process, instead of connecting to a cluster."""
     node = ray._private.worker._global_node
     return node is not None and bool(node.is_head())
 
 
-@_optional("tell whether the cluster requires a token", bool)
+@_optional_feature("tell whether the cluster requires a token", fallback=bool)
 def token_required() -> bool:
     """Return whether the cluster that this process is connected to requires a token."""
     from ray._private.authentication.authentication_utils import is_token_auth_enabled
@@ -133,9 +150,12 @@ def token_required() -> bool:
     return bool(is_token_auth_enabled())
 
 
-@_optional("switch Ray's authentication mode")
+@_optional_feature("switch Ray's authentication mode")
 def set_auth_mode(mode: str | None) -> None:
-    """Set RAY_AUTH_MODE for the next connection of this process; None: unset it. Ray reads it once per process."""
+    """Set RAY_AUTH_MODE for the next connection of this process, or unset the variable if `mode` is None.
+
+    Ray normally reads the variable only once per process, so this function also resets Ray's cached configuration.
+    """
     os.environ.pop("RAY_AUTH_MODE", None)
     if mode is not None:
         os.environ["RAY_AUTH_MODE"] = mode
@@ -143,9 +163,9 @@ def set_auth_mode(mode: str | None) -> None:
     ray._raylet.AuthenticationTokenLoader.instance().reset_cache()
 
 
-@_optional("switch Ray's authentication mode")
+@_optional_feature("switch Ray's authentication mode")
 def use_own_token() -> None:
-    """Connect with the user's token from now on, if there is one."""
+    """Enable token authentication for future connections, if the user has a token."""
     if ray._raylet.AuthenticationTokenLoader.instance().has_token(ignore_auth_mode=True):
         set_auth_mode("token")
 
@@ -153,7 +173,7 @@ def use_own_token() -> None:
 # -- the key-value store ---------------------------------------------------------------------------------------------
 
 
-def _store() -> Any:
+def _gcs_client() -> Any:
     from ray.experimental import internal_kv
 
     if internal_kv.global_gcs_client is None:
@@ -161,45 +181,46 @@ def _store() -> Any:
     return internal_kv.global_gcs_client
 
 
-@_optional("share the status of runs")
+@_optional_feature("share the status of runs")
 def put(key: bytes, value: bytes, namespace: str) -> None:
-    """Write to the cluster's key-value store. Raises `RpcError` if it doesn't answer for `STORE_SECONDS`."""
-    _store().internal_kv_put(key, value, True, namespace.encode(), STORE_SECONDS)
+    """Write a value to the cluster's key-value store. Ray raises `RpcError` if the write times out."""
+    _gcs_client().internal_kv_put(key, value, True, namespace.encode(), STORE_SECONDS)
 
 
-@_optional("use the bundles of the caller's placement group", bool)
+@_optional_feature("use the bundles of the caller's placement group", fallback=bool)
 def put_new(key: bytes, value: bytes, namespace: str) -> bool:
-    """Write to the cluster's key-value store unless the key exists. Returns whether it has written."""
-    return bool(_store().internal_kv_put(key, value, False, namespace.encode(), STORE_SECONDS))
+    """Write a value to the cluster's key-value store unless the key exists. Return whether the value was written."""
+    return bool(_gcs_client().internal_kv_put(key, value, False, namespace.encode(), STORE_SECONDS))
 
 
-@_optional("share the status of runs")
+@_optional_feature("share the status of runs")
 def get(key: bytes, namespace: str) -> bytes | None:
-    """Read from the cluster's key-value store. Returns None if there is no such key."""
-    found: bytes | None = _store().internal_kv_get(key, namespace.encode())
-    return found
+    """Return a value from the cluster's key-value store, or None if the key doesn't exist."""
+    value: bytes | None = _gcs_client().internal_kv_get(key, namespace.encode())
+    return value
 
 
-@_optional("share the status of runs", list)
+@_optional_feature("share the status of runs", fallback=list)
 def keys(prefix: bytes, namespace: str) -> list[bytes]:
     """Return the keys in the cluster's key-value store that begin with `prefix`."""
-    return list(_store().internal_kv_keys(prefix, namespace.encode()))
+    return list(_gcs_client().internal_kv_keys(prefix, namespace.encode()))
 
 
-@_optional("share the status of runs")
+@_optional_feature("share the status of runs")
 def delete(key: bytes, namespace: str) -> None:
     """Delete a key from the cluster's key-value store."""
-    _store().internal_kv_del(key, False, namespace.encode())
+    _gcs_client().internal_kv_del(key, False, namespace.encode())
 
 
 # -- Ray Data --------------------------------------------------------------------------------------------------------
 
 
-@_optional("stop Ray Data gracefully")
+@_optional_feature("stop Ray Data gracefully")
 def stop_reading(shards: list[Any]) -> None:
-    """Stop the executions behind these results of `streaming_split`, as Ray Train does.
+    """Shut down the Ray Data executors that feed these `streaming_split` shards, as Ray Train does.
 
-    One that is only killed keeps its share of the cluster's CPUs, and its demand for nodes, for three minutes (2.60).
+    Killing an executor isn't enough. In Ray 2.60, its share of the cluster's CPUs and its autoscaling request would
+    persist for three minutes.
     """
     ray.get([shard._coord_actor.shutdown_executor.remote() for shard in shards])
 
@@ -207,24 +228,28 @@ def stop_reading(shards: list[Any]) -> None:
 # -- uploads ---------------------------------------------------------------------------------------------------------
 
 
-@_optional("upload the folders of a runtime_env")
+@_optional_feature("upload the directories of a runtime_env")
 def upload(runtime_env: dict[str, Any]) -> dict[str, Any] | None:
     """Upload `working_dir` and `py_modules` as `ray.init` does, and return a runtime_env with their URIs."""
     from ray._private.runtime_env.py_modules import upload_py_modules_if_needed
     from ray._private.runtime_env.working_dir import upload_working_dir_if_needed
 
-    gitignore = os.environ.get("RAY_RUNTIME_ENV_IGNORE_GITIGNORE") != "1"
-    remote = dict(runtime_env)
-    with tempfile.TemporaryDirectory() as scratch:
-        remote = upload_py_modules_if_needed(remote, include_gitignore=gitignore, scratch_dir=scratch)
-        remote = upload_working_dir_if_needed(remote, include_gitignore=gitignore, scratch_dir=scratch)
-    return {key: value for key, value in remote.items() if key != "excludes"}
+    use_gitignore = os.environ.get("RAY_RUNTIME_ENV_IGNORE_GITIGNORE") != "1"
+    uploaded_env = dict(runtime_env)
+    with tempfile.TemporaryDirectory() as scratch_dir:
+        uploaded_env = upload_py_modules_if_needed(
+            uploaded_env, include_gitignore=use_gitignore, scratch_dir=scratch_dir
+        )
+        uploaded_env = upload_working_dir_if_needed(
+            uploaded_env, include_gitignore=use_gitignore, scratch_dir=scratch_dir
+        )
+    return {key: value for key, value in uploaded_env.items() if key != "excludes"}
 
 
-@_optional("keep uploaded folders for nodes that join later")
+@_optional_feature("keep uploaded directories for nodes that join later")
 def pin_upload(uri: str, seconds: int) -> None:
     """Keep an upload in the cluster for at least this many seconds from now."""
-    _store().pin_runtime_env_uri(uri, seconds, STORE_SECONDS)
+    _gcs_client().pin_runtime_env_uri(uri, seconds, STORE_SECONDS)
 
 
 # -- patches (ADR 22) ------------------------------------------------------------------------------------------------
@@ -232,89 +257,124 @@ def pin_upload(uri: str, seconds: int) -> None:
 
 @contextlib.contextmanager
 def _patched(feature: str, module: str, name: str, wrap: Callable[[Any], Any]) -> Iterator[None]:
-    """In the block, replace a name in a module of Ray by `wrap(original)`."""
+    """Replace the attribute `name` of the module `ray.<module>` with `wrap(original)` for the duration of the block."""
     with contextlib.ExitStack() as stack:
-        with _tolerated(feature):
-            owner = importlib.import_module(f"ray.{module}")
-            original = getattr(owner, name)
-            setattr(owner, name, wrap(original))
-            stack.callback(setattr, owner, name, original)
+        with _tolerate_api_change(feature):
+            ray_module = importlib.import_module(f"ray.{module}")
+            original = getattr(ray_module, name)
+            setattr(ray_module, name, wrap(original))
+            stack.callback(setattr, ray_module, name, original)
         yield
 
 
 def started_in_own_sessions() -> contextlib.AbstractContextManager[None]:
-    """In the block, `ray.init` starts its processes in new sessions, not in the caller's process group."""
-    feature = "shield its own Ray from the terminal's signals"
+    """Return a context manager in which `ray.init` starts its processes in new Unix sessions.
+
+    The processes then don't receive signals from the terminal, such as the SIGINT of Ctrl-C.
+    """
     return _patched(
-        feature, "_private.services", "ConsolePopen", lambda popen: functools.partial(popen, start_new_session=True)
+        feature="shield its own Ray from the terminal's signals",
+        module="_private.services",
+        name="ConsolePopen",
+        wrap=lambda popen: functools.partial(popen, start_new_session=True),
     )
 
 
 def sigterm_handler_kept() -> contextlib.AbstractContextManager[None]:
-    """In the block, `ray.init` doesn't replace a handler of SIGTERM by its own, which exits with code 15."""
+    """Return a context manager in which `ray.init` doesn't replace an existing SIGTERM handler.
 
-    def if_unhandled(install: Callable[[Any], None]) -> Callable[[Any], None]:
-        return lambda handler: install(handler) if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL else None
+    Ray's own handler would exit the process with code 15.
+    """
 
-    return _patched("keep its handler of SIGTERM", "_private.utils", "set_sigterm_handler", if_unhandled)
+    def wrap(install_handler: Callable[[Any], None]) -> Callable[[Any], None]:
+        def install_if_unhandled(handler: Any) -> None:
+            if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+                install_handler(handler)
+
+        return install_if_unhandled
+
+    return _patched(feature="keep its SIGTERM handler", module="_private.utils", name="set_sigterm_handler", wrap=wrap)
 
 
 def no_notices() -> contextlib.AbstractContextManager[None]:
-    """In the block, Ray prints no notices of dead workers, which `log_to_driver=False` doesn't suppress."""
-    return _patched("hide Ray's notices", "_private.worker", "_worker_logs_enabled", lambda _: False)
+    """Return a context manager in which Ray prints no messages about dead workers.
+
+    `log_to_driver=False` doesn't suppress these messages.
+    """
+    return _patched(
+        feature="hide Ray's messages about dead workers",
+        module="_private.worker",
+        name="_worker_logs_enabled",
+        wrap=lambda _original: False,
+    )
 
 
 @contextlib.contextmanager
 def no_address_file() -> Iterator[None]:
-    """In the block, Ray's `Cluster` neither overwrites nor removes the machine's address file, which is the user's."""
+    """Prevent Ray's `Cluster` class from overwriting or removing the host's address file during the block.
+
+    That file may point to the user's real cluster, which a test cluster must not hide.
+    """
+
+    def do_nothing(*_args: Any) -> None:
+        pass
+
     feature = "keep test clusters out of Ray's address file"
     with (
-        _patched(feature, "_private.utils", "write_ray_address", lambda _: lambda *_: None),
-        _patched(feature, "_common.utils", "reset_ray_address", lambda _: lambda *_: None),
+        _patched(feature, "_private.utils", "write_ray_address", wrap=lambda _original: do_nothing),
+        _patched(feature, "_common.utils", "reset_ray_address", wrap=lambda _original: do_nothing),
     ):
         yield
 
 
 @functools.cache
 def hidden_workers() -> deque[tuple[str, int]]:
-    """Return a list of hosts and pids. Ray prints no notices about the deaths of these workers.
+    """Return the (host, pid) pairs of the workers whose deaths Ray must not report. The driver appends its workers.
 
-    raylaunch reports them itself. It ends workers by SIGKILL, for which Ray's notices suggest wrong reasons. They may
-    arrive after the end of a run, so the list lives as long as the process.
+    raylaunch reports the deaths of its workers itself. It also kills workers with SIGKILL, for which Ray's messages
+    suggest misleading reasons. The first call patches Ray to filter out those messages. The patch is never removed,
+    because a message may arrive after the run has finished.
     """
-    hidden: deque[tuple[str, int]] = deque(maxlen=20_000)
+    feature = "hide Ray's messages about dead workers"
+    workers: deque[tuple[str, int]] = deque(maxlen=20_000)
 
-    def show(data: Any, *args: Any, **kwargs: Any) -> None:
-        with _tolerated("hide Ray's notices"):
-            about = re.search(r"Worker IP address: (\S+) .*Worker PID: (\d+)", "".join(data["lines"][:1]))
-            if data["pid"] == "raylet" and about is not None and (about[1], int(about[2])) in hidden:
-                return
-        original(data, *args, **kwargs)
+    def print_unless_hidden(data: Any, *args: Any, **kwargs: Any) -> None:
+        with _tolerate_api_change(feature):
+            first_line = "".join(data["lines"][:1])
+            match = re.search(r"Worker IP address: (\S+) .*Worker PID: (\d+)", first_line)
+            if data["pid"] == "raylet" and match is not None:
+                host, pid = match.groups()
+                if (host, int(pid)) in workers:
+                    return
+        original_print(data, *args, **kwargs)
 
-    with _tolerated("hide Ray's notices"):
-        original = ray._private.worker.print_to_stdstream
-        ray._private.worker.print_to_stdstream = show
-    return hidden
+    with _tolerate_api_change(feature):
+        original_print = ray._private.worker.print_to_stdstream
+        ray._private.worker.print_to_stdstream = print_unless_hidden
+    return workers
 
 
 # -- for raylaunch.testing -------------------------------------------------------------------------------------------
 
 
 def drain_node(address: str, node: str, seconds: float) -> None:
-    """Tell the cluster at this address that a node will be preempted in `seconds` seconds.
+    """Tell the cluster at `address` that a node will be preempted after the given number of seconds.
 
-    The undocumented command `ray drain-node` does the same. Raises RuntimeError if Ray refuses.
+    The undocumented `ray drain-node` subcommand does the same.
+
+    Raises:
+        RuntimeError: Ray rejected the request.
     """
     from ray._raylet import GcsClient  # type: ignore[attr-defined]
     from ray.core.generated import autoscaler_pb2
 
     reason = autoscaler_pb2.DrainNodeReason.Value("DRAIN_NODE_REASON_PREEMPTION")
     deadline = int((time.time() + seconds) * 1000)
-    accepted, why = GcsClient(address=address).drain_node(node, reason, "test", deadline)
+    accepted, rejection_reason = GcsClient(address=address).drain_node(node, reason, "test", deadline)
     if not accepted:
-        raise RuntimeError(f"Ray refuses to drain node {node}: {why}")
+        raise RuntimeError(f"Ray refuses to drain node {node}: {rejection_reason}")
 
 
 def raylets_of(node: Any) -> list[subprocess.Popen[bytes]]:
-    """Return the raylet processes of a node of Ray's `Cluster`: one, or none after the node was removed."""
+    """Return a list with the raylet process of a node of Ray's `Cluster`. The list is empty if the node was removed."""
     return [info.process for info in node.all_processes.get("raylet", [])]

@@ -1,4 +1,4 @@
-"""The values that a run gives to its caller: a `RunResult` at its end, and each `Report` while it runs."""
+"""The values that the caller of a run receives: a `Report` during the run, and a `RunResult` at the end."""
 
 from __future__ import annotations
 
@@ -11,18 +11,26 @@ from raylaunch.core.protocol.costs import Costs, Recovery
 
 @dataclass(frozen=True, repr=False)
 class RunResult(Sequence[Any]):
-    """The result of a run: a sequence of train_fn's return values by rank, with information about the run.
+    """The result of a successful run. It is a sequence of the return values of `train_fn`, indexed by rank.
+
+    Example:
+        Print the return value of rank 0 and the number of restarts::
+
+            result = raylaunch.run(train, num_workers=4)
+            print(result[0], result.restarts)
 
     Attributes:
-        values: the return values, by rank. Their tensors are on the CPU.
-        run_id: the run's id.
-        world_size: the number of workers in the last generation.
-        generation: the number of the last generation; 1 if the group was never re-formed. In a launcher the numbers
-            continue from run to run.
-        restarts: the number of restarts after failures. It can exceed `max_restarts`, which progress renews.
-        journal: path of the journal, which the runs of a launcher share.
-        recoveries: the cause and the costs of each recovery from a failure.
-        costs: the run's time, the totals of its recoveries, and its goodput.
+        values: The return values, one for each rank. Any tensors in them are on the CPU.
+        run_id: The id of the run.
+        world_size: The number of ranks in the last generation.
+        generation: The number of the last generation, which is 1 if the process group was never re-formed. With a
+            `Launcher`, the numbers continue from run to run.
+        restarts: The total number of restarts after failures. It can exceed `max_restarts`, which limits only the
+            restarts without progress.
+        journal: The path of the journal, the file that records the events of the run. The runs of a `Launcher` share
+            one journal.
+        recoveries: The cause and the cost of each recovery from a failure.
+        costs: The duration of the run, the total cost of its recoveries, and its goodput.
     """
 
     values: tuple[Any, ...]
@@ -45,7 +53,7 @@ class RunResult(Sequence[Any]):
         return f"<RunResult of {self.run_id}: values of {len(self.values)} rank(s), restarts={self.restarts}>"
 
     def _repr_html_(self) -> str | None:
-        """Return the run's report for a notebook, or None if it can't be rendered on this machine."""
+        """Return the HTML report for display in a notebook, or None if it can't be rendered on this host."""
         from raylaunch.cli.report import framed
 
         return framed(self.journal)
@@ -59,13 +67,23 @@ class RunResult(Sequence[Any]):
 
 @dataclass(frozen=True)
 class Report:
-    """The metrics of one call of `Context.report`, as `on_report` gets them.
+    """The metrics from one call of `Context.report`. The `on_report` callback receives this object.
+
+    Example:
+        Print each reported loss in the driver::
+
+            def print_loss(report):
+                print(report.rank, report.step, report.metrics["loss"])
+
+            raylaunch.run(train, num_workers=4, on_report=print_loss)
 
     Attributes:
-        metrics: the values by name. Tensors and numpy's scalars have become Python's numbers, and tuples lists.
-        rank: the rank that has reported them.
-        generation: its generation. After a failure, the steps since the last checkpoint are reported again.
-        step: the rank's last step from `State.steps`, `Context.between_steps` or `Context.progress`. None: it had none.
+        metrics: The reported values, by name. Tensors, NumPy values and tuples arrive as Python numbers and lists.
+        rank: The rank that sent the report.
+        generation: The generation of that rank. After a failure, the next generation repeats the steps that weren't
+            saved, and so reports them again.
+        step: The latest step that the rank had recorded through `State.steps`, `Context.between_steps` or
+            `Context.progress`, or None if it hadn't recorded a step.
     """
 
     metrics: dict[str, Any]

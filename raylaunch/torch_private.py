@@ -1,8 +1,10 @@
-"""The calls of torch's private API, for what has no public equivalent.
+"""Wrappers for the private torch APIs that ranks use because there is no public equivalent.
 
-A new release of torch may break any of them. That costs one feature, and the run goes on. `tests/test_torch_private.py`
-tests each function, and `make matrix` runs it with the oldest and the newest supported release. Only `bind_backend`
-needs CUDA: `make test-cuda` tests it. Nothing here imports torch.
+A new release of torch may break any of these functions. ARCHITECTURE.md lists the feature that depends on each
+function. `tests/test_torch_private.py` tests them, and `make matrix` runs those tests with the oldest and the newest
+supported release. `bind_backend` needs CUDA, so `make test-cuda` tests it.
+
+This module never imports torch. It looks up the modules that the process has already imported in `sys.modules`.
 """
 
 from __future__ import annotations
@@ -17,76 +19,99 @@ from types import FrameType
 from typing import Any
 
 #: Either variable sets the number of entries in the flight recorder.
-_BUFFER_SIZE = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
+_BUFFER_SIZE_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
 
 
 def enable_flight_recorder() -> None:
-    """Turn the flight recorder on as torch 2.13 does by default, unless the user has set its size. In 2.9 it is off."""
-    if sys.modules["torch"].__version__ < "2.13" and not any(name in os.environ for name in _BUFFER_SIZE):
-        os.environ[_BUFFER_SIZE[0]] = "2000"
+    """Enable torch's flight recorder, unless the user has configured its size.
+
+    The recorder is on by default in torch 2.13, but off in torch 2.9.
+    """
+    is_configured = any(name in os.environ for name in _BUFFER_SIZE_VARIABLES)
+    if sys.modules["torch"].__version__ < "2.13" and not is_configured:
+        os.environ["TORCH_FR_BUFFER_SIZE"] = "2000"
 
 
 def separate_store_keys() -> None:
-    """Give each default process group its own keys in the run's store. This is a patch (ADR 22).
+    """Patch `init_process_group` so that each default process group uses its own keys in the store (ADR 22).
 
-    After `destroy_process_group`, torch (2.13) uses the same keys again. A rank that is early then reads the address
-    that its peer had in the previous group, and fails or hangs.
+    If a program destroys its process group and initialises another, torch 2.13 reuses the same keys. A rank that
+    arrives early then reads the stale address of a peer, and fails or hangs.
     """
     c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
     if not hasattr(c10d, "rendezvous"):
         return
-    original, dist = c10d.rendezvous, sys.modules["torch.distributed"]
+    original_rendezvous = c10d.rendezvous
+    dist = sys.modules["torch.distributed"]
 
     def rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
-        for store, rank, world_size in original(*args, **kwargs):
-            is_ours = isinstance(store, dist.TCPStore) and str(store.port) == os.environ.get("MASTER_PORT")
-            prefix = _group_prefix(store, rank, world_size) if is_ours else ""
-            yield dist.PrefixStore(prefix, store) if prefix else store, rank, world_size
+        for store, rank, world_size in original_rendezvous(*args, **kwargs):
+            is_run_store = isinstance(store, dist.TCPStore) and str(store.port) == os.environ.get("MASTER_PORT")
+            prefix = _allocate_key_prefix(store, rank, world_size) if is_run_store else ""
+            group_store = dist.PrefixStore(prefix, store) if prefix else store
+            yield group_store, rank, world_size
 
-    c10d.rendezvous = rendezvous  # only `init_process_group` uses this name
+    c10d.rendezvous = rendezvous  # Only `init_process_group` uses this name.
 
 
-def _group_prefix(store: Any, rank: int, world_size: int) -> str:
-    """Count a rank's group, and return the prefix of its keys. Sizes are counted apart: some ranks may skip a group.
+def _allocate_key_prefix(store: Any, rank: int, world_size: int) -> str:
+    """Record that a rank is initialising another process group, and return the key prefix for that process group.
 
-    The store's first group has no prefix, so that processes without the patch can join it, such as spawned children.
+    Each rank counts its process groups, so all members arrive at the same number. There is a separate counter for each
+    world size, because some ranks don't take part in a smaller process group.
+
+    The first process group has an empty prefix, so that unpatched processes, such as spawned children, can join it.
     """
-    number = store.add(f"raylaunch/groups/{world_size}/{rank}", 1)
-    first_size = int(store.compare_set("raylaunch/first_size", "", str(world_size)))
-    return "" if (world_size, number) == (first_size, 1) else f"raylaunch/group/{world_size}/{number}"
+    group_number = store.add(f"raylaunch/groups/{world_size}/{rank}", 1)
+    first_world_size = int(store.compare_set("raylaunch/first_size", "", str(world_size)))
+    if group_number == 1 and world_size == first_world_size:
+        return ""
+    return f"raylaunch/group/{world_size}/{group_number}"
 
 
-def hidden_from_dynamo(call: Callable[[Any], None]) -> Callable[..., None]:
-    """Return a hook that calls `call(optimizer)`, and causes no graph break, guard or frame in torch.compile.
+def hidden_from_dynamo(callback: Callable[[Any], None]) -> Callable[..., None]:
+    """Return an optimizer step hook that calls `callback(optimizer)`, and is invisible to `torch.compile`.
 
-    Dynamo traces the hook as doing nothing. It usually leaves the code around an optimizer's hooks uncompiled, since
-    that has no tensor operations, so the hook still runs. `torch.compiler.disable` would break the graph, and import
-    Dynamo into programs that don't need it.
+    The hook adds no graph break, guard or compiled frame. It only calls a helper that is marked as having a constant
+    result, so Dynamo traces the hook as a no-op. The hook still runs in most compiled programs, because the code that
+    calls an optimizer's hooks has no tensor operations, and Dynamo leaves such code uncompiled.
+
+    `torch.compiler.disable` isn't an alternative. It would break the graph, and would import Dynamo into programs that
+    don't need it.
     """
     is_compiling = sys.modules["torch"].compiler.is_compiling
 
-    def constant() -> None:
-        caller = sys._getframe(1)  # Dynamo would guard on an argument
-        if caller.f_code is hook.__code__ and not is_compiling():  # Dynamo calls it once, instead of tracing it
-            call(caller.f_locals["_optimizer"])
+    def invoke_callback() -> None:
+        # Read the optimizer from the hook's frame, because Dynamo would add a guard for an argument.
+        caller = sys._getframe(1)
+        # Dynamo calls this function once during compilation to obtain its result. That call isn't a step.
+        if caller.f_code is hook.__code__ and not is_compiling():
+            callback(caller.f_locals["_optimizer"])
 
     def hook(_optimizer: object, *_: object) -> None:
-        constant()
+        invoke_callback()
 
     try:
-        frames = sys.modules["torch._C._dynamo.eval_frame"]
-        skip = frames._FrameAction.SKIP
-        frames.set_code_exec_strategy(hook.__code__, frames._FrameExecStrategy(skip, skip))  # also for its callees
-    except (KeyError, AttributeError, TypeError):  # compiled steps aren't counted then
-        return lambda optimizer, *_: None if is_compiling() else call(optimizer)
-    vars(constant)["_dynamo_marked_constant"] = True  # as `torch.compiler.assume_constant_result` does
+        eval_frame = sys.modules["torch._C._dynamo.eval_frame"]
+        skip = eval_frame._FrameAction.SKIP
+        # Tell Dynamo to skip both the hook and the functions that the hook calls.
+        eval_frame.set_code_exec_strategy(hook.__code__, eval_frame._FrameExecStrategy(skip, skip))
+    except (KeyError, AttributeError, TypeError):
+        # The private API has changed. Fall back to a simple hook, which misses compiled steps.
+        return lambda optimizer, *_: None if is_compiling() else callback(optimizer)
+    # This has the effect of `torch.compiler.assume_constant_result`, without importing Dynamo.
+    vars(invoke_callback)["_dynamo_marked_constant"] = True
     return hook
 
 
 def step_only_creates_state() -> bool:
-    """In an optimizer's hook, return whether `torch.distributed.checkpoint` makes this step, to load into its state."""
+    """Return whether the current optimizer step is a dummy step. This must be called from an optimizer hook.
+
+    `torch.distributed.checkpoint` performs a dummy step to create the optimizer's state before it loads a checkpoint.
+    """
     frame: FrameType | None = sys._getframe(1)
-    for _ in range(10):  # the hook, and the wrappers of torch and of a scheduler
+    # Ten frames are enough to get past the hook and the wrappers that torch and a scheduler put around `step`.
+    for _ in range(10):
         if frame is None:
             break
         if frame.f_code.co_name == "_init_optim_state":
@@ -96,47 +121,60 @@ def step_only_creates_state() -> bool:
 
 
 def group_timeouts() -> list[tuple[str, float]]:
-    """Return the description and the timeout, in seconds, of each backend of this process's groups."""
+    """Return a pair (process group description, timeout in seconds) for each backend of each process group."""
     c10d = sys.modules.get("torch.distributed.distributed_c10d")
-    found = []
-    with contextlib.suppress(AttributeError):  # torch.distributed isn't imported
+    timeouts = []
+    with contextlib.suppress(AttributeError):  # `c10d` is None if torch.distributed hasn't been imported.
         for group in list(c10d._world.pg_map):  # type: ignore[union-attr]
             for device in group._device_types:
-                with contextlib.suppress(AttributeError, RuntimeError):  # a backend without options, such as MPI
-                    found.append((group.group_desc, group._get_backend(device).options._timeout.total_seconds()))
-    return found
+                with contextlib.suppress(AttributeError, RuntimeError):  # Some backends, such as MPI, have no options.
+                    timeout = group._get_backend(device).options._timeout
+                    timeouts.append((group.group_desc, timeout.total_seconds()))
+    return timeouts
 
 
 def dump_flight_recorders(*, entries: bool) -> list[dict[str, Any]]:
-    """Return the dump of each backend's flight recorder, unless it is off. Raises anything if torch's API has changed.
+    """Return a dump of each backend's flight recorder, or an empty list if the recorder is disabled.
 
-    A dump has "pg_status", with the last enqueued and completed collective of each group, and "pg_config". With
-    `entries` it also lists the last collectives; that takes tens of milliseconds, and queries the CUDA events of
-    incomplete ones.
+    A dump contains "pg_config", and "pg_status" with the last enqueued and the last completed collective of each
+    process group. If torch's API has changed, this function may raise any exception.
+
+    Args:
+        entries: Whether to include the most recent collectives. That takes tens of milliseconds, and queries the CUDA
+            events of incomplete collectives.
     """
     c10d = sys.modules.get("torch._C._distributed_c10d")
-    if c10d is None or next(filter(None, map(os.environ.get, _BUFFER_SIZE)), "") == "0":
+    buffer_size = os.environ.get("TORCH_FR_BUFFER_SIZE") or os.environ.get("TORCH_NCCL_TRACE_BUFFER_SIZE")
+    if c10d is None or buffer_size == "0":
         return []
-    dumps: list[Callable[..., bytes]] = [c10d._dump_fr_trace_json]
+
+    dump_functions: list[Callable[..., bytes]] = [c10d._dump_fr_trace_json]
     if hasattr(c10d, "_dump_nccl_trace_json"):
-        dumps.append(c10d._dump_nccl_trace_json)
-    if hasattr(c10d, "_reset_fr_trace"):  # torch 2.16 has a recorder for each backend, and a new one for NCCL
-        dumps += [functools.partial(c10d._dump_fr_trace_json, backend=name) for name in ("nccl", "nccl2")]
-    return [json.loads(dump(includeCollectives=entries, onlyActive=False)) for dump in dumps]
+        dump_functions.append(c10d._dump_nccl_trace_json)
+    # torch 2.16 has a separate recorder for each backend, including the new "nccl2" backend.
+    if hasattr(c10d, "_reset_fr_trace"):
+        dump_functions += [functools.partial(c10d._dump_fr_trace_json, backend=name) for name in ("nccl", "nccl2")]
+    return [json.loads(dump(includeCollectives=entries, onlyActive=False)) for dump in dump_functions]
 
 
 def bind_backend(group: Any, device: Any) -> None:
-    """Bind a group's NCCL backend to a device, as `device_id` does, but without initialising NCCL eagerly."""
+    """Bind the NCCL backend of a process group to a device.
+
+    The `device_id` argument of `init_process_group` does the same, but also initialises NCCL eagerly.
+    """
     with contextlib.suppress(AttributeError):
         group._get_backend(device).bound_device_id = device
 
 
 def shard_offsets(tensor: Any) -> tuple[int, ...]:
-    """Return where this rank's shard begins in a DTensor, as `torch.distributed.checkpoint` finds out."""
+    """Return the offset of this rank's shard in each dimension of a DTensor, as distributed checkpoints compute it."""
     (chunk,) = tensor.__create_chunk_list__()
     return tuple(chunk.offsets)
 
 
 def forget_persistent_workers(loader: Any) -> None:
-    """Make a copy of a `DataLoader` start its own persistent workers. Those of the original keep its batch sampler."""
+    """Detach a copied `DataLoader` from the persistent workers of the original, so that it starts new workers.
+
+    The existing workers would keep using the batch sampler of the original loader.
+    """
     vars(loader)["_iterator"] = None

@@ -8,16 +8,17 @@ import sys
 __version__ = "0.1.0"
 
 
-@functools.cache  # it takes 15 ms
+@functools.cache  # Reading the package metadata takes 15 ms.
 def versions() -> dict[str, str]:
-    """Return the versions in this process, by package. Doesn't import torch."""
-    from importlib import metadata  # keeps `import raylaunch` fast
+    """Return the versions of Python, raylaunch, torch and Ray by name, without importing torch or Ray."""
+    # The late import keeps `import raylaunch` fast.
+    from importlib import metadata
 
-    found = {"python": f"{sys.version_info.major}.{sys.version_info.minor}"}
-    found["raylaunch"] = __version__
+    version_by_name = {"python": f"{sys.version_info.major}.{sys.version_info.minor}"}
+    version_by_name["raylaunch"] = __version__
     for name in ("torch", "ray"):
         try:
-            found[name] = metadata.version(name)
+            version_by_name[name] = metadata.version(name)
         except metadata.PackageNotFoundError:
-            found[name] = "none"
-    return found
+            version_by_name[name] = "none"
+    return version_by_name

@@ -1,4 +1,7 @@
-"""A new option is one field in options.py, and its flag is one more entry. No front end has to name the option."""
+"""A new option is a field in options.py, and its flag is one more entry. Only api.py must also name the option.
+
+`test_api_signatures.py` fails until the functions in api.py accept the option, document it and pass it on.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +13,16 @@ from pathlib import Path
 
 import raylaunch
 
-FIELD = '    nice: int = option(0, _integer(0, "0"), "the niceness of the ranks.")\n'
+FIELD = '    nice: int = option(default=0, check=_integer_at_least(0, "0"))\n'
 FLAG = '    Option(("--nice",), "the niceness of the ranks", parse=int, passed_on=True),\n'
 
 PROGRAM = """
-import inspect
 import json
 
 import raylaunch
 from raylaunch.elastic.device_strings import parse_devices, resolve
 from raylaunch.elastic.rank_launch import build_options
+from raylaunch.options import LauncherArguments, RunArguments
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import Size, plan
 
@@ -32,8 +35,8 @@ def from_command(*words):
 launcher = raylaunch.ElasticLauncher("cpu", run_options={"nice": 5}).freeze()
 devices = resolve(parse_devices("cpu"), (), 1)
 found = {
-    "run": "nice" in inspect.signature(raylaunch.run).parameters,
-    "Launcher": raylaunch.Launcher(nice=5)._options.spec("run").nice,
+    "run": RunArguments(print, nice=5).spec("run").nice,
+    "Launcher": LauncherArguments(nice=5).spec("run").nice,
     "ElasticLauncher": build_options(launcher.config, devices, "gloo").spec("run").nice,
     "with the flag": from_command("--nice=5"),
     "without the flag": from_command(),
@@ -52,7 +55,7 @@ def test_a_new_option_reaches_the_run_from_the_front_ends(tmp_path):
     package = tmp_path / "raylaunch"
     shutil.copytree(Path(raylaunch.__file__).parent, package, ignore=shutil.ignore_patterns("__pycache__"))
     insert(package / "options.py", FIELD, before="    isolation: str = option(")
-    insert(package / "torchrun" / "options.py", FLAG, before='    Option(("--preload",)')
+    insert(package / "torchrun" / "options.py", FLAG, before='    Option(\n        ("--address",)')
     program = tmp_path / "program.py"  # Its folder comes first in sys.path, so it imports the copy.
     program.write_text(PROGRAM)
 
@@ -60,7 +63,7 @@ def test_a_new_option_reaches_the_run_from_the_front_ends(tmp_path):
 
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout) == {
-        "run": True,
+        "run": 5,
         "Launcher": 5,
         "ElasticLauncher": 5,
         "with the flag": 5,

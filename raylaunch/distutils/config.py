@@ -1,4 +1,7 @@
-"""Reads and checks the configuration of `setup`: a mapping, or any object, with exactly the fields of `Config`."""
+"""Parses and validates the `config` argument of `distutils.setup`.
+
+The argument is a mapping or an arbitrary object. Its keys or attributes must be fields of `Config`.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,17 @@ from raylaunch.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """The fields of the configuration. Those with a default may be missing, or None.
+    """The validated configuration of `setup`. An optional field takes its default if it is missing or None.
 
     Attributes:
-        submit: whether Slurm has started this process. If False, a launcher has started it, or it runs alone.
-        world_size: the number of ranks; None: the number that the launcher or Slurm has set.
-        cpu: whether the ranks compute on the CPU. If False, each uses the GPU of its local rank.
-        distributed_backend: "gloo", "nccl", or another backend of torch.
-        init_method: "tcp": over the network; "file": through a file that all ranks can access.
-        shared_file_dir: the folder of that file; required with "file".
-        array_job_num: a part of its name, so that the jobs of an array use different files.
-        timeout: the timeout of the group's collectives, in minutes.
+        submit: True if Slurm started this process. False if a launcher started it, or if it runs alone.
+        world_size: The number of ranks, or None to use the number that the launcher or Slurm has set.
+        cpu: Whether the ranks compute on the CPU. If False, each rank uses the GPU whose index is its local rank.
+        distributed_backend: The name of a torch backend, such as "gloo" or "nccl".
+        init_method: How the ranks find each other. "tcp" uses the network, and "file" uses a file on shared storage.
+        shared_file_dir: The directory for the shared file. It is required if `init_method` is "file".
+        array_job_num: A part of the shared file's name, so that the jobs of a Slurm job array use different files.
+        timeout: The timeout for collectives, in minutes.
     """
 
     submit: bool
@@ -37,57 +40,78 @@ class Config:
     timeout: float = 30.0
 
 
-_NAMES = tuple(field.name for field in fields(Config))
-_REQUIRED = tuple(field.name for field in fields(Config) if field.default is MISSING)
+_FIELD_NAMES = tuple(field.name for field in fields(Config))
+_REQUIRED_FIELDS = tuple(field.name for field in fields(Config) if field.default is MISSING)
 
-#: The check of each field, and its description in the error message.
+
+def _is_positive_number(value: Any) -> bool:
+    is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
+    return is_number and 0 < value < math.inf
+
+
+def _is_world_size(value: Any) -> bool:
+    return value is None or (isinstance(value, int) and _is_positive_number(value))
+
+
+#: For each field, a predicate that accepts valid values, and a description of those values for the error message.
 _CHECKS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "submit": (lambda value: isinstance(value, bool), "True or False"),
-    "world_size": (
-        lambda value: value is None or (isinstance(value, int) and not isinstance(value, bool) and value >= 1),
-        "a number of ranks, at least 1, or None",
-    ),
+    "world_size": (_is_world_size, "a number of ranks, at least 1, or None"),
     "cpu": (lambda value: isinstance(value, bool), "True or False"),
     "distributed_backend": (lambda value: isinstance(value, str) and value != "", "a backend's name, such as 'gloo'"),
     "init_method": (lambda value: value in ("tcp", "file"), "'tcp' or 'file'"),
-    "shared_file_dir": (lambda value: value is None or isinstance(value, (str, os.PathLike)), "a folder's path"),
+    "shared_file_dir": (lambda value: value is None or isinstance(value, (str, os.PathLike)), "a directory path"),
     "array_job_num": (lambda value: isinstance(value, (int, str)), "a number"),
-    "timeout": (
-        lambda value: isinstance(value, (int, float)) and not isinstance(value, bool) and 0 < value < math.inf,
-        "a number of minutes above 0",
-    ),
+    "timeout": (_is_positive_number, "a number of minutes above 0"),
 }
 
 
-def read(config: Any) -> Config:
-    """Read the configuration from a mapping or an object.
+def parse_config(user_config: Any) -> Config:
+    """Convert a mapping or an object to a validated `Config`.
 
     Raises:
-        ConfigError: a field is missing, unknown or invalid.
+        ConfigError: A field is missing, unknown or invalid.
     """
-    given = _given(config)
-    for name in given:
-        if name not in _NAMES:
-            near = difflib.get_close_matches(str(name), _NAMES, n=1, cutoff=0.6)
-            hint = f"did you mean {near[0]!r}?" if near else f"the fields are {', '.join(_NAMES)}"
+    values = _as_dict(user_config)
+    _check_field_names(values)
+
+    explicit_values = {name: value for name, value in values.items() if value is not None or name in _REQUIRED_FIELDS}
+    config = Config(**explicit_values)
+    _check_values(config)
+    return config
+
+
+def _check_field_names(values: Mapping[str, Any]) -> None:
+    for name in values:
+        if name not in _FIELD_NAMES:
+            suggestions = difflib.get_close_matches(str(name), _FIELD_NAMES, n=1, cutoff=0.6)
+            hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"the fields are {', '.join(_FIELD_NAMES)}"
             raise ConfigError(f"config field {name!r}: there is no such field; {hint}")
-    missing = [name for name in _REQUIRED if name not in given]
-    if missing:
-        raise ConfigError(f"config: missing field{'s' if len(missing) > 1 else ''}: {', '.join(missing)}")
-    parsed = Config(**{name: value for name, value in given.items() if value is not None or name in _REQUIRED})
-    for name, (is_valid, expected) in _CHECKS.items():
-        if not is_valid(getattr(parsed, name)):
-            raise ConfigError(f"config field {name}={getattr(parsed, name)!r}: must be {expected}")
-    if parsed.init_method == "file" and parsed.shared_file_dir is None:
-        raise ConfigError("config field init_method='file': needs shared_file_dir, a folder that all ranks can access")
-    if parsed.cpu and parsed.distributed_backend == "nccl":
+
+    missing_names = [name for name in _REQUIRED_FIELDS if name not in values]
+    if missing_names:
+        noun = "field" if len(missing_names) == 1 else "fields"
+        raise ConfigError(f"config: missing {noun}: {', '.join(missing_names)}")
+
+
+def _check_values(config: Config) -> None:
+    for name, (is_valid, requirement) in _CHECKS.items():
+        value = getattr(config, name)
+        if not is_valid(value):
+            raise ConfigError(f"config field {name}={value!r}: must be {requirement}")
+
+    if config.init_method == "file" and config.shared_file_dir is None:
+        raise ConfigError(
+            "config field init_method='file': needs shared_file_dir, a directory that all ranks can access"
+        )
+    if config.cpu and config.distributed_backend == "nccl":
         raise ConfigError("config fields cpu=True and distributed_backend='nccl': NCCL needs GPUs; use 'gloo'")
-    return parsed
 
 
-def _given(config: Any) -> dict[str, Any]:
+def _as_dict(config: Any) -> dict[str, Any]:
+    """Return the items of a mapping, or the public attributes of an object, including fields defined by its class."""
     if isinstance(config, Mapping):
         return dict(config)
-    own = {name for name in getattr(config, "__dict__", {}) if not name.startswith("_")}
-    inherited = {name for name in _NAMES if hasattr(config, name)}
-    return {name: getattr(config, name) for name in own | inherited}
+    instance_attributes = {name for name in getattr(config, "__dict__", {}) if not name.startswith("_")}
+    known_fields = {name for name in _FIELD_NAMES if hasattr(config, name)}
+    return {name: getattr(config, name) for name in instance_attributes | known_fields}

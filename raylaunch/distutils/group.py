@@ -1,6 +1,7 @@
-"""This process's place in torch's process group, and its device. Without a group it is rank 0 of 1.
+"""Functions with which a training script queries its rank, its world size and its device.
 
-The device is stored in an environment variable, which child processes inherit.
+Without a process group, the process counts as rank 0 with a world size of 1. The assigned device is stored in an
+environment variable, so that child processes inherit it.
 """
 
 from __future__ import annotations
@@ -14,47 +15,56 @@ import torch.distributed as dist
 
 from raylaunch.context import get_context
 
-#: The ranks that take part in a collective; None: all. The default isn't dist.group.WORLD, which would be evaluated
-#: when this module is imported: before the group is formed, or while an earlier one exists.
+#: The process group of a collective, or None for the default process group. `dist.group.WORLD` can't be a default
+#: argument, because it would be evaluated at import time, before the current process group exists.
 Group: TypeAlias = "dist.ProcessGroup | None"
 
 logger = logging.getLogger("raylaunch")
 
-#: The environment variable that holds the assigned device. Existing scripts use this spelling.
+#: The environment variable that stores the assigned device. The misspelling is kept because existing scripts use it.
 CURRENT_DEVICE_STR = "CURRRENT_DEVICE"
 
 
 def initialized() -> bool:
-    """Return whether this process is in a process group."""
+    """Return whether the default process group has been initialised."""
     return bool(dist.is_available() and dist.is_initialized())
 
 
 def get_rank() -> int:
-    """Return this process's global rank; 0 without a process group, even if a launcher has set RANK."""
+    """Return the global rank of this process. Without a process group the result is 0, even if RANK is set."""
     return int(dist.get_rank()) if initialized() else 0
 
 
 def get_world_size() -> int:
-    """Return the number of ranks in the process group; 1 without one, even if a launcher has set WORLD_SIZE."""
+    """Return the number of ranks. Without a process group the result is 1, even if WORLD_SIZE is set."""
     return int(dist.get_world_size()) if initialized() else 1
 
 
 def is_master() -> bool:
-    """Return whether this is global rank 0."""
+    """Return whether this process is global rank 0."""
     return get_rank() == 0
 
 
 def synchronize() -> None:
-    """Wait until all ranks have called this function."""
+    """Wait until all ranks have called this function.
+
+    Example:
+        Let rank 0 download a dataset before any rank reads it::
+
+            if distutils.is_master():
+                download_dataset()
+            distutils.synchronize()
+    """
     if get_world_size() > 1:
         dist.barrier()
 
 
-def size_of(group: Group) -> int:
-    """Return how many ranks take part in a collective.
+def group_size(group: Group) -> int:
+    """Return the number of ranks that take part in a collective on `group`.
 
     Raises:
-        ValueError: this rank doesn't belong to `group`. torch would only log a warning, and return wrong results.
+        ValueError: This rank isn't a member of `group`. In this case torch's collectives would only log a warning and
+            produce wrong results.
     """
     if not initialized():
         if group is not None:
@@ -70,18 +80,22 @@ def size_of(group: Group) -> int:
 
 
 def assign_device_for_local_rank(cpu: bool, local_rank: int) -> None:
-    """Assign the CPU or the GPU `cuda:<local_rank>` to this rank. The GPU becomes torch's current device.
+    """Choose the device that `get_device_for_local_rank` returns. `setup` calls this function for you.
+
+    Args:
+        cpu: Whether to use the CPU instead of a GPU.
+        local_rank: The index of the GPU, which also becomes torch's current device. It is ignored if `cpu` is true.
 
     Raises:
-        RuntimeError: there is no such GPU.
+        RuntimeError: No visible GPU has this index.
     """
     if cpu:
         os.environ[CURRENT_DEVICE_STR] = "cpu"
         return
-    count = torch.cuda.device_count() if torch.cuda.is_available() else 0
-    if not 0 <= local_rank < count:
+    gpu_count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    if not 0 <= local_rank < gpu_count:
         raise RuntimeError(
-            f"cpu=False and local_rank={local_rank}, but this process sees {count} GPUs "
+            f"cpu=False and local_rank={local_rank}, but this process sees {gpu_count} GPUs "
             f"(CUDA_VISIBLE_DEVICES={os.environ.get('CUDA_VISIBLE_DEVICES')!r})"
         )
     torch.cuda.set_device(local_rank)
@@ -89,22 +103,30 @@ def assign_device_for_local_rank(cpu: bool, local_rank: int) -> None:
 
 
 def get_device_for_local_rank() -> str:
-    """Return this rank's device, such as `cuda:1` or `cpu`.
+    """Return this rank's device, such as "cuda:1" or "cpu".
 
-    This is the assigned device, or else the one that raylaunch has given this worker. Without either, it is torch's
-    current GPU, or the CPU if there is none, and a warning is logged.
+    A device that was assigned by `setup` or `assign_device_for_local_rank` takes precedence. The next choice is
+    `Context.device`, if a launcher started the process. Otherwise the function logs a warning and returns torch's
+    current GPU, or the CPU if CUDA is unavailable.
+
+    Example:
+        Move a model to this rank's device::
+
+            model.to(distutils.get_device_for_local_rank())
 
     Raises:
-        ValueError: the variable CURRENT_DEVICE_STR doesn't contain a device.
+        ValueError: The environment variable named by `CURRENT_DEVICE_STR` contains an invalid device.
     """
-    assigned = os.environ.get(CURRENT_DEVICE_STR)
-    if assigned is not None:
-        if assigned.partition(":")[0] not in ("cpu", "cuda"):
-            raise ValueError(f"{CURRENT_DEVICE_STR}={assigned!r} in the environment: must be cpu, cuda or cuda:N")
-        return assigned
+    device = os.environ.get(CURRENT_DEVICE_STR)
+    if device is not None:
+        if device.partition(":")[0] not in ("cpu", "cuda"):
+            raise ValueError(f"{CURRENT_DEVICE_STR}={device!r} in the environment: must be cpu, cuda or cuda:N")
+        return device
+
     context = get_context()
     if context.run_id:
         return context.device
+
     device = f"cuda:{torch.cuda.current_device()}" if torch.cuda.is_available() else "cpu"
     logger.warning("no device has been assigned by setup or assign_device_for_local_rank: using %s", device)
     return device

@@ -1,9 +1,11 @@
-"""Collectives for tensors and numbers.
+"""Collectives with which the ranks exchange tensors, arrays and numbers.
 
-They accept every dtype, memory layout and shape, including 0-d and empty tensors, whatever the backend supports: gloo
-(torch 2.13) refuses 16-bit integers and adds up the bytes of bools, and NCCL accepts only contiguous tensors. Autograd
-doesn't record them. Shapes and dtypes must be the same on all ranks. This isn't checked: with gloo, one rank gets
-garbage and another is aborted. TORCH_DISTRIBUTED_DEBUG=DETAIL makes torch check the sizes.
+These functions accept every dtype, memory layout and shape, including 0-d and empty tensors. To do so, they work around
+the limitations of the backends. In torch 2.13, gloo rejects 16-bit integers and sums booleans as bytes, and NCCL
+accepts only contiguous tensors. Autograd doesn't record these collectives.
+
+All ranks must pass the same shape and dtype, which isn't checked. With gloo, a mismatch gives one rank garbage and
+aborts another rank. Set TORCH_DISTRIBUTED_DEBUG=DETAIL to make torch check the sizes.
 """
 
 from __future__ import annotations
@@ -13,11 +15,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from raylaunch.distutils.group import Group, size_of
+from raylaunch.distutils.group import Group, group_size
 
 try:
     import numpy as np
-except ImportError:  # neither torch nor Ray requires it
+except ImportError:  # NumPy is optional, because neither torch nor Ray requires it.
     np = None  # type: ignore[assignment]
 
 #: No backend can sum these dtypes directly.
@@ -25,7 +27,7 @@ _SUMMED_AS_INT64 = frozenset({torch.bool, torch.int16, torch.uint16, torch.uint3
 
 
 class _CompletedWork(dist.Work):  # type: ignore[misc] # torch's types are not followed
-    """The handle of a collective with a single rank, which is complete at once."""
+    """A work handle that is already complete. An asynchronous collective returns it if there is only one rank."""
 
     def wait(self, timeout: Any = None) -> bool:  # noqa: ARG002 - torch's signature
         return True
@@ -40,30 +42,37 @@ class _CompletedWork(dist.Work):  # type: ignore[misc] # torch's types are not f
 
 
 def broadcast(tensor: torch.Tensor, src: int, group: Group = None, async_op: bool = False) -> dist.Work | None:
-    """Copy rank `src`'s tensor into those of the other ranks.
+    """Copy a tensor from rank `src` to all other ranks, in place.
+
+    Example:
+        Give every rank the random seed of rank 0::
+
+            seed = torch.randint(2**31, (1,), device=device)
+            distutils.broadcast(seed, src=0)
 
     Args:
-        tensor: of the same shape and dtype on all ranks; replaced in place. The group's backend must support its
-            device: NCCL needs a GPU.
-        src: a global rank, also with a subgroup.
-        group: the ranks that take part.
-        async_op: don't wait, but return a handle with `wait()` and `is_completed()`.
+        tensor: The tensor to send or to overwrite. It must have the same shape and dtype on all ranks. With NCCL, it
+            must be on a GPU.
+        src: The global rank of the sender, even if `group` is a subgroup.
+        group: The process group to use, or None for the default process group.
+        async_op: Whether to return without waiting for the broadcast to complete.
 
     Returns:
-        The handle with `async_op`, otherwise None.
+        A work handle with the methods `wait` and `is_completed` if `async_op` is true, and None otherwise.
 
     Raises:
-        ValueError: this rank doesn't belong to `group`; or `async_op` is True and the tensor isn't contiguous.
+        ValueError: This rank isn't a member of `group`, or `async_op` is true and the tensor isn't contiguous.
     """
-    detached = tensor.detach()
-    sent = _materialized(detached)
-    if async_op and sent is not detached:
+    input_view = tensor.detach()
+    buffer = _materialize(input_view)
+    if async_op and buffer is not input_view:
         raise ValueError("async_op=True needs a contiguous tensor: the result would have to be copied back later")
-    if size_of(group) == 1:
+    if group_size(group) == 1:
         return _CompletedWork() if async_op else None
-    handle = dist.broadcast(_bytes_of(sent), src, group=group, async_op=async_op)
-    if sent is not detached:
-        detached.copy_(sent)
+
+    handle = dist.broadcast(_view_as_bytes(buffer), src, group=group, async_op=async_op)
+    if buffer is not input_view:
+        input_view.copy_(buffer)
     return handle
 
 
@@ -73,105 +82,139 @@ def all_reduce(
     average: bool = False,
     device: torch.device | str | int | None = None,
 ) -> Any:
-    """Return the sum over all ranks, element by element, or their average. The result is the same on every rank.
+    """Compute the element-wise sum or average over all ranks. Every rank receives the same result.
+
+    Example:
+        Average a loss tensor, and add up a Python number::
+
+            mean_loss = distutils.all_reduce(loss.detach().clone(), average=True)
+            sample_count = distutils.all_reduce(len(batch), device=device)
 
     Args:
-        data: a tensor, a number, or anything that numpy converts to an array; of the same shape and dtype on all ranks.
-            The sum of bools is whether any is True. Small integers wrap around, as in torch.
-        group: the ranks that take part. An average is divided by their number.
-        average: divide the sum by the number of ranks. Integers and bools give floats: tensors have torch's default
-            dtype, everything else float64.
-        device: the device for the collective, if it isn't that of `data`: NCCL needs a GPU.
+        data: A tensor, a number, or any value that NumPy can convert to an array. It must have the same shape and dtype
+            on all ranks. The sum of booleans is their logical OR. Integers wrap around on overflow, as in torch.
+        group: The process group to use, or None for the default process group.
+        average: Whether to divide the sum by the number of ranks in `group`. The average of integers or booleans has
+            torch's default floating-point dtype if `data` is a tensor, and is float64 otherwise.
+        device: The device on which to communicate. The default is the device of `data`. NCCL requires a GPU.
 
     Returns:
-        For a tensor: `data` itself, which now contains the result, or a copy on `device` if that is another device. The
-        average of integers is always a new tensor, because `data` can't hold it.
-        For a number: a number. For anything else: a numpy array of the same shape, or lists if numpy isn't installed.
-        `data` doesn't change.
+        The result, which has the same shape as `data`.
+
+        A tensor is updated in place and returned. If `device` is a different device, a copy on that device is returned
+        instead. The average of an integer or boolean tensor is always a new tensor, because `data` can't store it.
+
+        Other inputs aren't modified. The result is a number if `data` is a number. Otherwise it is a NumPy array, or
+        nested lists if NumPy isn't installed.
 
     Raises:
-        ValueError: this rank doesn't belong to `group`, or `data` is ragged.
-        TypeError: `data` contains something other than numbers.
+        ValueError: This rank isn't a member of `group`, or `data` contains sequences of unequal lengths.
+        TypeError: `data` contains values that aren't numbers.
     """
-    size = size_of(group)
-    tensor = _tensor_of(data)
-    detached = tensor.detach()
-    # The average of integers doesn't fit into `data`.
-    promoted = average and not (detached.is_floating_point() or detached.is_complex())
-    summed_as = torch.int64 if promoted or detached.dtype in _SUMMED_AS_INT64 else detached.dtype
-    total = _materialized(detached.to(detached.device if device is None else device, summed_as, copy=promoted))
+    size = group_size(group)
+    tensor = _as_tensor(data)
+    input_view = tensor.detach()
+    is_tensor_input = tensor is data
+
+    # An integer tensor can't store an average, so that result needs a new tensor.
+    is_integral = not (input_view.is_floating_point() or input_view.is_complex())
+    is_integer_average = average and is_integral
+    needs_int64 = is_integer_average or input_view.dtype in _SUMMED_AS_INT64
+    sum_dtype = torch.int64 if needs_int64 else input_view.dtype
+    sum_device = input_view.device if device is None else device
+
+    total = _materialize(input_view.to(sum_device, sum_dtype, copy=is_integer_average))
     if size > 1:
         dist.all_reduce(total, group=group)
-    if promoted:
-        total = total.to(torch.get_default_dtype() if tensor is data else torch.float64) / size
-        return total if tensor is data else _to_python(total)
+
+    if is_integer_average:
+        float_dtype = torch.get_default_dtype() if is_tensor_input else torch.float64
+        total = total.to(float_dtype) / size
+        return total if is_tensor_input else _to_number_or_array(total)
+
     if average:
         total /= size
-    if total is not detached:
-        detached.copy_(total)
-    if tensor is not data:
-        return _to_python(detached)
+    if total is not input_view:
+        input_view.copy_(total)
+    if not is_tensor_input:
+        return _to_number_or_array(input_view)
     return tensor if tensor.device == total.device else tensor.to(total.device)
 
 
 def all_gather(data: Any, group: Group = None, device: torch.device | str | int | None = None) -> list[Any]:
-    """Return the data of all ranks, in rank order, on every rank.
+    """Collect a tensor, array or number from each rank on every rank.
+
+    Example:
+        Combine embeddings of shape `(batch, dim)` into the shape `(world_size * batch, dim)`::
+
+            all_embeddings = torch.cat(distutils.all_gather(embeddings))
 
     Args:
-        data: a tensor, a number, or anything that numpy converts to an array; of the same shape and dtype on all ranks.
-            Use `all_gather_objects` if the shapes differ.
-        group: the ranks that take part.
-        device: the device for the collective, if it isn't that of `data`: NCCL needs a GPU.
+        data: A tensor, a number, or any value that NumPy can convert to an array. It must have the same shape and dtype
+            on all ranks. Use `all_gather_objects` if the shapes differ.
+        group: The process group to use, or None for the default process group.
+        device: The device on which to communicate. The default is the device of `data`. NCCL requires a GPU.
 
     Returns:
-        A list of copies, also with a single rank: tensors on `device` if `data` is a tensor, otherwise numpy arrays,
-        which are 0-d for numbers. If numpy isn't installed: numbers or lists.
+        A list with a copy of each rank's data, in rank order, even if there is only one rank. If `data` is a tensor,
+        the items are tensors on `device`. Otherwise they are NumPy arrays (0-d for numbers), or numbers and lists if
+        NumPy isn't installed.
 
     Raises:
-        ValueError: this rank doesn't belong to `group`, or `data` is ragged.
-        TypeError: `data` contains something other than numbers.
+        ValueError: This rank isn't a member of `group`, or `data` contains sequences of unequal lengths.
+        TypeError: `data` contains values that aren't numbers.
     """
-    size = size_of(group)
-    tensor = _tensor_of(data)
-    sent = _materialized(tensor.detach().to(tensor.device if device is None else device))
+    size = group_size(group)
+    tensor = _as_tensor(data)
+    if device is None:
+        device = tensor.device
+    buffer = _materialize(tensor.detach().to(device))
+
     if size == 1:
-        gathered = [sent.clone()]
+        tensors = [buffer.clone()]
     else:
-        own = _bytes_of(sent)
-        parts = [torch.empty_like(own) for _ in range(size)]
-        dist.all_gather(parts, own, group=group)
-        gathered = [part.view(sent.dtype).reshape(sent.shape) for part in parts]
-    return gathered if tensor is data else [_array_of(one) for one in gathered]
+        local_bytes = _view_as_bytes(buffer)
+        bytes_by_rank = [torch.empty_like(local_bytes) for _ in range(size)]
+        dist.all_gather(bytes_by_rank, local_bytes, group=group)
+        tensors = [rank_bytes.view(buffer.dtype).reshape(buffer.shape) for rank_bytes in bytes_by_rank]
+
+    if tensor is data:
+        return tensors
+    return [_to_array(rank_tensor) for rank_tensor in tensors]
 
 
-def _tensor_of(data: Any) -> torch.Tensor:
-    """Return `data` if it is a tensor, otherwise a new tensor with numpy's dtype: int64, float64, ..."""
+def _as_tensor(data: Any) -> torch.Tensor:
+    """Return a tensor unchanged, or copy other data into a new tensor with the dtype that NumPy would choose."""
     if isinstance(data, torch.Tensor):
         return data
     if np is None:
         tensor = torch.tensor(data)
-        wide = {torch.float32: torch.float64, torch.complex64: torch.complex128}.get(tensor.dtype)
-        return tensor if wide is None else torch.tensor(data, dtype=wide)
-    array = np.asarray(data)  # torch supports neither negative strides nor the other byte order
-    return torch.from_numpy(array.astype(array.dtype.newbyteorder("="), order="C"))
+        double_dtype = {torch.float32: torch.float64, torch.complex64: torch.complex128}.get(tensor.dtype)
+        return tensor if double_dtype is None else torch.tensor(data, dtype=double_dtype)
+
+    # torch supports neither negative strides nor a non-native byte order.
+    array = np.asarray(data)
+    native_dtype = array.dtype.newbyteorder("=")
+    return torch.from_numpy(array.astype(native_dtype, order="C"))
 
 
-def _array_of(tensor: torch.Tensor) -> Any:
-    """Convert a tensor to a numpy array; without numpy, to a number or to nested lists."""
+def _to_array(tensor: torch.Tensor) -> Any:
+    """Convert a tensor to a NumPy array, or to a number or nested lists if NumPy isn't installed."""
     return tensor.tolist() if np is None else tensor.cpu().numpy()
 
 
-def _to_python(tensor: torch.Tensor) -> Any:
-    """Convert a tensor to a number or an array."""
-    return _array_of(tensor) if tensor.dim() else tensor.item()
+def _to_number_or_array(tensor: torch.Tensor) -> Any:
+    """Convert a 0-d tensor to a number, and any other tensor to an array."""
+    return _to_array(tensor) if tensor.dim() else tensor.item()
 
 
-def _materialized(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the tensor contiguous and with lazy conjugation and negation resolved. Copies only if necessary."""
+def _materialize(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a contiguous tensor without lazy conjugation or negation. The tensor is copied only if necessary."""
     return tensor.contiguous().resolve_conj().resolve_neg()
 
 
-def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+def _view_as_bytes(tensor: torch.Tensor) -> torch.Tensor:
     """Return the memory of a contiguous tensor as bytes, which every backend can send."""
-    flat = tensor.as_strided((tensor.numel(),), (1,))  # reshape would keep an odd stride of a single element
-    return flat.view(torch.uint8)
+    # A tensor with one element can have any stride. `reshape` would keep that stride, but `view` needs a stride of 1.
+    flat_view = tensor.as_strided((tensor.numel(),), (1,))
+    return flat_view.view(torch.uint8)

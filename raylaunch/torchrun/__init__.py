@@ -1,13 +1,19 @@
-"""torchrun on Ray: its command line, and the API of torch.distributed.launcher.
+"""Replacements for the torchrun executable and for `torch.distributed.launcher` that launch on a Ray cluster.
 
     from raylaunch.torchrun import LaunchConfig, elastic_launch  # instead of torch.distributed.launcher.api
 
-    results = elastic_launch(LaunchConfig(min_nodes=1, max_nodes=4, nproc_per_node=8), train)("s3://...")
+    config = LaunchConfig(min_nodes=1, max_nodes=4, nproc_per_node=8)
+    results = elastic_launch(config, train)("s3://...")
 
-`options` defines the options and `parser` parses them. `plan` turns them into a plan, with the help of `entry`,
-`rendezvous_options` and `values`. `execution` adds what depends on the cluster, and runs the plan.
-`run_command` is the command, `launcher_api` the API. The API needs torch and the command doesn't, so the API's names
-are imported on first use.
+There are two front ends. `run_command.py` implements `raylaunch run`, and `launcher_api.py` implements the Python API.
+Both run in the process that the user starts, which this package calls the launcher. A launch has four stages:
+
+1. `parser.py` parses the command line, using the option tables in `options.py`. The Python API skips this stage.
+2. The settings are validated and collected in a `Plan` (`plan.py`), without contacting the cluster.
+3. `execution.py` connects to Ray, determines the number of workers per node, and starts the run.
+4. If the run fails, `failure.py` reports the failure in torchrun's formats.
+
+The Python API needs torch, but `raylaunch run` doesn't. The names of the API are therefore imported on first use.
 """
 
 from __future__ import annotations

@@ -1,7 +1,12 @@
-"""Several launchers with one run id, as torchrun starts one on every node: one launches the run, the others follow it.
+"""Lets several launchers with the same run id share one run.
 
-A launcher that follows a run waits until the run's coordinator is gone. Then it reads the exit code that the first
-launcher has written to Ray's key-value store, which has no public API in 2.60.
+Job scripts written for torchrun start the same command line on every node, but raylaunch needs only one launcher. The
+first launcher to claim the run id becomes the driver. The other launchers become *followers*, which start no workers
+and only wait for the run to finish (see `launch_or_follow` in `execution.py`).
+
+When the run has finished, the driver stores its exit code and the run's outcome in Ray's key-value store, which has no
+public API in Ray 2.60. A follower waits until the coordinator has exited and then reads these values, so that all
+launchers exit with the same code.
 """
 
 from __future__ import annotations
@@ -28,111 +33,142 @@ from raylaunch.result import RunResult
 
 logger = logging.getLogger("raylaunch")
 
-#: How long to wait for the launcher's exit code after the end of its run, in seconds.
-END_RECORD_TIMEOUT = 15.0
-#: Maximum size of the result that is stored for other launchers, in bytes. Ray's GCS keeps it in memory.
-OUTCOME_BYTES = 10_000_000
-#: After calls to the coordinator have failed for this many seconds, the run is over. Ray 2.60 restarts it in 1.7 s.
-RESTART_SECONDS = 5.0
-#: How long a node may take to return its clock's time, in seconds. It may have to start a process first.
-CLOCK_SECONDS = 60.0
+#: How long a follower waits for the driver's exit code after the coordinator has exited, in seconds.
+COMPLETION_TIMEOUT = 15.0
+#: The maximum size of the pickled outcome that is stored for followers. Ray's GCS keeps the outcome in memory.
+MAX_OUTCOME_BYTES = 10_000_000
+#: A follower considers the run finished if the coordinator doesn't respond for this many seconds. Ray 2.60 restarts a
+#: crashed coordinator in 1.7 s.
+COORDINATOR_RESTART_TIMEOUT = 5.0
+#: The timeout for reading the clock of another node, in seconds. Ray may first have to start a process on that node.
+CLOCK_TIMEOUT = 60.0
 
 
 @dataclass(frozen=True)
-class End:
-    """The end of a run, as its launcher has stored it."""
+class RunCompletion:
+    """The record that a driver stores for its followers when a run has finished."""
 
-    #: The launcher's exit code.
+    #: The exit code of the driver.
     code: int
-    #: The time of the end, by the monotonic clock of the launcher's node.
+    #: The time at which the run finished, in seconds on the monotonic clock of the driver's node.
     at: float
+    #: The id of the driver's node.
     node: str
 
-    def is_foreign(self) -> bool:
-        """Return whether this process took no part in the run. If it did, its next launch with this id is a new run."""
-        return self not in _TAKEN_PART
+    def involved_this_process(self) -> bool:
+        """Return whether this process launched or followed the run."""
+        return self in _participated_completions
 
     def age(self) -> float:
-        """Return how many seconds ago the run ended; infinity if the node is gone."""
-        there = NodeAffinitySchedulingStrategy(self.node, soft=False)
-        clock: Any = ray.remote(_clock)
+        """Return the number of seconds since the run finished, or infinity if the driver's node is unavailable.
+
+        The clocks of different hosts aren't comparable, so a Ray task reads the current time on the driver's node.
+        """
+        on_driver_node = NodeAffinitySchedulingStrategy(self.node, soft=False)
+        clock_task: Any = ray.remote(_read_clock)
         try:
-            now: float = ray.get(clock.options(num_cpus=0, scheduling_strategy=there).remote(), timeout=CLOCK_SECONDS)
+            time_ref = clock_task.options(num_cpus=0, scheduling_strategy=on_driver_node).remote()
+            now: float = ray.get(time_ref, timeout=CLOCK_TIMEOUT)
         except ray.exceptions.RayError:
             return math.inf
         return now - self.at
 
 
-#: The ends of runs that this process has launched or followed.
-_TAKEN_PART: set[End] = set()
+#: The completion records of the runs that this process has launched or followed.
+_participated_completions: set[RunCompletion] = set()
 
 
-def record_end(run_id: str, code: int, outcome: RunResult | BaseException) -> None:
-    """Store the launcher's exit code and the run's result or exception for the launchers that follow it."""
-    with contextlib.suppress(Exception):  # without Ray, no launcher follows the run
-        end = End(code, time.monotonic(), ray.get_runtime_context().get_node_id())
-        note = json.dumps(asdict(end)).encode()
-        ray_private.put(outcome_key(run_id), _packed(outcome), NAMESPACE)
-        ray_private.put(end_key(run_id), note, NAMESPACE)
-        _TAKEN_PART.add(end)
+def record_completion(run_id: str, code: int, outcome: RunResult | BaseException) -> None:
+    """Store the driver's exit code and the run's result or exception, so that followers can read them."""
+    with contextlib.suppress(Exception):  # If the cluster is gone, there are no followers to inform.
+        completion = RunCompletion(code=code, at=time.monotonic(), node=ray.get_runtime_context().get_node_id())
+        completion_json = json.dumps(asdict(completion)).encode()
+        ray_private.put(outcome_key(run_id), _pickle_outcome(outcome), NAMESPACE)
+        ray_private.put(end_key(run_id), completion_json, NAMESPACE)
+        _participated_completions.add(completion)
 
 
-def _packed(outcome: RunResult | BaseException) -> bytes:
-    known = isinstance(outcome, (RunResult, RunFailedError))
-    data: bytes = ray.cloudpickle.dumps(outcome if known else repr(outcome))  # other exceptions may not be picklable
-    if len(data) > OUTCOME_BYTES and isinstance(outcome, RunResult):
+def _pickle_outcome(outcome: RunResult | BaseException) -> bytes:
+    """Pickle the result or exception of a run, omitting its largest part if it exceeds `MAX_OUTCOME_BYTES`."""
+    # An arbitrary exception may not be picklable, so only its repr is stored.
+    is_picklable = isinstance(outcome, (RunResult, RunFailedError))
+    data: bytes = ray.cloudpickle.dumps(outcome if is_picklable else repr(outcome))
+
+    if len(data) > MAX_OUTCOME_BYTES and isinstance(outcome, RunResult):
         logger.warning("the ranks' values take %d bytes: launchers on other nodes get None instead", len(data))
         data = ray.cloudpickle.dumps(replace(outcome, values=(None,) * len(outcome)))
-    if len(data) > OUTCOME_BYTES and isinstance(outcome, RunFailedError):  # thousands of tracebacks
-        shorter = copy.copy(outcome)
-        shorter.failures = {}
-        data = ray.cloudpickle.dumps(shorter)
+    # The failures of a large run can contain thousands of tracebacks.
+    if len(data) > MAX_OUTCOME_BYTES and isinstance(outcome, RunFailedError):
+        trimmed_error = copy.copy(outcome)
+        trimmed_error.failures = {}
+        data = ray.cloudpickle.dumps(trimmed_error)
     return data
 
 
-def outcome_of(run_id: str) -> Any:
-    """Return the outcome of the last run with this id: a RunResult, a RunFailedError, or another exception's repr."""
-    found = ray_private.get(outcome_key(run_id), NAMESPACE)
-    return ray.cloudpickle.loads(found) if found else None
+def load_outcome(run_id: str) -> Any:
+    """Return the outcome of the latest run with this id, or None if no outcome is stored.
 
-
-def last_end(run_id: str) -> End | None:
-    """Return the end of the last run with this id, or None."""
-    found = ray_private.get(end_key(run_id), NAMESPACE)
-    return End(**json.loads(found)) if found else None
-
-
-def follow(run_id: str, before: End | None) -> int | None:
-    """Wait until the run is over. Return its launcher's exit code, or None if the launcher was killed.
-
-    `before`: the value of `last_end` while the run was in progress.
+    The outcome is a `RunResult`, a `RunFailedError`, or the repr of any other exception.
     """
+    data = ray_private.get(outcome_key(run_id), NAMESPACE)
+    return ray.cloudpickle.loads(data) if data else None
+
+
+def last_completion(run_id: str) -> RunCompletion | None:
+    """Return the completion record of the latest finished run with this id, or None if no such run has finished."""
+    data = ray_private.get(end_key(run_id), NAMESPACE)
+    return RunCompletion(**json.loads(data)) if data else None
+
+
+def follow(run_id: str, previous_completion: RunCompletion | None) -> int | None:
+    """Wait for a run that another launcher has started, and return that launcher's exit code.
+
+    Args:
+        run_id: The id of the run.
+        previous_completion: The record of an earlier run with the same id, if there was such a run. That record remains
+            in the store until the current run replaces it.
+
+    Returns:
+        The exit code, or None if the other launcher didn't store its exit code, probably because it was killed.
+    """
+    _wait_for_coordinator_exit(run_id)
+
+    # Ray can't notify a client when a key changes, so poll the store.
+    deadline = time.monotonic() + COMPLETION_TIMEOUT
+    completion = last_completion(run_id)
+    while completion == previous_completion and time.monotonic() < deadline:
+        time.sleep(0.1)
+        completion = last_completion(run_id)
+
+    if completion is None or completion == previous_completion:
+        return None
+    _participated_completions.add(completion)
+    return completion.code
+
+
+def _wait_for_coordinator_exit(run_id: str) -> None:
+    """Block until the coordinator of a run has exited and isn't being restarted."""
     while True:
         try:
             coordinator = ray.get_actor(actor_name(run_id), namespace=NAMESPACE)
-            coordinator.over.remote().future().result()  # ray.get (2.60) would turn a signal's exit code into 1
-        except ValueError:  # the coordinator is gone
-            break
+            # If a signal interrupted `ray.get`, Ray 2.60 would change this process's exit code to 1. Waiting on a
+            # future avoids that.
+            coordinator.over.remote().future().result()
+        except ValueError:  # No actor has this name anymore.
+            return
         except ray.exceptions.RayActorError:
-            if not _comes_back(run_id):
-                break
-    until = time.monotonic() + END_RECORD_TIMEOUT
-    while (end := last_end(run_id)) == before and time.monotonic() < until:
-        time.sleep(0.1)  # Ray has no notification for changes of a key
-    if end is None or end == before:
-        return None
-    _TAKEN_PART.add(end)
-    return end.code
+            if not _coordinator_recovers(run_id):
+                return
 
 
-def _clock() -> float:
+def _read_clock() -> float:
     return time.monotonic()
 
 
-def _comes_back(run_id: str) -> bool:
-    """Return whether a coordinator that doesn't answer is restarted within `RESTART_SECONDS`."""
-    until = time.monotonic() + RESTART_SECONDS
-    while time.monotonic() < until:
+def _coordinator_recovers(run_id: str) -> bool:
+    """Wait up to `COORDINATOR_RESTART_TIMEOUT` for the coordinator to respond again, and return whether it did."""
+    deadline = time.monotonic() + COORDINATOR_RESTART_TIMEOUT
+    while time.monotonic() < deadline:
         try:
             coordinator = ray.get_actor(actor_name(run_id), namespace=NAMESPACE)
             ray.get(coordinator.status.remote(), timeout=1.0)

@@ -1,4 +1,7 @@
-"""Determines what each rank runs, from a command line or from an entrypoint of the launcher API."""
+"""Builds the `RankCommand`, which specifies the script, module, executable or function that each rank runs.
+
+`plan.py` builds it from a parsed command line, and `launcher_api.py` builds it from an entrypoint.
+"""
 
 from __future__ import annotations
 
@@ -14,81 +17,101 @@ from raylaunch.plugins.latest_checkpoint.placeholder import patterns_in
 
 Entrypoint = Callable[..., Any] | str | None
 
-LOCAL_RANK = "${local_rank}"
+#: In the arguments of a script, this text is replaced by the local rank.
+LOCAL_RANK_PLACEHOLDER = "${local_rank}"
 #: Extensions of the files that the Python interpreter can run.
-PYTHON_FILES = (".py", ".pyw", ".pyc", ".pyz", ".zip")
+PYTHON_EXTENSIONS = (".py", ".pyw", ".pyc", ".pyz", ".zip")
 
 
-def command_of(chosen: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> RankCommand:
-    """Return the command of each rank, by torchrun's rules (torch 2.13, config_from_args).
+def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> RankCommand:
+    """Return the `RankCommand` for a parsed command line, following `config_from_args` in torch 2.13.
 
-    Raises `ConfigError`.
+    Raises:
+        ConfigError: The options contradict each other, or the program or an argument is invalid.
     """
-    launch_style = hasattr(chosen, "use_env")
-    local_rank = launch_style and not chosen.use_env
-    program, args = chosen.training_script, tuple(chosen.training_script_args)
-    patterns_in(args)  # refuses malformed placeholders
-    if chosen.no_python and local_rank:
+    # Only the parser of `python -m raylaunch.launch` has the --use-env option.
+    launch_style = hasattr(args, "use_env")
+    pass_local_rank = launch_style and not args.use_env
+    program = args.training_script
+    script_args = tuple(args.training_script_args)
+
+    patterns_in(script_args)  # This raises ConfigError for a malformed {latest:GLOB} placeholder.
+    if args.no_python and pass_local_rank:
         raise ConfigError("When using the '--no-python' flag, you must also set the '--use-env' flag.")
-    if chosen.no_python and chosen.module and not chosen.run_path:
+    if args.no_python and args.module and not args.run_path:
         raise ConfigError("Don't use both the '--no-python' flag and the '--module' flag at the same time.")
-    if chosen.run_path:
+
+    if args.run_path:
         entry = Entry.RUN_PATH
-    elif chosen.no_python:
+    elif args.no_python:
         entry = Entry.PROGRAM
-    elif chosen.module:
+    elif args.module:
         entry = Entry.MODULE
     elif launch_style and not _is_python(program, cwd):
-        entry, local_rank = Entry.PROGRAM, False
+        entry = Entry.PROGRAM
+        pass_local_rank = False
     else:
         entry = Entry.SCRIPT
-    if local_rank:
-        args = (f"--local-rank={LOCAL_RANK}", *args)
+    if pass_local_rank:
+        script_args = (f"--local-rank={LOCAL_RANK_PLACEHOLDER}", *script_args)
+
     interpreter = environ.get("PYTHON_EXEC")
     if interpreter and entry in (Entry.SCRIPT, Entry.MODULE):
-        module = ("-m",) if entry is Entry.MODULE else ()
-        entry, program, args = Entry.PROGRAM, interpreter, ("-u", *module, program, *args)
+        module_flag = ("-m",) if entry is Entry.MODULE else ()
+        script_args = ("-u", *module_flag, program, *script_args)
+        program = interpreter
+        entry = Entry.PROGRAM
+
     if "\0" in program or not program:
         raise ConfigError(f"{program!r} is not the name of a program")
     return RankCommand(
         entry,
         program,
-        args,
+        script_args,
         cwd=cwd,
-        fresh_interpreter=chosen.no_preload,
-        role=chosen.role,
-        master_port=_master_port(chosen),
-        numa_binding=chosen.numa_binding or "",
+        fresh_interpreter=args.no_preload,
+        role=args.role,
+        master_port=_master_port(args),
+        numa_binding=args.numa_binding or "",
     )
 
 
-def _master_port(chosen: argparse.Namespace) -> int:
-    """Return the --master-port; 0 where torchrun (2.13) ignores the option. Raises `ConfigError`."""
-    port = chosen.master_port or 0
-    if not 0 <= port < 1 << 16:
+def _master_port(args: argparse.Namespace) -> int:
+    """Return the value of --master-port, or 0 (any free port) if torchrun 2.13 would ignore the option."""
+    port = args.master_port or 0
+    if not 0 <= port <= 65535:
         raise ConfigError(f"--master-port={port}: must be a port, from 1 to 65535")
-    return port if chosen.rdzv_backend == "static" and not chosen.rdzv_endpoint and not chosen.standalone else 0
+    is_static_rendezvous = args.rdzv_backend == "static" and not args.rdzv_endpoint and not args.standalone
+    return port if is_static_rendezvous else 0
 
 
 def _is_python(path: str, cwd: str) -> bool:
-    """Return whether Python can run this path, judged by its name. A folder may have a __main__.py."""
-    return path.endswith(PYTHON_FILES) or os.path.isdir(os.path.join(cwd, path))
+    """Return whether a path has a Python extension, or is a directory and so may contain a `__main__.py`."""
+    return path.endswith(PYTHON_EXTENSIONS) or os.path.isdir(os.path.join(cwd, path))
 
 
-def command_for(entrypoint: Entrypoint, args: Sequence[Any]) -> RankCommand:
-    """Return the command of each rank for an entrypoint of the launcher API. Raises `ConfigError`."""
+def command_from_entrypoint(entrypoint: Entrypoint, args: Sequence[Any]) -> RankCommand:
+    """Return the `RankCommand` for the entrypoint and the arguments of `elastic_launch`.
+
+    Raises:
+        ConfigError: The entrypoint or an argument is invalid.
+    """
     if callable(entrypoint):
-        return RankCommand(Entry.FUNCTION, getattr(entrypoint, "__qualname__", type(entrypoint).__qualname__))
+        name = getattr(entrypoint, "__qualname__", type(entrypoint).__qualname__)
+        return RankCommand(Entry.FUNCTION, name)
     if not isinstance(entrypoint, str) or not entrypoint:
         raise ConfigError(f"entrypoint={entrypoint!r}: must be a function, or the name of a program")
-    texts = tuple(str(arg) for arg in args)
-    patterns_in(texts)  # refuses malformed placeholders
+
+    string_args = tuple(str(arg) for arg in args)
+    patterns_in(string_args)  # This raises ConfigError for a malformed {latest:GLOB} placeholder.
     if entrypoint != sys.executable:
-        return RankCommand(Entry.PROGRAM, entrypoint, texts)
-    # The program is this Python interpreter: name the script itself, so that ranks can be forked with torch imported.
-    script = texts[1:] if texts[:1] == ("-u",) else texts
-    if script[:1] == ("-m",) and len(script) > 1:
-        return RankCommand(Entry.MODULE, script[1], script[2:])
-    if script and not script[0].startswith("-"):
-        return RankCommand(Entry.SCRIPT, script[0], script[1:])
-    return RankCommand(Entry.PROGRAM, entrypoint, texts)
+        return RankCommand(Entry.PROGRAM, entrypoint, string_args)
+
+    # The entrypoint is the current Python interpreter. Extract the script or module from its arguments, so that the
+    # ranks can be forked from a process that has already imported torch.
+    python_args = string_args[1:] if string_args[:1] == ("-u",) else string_args
+    if python_args[:1] == ("-m",) and len(python_args) > 1:
+        return RankCommand(Entry.MODULE, python_args[1], python_args[2:])
+    if python_args and not python_args[0].startswith("-"):
+        return RankCommand(Entry.SCRIPT, python_args[0], python_args[1:])
+    return RankCommand(Entry.PROGRAM, entrypoint, string_args)

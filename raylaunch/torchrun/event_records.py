@@ -1,4 +1,8 @@
-"""torch's elastic events (2.13): records the end of a run with the event handler that the user has chosen."""
+"""Reports the outcome of a run through `torch.distributed.elastic.events`, as torchrun 2.13 does.
+
+The launcher records these events for monitoring tools that were written for torchrun. They are unrelated to the events
+of raylaunch's coordinator.
+"""
 
 from __future__ import annotations
 
@@ -16,23 +20,25 @@ if TYPE_CHECKING:
     from raylaunch.result import RunResult
     from raylaunch.torchrun.plan import Plan
 
-#: torch's default handler, which does nothing. Programs may still replace `events.record`, or listen to its logger.
-DEFAULT = "null"
+#: torch's default handler, which discards events. Events are still recorded with this handler, because a program may
+#: patch `events.record` or listen to its logger.
+DEFAULT_HANDLER = "null"
 
 
-class Reporter:
-    """Records the end of one run.
+class ElasticEventRecorder:
+    """Records torch's elastic events for the outcome of one run.
 
-    Raises `ConfigError` for a handler that torch doesn't know.
+    Raises:
+        ConfigError: torch doesn't know the event log handler that the plan names.
     """
 
-    def __init__(self, asked: Plan) -> None:
-        self._handler = asked.event_log_handler
-        self._role = asked.command.role
-        self._entry_point = asked.command.target
-        self._run_id = asked.run_id or ""
-        self._began = time.monotonic()
-        if self._handler != DEFAULT:
+    def __init__(self, plan: Plan) -> None:
+        self._handler = plan.event_log_handler
+        self._role = plan.command.role
+        self._entry_point = plan.command.target
+        self._run_id = plan.run_id or ""
+        self._started_at = time.monotonic()
+        if self._handler != DEFAULT_HANDLER:
             from torch.distributed.elastic.events import get_logging_handler
 
             try:
@@ -40,50 +46,68 @@ class Reporter:
             except KeyError:
                 raise ConfigError(f"--event-log-handler={self._handler}: torch has no such handler") from None
 
-    def succeeded(self, result: RunResult) -> None:
-        """Record that every rank has succeeded."""
+    def record_success(self, result: RunResult) -> None:
+        """Record a SUCCEEDED event for each rank, and another for the launcher."""
         self._run_id = result.run_id
         for rank in range(result.world_size):
             self._record("SUCCEEDED", rank=rank, world_size=result.world_size, restarts=result.restarts)
         self._record("SUCCEEDED", world_size=result.world_size, restarts=result.restarts)
 
-    def failed(self, error: BaseException) -> None:
-        """Record the ranks that failed, or the launcher's own error if no rank did."""
+    def record_failure(self, error: BaseException) -> None:
+        """Record a FAILED event for each failed rank, or for the launcher if no rank failed."""
         if not isinstance(error, RunFailedError) or not error.failures:
             self._record("FAILED", raw_error="".join(traceback.format_exception(error)))
             return
         self._run_id = error.run_id
         for rank, failure in error.failures.items():
-            raw = json.dumps(error_data(error, failure))
-            code, pid, local = process_exit_code(failure), failure.pid, failure.local_rank
-            self._record("FAILED", rank=rank, raw_error=raw, exit_code=code, worker_pid=pid, local_rank=local)
-        self._record("SUCCEEDED")  # as torch does: its agent has succeeded, even if the ranks failed
+            self._record(
+                "FAILED",
+                rank=rank,
+                raw_error=json.dumps(error_data(error, failure)),
+                exit_code=process_exit_code(failure),
+                worker_pid=failure.pid,
+                local_rank=failure.local_rank,
+            )
+        # torch reports that its elastic agent has succeeded even if the ranks have failed, so do the same here.
+        self._record("SUCCEEDED")
 
-    def _record(self, state: str, *, rank: int | None = None, raw_error: str | None = None, **known: Any) -> None:
-        if self._handler == DEFAULT and "torch" not in sys.modules:
-            return  # nothing can listen before torch is imported, and importing it takes 1.5 s
+    def _record(self, state: str, *, rank: int | None = None, raw_error: str | None = None, **details: Any) -> None:
+        """Record an event for a rank. If `rank` is None, the event is for the launcher, which torch calls the agent."""
+        if self._handler == DEFAULT_HANDLER and "torch" not in sys.modules:
+            return  # No listener can exist before torch is imported, and importing torch takes 1.5 s.
         from torch.distributed.elastic import events
         from torch.distributed.elastic.agent.server import api as agent
 
-        worker = {} if rank is None else {"role_rank": [rank], "role_world_size": [known.get("world_size")]}
-        worker |= {key: [known[key]] for key in ("local_rank", "exit_code", "worker_pid") if key in known}
+        worker_metadata: dict[str, list[Any]] = {}
+        if rank is not None:
+            worker_metadata["role_rank"] = [rank]
+            worker_metadata["role_world_size"] = [details.get("world_size")]
+        for key in ("local_rank", "exit_code", "worker_pid"):
+            if key in details:
+                worker_metadata[key] = [details[key]]
+
         metadata = {
             "run_id": self._run_id,
             "global_rank": rank,
             "group_rank": None,
-            "worker_id": None if rank is None else str(known.get("worker_pid", "")),
+            "worker_id": None if rank is None else str(details.get("worker_pid", "")),
             "role": self._role,
             "hostname": socket.gethostname(),
             "state": state,
-            "total_run_time": int(time.monotonic() - self._began),
+            "total_run_time": int(time.monotonic() - self._started_at),
             "rdzv_backend": "ray",
             "raw_error": raw_error,
-            "metadata": json.dumps({"group_world_size": None, "entry_point": self._entry_point, **worker}),
-            "agent_restarts": known.get("restarts"),
+            "metadata": json.dumps({"group_world_size": None, "entry_point": self._entry_point, **worker_metadata}),
+            "agent_restarts": details.get("restarts"),
             "duration_ms": None,
         }
-        # torch's launcher and agent call `record` by these names, and programs may replace either.
-        record, source = events.record, events.EventSource.AGENT
-        if rank is not None:
-            record, source = agent.record, events.EventSource.WORKER
-        record(events.Event(f"torchelastic.worker.status.{state}", source, metadata=metadata), self._handler)
+
+        # Look up `record` in the same module as torch does for each source, because a program may patch either name.
+        if rank is None:
+            record = events.record
+            source = events.EventSource.AGENT
+        else:
+            record = agent.record
+            source = events.EventSource.WORKER
+        event = events.Event(f"torchelastic.worker.status.{state}", source, metadata=metadata)
+        record(event, self._handler)

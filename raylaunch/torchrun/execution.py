@@ -1,6 +1,11 @@
-"""Runs a plan, for the command and the API: connects to Ray, determines the run's size, and launches it.
+"""Executes a `Plan` in the launcher process, for both `raylaunch run` and `elastic_launch`.
 
-Meanwhile, each signal that ends a launcher raises an exception, which stops the run before the process ends.
+`launch` connects to Ray, resolves the options that depend on the cluster, and calls back into the front end. The front
+end uses `launch_or_follow` to find out whether another launcher has already started the same run. If not, `run_command`
+or `run_function` hands the run over to the driver.
+
+During a launch, the signals listed in --signals-to-handle raise an exception in the main thread. The exception unwinds
+the driver, which stops the workers before the process exits.
 """
 
 from __future__ import annotations
@@ -15,7 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raylaunch.core.driver.console_logging import announce
 from raylaunch.core.driver.signals import forwarded, one_request
@@ -24,62 +29,70 @@ from raylaunch.options import Options, RunOptions, random_id
 from raylaunch.plugins import PLUGINS
 from raylaunch.result import RunResult
 from raylaunch.torchrun.failure import exit_code
-from raylaunch.torchrun.plan import Plan, settled, size_for
+from raylaunch.torchrun.plan import Plan, explicit_size, size_for
 
-#: When this launcher was started, on this machine's monotonic clock.
-_STARTED = time.monotonic()
+if TYPE_CHECKING:
+    from raylaunch.torchrun.attach import RunCompletion
 
-
-class Stopped(SystemExit):
-    """Raised when a signal ends the launcher. The exit code is 128 + the signal's number."""
-
-    def __init__(self, number: int) -> None:
-        super().__init__(128 + number)
-        self.name = signal_name(number)
+#: The time at which this launcher started, in seconds on the host's monotonic clock.
+_LAUNCHER_STARTED_AT = time.monotonic()
 
 
-def interrupt(number: int) -> BaseException:
-    """Return the command's exception for a signal: KeyboardInterrupt for Ctrl-C, `Stopped` for any other."""
-    return KeyboardInterrupt() if number == signal.SIGINT else Stopped(number)
+class SignalExit(SystemExit):
+    """Raised when the launcher receives a terminating signal. The exit code is 128 plus the signal number."""
+
+    def __init__(self, signal_number: int) -> None:
+        super().__init__(128 + signal_number)
+        self.name = signal_name(signal_number)
+
+
+def exception_for_signal(signal_number: int) -> BaseException:
+    """Return the exception that `raylaunch run` raises when it receives a signal."""
+    return KeyboardInterrupt() if signal_number == signal.SIGINT else SignalExit(signal_number)
 
 
 @contextlib.contextmanager
 def raise_on_signals(
-    numbers: Sequence[signal.Signals], exception_for: Callable[[int], BaseException] = interrupt
+    signals: Sequence[signal.Signals], exception_for: Callable[[int], BaseException] = exception_for_signal
 ) -> Iterator[Callable[[], None]]:
-    """Within the block, make these signals raise what `exception_for` returns. Only works on the main thread.
+    """Install signal handlers that raise `exception_for(signal_number)` for the duration of the block.
 
-    The ranks of a run that this stops get the same signal, as under torchrun.
-    A SIGHUP that is ignored, as under `nohup`, stays ignored, so that the run survives the end of its terminal.
+    If the exception stops a run, the driver forwards the same signal to the ranks, as torchrun does. If SIGHUP is
+    ignored, as under `nohup`, it stays ignored, so that the run survives when the terminal closes. Outside the main
+    thread, no handlers are installed.
 
-    Yields a function that installs the handlers again. It is needed after ray.init (2.60), which installs its own
-    SIGTERM handler; that one aborts the process three seconds after the signal.
+    Yields:
+        A function that reinstalls the handlers. Call it after `ray.init`, because Ray 2.60 installs its own SIGTERM
+        handler, which aborts the process three seconds after the signal.
     """
     if threading.current_thread() is not threading.main_thread():
         yield lambda: None
         return
 
     @one_request
-    def handle(number: int, _frame: FrameType | None) -> None:
-        raise forwarded(exception_for(number), number)
+    def handle(signal_number: int, _frame: FrameType | None) -> None:
+        raise forwarded(exception_for(signal_number), signal_number)
 
     def install() -> None:
-        for number in before:
-            signal.signal(number, handle)
+        for signal_number in previous_handlers:
+            signal.signal(signal_number, handle)
 
-    before = {number: signal.getsignal(number) for number in numbers}
-    if before.get(signal.SIGHUP) is signal.SIG_IGN:
-        del before[signal.SIGHUP]
+    previous_handlers = {signal_number: signal.getsignal(signal_number) for signal_number in signals}
+    if previous_handlers.get(signal.SIGHUP) is signal.SIG_IGN:
+        del previous_handlers[signal.SIGHUP]
     install()
     try:
         yield install
     finally:
-        for number, handler in before.items():
-            signal.signal(number, signal.SIG_DFL if handler is None else handler)
+        for signal_number, handler in previous_handlers.items():
+            signal.signal(signal_number, signal.SIG_DFL if handler is None else handler)
 
 
-class Followed(SystemExit):
-    """Raised when a run that this launcher followed has ended. It has the exit code of the launcher that ran it."""
+class FollowerExit(SystemExit):
+    """Raised in a launcher that has followed another launcher's run, when that run has finished.
+
+    The exit code is copied from the other launcher. See `attach.py`.
+    """
 
     def __init__(self, run_id: str, code: int) -> None:
         super().__init__(code)
@@ -87,9 +100,9 @@ class Followed(SystemExit):
 
     def result(self) -> RunResult:
         """Return the run's result, or raise the run's error."""
-        from raylaunch.torchrun.attach import outcome_of
+        from raylaunch.torchrun.attach import load_outcome
 
-        outcome = outcome_of(self._run_id)
+        outcome = load_outcome(self._run_id)
         if isinstance(outcome, RunResult):
             return outcome
         if isinstance(outcome, RunFailedError):
@@ -100,125 +113,162 @@ class Followed(SystemExit):
 
 
 def launch(
-    asked: Plan,
-    work: Callable[[Options, str], RunResult],
+    plan: Plan,
+    execute_run: Callable[[Options, str], RunResult],
     *,
     connection: AbstractContextManager[None],
     log: Callable[[str], None],
-    exception_for: Callable[[int], BaseException] = interrupt,
+    exception_for: Callable[[int], BaseException] = exception_for_signal,
 ) -> RunResult:
-    """Run a plan, and wait for its end.
+    """Connect to Ray, execute a plan, and return the result of the run.
 
     Args:
-        asked: the plan.
-        work: launches the run, given its options and its id; called while connected to Ray.
-        connection: the context manager that connects to Ray.
-        log: shows a message for the user.
-        exception_for: returns the exception to raise for a signal.
+        plan: The run to execute.
+        execute_run: A function that receives the final options and the run id, and blocks until the run has finished.
+            It is called while the process is connected to Ray.
+        connection: A context manager that connects to Ray.
+        log: A function that shows a message to the user.
+        exception_for: A function that returns the exception to raise for a signal number.
 
     Raises:
-        ConfigError: the plan can't work.
-        ConnectionError: there is no Ray cluster.
-        RunFailedError: the run failed.
+        ConfigError: The plan is invalid for this cluster.
+        ConnectionError: No Ray cluster could be reached.
+        RunFailedError: The run failed.
     """
     from raylaunch import ray_private
 
-    run_id = asked.run_id or random_id()
+    run_id = plan.run_id or random_id()
     announce("run", run_id)
-    for note in asked.notes:
+    for note in plan.notes:
         log(note)
+
     with (
-        raise_on_signals(asked.signals, exception_for) as install_again,
+        raise_on_signals(plan.signals, exception_for) as reinstall_handlers,
         ray_private.sigterm_handler_kept(),
         connection,
     ):
-        install_again()
-        size = settled(asked.size_request)
+        reinstall_handlers()
+
+        size = explicit_size(plan.size_request)
         if size is None:
             from raylaunch.core.driver.placement import total_resources
 
-            size = size_for(asked.size_request, list(total_resources().values()))
+            size = size_for(plan.size_request, list(total_resources().values()))
         if size.note:
             log(size.note)
-        return work(asked.options_for(size), run_id)
+        return execute_run(plan.options_for(size), run_id)
 
 
-def cli_connection(asked: Plan, log: Callable[[str], None]) -> AbstractContextManager[None]:
-    """Return the command's connection to Ray. Raises `ConfigError` for what Ray would refuse."""
+def cli_connection(plan: Plan, log: Callable[[str], None]) -> AbstractContextManager[None]:
+    """Return the context manager with which `raylaunch run` connects to Ray, or starts a local Ray instance.
+
+    Raises:
+        ConfigError: Ray would reject the plan's options.
+    """
     from raylaunch.core.driver.connection import connected
     from raylaunch.core.driver.session import check_with_ray
 
-    def check_here() -> None:
+    def check_program_exists() -> None:
         try:
-            asked.command.check_target(asked.command.cwd, os.environ)
+            plan.command.check_target(plan.command.cwd, os.environ)
         except FileNotFoundError as error:
-            if "working_dir" not in (asked.options.runtime_env or {}):
+            # With a `working_dir`, the program may exist in that directory even though it isn't found here.
+            if "working_dir" not in (plan.options.runtime_env or {}):
                 raise ConfigError(str(error)) from None
 
-    check_with_ray(asked.options, plugins=PLUGINS)
-    per_node = asked.size_request.per_node
+    check_with_ray(plan.options, plugins=PLUGINS)
+
+    # If a local Ray instance has to be started, it needs enough CPUs for the workers of one node.
+    minimum, maximum = plan.bounds
+    per_node = plan.size_request.per_node
     if per_node is None:
-        nodes, workers = 1, asked.bounds[1]
+        min_nodes = 1
+        local_workers = maximum
     else:
-        nodes, workers = asked.bounds[0], per_node if isinstance(per_node, int) else 1
+        min_nodes = minimum
+        local_workers = per_node if isinstance(per_node, int) else 1
+    cpus_per_worker = plan.size_request.resources.get("CPU", 1.0)
+
     return connected(
-        asked.address,
-        standalone=asked.standalone,
-        cpus=math.ceil(workers * asked.size_request.resources.get("CPU", 1.0)),
-        min_nodes=nodes,
-        runtime_env=asked.options.runtime_env,
-        before_start=check_here,
+        plan.address,
+        standalone=plan.standalone,
+        cpus=math.ceil(local_workers * cpus_per_worker),
+        min_nodes=min_nodes,
+        runtime_env=plan.options.runtime_env,
+        before_start=check_program_exists,
         log=log,
     )
 
 
 def launch_or_follow(
-    asked: Plan, work: Callable[[Options, str], RunResult], log: Callable[[str], None], options: Options, run_id: str
+    plan: Plan,
+    execute_run: Callable[[Options, str], RunResult],
+    log: Callable[[str], None],
+    options: Options,
+    run_id: str,
 ) -> RunResult:
-    """Launch the run, or follow it if a launcher on another node has already started it.
+    """Execute the run, or wait for it if another launcher has already started a run with this id.
 
-    Raises `Followed` when the other launcher's run has ended.
+    Raises:
+        FollowerExit: Another launcher executed the run, and the run has finished.
+        ConnectionError: The other launcher terminated without storing its exit code.
     """
-    if asked.run_id is None or asked.standalone:  # no other launcher can have the same run
-        return work(options, run_id)
-    from raylaunch.torchrun.attach import follow, last_end, record_end
+    # With a random run id or a private cluster, no other launcher can share the run.
+    if plan.run_id is None or plan.standalone:
+        return execute_run(options, run_id)
+    from raylaunch.torchrun.attach import follow, last_completion, record_completion
 
-    last = last_end(run_id)
-    if last is not None and last.is_foreign() and last.age() < time.monotonic() - _STARTED:  # ended after our start
-        log(f"run {run_id} has already been run by another launcher, which ended with exit code {last.code}")
-        raise Followed(run_id, last.code)
+    previous_completion = last_completion(run_id)
+    if previous_completion is not None and _finished_during_startup(previous_completion):
+        previous_code = previous_completion.code
+        log(f"run {run_id} has already been run by another launcher, which ended with exit code {previous_code}")
+        raise FollowerExit(run_id, previous_code)
+
     try:
-        result = work(options, run_id)
+        result = execute_run(options, run_id)
     except RunInUseError as error:
         log(f"run {run_id} was started by another launcher; following it")
-        code = follow(run_id, last)
+        code = follow(run_id, previous_completion)
         if code is None:
             raise ConnectionError(
                 f"the launcher of run {run_id} has ended without an exit code; it was probably killed"
             ) from error
         log(f"run {run_id} has ended; its launcher's exit code is {code}")
-        raise Followed(run_id, code) from None
+        raise FollowerExit(run_id, code) from None
     except BaseException as error:
-        record_end(run_id, exit_code(error), error)
+        record_completion(run_id, exit_code(error), error)
         raise
-    record_end(run_id, 0, result)
+    record_completion(run_id, 0, result)
     return result
 
 
-def run_command(asked: Plan, options: Options, run_id: str) -> RunResult:
-    """Run the plan's command on every rank."""
+def _finished_during_startup(completion: RunCompletion) -> bool:
+    """Return whether another launcher finished the run while this launcher was still starting.
+
+    A short run can finish before the slowest launcher has connected, and that launcher must not repeat the run. If this
+    process took part in the finished run, however, the program is deliberately reusing the id for a new run.
+    """
+    if completion.involved_this_process():
+        return False
+    seconds_since_completion = completion.age()
+    seconds_since_start = time.monotonic() - _LAUNCHER_STARTED_AT
+    return seconds_since_completion < seconds_since_start
+
+
+def run_command(plan: Plan, options: Options, run_id: str) -> RunResult:
+    """Run the plan's script, module or executable on every rank, and wait for the result."""
     from raylaunch.core.driver.connection import shipped
     from raylaunch.plugins.scripts.driver import launch_command
 
     options = replace(options, runtime_env=shipped(options.runtime_env))
-    return launch_command(options, run_id, asked.max_restarts, asked.command, asked.logs, plugins=PLUGINS)
+    return launch_command(options, run_id, plan.max_restarts, plan.command, plan.logs, plugins=PLUGINS)
 
 
 def run_function(
-    asked: Plan, function: Callable[..., Any], args: Sequence[Any], options: Options, run_id: str
+    plan: Plan, function: Callable[..., Any], args: Sequence[Any], options: Options, run_id: str
 ) -> RunResult:
-    """Run a function on every rank."""
+    """Call a function on every rank, and wait for the result."""
     from raylaunch.core.driver.session import launch as launch_function
 
-    call = RunOptions(function, args=tuple(args), max_restarts=asked.max_restarts)
-    return launch_function(options, run_id, call, plugins=PLUGINS, command=asked.command, logs=asked.logs)
+    run_options = RunOptions(function, args=tuple(args), max_restarts=plan.max_restarts)
+    return launch_function(options, run_id, run_options, plugins=PLUGINS, command=plan.command, logs=plan.logs)

@@ -1,4 +1,8 @@
-"""torch.distributed.launcher.api on Ray: the same calls, results and exceptions. Imports torch."""
+"""A replacement for `torch.distributed.launcher.api` that launches on Ray.
+
+The functions accept the same arguments as torch's functions, and produce the same results and exceptions. They run in
+the user's process, where they convert a `LaunchConfig` to a `Plan` and execute it. Importing this module imports torch.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,12 @@ from raylaunch.core.protocol.command import Logs
 from raylaunch.errors import ConfigError, Failure, PlacementTimeout, RunFailedError
 from raylaunch.options import Options, Timeouts
 from raylaunch.result import RunResult
-from raylaunch.torchrun.entry import Entrypoint, command_for
-from raylaunch.torchrun.event_records import Reporter
-from raylaunch.torchrun.execution import Followed, launch, launch_or_follow, run_command, run_function
-from raylaunch.torchrun.failure import error_data, process_exit_code, wall_clock, write_error_file
-from raylaunch.torchrun.logs_specs import log_dir_of, logs_of, notes_on
-from raylaunch.torchrun.plan import Plan, SizeRequest, provisional_options, shutdown_seconds, signals_for
+from raylaunch.torchrun.entry import Entrypoint, command_from_entrypoint
+from raylaunch.torchrun.event_records import ElasticEventRecorder
+from raylaunch.torchrun.execution import FollowerExit, launch, launch_or_follow, run_command, run_function
+from raylaunch.torchrun.failure import error_data, process_exit_code, to_epoch_seconds, write_error_file
+from raylaunch.torchrun.logs_specs import apply_stream_settings, log_dir_of, logs_specs_warnings
+from raylaunch.torchrun.plan import Plan, SizeRequest, parse_signals, provisional_options, shutdown_seconds
 from raylaunch.torchrun.rendezvous_options import run_id_for, timeouts_of
 
 __all__ = [
@@ -43,25 +47,37 @@ __all__ = [
 
 logger = logging.getLogger("raylaunch")
 
-#: torch's LaunchConfig (2.13) always adds this to `rdzv_configs`.
+#: In torch 2.13, `LaunchConfig` adds this item to `rdzv_configs` by default. It is ignored, because it isn't a choice
+#: of the user.
 _DEFAULT_RDZV_TIMEOUT = ("timeout", 900)
+#: torch's failure records require a rank. This value is used for a worker that failed before it was assigned a rank.
+_NO_RANK = -1
 
 
 @dataclass
 class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's types are not followed
-    """torch's LaunchConfig, with additional fields for Ray.
+    """torch's `LaunchConfig`, extended with fields for Ray.
 
-    `rdzv_backend` has no effect: the coordinator forms the group. All functions accept torch's own LaunchConfig too.
-    The fields that torch has added from 2.10 to 2.16 exist with every release.
+    The fields that torch added in releases 2.10 to 2.16 are available whichever release is installed. `rdzv_backend`
+    has no effect, because raylaunch's coordinator performs the rendezvous. If you don't need the additional fields, you
+    can keep using torch's own class.
+
+    Example:
+        Request two to four nodes with eight GPU workers each::
+
+            config = LaunchConfig(min_nodes=2, max_nodes=4, nproc_per_node=8, use_gpu=True)
 
     Attributes:
-        use_gpu: reserve one GPU for each worker; None: if the cluster has GPUs.
-        resources_per_worker: what each worker reserves, by Ray's names; default: one CPU, and one GPU with `use_gpu`.
-        label_selector: use only nodes with these Ray labels.
-        topology_label: a Ray label; nodes with the same value get neighbouring ranks.
-        runtime_env: Ray's runtime environment, for the workers' code and packages.
-        spares: warm processes in reserve on each node. "auto": one for each worker.
-        preload: modules that each node imports in advance. None: torch for a function, and nothing for a script.
+        use_gpu: Whether to reserve a GPU for each worker. With None, GPUs are used if a node has enough of them.
+        resources_per_worker: The Ray resources to reserve for each worker. The default is one CPU, plus one GPU if GPUs
+            are used.
+        label_selector: The Ray labels that a node must have to be used.
+        topology_label: The name of a Ray label. Nodes with the same value are assigned neighbouring ranks.
+        runtime_env: The Ray runtime environment, which provides code and packages to the workers.
+        spares: The number of processes to start in advance on each node, for fast restarts. "auto" starts one spare for
+            each rank.
+        preload: The modules that each node imports in advance. By default, torch is preloaded for a function, and no
+            additional module is preloaded for a script.
     """
 
     signals_to_handle: str = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
@@ -69,7 +85,8 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
     duplicate_stderr_filters: list[str] | None = None
     virtual_local_rank: bool = False
     shutdown_timeout: int | None = None
-    exit_barrier_timeout: float | None = None  # without effect: a run always waits for all of its ranks
+    # This field has no effect, because a run always waits for all of its ranks.
+    exit_barrier_timeout: float | None = None
 
     use_gpu: bool | None = None
     resources_per_worker: Mapping[str, float] | None = None
@@ -80,22 +97,32 @@ class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's type
     topology_label: str | None = None
 
 
-#: The fields of `LaunchConfig` that go unchanged into the fields of `Options` with the same names.
-_PASSED_ON = tuple(
-    item.name
-    for item in fields(Options)
-    if item.name in inspect.get_annotations(LaunchConfig)
-    and item.name not in ("use_gpu", "resources_per_worker", "preload")  # `plan_of` converts these
+#: These fields exist in both `LaunchConfig` and `Options`, but `plan_from_config` must convert their values.
+_CONVERTED_FIELDS = ("use_gpu", "resources_per_worker", "preload")
+#: The remaining fields that exist in both classes. Their values are copied unchanged.
+_FORWARDED_FIELDS = tuple(
+    field.name
+    for field in fields(Options)
+    if field.name in inspect.get_annotations(LaunchConfig) and field.name not in _CONVERTED_FIELDS
 )
 
 
 class elastic_launch:  # noqa: N801 - torch's name
-    """Runs a function or a command as the workers of `config`: `elastic_launch(config, entrypoint)(*args)`.
+    """Creates a callable that runs a function or an executable on every rank.
+
+    The arguments of the call are passed to the entrypoint. `launch_agent` describes the result and the exceptions.
+
+    Example:
+        Run a function, and then a script, on two ranks::
+
+            config = LaunchConfig(min_nodes=1, max_nodes=1, nproc_per_node=2)
+            values_by_rank = elastic_launch(config, train)(0.1)
+            elastic_launch(config, sys.executable)("train.py", "--lr=0.1")
 
     Args:
-        config: a LaunchConfig, of this module or of torch.
-        entrypoint: a function, or the name of a program: `elastic_launch(config, "python")("script.py")`.
-        health_check_server: started before the run and stopped after it, as torch does.
+        config: A `LaunchConfig`, from either raylaunch or torch.
+        entrypoint: A function, or the name of an executable.
+        health_check_server: An optional server that is started before the run and stopped afterwards, as in torch.
     """
 
     def __init__(self, config: Any, entrypoint: Entrypoint, health_check_server: Any = None) -> None:
@@ -104,149 +131,209 @@ class elastic_launch:  # noqa: N801 - torch's name
         self._health_check_server = health_check_server
 
     def __call__(self, *args: Any) -> dict[int, Any]:
-        """Launch the run; see `launch_agent`."""
+        """Run the entrypoint with these arguments, and return its return values by rank."""
         return launch_agent(self._config, self._entrypoint, list(args), self._health_check_server)
 
 
 def launch_agent(
     config: Any, entrypoint: Entrypoint, args: list[Any], health_check_server: Any = None
 ) -> dict[int, Any]:
-    """Run a function or a command on the Ray cluster, and wait for it.
+    """Run a function or an executable on every rank, and wait for the result.
 
-    Uses the current Ray session, or connects as `raylaunch.run` does. If the program is started on several nodes with
-    the same `run_id`, the first one launches the run, and the others return or raise the same result.
+    The function connects to Ray in the same way as `raylaunch.run`. If it is called on several nodes with the same
+    `config.run_id`, the first caller launches the run. The other callers wait, and then return the same result or raise
+    the same error.
+
+    Example:
+        Call `train(0.1)` on every rank::
+
+            values_by_rank = launch_agent(config, train, [0.1])
+
+    Args:
+        config: A `LaunchConfig`, from either raylaunch or torch.
+        entrypoint: A function, or the name of an executable.
+        args: The arguments for the entrypoint.
+        health_check_server: An optional server that is started before the run and stopped afterwards.
 
     Returns:
-        The return values by global rank, of all ranks on all nodes; None for each rank of a command.
+        A dictionary that maps each global rank, across all nodes, to its return value. For an executable, all values
+        are None.
 
     Raises:
-        ConfigError: the configuration is invalid. Nothing was started.
-        ChildFailedError: a worker failed, and no restart was left; raylaunch's RunFailedError is its `__cause__`.
-        RunStoppedError: `raylaunch stop` has stopped the run.
-        RendezvousTimeoutError: the cluster had too few free resources until the timeout.
-        SignalException: this process received one of `config.signals_to_handle`; the run was stopped first.
+        ConfigError: The configuration is invalid. Nothing was started.
+        ChildFailedError: A worker failed, and no restarts remain. The `__cause__` is raylaunch's `RunFailedError`.
+        RunStoppedError: The run was stopped with `raylaunch stop`.
+        RendezvousTimeoutError: The resources for the run didn't become available in time.
+        SignalException: This process received a signal listed in `config.signals_to_handle`. The run is stopped first.
     """
-    plan = plan_of(config, entrypoint, args)
+    plan = plan_from_config(config, entrypoint, args)
     metrics.initialize_metrics(metrics.MetricsConfig(config.metrics_cfg))
-    report = Reporter(plan)
+    recorder = ElasticEventRecorder(plan)
 
-    def run_here(options: Options, run_id: str) -> RunResult:
+    def run_as_driver(options: Options, run_id: str) -> RunResult:
         if callable(entrypoint):
             return run_function(plan, entrypoint, args, options, run_id)
         return run_command(plan, options, run_id)
 
-    def work(options: Options, run_id: str) -> RunResult:
-        config.run_id = run_id  # as torch does with a generated id
+    def execute_run(options: Options, run_id: str) -> RunResult:
+        config.run_id = run_id  # torch also writes a generated id back to the configuration.
         try:
-            return launch_or_follow(plan, run_here, logger.warning, options, run_id)
-        except Followed as followed:
-            return followed.result()
+            return launch_or_follow(plan, run_as_driver, logger.warning, options, run_id)
+        except FollowerExit as follower_exit:
+            return follower_exit.result()
 
     try:
-        with _health_checks(health_check_server):
-            result = launch(plan, work, connection=_session(), log=logger.warning, exception_for=_signal_exception)
+        with _serve_health_checks(health_check_server):
+            result = launch(
+                plan, execute_run, connection=_ray_connection(), log=logger.warning, exception_for=_signal_exception
+            )
     except PlacementTimeout as error:
-        report.failed(error)
+        recorder.record_failure(error)
         raise RendezvousTimeoutError(str(error)) from error
     except RunFailedError as error:
-        report.failed(error)
-        _put_metrics(plan, "failed", 0)
-        raised = child_failed_error(plan.command.target, error)
-        if raised is None:
+        recorder.record_failure(error)
+        _put_metrics(plan, outcome="failed", restarts=0)
+        torch_error = child_failed_error(plan.command.target, error)
+        if torch_error is None:
             raise
-        raise raised from error
+        raise torch_error from error
     except BaseException as error:
-        report.failed(error)
+        recorder.record_failure(error)
         raise
-    report.succeeded(result)
-    _put_metrics(plan, "success", result.restarts)
+
+    recorder.record_success(result)
+    _put_metrics(plan, outcome="success", restarts=result.restarts)
     return dict(enumerate(result))
 
 
-def plan_of(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
-    """Return the plan for a LaunchConfig. Raises `ConfigError`."""
+def plan_from_config(config: Any, entrypoint: Entrypoint, args: Sequence[Any]) -> Plan:
+    """Convert the arguments of `launch_agent` to a `Plan`.
 
-    def option(name: str) -> Any:  # torch's own class lacks Ray's fields, and those of newer releases
-        return getattr(config, name, getattr(LaunchConfig, name))
+    Raises:
+        ConfigError: The configuration or the entrypoint is invalid.
+    """
+    size_request = _size_request(config)
+    bounds = (config.min_nodes, config.max_nodes)
+    logs = _log_settings(config)
 
-    low, high, per_node = config.min_nodes, config.max_nodes, config.nproc_per_node
-    if not all(isinstance(number, int) for number in (low, high, per_node)) or not 0 < low <= high or per_node < 1:
-        raise ConfigError(
-            f"min_nodes={low!r}, max_nodes={high!r}, nproc_per_node={per_node!r}: must be whole numbers, with"
-            " 0 < min_nodes <= max_nodes and 0 < nproc_per_node"
-        )
-    resources = dict(option("resources_per_worker") or {})
-    use_gpu = option("use_gpu")
-    if use_gpu is None and "GPU" in resources:
-        use_gpu = resources["GPU"] > 0
-    prefix = config.log_line_prefix_template
-    logs = Logs(
-        duplicate_stdout_filters=tuple(option("duplicate_stdout_filters") or ()),
-        duplicate_stderr_filters=tuple(option("duplicate_stderr_filters") or ()),
-        **({} if prefix is None else {"prefix": prefix}),
-    )
-    rendezvous = {name: value for name, value in config.rdzv_configs.items() if (name, value) != _DEFAULT_RDZV_TIMEOUT}
-    mode = "" if config.numa_options is None else config.numa_options.affinity_mode.value
-    if (preload := option("preload")) is None:
+    numa_binding = "" if config.numa_options is None else config.numa_options.affinity_mode.value
+    # For a function, the driver chooses the working directory later.
+    cwd = "" if callable(entrypoint) else os.getcwd()
+    command = command_from_entrypoint(entrypoint, args)
+    command = replace(command, cwd=cwd, role=config.role, numa_binding=numa_binding)
+
+    preload = _field_value(config, "preload")
+    if preload is None:
         preload = ("torch",) if callable(entrypoint) else ()
-    cwd = "" if callable(entrypoint) else os.getcwd()  # The session chooses the directory of a function.
-    command = replace(command_for(entrypoint, args), cwd=cwd, role=config.role, numa_binding=mode)
-    request = SizeRequest(per_node, use_gpu, resources, low)
+    forwarded_options = {name: _field_value(config, name) for name in _FORWARDED_FIELDS}
     options = provisional_options(
-        (low, high),
-        request,
-        timeouts=Timeouts(
-            stop=shutdown_seconds(option("shutdown_timeout"), os.environ), **timeouts_of(rendezvous, "rdzv_configs ")
-        ),
+        bounds,
+        size_request,
+        timeouts=_timeouts(config),
         preload=tuple(preload),
         log_dir=log_dir_of(config.logs_specs),
-        **{name: option(name) for name in _PASSED_ON},
+        **forwarded_options,
     )
+
     return Plan(
-        bounds=(low, high),
-        size_request=request,
+        bounds=bounds,
+        size_request=size_request,
         options=options,
         command=command,
-        logs=logs_of(config.logs_specs, logs),
+        logs=apply_stream_settings(config.logs_specs, logs),
         run_id=run_id_for(config.run_id),
         max_restarts=config.max_restarts,
-        signals=signals_for(option("signals_to_handle")),
+        signals=parse_signals(_field_value(config, "signals_to_handle")),
         event_log_handler=config.event_log_handler,
-        notes=tuple(notes_on(config.logs_specs, "logs_specs")),
+        notes=logs_specs_warnings(config.logs_specs, "logs_specs"),
     )
+
+
+def _field_value(config: Any, name: str) -> Any:
+    """Return a field of the configuration, or the default if `config` is torch's own class and lacks the field."""
+    return getattr(config, name, getattr(LaunchConfig, name))
+
+
+def _size_request(config: Any) -> SizeRequest:
+    """Validate the numbers of nodes and workers in a configuration, and return the requested size."""
+    min_nodes = config.min_nodes
+    max_nodes = config.max_nodes
+    per_node = config.nproc_per_node
+    are_integers = all(isinstance(number, int) for number in (min_nodes, max_nodes, per_node))
+    is_valid = are_integers and 0 < min_nodes <= max_nodes and per_node > 0
+    if not is_valid:
+        raise ConfigError(
+            f"min_nodes={min_nodes!r}, max_nodes={max_nodes!r}, nproc_per_node={per_node!r}: must be whole numbers,"
+            " with 0 < min_nodes <= max_nodes and 0 < nproc_per_node"
+        )
+
+    resources = dict(_field_value(config, "resources_per_worker") or {})
+    use_gpu = _field_value(config, "use_gpu")
+    if use_gpu is None and "GPU" in resources:
+        use_gpu = resources["GPU"] > 0
+    return SizeRequest(per_node=per_node, use_gpu=use_gpu, resources=resources, min_nodes=min_nodes)
+
+
+def _log_settings(config: Any) -> Logs:
+    logs = Logs(
+        duplicate_stdout_filters=tuple(_field_value(config, "duplicate_stdout_filters") or ()),
+        duplicate_stderr_filters=tuple(_field_value(config, "duplicate_stderr_filters") or ()),
+    )
+    if config.log_line_prefix_template is not None:
+        logs = replace(logs, prefix=config.log_line_prefix_template)
+    return logs
+
+
+def _timeouts(config: Any) -> Timeouts:
+    stop_timeout = shutdown_seconds(_field_value(config, "shutdown_timeout"), os.environ)
+    rdzv_configs = dict(item for item in config.rdzv_configs.items() if item != _DEFAULT_RDZV_TIMEOUT)
+    return Timeouts(stop=stop_timeout, **timeouts_of(rdzv_configs, "rdzv_configs "))
 
 
 def child_failed_error(name: str, error: RunFailedError) -> ChildFailedError | None:
-    """Return a ChildFailedError for a failed run, or None if no worker failed. The root cause is its first failure."""
+    """Convert the error of a run to torch's `ChildFailedError`, or return None if no worker failed.
+
+    The `get_first_failure` method of the result returns the root cause.
+    """
     cause = error.root_cause
     if cause is None:
         return None
     write_error_file(error, cause)
-    root = _process_failure(error, cause)
-    failures = {-1 if cause.rank is None else cause.rank: root}
+    root_failure = _process_failure(error, cause)
+    root_rank = _NO_RANK if cause.rank is None else cause.rank
+    failures = {root_rank: root_failure}
+
     for rank, failure in sorted(error.failures.items()):
         if rank not in failures:
             failures[rank] = _process_failure(error, failure)
-            # torch reports the earliest failure, in whole seconds, as the root cause.
-            failures[rank].timestamp = max(failures[rank].timestamp, root.timestamp)
+            # torch treats the failure with the earliest timestamp (in whole seconds) as the root cause, so no other
+            # failure may appear to be earlier.
+            failures[rank].timestamp = max(failures[rank].timestamp, root_failure.timestamp)
     return ChildFailedError(name, failures)
 
 
 def _process_failure(error: RunFailedError, failure: Failure) -> ProcessFailure:
     """Convert a failure to torch's ProcessFailure."""
-    local_rank = -1 if failure.local_rank is None else failure.local_rank
-    converted = ProcessFailure(local_rank, failure.pid, process_exit_code(failure), "")
-    data, converted.timestamp = error_data(error, failure), int(wall_clock(failure.at))
-    converted.error_file_data = data
-    converted.message = data["message"]
-    path = write_error_file(error, failure) if failure.ending.traceback else ""
-    converted.error_file = path or converted.error_file
-    return converted
+    local_rank = _NO_RANK if failure.local_rank is None else failure.local_rank
+    process_failure = ProcessFailure(
+        local_rank=local_rank, pid=failure.pid, exitcode=process_exit_code(failure), error_file=""
+    )
+
+    # The constructor would read these values from the error file, but that file may be on another host.
+    data = error_data(error, failure)
+    process_failure.timestamp = int(to_epoch_seconds(failure.at))
+    process_failure.error_file_data = data
+    process_failure.message = data["message"]
+    if failure.ending.traceback:
+        path = write_error_file(error, failure)
+        if path is not None:
+            process_failure.error_file = path
+    return process_failure
 
 
 @contextlib.contextmanager
-def _session() -> Iterator[None]:
-    """Use the current Ray session, or open one as `raylaunch.run` does. It stays open."""
+def _ray_connection() -> Iterator[None]:
+    """Connect to Ray in the same way as `raylaunch.run`. The connection stays open after the block."""
     from raylaunch.core.driver.session import connect
 
     connect()
@@ -254,7 +341,8 @@ def _session() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _health_checks(server: Any) -> Iterator[None]:
+def _serve_health_checks(server: Any) -> Iterator[None]:
+    """Run torch's health check server for the duration of the block, unless `server` is None."""
     if server is None:
         yield
         return
@@ -266,14 +354,16 @@ def _health_checks(server: Any) -> Iterator[None]:
 
 
 def _signal_exception(number: int) -> SignalException:
-    name = signal.Signals(number)
-    return SignalException(f"Process {os.getpid()} got signal: {name}", sigval=name)
+    received_signal = signal.Signals(number)
+    return SignalException(f"Process {os.getpid()} got signal: {received_signal}", sigval=received_signal)
 
 
-def _put_metrics(plan: Plan, end: str, restarts: int) -> None:
-    """Record the metrics that torch records for a run."""
+def _put_metrics(plan: Plan, *, outcome: str, restarts: int) -> None:
+    """Publish the metrics that torch publishes for a finished run. `outcome` is "success" or "failed"."""
     prefix = f"workers.{plan.command.role}"
     metrics.put_metric(f"{prefix}.run_total", 1)
-    for one in ("success", "failed"):
-        for how, happened in (("with_retries", restarts > 0), ("no_retries", restarts == 0)):
-            metrics.put_metric(f"{prefix}.run_{one}_{how}", int(one == end and happened))
+
+    retries = "with_retries" if restarts > 0 else "no_retries"
+    actual_case = f"{outcome}_{retries}"
+    for case in ("success_with_retries", "success_no_retries", "failed_with_retries", "failed_no_retries"):
+        metrics.put_metric(f"{prefix}.run_{case}", 1 if case == actual_case else 0)

@@ -1,7 +1,9 @@
-"""Reads from torch's LogsSpecs where the output of each local rank goes.
+"""Translates torch's `LogsSpecs` into raylaunch's log settings, while the launcher builds its plan.
 
-Its `reify` names log files for the workers of one machine, and may create folders for them. raylaunch doesn't call it,
-because each rank's files are in the run's folder. If a LogsSpecs has its own `reify`, the user gets a message.
+A `LogsSpecs` specifies the log directory, and which output streams go to files and to the console. torchrun also calls
+its `reify` method, which names the log files of one host and may create their directories. raylaunch never calls
+`reify`, because it keeps the files of all ranks in the run's log directory. If a subclass overrides `reify`, the user
+is warned.
 """
 
 from __future__ import annotations
@@ -19,75 +21,93 @@ from raylaunch.errors import ConfigError
 if TYPE_CHECKING:
     from raylaunch.torchrun.plan import Plan
 
-GROUP = "torchrun.logs_specs"
+ENTRY_POINT_GROUP = "torchrun.logs_specs"
 
 
-def with_logs_specs(asked: Plan) -> Plan:
-    """Apply the LogsSpecs that --logs-specs names to the plan. Raises `ConfigError`."""
-    if asked.logs_specs is None:
-        return asked
-    found = list(metadata.entry_points(group=GROUP, name=asked.logs_specs))
-    if not found:
-        raise ConfigError(f"--logs-specs: could not find entrypoint under '{GROUP}[{asked.logs_specs}]' key")
+def with_logs_specs(plan: Plan) -> Plan:
+    """Return the plan with the settings of the `LogsSpecs` class that --logs-specs names, if that option is set.
+
+    Raises:
+        ConfigError: No entry point has this name, or the class raised an exception.
+    """
+    if plan.logs_specs is None:
+        return plan
+    entry_points = list(metadata.entry_points(group=ENTRY_POINT_GROUP, name=plan.logs_specs))
+    if not entry_points:
+        raise ConfigError(f"--logs-specs: could not find entrypoint under '{ENTRY_POINT_GROUP}[{plan.logs_specs}]' key")
     from torch.distributed.elastic.multiprocessing import Std
 
-    def as_std(streams: PerLocalRank) -> Any:
+    def to_torch_std(streams: PerLocalRank) -> Any:
         if isinstance(streams, Streams):
             return Std(streams.value)
-        return {rank: Std(one.value) for rank, one in streams.items()}
+        return {rank: Std(rank_streams.value) for rank, rank_streams in streams.items()}
 
-    chosen = asked.logs.local_ranks_filter
+    local_ranks = plan.logs.local_ranks_filter
     try:
-        specs = found[0].load()(
-            log_dir=asked.options.log_dir,
-            redirects=as_std(asked.logs.redirects),
-            tee=as_std(asked.logs.tee),
-            local_ranks_filter=None if chosen is None else set(chosen),
+        specs_class = entry_points[0].load()
+        specs = specs_class(
+            log_dir=plan.options.log_dir,
+            redirects=to_torch_std(plan.logs.redirects),
+            tee=to_torch_std(plan.logs.tee),
+            local_ranks_filter=None if local_ranks is None else set(local_ranks),
         )
-        logs, log_dir = logs_of(specs, asked.logs), log_dir_of(specs)
-    except Exception as error:  # the class is the user's code
-        raise ConfigError(f"--logs-specs={asked.logs_specs}: {type(error).__name__}: {error}") from error
-    notes = (*asked.notes, *notes_on(specs, f"--logs-specs={asked.logs_specs}"))
-    return replace(asked, logs=logs, options=replace(asked.options, log_dir=log_dir), notes=notes)
+        logs = apply_stream_settings(specs, plan.logs)
+        log_dir = log_dir_of(specs)
+    except Exception as error:  # The class is user code, which may raise anything.
+        raise ConfigError(f"--logs-specs={plan.logs_specs}: {type(error).__name__}: {error}") from error
+
+    warnings = logs_specs_warnings(specs, f"--logs-specs={plan.logs_specs}")
+    options = replace(plan.options, log_dir=log_dir)
+    return replace(plan, logs=logs, options=options, notes=plan.notes + warnings)
 
 
-def logs_of(specs: Any, logs: Logs) -> Logs:
-    """Return `logs` with the streams that a LogsSpecs has chosen.
+def apply_stream_settings(specs: Any, logs: Logs) -> Logs:
+    """Return a copy of `logs` with the redirect, tee and rank filter settings of a `LogsSpecs`.
 
-    They are in private fields (torch 2.15). A LogsSpecs may lack them, and then changes nothing.
+    torch 2.15 stores these settings in private attributes. If an attribute is missing, the setting in `logs` is kept.
     """
     ranks = getattr(specs, "_local_ranks_filter", logs.local_ranks_filter)
     return replace(
         logs,
-        redirects=_streams(getattr(specs, "_redirects", logs.redirects)),
-        tee=_streams(getattr(specs, "_tee", logs.tee)),
+        redirects=_from_torch_std(getattr(specs, "_redirects", logs.redirects)),
+        tee=_from_torch_std(getattr(specs, "_tee", logs.tee)),
         local_ranks_filter=frozenset(ranks) if ranks else None,
     )
 
 
-def notes_on(specs: Any, label: str) -> tuple[str, ...]:
-    """Return messages for the user about a LogsSpecs. `label` is its name in them."""
+def logs_specs_warnings(specs: Any, option_name: str) -> tuple[str, ...]:
+    """Return a warning if a `LogsSpecs` overrides `reify`, and an empty tuple otherwise."""
     from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 
     if type(specs).reify is DefaultLogsSpecs.reify:
         return ()
     return (
-        f"{label}: its streams and its folder are used, but not its reify method: log files have their usual names",
+        (
+            f"{option_name}: its streams and its directory are used, but not its reify method:"
+            " log files have their usual names"
+        ),
     )
 
 
 def log_dir_of(specs: Any) -> str | None:
-    """Return the log folder of a LogsSpecs; None for torch's default (2.13), a temporary folder on this machine."""
-    folder: str | None = specs.root_log_dir
-    own = os.path.join(tempfile.gettempdir(), "torchelastic_")
-    if not folder or folder == os.devnull or folder.startswith(own):
+    """Return the log directory of a `LogsSpecs`, or None if the user hasn't chosen a directory.
+
+    By default, torch 2.13 creates a temporary directory, which exists only on this host and is therefore ignored.
+    """
+    directory: str | None = specs.root_log_dir
+    default_prefix = os.path.join(tempfile.gettempdir(), "torchelastic_")
+    if not directory or directory == os.devnull or directory.startswith(default_prefix):
         return None
-    return os.path.abspath(folder)
+    return os.path.abspath(directory)
 
 
-def _streams(std: Any) -> PerLocalRank:
+def _from_torch_std(std: Any) -> PerLocalRank:
+    """Convert torch's `Std` value, or a mapping from local ranks to such values, to raylaunch's `Streams`."""
     if isinstance(std, Streams):
         return std
     if isinstance(std, Mapping):
-        return {rank: one if isinstance(one, Streams) else Streams(int(one)) for rank, one in std.items()}
+        return {
+            rank: rank_streams if isinstance(rank_streams, Streams) else Streams(int(rank_streams))
+            for rank, rank_streams in std.items()
+        }
     return Streams(int(std))

@@ -1,8 +1,8 @@
-"""The options of `raylaunch run`: torchrun's, from torch 2.9 to 2.16, and Ray's. Imports only the standard library.
+"""The command-line options of `raylaunch run`, as tables from which `parser.py` builds the parser.
 
-torch's own parser isn't used, because importing torch takes 1.5 s, and its help describes a rendezvous that raylaunch
-doesn't have. A test compares these options with torch's. `names_in_torchrun` returns the options of the installed
-torch.
+The tables contain the options of torchrun from torch 2.9 to 2.16, and additional options for Ray. A test compares them
+with torch's parser. That parser isn't used directly, because importing torch takes 1.5 s, and because its help
+describes rendezvous backends that raylaunch doesn't use. This module imports only the standard library.
 """
 
 from __future__ import annotations
@@ -19,143 +19,163 @@ AFFINITY_MODES = ("node", "socket", "exclusive", "core-complex")
 
 
 def comma_separated(text: str) -> list[str]:
-    """Split a list as torch does: `,,` is a comma within an item."""
-    return [item.replace("\0", ",") for item in text.replace(",,", "\0").split(",")]
+    """Split a comma-separated list. As in torchrun, a doubled comma stands for a literal comma within an item."""
+    placeholder = "\0"
+    items = text.replace(",,", placeholder).split(",")
+    return [item.replace(placeholder, ",") for item in items]
 
 
 class DefaultText(str):
-    """A default that can be told from the same text given by the user."""
+    """A string whose type shows that it is a default, and wasn't passed by the user."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True)
 class Option:
-    """One option. Long names with hyphens also work with underscores."""
+    """The definition of one command-line option. As in torchrun, a long name can also be spelt with underscores."""
 
     names: tuple[str, ...]
     help: str
     default: Any = None
-    #: Converts the text to a value; None for a flag.
+    #: The function that converts the option's text to a value, or None if the option is a flag without a value.
     parse: Callable[[str], Any] | None = str
     choices: tuple[str, ...] | None = None
     metavar: str | None = None
-    #: Whether the environment variable `PET_<NAME>` sets its default.
+    #: Whether the environment variable `PET_<NAME>` can override the default, as in torchrun.
     in_environment: bool = True
     #: The value that a flag stores.
     const: bool = True
-    #: Whether it may be given several times. Its value is a list.
+    #: Whether the option may be given several times. The values are collected in a list.
     repeatable: bool = False
-    #: The argparse attribute, if it isn't named after the option.
-    stored_as: str = ""
-    #: Whether its value goes unchanged into the field of `raylaunch.options.Options` that is named like `dest`. None
-    #: leaves that field's default. An option that isn't passed on must be read in `plan.py`.
+    #: The attribute in which argparse stores the value, or None to derive the attribute from the option's name.
+    stored_as: str | None = None
+    #: Whether the parsed value is copied to the field of `raylaunch.options.Options` with the same name. A value of
+    #: None isn't copied, so that the field keeps its default. `plan.py` must handle all other options explicitly.
     passed_on: bool = False
 
     @property
     def name(self) -> str:
-        """The long name: `--nproc-per-node`."""
+        """The long name of the option, such as `--nproc-per-node`."""
         return next(name for name in self.names if name.startswith("--"))
 
     @property
     def dest(self) -> str:
-        """The argparse attribute: `nproc_per_node`."""
+        """The attribute in which argparse stores the value, such as `nproc_per_node`."""
         return self.stored_as or self.name[2:].replace("-", "_")
 
     @property
     def variable(self) -> str:
-        """The environment variable that sets the default: `PET_NPROC_PER_NODE`."""
+        """The environment variable that overrides the default, such as `PET_NPROC_PER_NODE`."""
         return f"PET_{self.dest.upper()}"
 
     @property
     def all_names(self) -> tuple[str, ...]:
         """All names, including the aliases with underscores."""
-        aliases = (f"--{name[2:].replace('-', '_')}" for name in self.names if "-" in name[2:])
+        long_names = [name.removeprefix("--") for name in self.names if name.startswith("--")]
+        aliases = ["--" + name.replace("-", "_") for name in long_names if "-" in name]
         return (*self.names, *aliases)
-
-
-def _flag(name: str, text: str, *short: str, in_environment: bool = True) -> Option:
-    return Option((*short, name), text, False, None, in_environment=in_environment)
 
 
 WORKERS = (
     Option(
         ("--nnodes",),
-        "number of Ray nodes, or MIN:MAX for an elastic run",
-        DefaultText("1:1"),
+        help="number of Ray nodes, or MIN:MAX for an elastic run",
+        default=DefaultText("1:1"),
         metavar="N|MIN:MAX",
     ),
     Option(
         ("--nproc-per-node",),
-        "workers on each node: a number, gpu, cpu, or auto (GPUs if the cluster has any, else CPUs)",
-        DefaultText("1"),
+        help="number of workers on each node. 'gpu' and 'cpu' start as many workers as a node's GPUs or CPUs allow."
+        " 'auto' means 'gpu' if the cluster has GPUs, and 'cpu' otherwise",
+        default=DefaultText("1"),
         metavar="N|auto|gpu|cpu",
     ),
     Option(
         ("--max-restarts",),
-        "number of restarts allowed; a new highest step that the program reports to raylaunch renews this budget;"
-        " -1: any number",
-        0,
-        int,
+        help="maximum number of restarts, or -1 for no limit (default: 0). If the program reports its steps to"
+        " raylaunch, the count is reset whenever training passes its highest step so far",
+        default=0,
+        parse=int,
         metavar="N",
     ),
-    _flag("--standalone", "start a Ray cluster of one node on this machine, and stop it after the run"),
+    Option(
+        ("--standalone",),
+        help="start a single-node Ray cluster on this host, and stop it after the run",
+        default=False,
+        parse=None,
+    ),
     Option(
         ("--rdzv-id",),
-        "the run's id; launchers that are started on other nodes with the same id follow this run",
-        "none",
+        help="id of the run. If several launchers use the same id, the first starts the run and the others wait for"
+        " its result",
+        default="none",
         metavar="ID",
     ),
     Option(
         ("--rdzv-conf",),
-        "KEY=VALUE,... with join_timeout (or timeout): seconds to wait for free resources; last_call_timeout:"
-        " seconds to wait for more workers than the minimum",
-        "",
+        help="rendezvous settings, as comma-separated KEY=VALUE pairs. join_timeout (or timeout) is the number of"
+        " seconds to wait for resources. last_call_timeout is the number of seconds to wait for additional"
+        " workers once the minimum number is ready",
+        default="",
         metavar="CONF",
     ),
     Option(
         ("--master-port",),
-        "port of the process group's store on rank 0's node; default: a free port",
-        None,
-        int,
+        help="port of the process group's store on the node of rank 0 (default: a free port)",
+        parse=int,
         metavar="PORT",
     ),
     Option(
         ("--shutdown-timeout",),
-        "seconds from SIGTERM to SIGKILL when workers are stopped; default: TORCH_ELASTIC_SHUTDOWN_TIMEOUT, or 30",
-        None,
-        int,
+        help="seconds between SIGTERM and SIGKILL when workers are stopped (default: TORCH_ELASTIC_SHUTDOWN_TIMEOUT,"
+        " or 30)",
+        parse=int,
         metavar="SECONDS",
     ),
     Option(
         ("--signals-to-handle",),
-        "signals to the launcher that stop the run, and are passed on to the workers",
-        "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
+        help="comma-separated signals on which the launcher stops the run. The signal is forwarded to the workers",
+        default="SIGTERM,SIGINT,SIGHUP,SIGQUIT",
         metavar="SIGNALS",
     ),
 )
 
 PROGRAM = (
-    _flag("--module", "run the program as a Python module, like python -m", "-m"),
-    _flag("--no-python", "run the program directly, without Python"),
-    _flag("--run-path", "run the program with runpy.run_path; takes precedence over --no-python"),
+    Option(
+        ("-m", "--module"),
+        help="run the program as a Python module, like python -m",
+        default=False,
+        parse=None,
+    ),
+    Option(
+        ("--no-python",),
+        help="run the program directly, without Python",
+        default=False,
+        parse=None,
+    ),
+    Option(
+        ("--run-path",),
+        help="run the program with runpy.run_path; takes precedence over --no-python",
+        default=False,
+        parse=None,
+    ),
     Option(
         ("--role",),
-        "the workers' role: their ROLE_NAME, and the prefix of their lines on the console",
-        "default",
+        help="name of the workers' role, which is used for ROLE_NAME and in the prefix of console lines",
+        default="default",
         metavar="NAME",
     ),
     Option(
         ("--virtual-local-rank",),
-        "each worker sees only its own GPU, and its LOCAL_RANK is 0",
+        help="show each worker only its own GPU, and set LOCAL_RANK to 0",
         default=False,
         parse=None,
         passed_on=True,
     ),
     Option(
         ("--numa-binding",),
-        "bind each worker to the CPUs near its GPU",
-        None,
+        help="bind each worker to the CPUs near its GPU",
         choices=AFFINITY_MODES,
         in_environment=False,
     ),
@@ -164,66 +184,112 @@ PROGRAM = (
 LOGS = (
     Option(
         ("--log-dir",),
-        "folder for the journal and the log files; default: Ray's session log folder",
-        None,
+        help="directory for the journal and the log files (default: Ray's session log directory)",
         metavar="DIR",
     ),
     Option(
         ("-r", "--redirects"),
-        "streams that are written only to files: 1 stdout, 2 stderr, 3 both; or LOCAL_RANK:STREAM,...",
-        "0",
+        help="output streams to write to log files instead of the console (1 for stdout, 2 for stderr, 3 for both)."
+        " Use LOCAL_RANK:STREAM,... to choose for each local rank",
+        default="0",
         metavar="STD",
     ),
     Option(
         ("-t", "--tee"),
-        "streams that are written to files and to the console; values as for --redirects",
-        "0",
+        help="output streams to write to both log files and the console, in the same format as --redirects",
+        default="0",
         metavar="STD",
     ),
     Option(
         ("--log-line-prefix-template",),
-        "prefix of each --tee line; may contain ${role_name}, ${rank}, ${local_rank} and ${hostname}",
-        "",
+        help="prefix of each --tee line; may contain ${role_name}, ${rank}, ${local_rank} and ${hostname}",
+        default="",
         metavar="TEMPLATE",
     ),
-    Option(("--local-ranks-filter",), "local ranks whose output the console shows: 0,1", "", metavar="RANKS"),
+    Option(
+        ("--local-ranks-filter",),
+        help="show only the output of these local ranks on the console, such as 0,1",
+        default="",
+        metavar="RANKS",
+    ),
     Option(
         ("--duplicate-stdout-filters",),
-        "copy stdout lines that contain one of these texts to filtered_stdout.log: A,B",
-        [],
-        comma_separated,
+        help="copy stdout lines that contain any of these comma-separated strings to filtered_stdout.log",
+        default=[],
+        parse=comma_separated,
         metavar="TEXTS",
     ),
     Option(
         ("--duplicate-stderr-filters",),
-        "copy stderr lines that contain one of these texts to filtered_stderr.log: A,B",
-        [],
-        comma_separated,
+        help="copy stderr lines that contain any of these comma-separated strings to filtered_stderr.log",
+        default=[],
+        parse=comma_separated,
         metavar="TEXTS",
     ),
     Option(
         ("--logs-specs",),
-        "name of a LogsSpecs class in the entry points torchrun.logs_specs",
-        None,
+        help="name of a LogsSpecs class that is registered in the entry point group torchrun.logs_specs",
         metavar="NAME",
         in_environment=False,
     ),
-    Option(("--event-log-handler",), "name of a handler for torch's elastic events", "null", metavar="NAME"),
+    Option(
+        ("--event-log-handler",),
+        help="name of a handler for torch's elastic events",
+        default="null",
+        metavar="NAME",
+    ),
 )
 
-#: Accepted for compatibility with torchrun. The launcher logs which of them it ignores.
+#: These options are accepted only for compatibility with torchrun. If they are set, the launcher logs that it ignores
+#: them.
 WITHOUT_EFFECT = (
-    Option(("--rdzv-backend",), "c10d, static and ray mean the same here; etcd is refused", "static", metavar="NAME"),
-    Option(("--rdzv-endpoint",), "the coordinator is found through Ray: see --address", "", metavar="HOST:PORT"),
-    Option(("--node-rank",), "the coordinator assigns the ranks", 0, int, metavar="N"),
-    Option(("--master-addr",), "always the address of rank 0's node", "127.0.0.1", metavar="HOST"),
-    Option(("--local-addr",), "the address by which Ray knows the node is used", None, metavar="HOST"),
-    Option(("--monitor-interval",), "failures are reported at once, without polling", 0.1, float, metavar="SECONDS"),
-    Option(("--exit-barrier-timeout",), "a run always waits for all of its ranks", None, float, metavar="SECONDS"),
+    Option(
+        ("--rdzv-backend",),
+        help="c10d, static and ray are equivalent, because raylaunch performs the rendezvous. etcd is rejected",
+        default="static",
+        metavar="NAME",
+    ),
+    Option(
+        ("--rdzv-endpoint",),
+        help="ignored; use --address to select the Ray cluster",
+        default="",
+        metavar="HOST:PORT",
+    ),
+    Option(
+        ("--node-rank",),
+        help="ignored, because raylaunch assigns the ranks",
+        default=0,
+        parse=int,
+        metavar="N",
+    ),
+    Option(
+        ("--master-addr",),
+        help="ignored, because the master is always the node of rank 0",
+        default="127.0.0.1",
+        metavar="HOST",
+    ),
+    Option(
+        ("--local-addr",),
+        help="ignored, because each node uses its Ray address",
+        metavar="HOST",
+    ),
+    Option(
+        ("--monitor-interval",),
+        help="ignored, because failures are detected without polling",
+        default=0.1,
+        parse=float,
+        metavar="SECONDS",
+    ),
+    Option(
+        ("--exit-barrier-timeout",),
+        help="ignored, because a run always waits for all of its ranks",
+        parse=float,
+        metavar="SECONDS",
+    ),
     Option(
         ("--start-method",),
-        "workers are always forked from a clean process",
-        "spawn",
+        help="ignored, because workers are forked from a clean process",
+        default="spawn",
         choices=("spawn", "fork", "forkserver"),
     ),
 )
@@ -231,112 +297,135 @@ WITHOUT_EFFECT = (
 RAY = (
     Option(
         ("--address",),
-        "the Ray cluster, as HOST:PORT; default: RAY_ADDRESS, or your own cluster on this machine",
-        None,
+        help="address of the Ray cluster, as HOST:PORT (default: RAY_ADDRESS, or a cluster that you have started on"
+        " this host)",
     ),
     Option(
         ("--num-workers",),
-        "number of workers, on any nodes; replaces --nnodes and --nproc-per-node",
-        None,
+        help="total number of workers, which may be placed on any nodes. Use this instead of --nnodes and"
+        " --nproc-per-node",
         metavar="N|MIN:MAX",
     ),
     Option(
         ("--world-sizes",),
-        "the only numbers of workers that an elastic run may have: it uses the largest that fits, and grows when a"
-        " larger one fits; implies --nnodes or --num-workers",
-        None,
+        help="restrict an elastic run to these numbers of workers. The run uses the largest size that fits the"
+        " cluster, and grows when a larger size fits. --nnodes and --num-workers can then be omitted",
         metavar="N,N,...",
     ),
-    Option(("--use-gpu",), "reserve one GPU for each worker; default: if a node has enough GPUs", None, None),
+    Option(
+        ("--use-gpu",),
+        help="reserve one GPU for each worker. By default, GPUs are used if a node has enough of them",
+        parse=None,
+    ),
     Option(
         ("--no-use-gpu",),
-        "reserve no GPUs",
-        None,
-        None,
+        help="don't reserve GPUs, even if the cluster has them",
+        parse=None,
         const=False,
         stored_as="use_gpu",
         in_environment=False,
     ),
     Option(
         ("--resources-per-worker",),
-        "resources that each worker reserves: CPU=4,GPU=1 or JSON; default: one CPU",
-        None,
+        help="Ray resources to reserve for each worker, as CPU=4,GPU=1 or as JSON (default: one CPU)",
         metavar="AMOUNTS",
     ),
     Option(
         ("--placement-strategy",),
-        "with --num-workers: Ray's strategy for placing the minimum number of workers",
-        None,
+        help="strategy with which Ray places the minimum number of workers (requires --num-workers)",
         choices=("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD"),
         passed_on=True,
     ),
-    Option(("--label-selector",), "use only nodes with these labels: LABEL=VALUE,... or JSON", None, metavar="LABELS"),
+    Option(
+        ("--label-selector",),
+        help="use only nodes that have these Ray labels, given as LABEL=VALUE,... or as JSON",
+        metavar="LABELS",
+    ),
     Option(
         ("--topology-label",),
-        "a node label, such as ray.io/gpu-domain: nodes with the same value get neighbouring ranks",
-        None,
+        help="assign neighbouring ranks to nodes that have the same value for this label, such as ray.io/gpu-domain",
         metavar="LABEL",
         passed_on=True,
     ),
     Option(
         ("--exclude-node",),
-        "a node that is never used: its id, address or hostname; may be given several times",
-        [],
-        comma_separated,
+        help="id, address or hostname of a node that must not be used (can be repeated)",
+        default=[],
+        parse=comma_separated,
         metavar="NODE",
         repeatable=True,
     ),
     Option(
         ("--no-progress",),
-        "end the run, with exit code 94, after N failed generations in a row without a new highest step; 0: never",
-        5,
-        int,
+        help="give up with exit code 94 when N consecutive generations have failed without passing the highest step"
+        " so far (default: 5). 0 disables this check",
+        default=5,
+        parse=int,
         metavar="N",
     ),
     Option(
         ("--health-check",),
-        "a command that runs where a rank has failed; a node on which it fails is no longer used",
-        None,
+        help="command line to run on a node after a rank has failed there. If the check fails, the node is excluded"
+        " from the run",
         metavar="COMMAND",
     ),
     Option(
         ("--hang-timeout",),
-        "end a generation in which nothing has moved for this many seconds; auto: report it after 60 or more, and"
-        " end it with proof or after torch's timeout; 0: no detection",
-        "auto",
+        help="treat the ranks as failed if all of them are idle for this many seconds. The default, 'auto', warns"
+        " after at least 60 s, and kills the ranks only if the hang is proven or torch's timeout has expired. 0"
+        " disables hang detection",
+        default="auto",
         metavar="SECONDS",
     ),
     Option(
         ("--start-timeout",),
-        "seconds that a worker may take to start, with the script's leading imports; default: 300",
-        None,
+        help="seconds that a worker may take to start, including the imports at the top of the script (default: 300)",
         metavar="SECONDS",
     ),
     Option(
-        ("--runtime-env",), "Ray's runtime environment: JSON, or the path of a JSON or YAML file", None, metavar="ENV"
+        ("--runtime-env",),
+        help="Ray runtime environment, as JSON or as the path of a JSON or YAML file",
+        metavar="ENV",
     ),
     Option(
         ("--env",),
-        "variables to copy to all nodes although they describe this machine, such as PATH,LD_LIBRARY_PATH",
-        (),
-        comma_separated,
+        help="host-specific environment variables to copy to all nodes, such as PATH,LD_LIBRARY_PATH. Such variables"
+        " aren't copied by default",
+        default=(),
+        parse=comma_separated,
         metavar="NAMES",
     ),
     Option(
         ("--spares",),
-        "number of warm processes in reserve on each node; auto: one per worker",
-        "auto",
+        help="number of processes to start in advance on each node, for fast restarts. The default, 'auto', starts"
+        " one spare for each rank",
+        default="auto",
         metavar="N|auto",
     ),
-    Option(("--preload",), "modules to import once per node, after the script's leading imports", "", metavar="A,B"),
-    Option(("--no-preload",), "start a new interpreter for each worker, and import nothing early", False, None),
+    Option(
+        ("--preload",),
+        help="additional modules to import once per node, after the imports at the top of the script",
+        default="",
+        metavar="A,B",
+    ),
+    Option(
+        ("--no-preload",),
+        help="start a new interpreter for each worker, and don't import any modules in advance",
+        default=False,
+        parse=None,
+    ),
 )
 
 #: An option that only torch.distributed.launch has.
-USE_ENV = _flag(
-    "--use-env", "don't pass --local-rank=N to the script, which reads LOCAL_RANK instead", in_environment=False
+USE_ENV = Option(
+    ("--use-env",),
+    help="don't pass --local-rank=N to the script. The script must read LOCAL_RANK instead",
+    default=False,
+    parse=None,
+    in_environment=False,
 )
 
+#: The sections of the --help text, by title.
 GROUPS = {
     "workers": WORKERS,
     "program": PROGRAM,
@@ -349,15 +438,21 @@ OPTIONS = (*TORCH_OPTIONS, *RAY)
 
 
 def names_in_torchrun() -> frozenset[str]:
-    """Return the names of all options of the installed torchrun; empty if it isn't found.
+    """Return the option names of the installed torchrun, or an empty set if its source code can't be found.
 
-    Reads torchrun's source, without importing torch.
+    The names are extracted from the source code, which avoids the slow import of torch.
     """
-    torch = importlib.util.find_spec("torch")
+    torch_spec = importlib.util.find_spec("torch")
+    if torch_spec is None or torch_spec.origin is None:
+        return frozenset()
+    path = os.path.join(os.path.dirname(torch_spec.origin), "distributed", "run.py")
     try:
-        with open(os.path.join(os.path.dirname((torch and torch.origin) or ""), "distributed", "run.py")) as file:
-            parser = file.read().partition("def get_args_parser(")[2]
+        with open(path) as file:
+            source = file.read()
     except OSError:
         return frozenset()
-    calls = re.findall(r"""add_argument\(\s*((?:["']-[-\w]+["'],\s*)+)""", parser)
-    return frozenset(re.findall(r"-[-\w]+", " ".join(calls)))
+
+    # The names are the leading string arguments of each `add_argument` call.
+    _, _, parser_source = source.partition("def get_args_parser(")
+    name_lists = re.findall(r"""add_argument\(\s*((?:["']-[-\w]+["'],\s*)+)""", parser_source)
+    return frozenset(re.findall(r"-[-\w]+", " ".join(name_lists)))

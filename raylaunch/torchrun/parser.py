@@ -1,4 +1,9 @@
-"""The parser of `raylaunch run`: argparse, as torchrun uses it, with fixes for abbreviated options."""
+"""Builds the argparse parser of `raylaunch run` from the tables in `options.py`.
+
+A command line that works with the installed torchrun should have the same meaning here. That includes abbreviated
+options, such as --nproc for --nproc-per-node, which raylaunch's additional options must not make ambiguous. If the
+installed torchrun has an option that raylaunch doesn't know, using that option produces an error that says so.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +13,16 @@ from collections.abc import Sequence
 from importlib import metadata
 from typing import Any
 
-from raylaunch.torchrun.options import GROUPS, PROGRAM, RAY, TORCH_OPTIONS, USE_ENV, Option, names_in_torchrun
+from raylaunch.torchrun.options import GROUPS, PROGRAM, RAY, USE_ENV, Option, names_in_torchrun
 from raylaunch.version import __version__
 
 
 class _UnsupportedOption(argparse.Action):
-    """An option of the installed torchrun that raylaunch doesn't support, with or without a value."""
+    """Rejects an option that the installed torchrun has, but raylaunch doesn't support."""
 
     def __call__(self, parser: argparse.ArgumentParser, _namespace: Any, _value: Any, name: str | None = None) -> None:
         """Exit with a usage error."""
-        parser.error(_unsupported(str(name)))
+        parser.error(_unsupported_message(str(name)))
 
 
 class _PrintCompletion(argparse.Action):
@@ -31,152 +36,198 @@ class _PrintCompletion(argparse.Action):
             parser.error(f"{name} needs the package shtab: pip install shtab")
         if shell not in shtab.SUPPORTED_SHELLS:
             parser.error(f"{name}={shell}: must be one of {', '.join(shtab.SUPPORTED_SHELLS)}")
-        command = argparse.ArgumentParser(prog="raylaunch")
-        command.add_subparsers().add_parser("run", parents=[parser], add_help=False, help="run a program")
-        print(shtab.complete(command, shell))  # noqa: T201 - the command's output
+        root_parser = argparse.ArgumentParser(prog="raylaunch")
+        root_parser.add_subparsers().add_parser("run", parents=[parser], add_help=False, help="run a program")
+        print(shtab.complete(root_parser, shell))  # noqa: T201 - the command's output
         parser.exit()
 
 
-class _Parser(argparse.ArgumentParser):
+class _RunParser(argparse.ArgumentParser):
     """An argparse parser that resolves abbreviated options as torchrun does."""
 
     def __init__(self, *, use_env: bool, prog: str) -> None:
         super().__init__(
             prog=prog,
             usage="%(prog)s [options] PROGRAM [arguments ...]",
-            description="Runs a program as the ranks of one process group on a Ray cluster. Accepts torchrun's"
-            " options. The environment variable PET_<OPTION> sets an option's default. To resume after a failure,"
-            " give the program an argument such as '--resume={latest:out/checkpoint-*}': at each start, {latest:GLOB}"
-            " is replaced by the newest match. If nothing matches, the argument is dropped.",
-            epilog="Exit codes: 0: every rank exited with 0. N: the root cause exited with N. 128 + N: signal N ended"
-            " the root cause. 94: the run makes no progress, so don't start it again. 1: another failure, such as a"
-            " lost node. 2: the options can't work. 130, 143 or 129: the launcher got Ctrl-C, SIGTERM or SIGHUP.",
+            description="Run a program on every rank of a process group in a Ray cluster. The options of torchrun are"
+            " accepted, and the environment variable PET_<OPTION> sets the default of an option. To resume after a"
+            " failure, pass the program an argument such as '--resume={latest:out/checkpoint-*}'. Each time the program"
+            " starts, {latest:GLOB} is replaced by the newest matching path. If no path matches, the argument is"
+            " dropped.",
+            epilog="The exit code is 0 if every rank succeeded. If a rank caused the run to fail, it is the exit code"
+            " of that rank, or 128+N if signal N killed the rank. It is 94 if the run made no progress and shouldn't be"
+            " retried, 2 for invalid options, and 1 for other failures, such as a lost node. If the launcher receives"
+            " SIGINT (Ctrl-C), SIGTERM or SIGHUP, it exits with 130, 143 or 129, respectively.",
         )
-        #: The options that the installed torchrun lacks: Ray's, and those of newer releases.
-        self._additions: set[argparse.Action] = set()
-        names = names_in_torchrun()
+        #: The options that the installed torchrun lacks, because they are specific to Ray or come from a newer torch.
+        self._extra_actions: set[argparse.Action] = set()
+        torchrun_names = names_in_torchrun()
         for title, options in GROUPS.items():
             group = self.add_argument_group(title)
-            for option in (*options, USE_ENV) if use_env and options is PROGRAM else options:
-                action = self._add(group, option)
-                if options is RAY or (names and option in TORCH_OPTIONS and option.name not in names):
-                    self._additions.add(action)
+            for option in options:
+                action = self._add_option(group, option)
+                is_missing_from_torchrun = bool(torchrun_names) and option.name not in torchrun_names
+                if options is RAY or is_missing_from_torchrun:
+                    self._extra_actions.add(action)
+            if use_env and options is PROGRAM:
+                self._add_option(group, USE_ENV)
+
         completion = self.add_argument(
             "--print-completion",
             "--print_completion",
             action=_PrintCompletion,
             metavar="SHELL",
-            help="print a script that completes the options of `raylaunch run` in bash, zsh or tcsh; needs shtab",
+            help="print a completion script for bash, zsh or tcsh (requires the shtab package)",
         )
-        self._additions.add(completion)
-        self._reject(names - self._option_string_actions.keys())
+        self._extra_actions.add(completion)
+
+        unsupported_names = torchrun_names - self._option_string_actions.keys()
+        self._reject_options(unsupported_names)
         self.add_argument(
             "training_script", metavar="PROGRAM", help="a Python script, unless --module or --no-python is given"
         )
 
-    def _add(self, group: Any, option: Option) -> argparse.Action:
-        default = os.environ.get(option.variable, option.default) if option.in_environment else option.default
+    def _add_option(self, group: Any, option: Option) -> argparse.Action:
+        """Add an option to an argument group. The option's PET_* environment variable overrides its default."""
+        default = option.default
+        if option.in_environment:
+            default = os.environ.get(option.variable, default)
         if option.parse is None:
-            if isinstance(default, str):
-                if default not in ("0", "1"):
-                    self.error(f"{option.variable}={default!r}: must be 0 or 1")
-                default = default == "1"
-            if option.stored_as:  # the default of the other option applies
-                default = argparse.SUPPRESS
-            flag: argparse.Action = group.add_argument(
-                *option.all_names,
-                action="store_const",
-                const=option.const,
-                dest=option.dest,
-                default=default,
-                help=option.help,
-            )
-            return flag
-        if option.choices is not None and isinstance(default, str) and default not in option.choices:
-            self.error(f"{option.variable}={default!r}: must be one of {', '.join(option.choices)}")
-        if option.repeatable and isinstance(default, str):
-            default = option.parse(default)
-        valued: argparse.Action = group.add_argument(
+            return self._add_flag(group, option, default)
+
+        # argparse doesn't check a default against the choices, and can't extend a default that is a string.
+        if isinstance(default, str):
+            if option.choices is not None and default not in option.choices:
+                self.error(f"{option.variable}={default!r}: must be one of {', '.join(option.choices)}")
+            if option.repeatable:
+                default = option.parse(default)
+
+        # argparse also converts the default, and `str` would turn a `DefaultText` into an ordinary string.
+        convert = (lambda text: text) if option.parse is str else option.parse
+        action: argparse.Action = group.add_argument(
             *option.all_names,
             action="extend" if option.repeatable else "store",
-            type=(lambda text: text) if option.parse is str else option.parse,  # `str` would convert a DefaultText
+            type=convert,
             default=default,
             choices=option.choices,
             metavar=option.metavar,
             help=option.help.replace("%", "%%"),
         )
-        return valued
+        return action
 
-    def _reject(self, names: frozenset[str]) -> None:
-        """Make these options, and their environment variables, usage errors."""
+    def _add_flag(self, group: Any, option: Option, default: Any) -> argparse.Action:
+        """Add an option that takes no value. `default` is a string if it comes from the environment."""
+        if isinstance(default, str):
+            if default not in ("0", "1"):
+                self.error(f"{option.variable}={default!r}: must be 0 or 1")
+            default = default == "1"
+        if option.stored_as:
+            # The flag shares its attribute with another option, which supplies the default.
+            default = argparse.SUPPRESS
+
+        action: argparse.Action = group.add_argument(
+            *option.all_names,
+            action="store_const",
+            const=option.const,
+            dest=option.dest,
+            default=default,
+            help=option.help,
+        )
+        return action
+
+    def _reject_options(self, names: frozenset[str]) -> None:
+        """Report a usage error if any of these options is used, on the command line or through its PET_* variable."""
         if names:
             self.add_argument(
                 *names, action=_UnsupportedOption, nargs="?", dest=argparse.SUPPRESS, help=argparse.SUPPRESS
             )
-        for variable in (f"PET_{name.strip('-').replace('-', '_').upper()}" for name in names):
+        for name in names:
+            variable = "PET_" + name.strip("-").replace("-", "_").upper()
             if variable in os.environ:
-                self.error(_unsupported(variable))
+                self.error(_unsupported_message(variable))
 
     def _get_option_tuples(self, option_string: str) -> list[Any]:
-        """Return the candidates for an abbreviation. The installed torchrun's options win; aliases count once."""
-        found: list[Any] = super()._get_option_tuples(option_string)
-        found = [one for one in found if one[0] not in self._additions] or found
-        return found[:1] if len({one[0] for one in found}) == 1 else found
+        """Return the options that an abbreviation could stand for. This overrides a private method of argparse.
+
+        Each match is a tuple whose first item is the option's action. The options of the installed torchrun take
+        precedence over the extra options.
+        """
+        matches: list[Any] = super()._get_option_tuples(option_string)
+        torchrun_matches = [match for match in matches if match[0] not in self._extra_actions]
+        if torchrun_matches:
+            matches = torchrun_matches
+
+        # Two spellings of one option, such as --log-dir and --log_dir, don't make an abbreviation ambiguous.
+        actions = {match[0] for match in matches}
+        return matches[:1] if len(actions) == 1 else matches
 
     def count_launcher_args(self, arguments: Sequence[str]) -> int:
-        """Return how many of the arguments belong to the launcher: all up to and including the program.
+        """Return the number of arguments up to and including the name of the program.
 
-        argparse (Python 3.11) would also look for abbreviations among the program's arguments, and reject ambiguous
-        ones.
+        Only these arguments may be passed to argparse. In Python 3.11, argparse would also look for abbreviations among
+        the program's own arguments, and would reject any that are ambiguous.
         """
-        at = 0
-        while at < len(arguments) and arguments[at].startswith("-") and arguments[at] not in ("-", "--"):
-            at += 1 if self._is_complete(arguments[at]) else 2
-        if at < len(arguments) and arguments[at] == "--":
-            at += 1
-        return min(at + 1, len(arguments))
+        index = 0
+        while index < len(arguments):
+            argument = arguments[index]
+            if argument == "--":
+                index += 1
+                break
+            if argument == "-" or not argument.startswith("-"):
+                break
+            index += 2 if self._consumes_next_argument(argument) else 1
+        return min(index + 1, len(arguments))
 
-    def _is_complete(self, argument: str) -> bool:
-        """Return whether this argument is complete: a flag, or an option with its value."""
+    def _consumes_next_argument(self, argument: str) -> bool:
+        """Return whether an argument is an option whose value is the next argument."""
         if argument.startswith("--"):
-            name, equals, _ = argument.partition("=")
-            action = self._option_string_actions.get(name)
+            if "=" in argument:
+                return False
+            action = self._option_string_actions.get(argument)
             if action is None:
-                found = self._get_option_tuples(argument)
-                action = found[0][0] if len(found) == 1 else None
-            return bool(equals) or action is None or action.nargs == 0
-        for position, letter in enumerate(argument[1:], 2):  # -m, -r3, -mr 3
+                matches = self._get_option_tuples(argument)
+                action = matches[0][0] if len(matches) == 1 else None
+            return action is not None and action.nargs != 0
+
+        # Short options can be combined (-mr 3), and a value can follow its letter directly (-r3).
+        letters = argument[1:]
+        for index, letter in enumerate(letters):
             action = self._option_string_actions.get(f"-{letter}")
-            if action is None or action.nargs != 0:
-                return action is None or position < len(argument)
-        return True
+            if action is None:
+                return False
+            if action.nargs != 0:
+                return index == len(letters) - 1
+        return False
 
 
-def _unsupported(name: str) -> str:
-    torch = metadata.version("torch")
+def _unsupported_message(name: str) -> str:
+    torch_version = metadata.version("torch")
     return (
-        f"{name}: torchrun of torch {torch} has this option, but raylaunch {__version__} doesn't:"
+        f"{name}: torchrun of torch {torch_version} has this option, but raylaunch {__version__} doesn't:"
         " remove it, or use torchrun"
     )
 
 
 def parse(arguments: Sequence[str], *, prog: str = "raylaunch run", launch_style: bool = False) -> argparse.Namespace:
-    """Parse a command line. The options have torch's names.
+    """Parse a command line into a namespace whose attributes have the same names as in torchrun.
 
     Args:
-        arguments: the command line, without the command.
-        prog: the command's name in the usage and in errors.
-        launch_style: accept --use-env, as torch.distributed.launch does.
+        arguments: The arguments that follow `raylaunch run`.
+        prog: The name of the launcher, for usage and error messages.
+        launch_style: Whether to accept --use-env, as `torch.distributed.launch` does.
 
     Raises:
-        SystemExit: with 2, after a message, for a malformed command line; with 0 after --help.
+        SystemExit: The command line is malformed (code 2), or --help was given (code 0).
     """
-    parser = _Parser(use_env=launch_style, prog=prog)
-    end = parser.count_launcher_args(arguments)
-    args = parser.parse_args(arguments[:end])
-    script_args = arguments[end:]
-    # As torchrun, drop the first `--` after the program, unless there is one before it, which argparse drops instead.
-    args.training_script_args = list(
-        script_args[1:] if script_args[:1] == ["--"] and "--" not in arguments[:end] else script_args
-    )
+    parser = _RunParser(use_env=launch_style, prog=prog)
+    launcher_arg_count = parser.count_launcher_args(arguments)
+    launcher_args = arguments[:launcher_arg_count]
+    script_args = arguments[launcher_arg_count:]
+
+    # torchrun drops one `--` separator, either before or directly after the program. argparse handles the first case.
+    if script_args[:1] == ["--"] and "--" not in launcher_args:
+        script_args = script_args[1:]
+
+    args = parser.parse_args(launcher_args)
+    args.training_script_args = list(script_args)
     return args

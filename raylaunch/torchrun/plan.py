@@ -1,8 +1,12 @@
-"""Turns parsed options into a plan: what to run, and with how many workers.
+"""Turns the parsed command line into a `Plan`, which describes the program to run and the workers to run it on.
 
-Invalid options are rejected here, before anything starts. `size_for` later resolves what depends on the cluster: the
-number of workers on each node, and whether they use GPUs. torchrun counts the devices of its own machine. Here only the
-cluster's nodes count, because the launcher's machine may have no GPU, and runs no workers.
+The launcher builds the plan before it connects to Ray, so that invalid options are rejected before anything starts. Two
+settings may still be open at that point: the number of workers per node (with --nproc-per-node=gpu, for example), and
+whether the workers use GPUs. torchrun decides them by counting the devices of its own host. raylaunch must inspect the
+cluster instead, because the launcher's host may have no GPUs and needn't run any workers.
+
+The plan therefore contains a `SizeRequest`. After the launcher has connected, `size_for` resolves the request to a
+`Size`, and `Plan.options_for` produces the final options of the run.
 """
 
 from __future__ import annotations
@@ -20,95 +24,111 @@ from raylaunch.core.protocol.command import Logs, RankCommand
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, Timeouts, check_max_restarts, count_fitting, describe_resources
 from raylaunch.torchrun import rendezvous_options, values
-from raylaunch.torchrun.entry import command_of
+from raylaunch.torchrun.entry import command_from_args
 from raylaunch.torchrun.options import OPTIONS, WITHOUT_EFFECT, DefaultText, comma_separated
 
-#: The default time from SIGTERM to SIGKILL, in seconds (torch 2.13).
-SHUTDOWN_SECONDS = 30
+#: The default grace period between SIGTERM and SIGKILL, which is the same as in torch 2.13.
+DEFAULT_SHUTDOWN_SECONDS = 30
 
-#: The values of --nproc-per-node that aren't numbers.
-COUNTED = ("auto", "cpu", "gpu")
+#: The values of --nproc-per-node that derive the number of workers from the devices of a node.
+DEVICE_KEYWORDS = ("auto", "cpu", "gpu")
 
 
 @dataclass(frozen=True)
 class SizeRequest:
-    """What the command line asks for.
+    """The number of workers per node and their resources, as the user has requested them."""
 
-    `per_node`: workers on each node: a number, one of `COUNTED`, or None if they may run anywhere. `use_gpu` None: use
-    GPUs if the cluster has them. `resources`: what each worker reserves, as far as given. `min_nodes`: the smallest
-    number of nodes.
-    """
-
+    #: The number of workers on each node, or one of `DEVICE_KEYWORDS`. None lets Ray distribute the workers freely.
     per_node: int | str | None
+    #: Whether the workers use GPUs, or None if that depends on whether the cluster has GPUs.
     use_gpu: bool | None
+    #: The resources per worker that the user has specified, without defaults.
     resources: Mapping[str, float]
+    #: The minimum number of nodes.
     min_nodes: int
 
 
 @dataclass(frozen=True)
 class Size:
-    """The workers on each node, and their use of GPUs. `note`: a message for the user, or ""."""
+    """A `SizeRequest` after the settings that depend on the cluster have been resolved."""
 
+    #: The number of workers on each node. None lets Ray distribute the workers freely.
     per_node: int | None
     use_gpu: bool
+    #: A message that explains a surprising result to the user. It is usually empty.
     note: str = ""
 
 
-def settled(request: SizeRequest) -> Size | None:
-    """Return the size if it doesn't depend on the cluster, else None."""
+def explicit_size(request: SizeRequest) -> Size | None:
+    """Return the size if the request specifies it completely, or None if it depends on the cluster."""
     if isinstance(request.per_node, str) or request.use_gpu is None:
         return None
     return Size(request.per_node, request.use_gpu)
 
 
 def size_for(request: SizeRequest, nodes: Sequence[Mapping[str, float]]) -> Size:
-    """Return the size for a cluster.
+    """Resolve a size request for a particular cluster.
 
     Args:
-        request: what was asked for.
-        nodes: the resources of each node of the cluster, by Ray's names.
+        request: The size that the user has requested.
+        nodes: The total Ray resources of each node in the cluster.
 
     Raises:
-        ConfigError: no node has the resources for one worker.
+        ConfigError: The number of workers is to be derived from the devices, but no node can fit a single worker.
     """
-    gpus = request.resources.get("GPU", 1.0)
-    use_gpu, note = request.use_gpu, ""
+    use_gpu = request.use_gpu
+    note = ""
     if request.per_node == "gpu":
         use_gpu = True
     elif request.per_node == "cpu":
         use_gpu = bool(use_gpu)
+
     if use_gpu is None:
-        most = max((node.get("GPU", 0.0) for node in nodes), default=0.0)
-        wanted = gpus * (request.per_node if isinstance(request.per_node, int) else 1)
-        use_gpu = most >= wanted
-        if most and not use_gpu:
+        worker_count = request.per_node if isinstance(request.per_node, int) else 1
+        required_gpus = worker_count * request.resources.get("GPU", 1.0)
+        max_gpus = max((node.get("GPU", 0.0) for node in nodes), default=0.0)
+        use_gpu = max_gpus >= required_gpus
+        if max_gpus and not use_gpu:
             note = (
-                f"no node has {wanted:g} GPUs (the most is {most:g}), so the workers get none; with --use-gpu"
-                " they wait for such a node"
+                f"no node has {required_gpus:g} GPUs (the most is {max_gpus:g}), so the workers get none;"
+                " with --use-gpu they wait for such a node"
             )
-    if not isinstance(request.per_node, str):
-        return Size(request.per_node, use_gpu, note)
-    amounts = {"CPU": 1.0, **request.resources}
+
+    per_node = request.per_node
+    if isinstance(per_node, str):
+        per_node = _max_workers_per_node(request, nodes, use_gpu=use_gpu)
+    return Size(per_node=per_node, use_gpu=use_gpu, note=note)
+
+
+def _max_workers_per_node(request: SizeRequest, nodes: Sequence[Mapping[str, float]], *, use_gpu: bool) -> int:
+    """Return the largest number of workers that fits on each of the `request.min_nodes` largest nodes."""
+    resources = {"CPU": 1.0, **request.resources}
     if use_gpu:
-        amounts["GPU"] = gpus
-    counted = "GPU" if use_gpu and request.per_node != "cpu" else "CPU"
-    fits = sorted((count_fitting(amounts, node) for node in nodes if node.get(counted)), reverse=True)
-    fits = [number for number in fits if number]
-    if not fits:
-        each = describe_resources(amounts)
-        raise ConfigError(f"--nproc-per-node={request.per_node}: no node of the cluster has {each} for one worker")
-    # All nodes get the same number of workers: the largest that `min_nodes` nodes can hold.
-    return Size(fits[min(request.min_nodes, len(fits)) - 1], use_gpu, note)
+        resources.setdefault("GPU", 1.0)
+    device_type = "GPU" if use_gpu and request.per_node != "cpu" else "CPU"
+
+    capacities = [count_fitting(resources, node) for node in nodes if node.get(device_type)]
+    capacities = [capacity for capacity in capacities if capacity]
+    if not capacities:
+        raise ConfigError(
+            f"--nproc-per-node={request.per_node}: no node of the cluster has {describe_resources(resources)}"
+            " for one worker"
+        )
+
+    # All nodes run the same number of workers, so the smallest of the required nodes sets the limit.
+    capacities.sort(reverse=True)
+    return min(capacities[: request.min_nodes])
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The run that a command line or a LaunchConfig describes."""
+    """A validated description of a run, built from a command line or from a `LaunchConfig`."""
 
-    #: The smallest and the largest number of nodes, or of workers if `size_request.per_node` is None.
+    #: The minimum and the maximum number of nodes. If `size_request.per_node` is None, the bounds count workers
+    #: instead.
     bounds: tuple[int, int]
     size_request: SizeRequest
-    #: The run's options, from `provisional_options`. `options_for` adds what depends on the cluster.
+    #: The provisional options of the run. `options_for` fills in the values that depend on the cluster.
     options: Options
     command: RankCommand
     logs: Logs = field(default_factory=Logs)
@@ -120,14 +140,14 @@ class Plan:
     standalone: bool = False
     signals: tuple[signal.Signals, ...] = ()
     event_log_handler: str = "null"
-    #: Messages for the user, one line each.
+    #: One-line messages that the launcher shows to the user before it connects to Ray.
     notes: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         check_max_restarts("max_restarts", self.max_restarts)
 
     def options_for(self, size: Size) -> Options:
-        """Return the run's options for this size. Raises `ConfigError`."""
+        """Return the final options of the run, or raise `ConfigError` if they are invalid for the resolved size."""
         size_options = _size_options(self.bounds, self.size_request, size)
         return replace(self.options, world_sizes=self.world_sizes, **size_options)
 
@@ -138,41 +158,49 @@ def provisional_options(
     *,
     world_sizes: tuple[int, ...] | None = None,
     variables: Sequence[str] = (),
-    **others: Any,
+    **other_options: Any,
 ) -> Options:
-    """Return the options of a plan, with placeholders for what depends on the cluster.
+    """Build and validate the options of a plan before the cluster is known.
+
+    Where the request depends on the cluster, the options assume one worker per node and no GPUs.
 
     Args:
-        bounds: as in `Plan`.
-        request: the requested size.
-        world_sizes: the only world sizes that are allowed.
-        variables: machine-specific environment variables that are nevertheless copied to all nodes.
-        **others: further fields of `Options`.
+        bounds: The minimum and the maximum number of nodes or workers, as in `Plan.bounds`.
+        request: The size that the user has requested.
+        world_sizes: The world sizes to which the run is restricted.
+        variables: The names of host-specific environment variables, such as PATH, that the user wants to copy to all
+            nodes.
+        **other_options: Further fields of `Options`.
 
     Raises:
-        ConfigError: the options are invalid.
+        ConfigError: The options are invalid.
     """
     per_node = request.per_node
     if isinstance(per_node, str):
         per_node = 1
-        world_sizes = None  # They can be checked only against the real number of workers on a node.
+        world_sizes = None  # The world sizes can't be validated until the actual number of workers per node is known.
+    provisional_size = Size(per_node=per_node, use_gpu=bool(request.use_gpu))
+
     return Options(
         world_sizes=world_sizes,
         backend=None,
         # As under torchrun, ranks inherit the launcher's environment, and aren't connected to Ray.
         copy_env=("*", *variables),
         isolation="process",
-        **_size_options(bounds, request, Size(per_node, bool(request.use_gpu))),
-        **others,
+        **_size_options(bounds, request, provisional_size),
+        **other_options,
     )
 
 
 def _size_options(bounds: tuple[int, int], request: SizeRequest, size: Size) -> dict[str, Any]:
     """Return the fields of `Options` that depend on the size."""
+    minimum, maximum = bounds
     unit = size.per_node or 1
-    resources = {name: amount for name, amount in request.resources.items() if name != "GPU" or size.use_gpu}
+    resources = dict(request.resources)
+    if not size.use_gpu:
+        resources.pop("GPU", None)
     return {
-        "num_workers": (bounds[0] * unit, bounds[1] * unit),
+        "num_workers": (minimum * unit, maximum * unit),
         "workers_per_node": size.per_node,
         "use_gpu": size.use_gpu,
         "resources_per_worker": resources,
@@ -180,64 +208,58 @@ def _size_options(bounds: tuple[int, int], request: SizeRequest, size: Size) -> 
 
 
 def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan:
-    """Return the plan for a command line.
+    """Validate a parsed command line, and return the plan that it describes.
 
     Args:
-        args: the parsed options.
-        environ: the launcher's environment.
-        cwd: the launcher's working directory.
+        args: The result of `parser.parse`.
+        environ: The environment variables of the launcher.
+        cwd: The working directory of the launcher.
 
     Raises:
-        ConfigError: the options are invalid.
+        ConfigError: The options are invalid.
     """
     rendezvous_options.check_backend(args.rdzv_backend)
+    command = command_from_args(args, environ, cwd)
+
     notes = []
-    command = command_of(args, environ, cwd)
-    without_effect = [option.name for option in WITHOUT_EFFECT if _given(args, option.dest)]
-    without_effect += ["--master-port"] if args.master_port and not command.master_port else []
-    without_effect += [
-        name for name in rendezvous_options.parse_conf(args.rdzv_conf) if name in rendezvous_options.WITHOUT_EFFECT
-    ]
-    if without_effect:
+    ignored_settings = _ignored_settings(args, command)
+    if ignored_settings:
         notes.append(
             "without effect on Ray, where the coordinator assigns ranks and detects failures:"
-            f" {', '.join(without_effect)}"
+            f" {', '.join(ignored_settings)}"
         )
     run_id = rendezvous_options.run_id_for(args.rdzv_id)
     if run_id is not None and run_id != args.rdzv_id:
         notes.append(f"the run's id is {run_id}, because Ray doesn't allow the name {args.rdzv_id!r}")
-    resources = values.amounts("--resources-per-worker", args.resources_per_worker)
-    use_gpu = args.use_gpu
-    if use_gpu is False and resources.get("GPU"):
-        raise ConfigError(
-            f"--resources-per-worker={args.resources_per_worker}: can't reserve GPUs together with --no-use-gpu"
-        )
-    if use_gpu is None and "GPU" in resources:
-        use_gpu = resources["GPU"] > 0
+
+    resources = values.parse_resources("--resources-per-worker", args.resources_per_worker)
+    use_gpu = _requested_gpu_use(args, resources)
     if args.standalone and args.address:
         raise ConfigError(
             f"--standalone starts a new Ray cluster, and --address={args.address} uses an existing"
             " one: give only one of them"
         )
-    world_sizes = values.world_sizes("--world-sizes", args.world_sizes)
-    bounds, per_node = _bounds(args, world_sizes, notes)
-    request = SizeRequest(per_node, _gpu_of(per_node, use_gpu), resources, bounds[0])
-    logs = _logs(args, environ)
+    world_sizes = values.parse_world_sizes("--world-sizes", args.world_sizes)
+    bounds, per_node = _bounds_and_workers_per_node(args, world_sizes, notes)
+    use_gpu = _apply_device_keyword(per_node, use_gpu)
+    request = SizeRequest(per_node=per_node, use_gpu=use_gpu, resources=resources, min_nodes=bounds[0])
+
+    logs = _log_settings(args, environ)
     options = provisional_options(
         bounds,
         request,
         world_sizes=world_sizes,
-        timeouts=_timeouts(args, environ),
-        label_selector=values.labels("--label-selector", args.label_selector),
+        timeouts=_parse_timeouts(args, environ),
+        label_selector=values.parse_labels("--label-selector", args.label_selector),
         exclude_nodes=tuple(args.exclude_node),
         no_progress=args.no_progress or None,
-        health_check=values.words("--health-check", args.health_check),
-        spares=_spares(args.spares),
-        preload=_preload(args),
-        runtime_env=values.runtime_env(args.runtime_env),
-        variables=values.variables("--env", args.env, environ),
-        log_dir=_log_dir(args.log_dir, cwd, notes),
-        **_passed_on(args),
+        health_check=values.split_command_line("--health-check", args.health_check),
+        spares=_parse_spares(args.spares),
+        preload=_parse_preload(args),
+        runtime_env=values.parse_runtime_env(args.runtime_env),
+        variables=values.validate_variable_names("--env", args.env, environ),
+        log_dir=_resolve_log_dir(args.log_dir, cwd, notes),
+        **_forwarded_options(args),
     )
     return Plan(
         bounds=bounds,
@@ -251,163 +273,214 @@ def plan(args: argparse.Namespace, environ: Mapping[str, str], cwd: str) -> Plan
         logs_specs=args.logs_specs,
         address=args.address,
         standalone=args.standalone,
-        signals=signals_for(args.signals_to_handle),
+        signals=parse_signals(args.signals_to_handle),
         event_log_handler=args.event_log_handler,
         notes=tuple(notes),
     )
 
 
-def _passed_on(args: argparse.Namespace) -> dict[str, Any]:
-    """Return the values that go unchanged into `Options`, by the names of its fields."""
-    parsed = {option.dest: getattr(args, option.dest) for option in OPTIONS if option.passed_on}
-    return {name: value for name, value in parsed.items() if value is not None}
+def _ignored_settings(args: argparse.Namespace, command: RankCommand) -> list[str]:
+    """Return the options and the --rdzv-conf keys that the user has set, but that have no effect on Ray."""
+    names = [option.name for option in WITHOUT_EFFECT if _differs_from_default(args, option.dest)]
+    if args.master_port and not command.master_port:
+        names.append("--master-port")
+    rdzv_conf = rendezvous_options.parse_conf(args.rdzv_conf)
+    names.extend(key for key in rdzv_conf if key in rendezvous_options.IGNORED_KEYS)
+    return names
 
 
-def _given(args: argparse.Namespace, dest: str) -> bool:
+def _requested_gpu_use(args: argparse.Namespace, resources: Mapping[str, float]) -> bool | None:
+    """Return whether the GPU flags or the resources request GPUs, or None if they leave the choice open."""
+    use_gpu: bool | None = args.use_gpu
+    if use_gpu is False and resources.get("GPU"):
+        raise ConfigError(
+            f"--resources-per-worker={args.resources_per_worker}: can't reserve GPUs together with --no-use-gpu"
+        )
+    if use_gpu is None and "GPU" in resources:
+        return resources["GPU"] > 0
+    return use_gpu
+
+
+def _forwarded_options(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the values of the options that are marked `passed_on`, as keyword arguments for `Options`."""
+    values_by_name = {option.dest: getattr(args, option.dest) for option in OPTIONS if option.passed_on}
+    return {name: value for name, value in values_by_name.items() if value is not None}
+
+
+def _differs_from_default(args: argparse.Namespace, dest: str) -> bool:
     """Return whether an option differs from its default."""
     option = next(option for option in OPTIONS if option.dest == dest)
     return bool(getattr(args, dest) != option.default)
 
 
-def min_max(option: str, text: str) -> tuple[int, int]:
-    """Parse `4` or `2:4`; returns (minimum, maximum)."""
+def _parse_bounds(option: str, text: str) -> tuple[int, int]:
+    """Parse a value such as `4` or `2:4` into a pair `(minimum, maximum)`."""
     parts = text.split(":")
     if len(parts) > 2 or not all(re.fullmatch(r"\s*[+-]?\d+\s*", part) for part in parts):
         raise ConfigError(f"{option}={text}: must be a whole number, or MIN:MAX")
-    low, high = int(parts[0]), int(parts[-1])
-    if not 0 < low <= high:
-        raise ConfigError(f"{option}={text}: the minimum must be > 0 and <= the maximum, got {low} and {high}")
-    return low, high
+    minimum = int(parts[0])
+    maximum = int(parts[-1])
+    if not 0 < minimum <= maximum:
+        raise ConfigError(f"{option}={text}: the minimum must be > 0 and <= the maximum, got {minimum} and {maximum}")
+    return minimum, maximum
 
 
-def _bounds(
+def _bounds_and_workers_per_node(
     args: argparse.Namespace, world_sizes: tuple[int, ...] | None, notes: list[str]
 ) -> tuple[tuple[int, int], int | str | None]:
-    """Return the bounds, and the workers per node."""
+    """Return the values for `Plan.bounds` and `SizeRequest.per_node`, and append any message for the user to `notes`.
+
+    The user can specify the size as a number of workers (--num-workers), or as a number of nodes (--nnodes with
+    --nproc-per-node). If the bounds are omitted, they are derived from --world-sizes.
+    """
     if args.num_workers is not None:
-        both = [name for name in ("nnodes", "nproc_per_node") if _given(args, name)]
-        if both:
-            name = "--" + both[0].replace("_", "-")
-            raise ConfigError(f"--num-workers={args.num_workers}: can't be used together with {name}")
-        return min_max("--num-workers", args.num_workers), None
-    implies_nodes = isinstance(args.nnodes, DefaultText)
-    if world_sizes and implies_nodes and isinstance(args.nproc_per_node, DefaultText):
+        for dest in ("nnodes", "nproc_per_node"):
+            if _differs_from_default(args, dest):
+                name = "--" + dest.replace("_", "-")
+                raise ConfigError(f"--num-workers={args.num_workers}: can't be used together with {name}")
+        return _parse_bounds("--num-workers", args.num_workers), None
+
+    nnodes_is_default = isinstance(args.nnodes, DefaultText)
+    if world_sizes and nnodes_is_default and isinstance(args.nproc_per_node, DefaultText):
         return (world_sizes[0], world_sizes[-1]), None
+
+    # In all remaining cases, the bounds count nodes.
     if args.placement_strategy is not None:
         raise ConfigError(
             f"--placement-strategy={args.placement_strategy}: needs --num-workers; --nnodes always uses different nodes"
         )
-    per_node = _per_node(args.nproc_per_node)
+    per_node = _parse_nproc_per_node(args.nproc_per_node)
     if world_sizes and args.standalone and len(world_sizes) > 1:
         raise ConfigError(
             f"--world-sizes={args.world_sizes}: --standalone starts one node, on which --nproc-per-node allows only one"
             " size; leave out --nnodes and --nproc-per-node"
         )
-    if world_sizes and implies_nodes and not args.standalone:
-        return _nodes_for(world_sizes, per_node), per_node
-    low, high = min_max("--nnodes", args.nnodes)
-    if args.standalone and low > 1:
-        raise ConfigError(f"--standalone starts one node, but --nnodes={args.nnodes} needs at least {low}")
-    if args.standalone and high > 1:
+    if world_sizes and nnodes_is_default and not args.standalone:
+        return _node_bounds_for(world_sizes, per_node), per_node
+
+    minimum, maximum = _parse_bounds("--nnodes", args.nnodes)
+    if args.standalone and minimum > 1:
+        raise ConfigError(f"--standalone starts one node, but --nnodes={args.nnodes} needs at least {minimum}")
+    if args.standalone and maximum > 1:
         notes.append(f"--standalone starts one node, so the run has one node instead of --nnodes={args.nnodes}")
-        high = 1
-    return (low, high), per_node
+        maximum = 1
+    return (minimum, maximum), per_node
 
 
-def _nodes_for(world_sizes: tuple[int, ...], per_node: int | str) -> tuple[int, int]:
-    """Return bounds for the number of nodes that include all of these world sizes."""
-    if isinstance(per_node, str):  # The workers of a node are counted later.
+def _node_bounds_for(world_sizes: tuple[int, ...], per_node: int | str) -> tuple[int, int]:
+    """Return the minimum and the maximum number of nodes that these world sizes need."""
+    # If the number of workers per node isn't known yet, return the widest bounds that could be needed.
+    if isinstance(per_node, str):
         return 1, world_sizes[-1]
     return math.ceil(world_sizes[0] / per_node), math.ceil(world_sizes[-1] / per_node)
 
 
-def _per_node(text: str) -> int | str:
-    if text in COUNTED:
+def _parse_nproc_per_node(text: str) -> int | str:
+    if text in DEVICE_KEYWORDS:
         return text
     if not re.fullmatch(r"\s*[+-]?\d+\s*", text):
-        raise ConfigError(f"Unsupported nproc_per_node value: {text}; must be a whole number, {', '.join(COUNTED)}")
+        raise ConfigError(
+            f"Unsupported nproc_per_node value: {text}; must be a whole number, {', '.join(DEVICE_KEYWORDS)}"
+        )
     number = int(text)
     if number < 1:
         raise ConfigError(f"--nproc-per-node={text}: must be at least 1")
     return number
 
 
-def _gpu_of(per_node: int | str | None, use_gpu: bool | None) -> bool | None:
+def _apply_device_keyword(per_node: int | str | None, use_gpu: bool | None) -> bool | None:
+    """Return `use_gpu`, adjusted for --nproc-per-node=gpu (which implies GPUs) or cpu (which defaults to no GPUs)."""
     if per_node == "gpu" and use_gpu is False:
         raise ConfigError(
             "--nproc-per-node=gpu starts a worker for each GPU, and can't be used together with --no-use-gpu"
         )
-    return {"gpu": True, "cpu": use_gpu or False}.get(str(per_node), use_gpu)
+    if per_node == "gpu":
+        return True
+    if per_node == "cpu" and use_gpu is None:
+        return False
+    return use_gpu
 
 
-def _spares(text: str) -> int | str:
-    if text == "auto" or not re.fullmatch(r"\d+", text):
-        if text != "auto":
-            raise ConfigError(f"--spares={text}: must be a whole number, at least 0, or auto")
+def _parse_spares(text: str) -> int | str:
+    if text == "auto":
         return text
+    if not re.fullmatch(r"\d+", text):
+        raise ConfigError(f"--spares={text}: must be a whole number, at least 0, or auto")
     return int(text)
 
 
-def _preload(args: argparse.Namespace) -> tuple[str, ...]:
+def _parse_preload(args: argparse.Namespace) -> tuple[str, ...]:
     names = tuple(name.strip() for name in args.preload.split(",") if name.strip())
-    invalid = [name for name in names if not re.fullmatch(r"[^\W\d]\w*(\.[^\W\d]\w*)*", name)]
-    if invalid:
-        raise ConfigError(f"--preload={args.preload}: {invalid[0]!r} is not the name of a module")
+    invalid_names = [name for name in names if not re.fullmatch(r"[^\W\d]\w*(\.[^\W\d]\w*)*", name)]
+    if invalid_names:
+        raise ConfigError(f"--preload={args.preload}: {invalid_names[0]!r} is not the name of a module")
     if names and args.no_preload:
         raise ConfigError(f"--preload={args.preload} contradicts --no-preload: leave one of them out")
     return names
 
 
-def _timeouts(args: argparse.Namespace, environ: Mapping[str, str]) -> Timeouts:
-    conf = rendezvous_options.timeouts_of(rendezvous_options.parse_conf(args.rdzv_conf), "--rdzv-conf ")
+def _parse_timeouts(args: argparse.Namespace, environ: Mapping[str, str]) -> Timeouts:
+    rdzv_conf = rendezvous_options.parse_conf(args.rdzv_conf)
+    timeouts = rendezvous_options.timeouts_of(rdzv_conf, "--rdzv-conf ")
     if args.start_timeout is not None:
-        conf["start"] = values.seconds("--start-timeout", args.start_timeout)
-    hang = args.hang_timeout
-    return Timeouts(
-        stop=shutdown_seconds(args.shutdown_timeout, environ),
-        hang="auto" if hang == "auto" else values.seconds("--hang-timeout", hang) or None,
-        **conf,
-    )
+        timeouts["start"] = values.seconds("--start-timeout", args.start_timeout)
+    timeouts["stop"] = shutdown_seconds(args.shutdown_timeout, environ)
+
+    hang_timeout = args.hang_timeout
+    if hang_timeout != "auto":
+        # On the command line, 0 disables hang detection. `Timeouts` uses None for that.
+        hang_timeout = values.seconds("--hang-timeout", hang_timeout) or None
+    return Timeouts(hang=hang_timeout, **timeouts)
 
 
-def shutdown_seconds(given: int | None, environ: Mapping[str, str]) -> float:
-    """Return the time from SIGTERM to SIGKILL in seconds, by torch's rules."""
-    if given is None:
+def shutdown_seconds(shutdown_timeout: int | None, environ: Mapping[str, str]) -> float:
+    """Return the grace period between SIGTERM and SIGKILL. As in torch, the option overrides the environment."""
+    if shutdown_timeout is None:
         name = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
-        return values.seconds(name, environ[name]) if name in environ else SHUTDOWN_SECONDS
-    return values.seconds("--shutdown-timeout", str(given))
+        return values.seconds(name, environ[name]) if name in environ else DEFAULT_SHUTDOWN_SECONDS
+    return values.seconds("--shutdown-timeout", str(shutdown_timeout))
 
 
-def signals_for(text: str) -> tuple[signal.Signals, ...]:
+def parse_signals(text: str) -> tuple[signal.Signals, ...]:
     """Parse the value of --signals-to-handle."""
-    found = []
-    for name in filter(None, (part.strip() for part in text.split(","))):
+    signals = []
+    for part in text.split(","):
+        name = part.strip()
+        if not name:
+            continue
         number = getattr(signal.Signals, name, None)
         if number is None:
             raise ConfigError(f"--signals-to-handle={text}: there is no signal {name!r}")
         if number in (signal.SIGKILL, signal.SIGSTOP):
             raise ConfigError(f"--signals-to-handle={text}: {name} can't be handled by any process")
-        found.append(number)
-    return tuple(found)
+        signals.append(number)
+    return tuple(signals)
 
 
-def _logs(args: argparse.Namespace, environ: Mapping[str, str]) -> Logs:
-    prefix = args.log_line_prefix_template or environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE")
-    return Logs(
+def _log_settings(args: argparse.Namespace, environ: Mapping[str, str]) -> Logs:
+    logs = Logs(
         redirects=values.streams("--redirects", args.redirects),
         tee=values.streams("--tee", args.tee),
-        local_ranks_filter=values.ranks("--local-ranks-filter", args.local_ranks_filter),
-        duplicate_stdout_filters=_filters(args.duplicate_stdout_filters),
-        duplicate_stderr_filters=_filters(args.duplicate_stderr_filters),
-        **({} if prefix is None else {"prefix": prefix}),
+        local_ranks_filter=values.parse_ranks("--local-ranks-filter", args.local_ranks_filter),
+        duplicate_stdout_filters=_parse_filters(args.duplicate_stdout_filters),
+        duplicate_stderr_filters=_parse_filters(args.duplicate_stderr_filters),
     )
+    prefix = args.log_line_prefix_template or environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE")
+    if prefix is not None:
+        logs = replace(logs, prefix=prefix)
+    return logs
 
 
-def _log_dir(text: str | None, cwd: str, notes: list[str]) -> str | None:
-    if text == os.devnull:  # torch writes no files then
-        notes.append(f"--log-dir={text}: the console needs the log files, so they are in Ray's session log folder")
-    return os.path.join(cwd, text) if text and text != os.devnull else None
+def _resolve_log_dir(text: str | None, cwd: str, notes: list[str]) -> str | None:
+    """Return --log-dir as an absolute path, or None for the default. Append any message for the user to `notes`."""
+    if not text:
+        return None
+    if text == os.devnull:
+        # torchrun writes no log files in this case, but raylaunch reads the console output from those files.
+        notes.append(f"--log-dir={text}: the console needs the log files, so they are in Ray's session log directory")
+        return None
+    return os.path.join(cwd, text)
 
 
-def _filters(texts: str | Sequence[str]) -> tuple[str, ...]:
+def _parse_filters(texts: str | Sequence[str]) -> tuple[str, ...]:
     return tuple(comma_separated(texts) if isinstance(texts, str) else texts)

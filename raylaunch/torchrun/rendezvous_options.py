@@ -1,4 +1,8 @@
-"""torchrun's rendezvous options, as far as they have an effect when the coordinator forms the group."""
+"""Interprets torchrun's rendezvous options for `raylaunch run`, `elastic_launch` and `ElasticLauncher`.
+
+raylaunch's coordinator replaces torch's rendezvous backends, so only the rendezvous id and a few timeouts have an
+effect. The other settings are accepted so that existing command lines keep working.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +16,21 @@ from raylaunch.errors import ConfigError
 from raylaunch.options import RUN_ID
 from raylaunch.torchrun import values
 
-#: The accepted backends, which the coordinator replaces.
+#: The accepted values of --rdzv-backend. They are equivalent, because the coordinator always performs the rendezvous.
 BACKENDS = ("", "static", "c10d", "ray")
-#: The keys of --rdzv-conf (torch 2.13) and the raylaunch timeouts that they set. Later keys take precedence.
-TIMEOUTS = {"timeout": "placement", "join_timeout": "placement", "last_call_timeout": "last_call"}
-WITHOUT_EFFECT = (
-    *("close_timeout", "heartbeat_timeout", "keep_alive_interval", "keep_alive_max_attempt"),
-    *("read_timeout", "is_host", "store_type", "rank"),
+#: Maps the keys of --rdzv-conf in torch 2.13 to fields of `Timeouts`. If two keys set the same field, the key that is
+#: listed later takes precedence.
+TIMEOUT_FIELDS = {"timeout": "placement", "join_timeout": "placement", "last_call_timeout": "last_call"}
+#: The keys of --rdzv-conf that are accepted but have no effect.
+IGNORED_KEYS = (
+    "close_timeout",
+    "heartbeat_timeout",
+    "keep_alive_interval",
+    "keep_alive_max_attempt",
+    "read_timeout",
+    "is_host",
+    "store_type",
+    "rank",
 )
 
 
@@ -37,13 +49,18 @@ def check_backend(backend: str) -> None:
 
 
 def parse_conf(text: str) -> dict[str, str]:
-    """Parse --rdzv-conf. Raises `ConfigError`, with torch's messages.
+    """Parse the value of --rdzv-conf, which has the form `KEY=VALUE,...`.
 
-    Quotes around the text are removed: they remain when another launcher starts this one without a shell.
+    Raises:
+        ConfigError: The text is malformed or contains an unknown key. The messages follow torch's wording.
     """
+    # The text still has its quotes if another program started the launcher without a shell.
+    unquoted_text = text.strip().strip("'\"").strip()
+    if not unquoted_text:
+        return {}
+
     conf: dict[str, str] = {}
-    inner = text.strip().strip("'\"").strip()
-    for part in inner.split(",") if inner else ():
+    for part in unquoted_text.split(","):
         key, _, value = (piece.strip() for piece in part.partition("="))
         if not key:
             raise ConfigError(
@@ -52,27 +69,37 @@ def parse_conf(text: str) -> dict[str, str]:
             )
         if not value:
             raise ConfigError(f"--rdzv-conf={text}: the option '{key}' must have a value specified")
-        known = (*TIMEOUTS, *WITHOUT_EFFECT)
-        if key not in known:
-            near = difflib.get_close_matches(key, known, n=1)
-            hint = f"did you mean {near[0]!r}?" if near else f"the options are {', '.join(known)}"
+        valid_keys = (*TIMEOUT_FIELDS, *IGNORED_KEYS)
+        if key not in valid_keys:
+            suggestions = difflib.get_close_matches(key, valid_keys, n=1)
+            hint = f"did you mean {suggestions[0]!r}?" if suggestions else f"the options are {', '.join(valid_keys)}"
             raise ConfigError(f"--rdzv-conf={text}: there is no option {key!r}; {hint}")
         conf[key] = value
     return conf
 
 
-def timeouts_of(conf: Mapping[str, Any], shown: str) -> dict[str, float]:
-    """Return the timeouts that a rendezvous configuration sets. `shown` is its name in messages."""
-    named = [key for key in TIMEOUTS if key in conf]
-    return {TIMEOUTS[key]: values.seconds(f"{shown}{key}", str(conf[key])) for key in named}
+def timeouts_of(conf: Mapping[str, Any], error_prefix: str) -> dict[str, float]:
+    """Return the timeouts in a rendezvous configuration, as keyword arguments for `Timeouts`.
+
+    In an error message, `error_prefix` precedes the name of the invalid key.
+    """
+    timeouts = {}
+    for key, field_name in TIMEOUT_FIELDS.items():
+        if key in conf:
+            timeouts[field_name] = values.seconds(f"{error_prefix}{key}", str(conf[key]))
+    return timeouts
 
 
 def run_id_for(rdzv_id: str) -> str | None:
-    """Return the run's id for torch's `rdzv_id`, with as few changes as Ray's names need; None if torch has none."""
+    """Convert torch's rendezvous id to a run id, or return None if no rendezvous id is set.
+
+    An id that isn't a valid run id is sanitised and shortened. A hash is then appended, so that different ids remain
+    different.
+    """
     if rdzv_id in ("none", ""):
         return None
     if RUN_ID.fullmatch(rdzv_id):
         return rdzv_id
-    plain = re.sub(r"[^A-Za-z0-9._-]", "-", rdzv_id).lstrip("._-")[:50]
-    mark = hashlib.sha256(rdzv_id.encode("utf-8", "surrogateescape")).hexdigest()[:8]
-    return f"{plain}-{mark}" if plain else mark
+    readable_part = re.sub(r"[^A-Za-z0-9._-]", "-", rdzv_id).lstrip("._-")[:50]
+    digest = hashlib.sha256(rdzv_id.encode("utf-8", "surrogateescape")).hexdigest()[:8]
+    return f"{readable_part}-{digest}" if readable_part else digest

@@ -1,4 +1,7 @@
-"""`raylaunch run`, and `python -m raylaunch.launch`: torchrun's command line, on Ray."""
+"""The main function of `raylaunch run` and of `python -m raylaunch.launch`.
+
+It parses torchrun's command line, executes the resulting plan, and turns errors into messages and exit codes.
+"""
 
 from __future__ import annotations
 
@@ -12,48 +15,54 @@ from collections.abc import Callable, Sequence
 from raylaunch.core.driver.console_logging import show_messages
 from raylaunch.errors import ConfigError, RunFailedError, printable
 from raylaunch.torchrun import event_records
-from raylaunch.torchrun.execution import Followed, Stopped, cli_connection, launch, launch_or_follow, run_command
+from raylaunch.torchrun.execution import FollowerExit, SignalExit, cli_connection, launch, launch_or_follow, run_command
 from raylaunch.torchrun.failure import exit_code, failure_table, needs_table, propagate_error_file
 from raylaunch.torchrun.logs_specs import with_logs_specs
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import Plan, plan
 
-#: Timeout for the remaining threads at exit, after which the process exits without them.
+#: How long to wait for the driver's threads at exit, in seconds. After this time, the process exits without them.
 THREAD_JOIN_TIMEOUT = 5.0
 
 
 def main(arguments: Sequence[str], *, prog: str = "raylaunch run", launch_style: bool = False) -> int:
-    """Run a command line. Returns the exit code.
+    """Execute a command line, and return the exit code for the process.
 
     Args:
-        arguments: the command line, without the command.
-        prog: the command's name in messages.
-        launch_style: behave like torch.distributed.launch: without --use-env, the script gets --local-rank=N.
+        arguments: The arguments that follow `raylaunch run`.
+        prog: The name of the launcher, for messages.
+        launch_style: Whether to behave like `torch.distributed.launch`, which passes --local-rank=N to the script
+            unless --use-env is given.
     """
-    code = _main(arguments, prog, launch_style)
+    code = _run_and_report_errors(arguments, prog, launch_style)
     _exit_if_ray_hangs(code)
     return code
 
 
-def _main(arguments: Sequence[str], prog: str, launch_style: bool) -> int:
+def _run_and_report_errors(arguments: Sequence[str], prog: str, launch_style: bool) -> int:
     def log(text: str) -> None:
         print(f"{prog}: {printable(text)}", file=sys.stderr, flush=True)  # noqa: T201 - a message for the user
 
-    if sys.stderr is None:  # closed, as by `2>&-`: ray.init needs one (2.60)
+    # `sys.stderr` is None if the shell has closed it with `2>&-`, but `ray.init` requires it in Ray 2.60.
+    if sys.stderr is None:
         sys.stderr = open(os.devnull, "w")  # noqa: SIM115 - for the whole process
     show_messages()
-    asked: Plan | None = None
+
+    run_plan: Plan | None = None
     try:
-        chosen = parse(_encodable(arguments), prog=prog, launch_style=launch_style)
-        asked = with_logs_specs(plan(chosen, os.environ, _working_directory()))
-        _launch(asked, log)
+        _check_utf8(arguments)
+        args = parse(arguments, prog=prog, launch_style=launch_style)
+        run_plan = plan(args, os.environ, _working_directory())
+        run_plan = with_logs_specs(run_plan)
+        _launch(run_plan, log)
     except ConfigError as error:
         log(f"error: {error}")
         return exit_code(error)
     except RunFailedError as error:
         propagate_error_file(error)
         if needs_table(error):
-            table = failure_table(asked.command.target if asked else prog, error)
+            program = run_plan.command.target if run_plan else prog
+            table = failure_table(program, error)
             print(table, file=sys.stderr, flush=True)  # noqa: T201
         return exit_code(error)
     except ConnectionError as error:
@@ -62,34 +71,39 @@ def _main(arguments: Sequence[str], prog: str, launch_style: bool) -> int:
     except KeyboardInterrupt as error:
         log("interrupted; the run was stopped")
         return exit_code(error)
-    except Stopped as error:
+    except SignalExit as error:
         log(f"{error.name}; the run was stopped")
         return exit_code(error)
-    except Followed as error:
+    except FollowerExit as error:
         return exit_code(error)
     return 0
 
 
-def _launch(asked: Plan, log: Callable[[str], None]) -> None:
-    report = event_records.Reporter(asked)
-    work = functools.partial(launch_or_follow, asked, functools.partial(run_command, asked), log)
+def _launch(run_plan: Plan, log: Callable[[str], None]) -> None:
+    """Execute a plan, and record its outcome as torch's elastic events."""
+    recorder = event_records.ElasticEventRecorder(run_plan)
+    run_as_driver = functools.partial(run_command, run_plan)
+    execute_run = functools.partial(launch_or_follow, run_plan, run_as_driver, log)
     try:
-        report.succeeded(launch(asked, work, connection=cli_connection(asked, log), log=log))
-    except Followed:
+        result = launch(run_plan, execute_run, connection=cli_connection(run_plan, log), log=log)
+        recorder.record_success(result)
+    except FollowerExit:
+        # The launcher that executed the run records the events.
         raise
     except BaseException as error:
-        report.failed(error)
+        recorder.record_failure(error)
         raise
 
 
 def _exit_if_ray_hangs(code: int) -> None:
-    """Exit at once if a thread waits for a call to Ray that never returns.
+    """Force the process to exit if a thread of the driver is stuck in a call to Ray.
 
-    With Ray 2.60, a call to a lost cluster hangs after `ray.shutdown()`, and the interpreter would wait for its thread.
-    Such threads belong to the driver loop's thread pool, which names them `asyncio_...`.
+    In Ray 2.60, a call to a lost cluster never returns after `ray.shutdown()`, and the interpreter would wait forever
+    for the calling thread. The driver makes such calls in asyncio's thread pool, whose threads are named `asyncio_N`.
     """
     deadline = time.monotonic() + THREAD_JOIN_TIMEOUT
-    for thread in [thread for thread in threading.enumerate() if thread.name.startswith("asyncio_")]:
+    pool_threads = [thread for thread in threading.enumerate() if thread.name.startswith("asyncio_")]
+    for thread in pool_threads:
         thread.join(max(0.0, deadline - time.monotonic()))
         if thread.is_alive():
             sys.stdout.flush()
@@ -97,14 +111,13 @@ def _exit_if_ray_hangs(code: int) -> None:
             os._exit(code)
 
 
-def _encodable(arguments: Sequence[str]) -> Sequence[str]:
-    """Return the arguments. Raises `ConfigError` if one isn't UTF-8: ray.init (2.60) records the command line."""
+def _check_utf8(arguments: Sequence[str]) -> None:
+    """Raise `ConfigError` if an argument isn't valid UTF-8, because Ray 2.60 would fail to record the command line."""
     for argument in arguments:
         try:
             argument.encode()
         except UnicodeEncodeError:
             raise ConfigError(f"{argument!a}: must be UTF-8, because Ray records the command line") from None
-    return arguments
 
 
 def _working_directory() -> str:

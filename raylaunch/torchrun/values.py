@@ -1,6 +1,7 @@
-"""Parsers for values on the command line: amounts, labels, streams, seconds.
+"""Parsers for the values of command-line options, which the launcher uses while it builds its plan.
 
-Each function takes the option's name, for error messages, and its text. Each raises `ConfigError`.
+Most functions receive the name of the option and the text of its value, which is None if the option wasn't given. If
+the text is invalid, they raise a `ConfigError` that names the option.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from raylaunch.options import LONGEST_TIMEOUT
 
 
 def seconds(option: str, text: str) -> float:
-    """Parse a time in seconds, at least 0."""
+    """Parse a non-negative number of seconds."""
     try:
         value = float(text)
     except ValueError:
@@ -32,8 +33,8 @@ def seconds(option: str, text: str) -> float:
     return value
 
 
-def world_sizes(option: str, text: str | None) -> tuple[int, ...] | None:
-    """Parse `8,16,32`, and return the sizes in ascending order."""
+def parse_world_sizes(option: str, text: str | None) -> tuple[int, ...] | None:
+    """Parse a list such as `8,16,32`, and return the distinct sizes in ascending order."""
     if text is None:
         return None
     parts = [part.strip() for part in text.split(",")]
@@ -42,74 +43,82 @@ def world_sizes(option: str, text: str | None) -> tuple[int, ...] | None:
     return tuple(sorted({int(part) for part in parts}))
 
 
-def words(option: str, text: str | None) -> tuple[str, ...] | None:
-    """Parse a command, as a shell does."""
+def split_command_line(option: str, text: str | None) -> tuple[str, ...] | None:
+    """Split a command line into words, using the quoting rules of a shell."""
     try:
         return None if text is None else tuple(shlex.split(text))
     except ValueError as error:
         raise ConfigError(f"{option}={text}: must be a command: {error}") from None
 
 
-def mapping(option: str, text: str) -> dict[str, Any]:
-    """Parse `A=1,B=2`, or JSON."""
+def _parse_mapping(option: str, text: str) -> dict[str, Any]:
+    """Parse a mapping that is written either as `A=1,B=2` or as a JSON object."""
     if text.lstrip().startswith("{"):
-        return _json(option, text)
-    found: dict[str, Any] = {}
+        return _parse_json_object(option, text)
+    entries: dict[str, Any] = {}
     for part in text.split(","):
         key, equals, value = (piece.strip() for piece in part.partition("="))
         if not key or not equals or not value:
             raise ConfigError(f"{option}={text}: must be NAME=VALUE,... or JSON")
-        found[key] = value
-    return found
+        entries[key] = value
+    return entries
 
 
-def amounts(option: str, text: str | None) -> dict[str, float]:
-    """Parse amounts of resources, by Ray's names."""
-    found: dict[str, float] = {}
-    for name, value in (mapping(option, text) if text else {}).items():
+def parse_resources(option: str, text: str | None) -> dict[str, float]:
+    """Parse amounts of Ray resources, such as `CPU=4,GPU=1`."""
+    if not text:
+        return {}
+
+    resources = {}
+    for name, value in _parse_mapping(option, text).items():
         try:
-            found[name] = float(value)
+            amount = float(value)
         except (TypeError, ValueError):
             raise ConfigError(f"{option}={text}: {name} must be a number, not {value!r}") from None
-        if not math.isfinite(found[name]) or found[name] < 0:
+        if not math.isfinite(amount) or amount < 0:
             raise ConfigError(f"{option}={text}: {name} must be a number, at least 0")
-    return found
+        resources[name] = amount
+    return resources
 
 
-def labels(option: str, text: str | None) -> dict[str, str] | None:
-    """Parse a selector of node labels."""
-    found = mapping(option, text) if text else {}
-    for name, value in found.items():
+def parse_labels(option: str, text: str | None) -> dict[str, str] | None:
+    """Parse a label selector such as `zone=a,rack=7`. Return None if the selector is empty."""
+    selector = _parse_mapping(option, text) if text else {}
+    for name, value in selector.items():
         if not isinstance(value, str):
             raise ConfigError(f"{option}={text}: {name} must be a string, not {value!r}")
-    return found or None
+    return selector or None
 
 
-def runtime_env(text: str | None) -> dict[str, Any] | None:
-    """Parse Ray's runtime environment: JSON, or the path of a JSON or YAML file, as for `ray job submit`."""
+def parse_runtime_env(text: str | None) -> dict[str, Any] | None:
+    """Parse the value of --runtime-env, which is a JSON object or the path of a JSON or YAML file."""
     if not text:
         return None
     option = "--runtime-env"
     if text.lstrip().startswith("{"):
-        return _json(option, text)
+        return _parse_json_object(option, text)
     if not os.path.isfile(text):
         raise ConfigError(f"{option}: must be JSON, which begins with a brace, or the path of an existing file")
-    import yaml  # installed with Ray
+    import yaml  # PyYAML is a dependency of Ray.
 
     with open(text, encoding="utf-8") as file:
         try:
-            found = yaml.safe_load(file)
-        except (yaml.YAMLError, UnicodeDecodeError) as error:  # its text quotes the file, which may hold secrets
+            environment = yaml.safe_load(file)
+        except (yaml.YAMLError, UnicodeDecodeError) as error:
+            # Omit the parser's message, because it quotes the file, which may contain secrets.
             mark = getattr(error, "problem_mark", None)
-            where = f", from line {mark.line + 1} on" if mark else ""
-            raise ConfigError(f"{option}={text}: is neither JSON nor YAML{where}") from None
-    if not isinstance(found, dict):
+            location = f", from line {mark.line + 1} on" if mark else ""
+            raise ConfigError(f"{option}={text}: is neither JSON nor YAML{location}") from None
+    if not isinstance(environment, dict):
         raise ConfigError(f"{option}={text}: must contain a mapping")
-    return found
+    return environment
 
 
-def variables(option: str, names: Sequence[str], environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Check the names of variables to copy. Each must be set in `environ`, and must not be set for each rank."""
+def validate_variable_names(option: str, names: Sequence[str], environ: Mapping[str, str]) -> tuple[str, ...]:
+    """Check that the named environment variables can be copied to the workers, and return the names.
+
+    Each variable must be set in `environ`. Variables that raylaunch sets for each rank, such as RANK, can't be copied.
+    """
     for name in names:
         if not copied_env(environ, (name,)):
             raise ConfigError(
@@ -118,29 +127,36 @@ def variables(option: str, names: Sequence[str], environ: Mapping[str, str]) -> 
     return tuple(names)
 
 
-def _json(option: str, text: str) -> dict[str, Any]:
+def _parse_json_object(option: str, text: str) -> dict[str, Any]:
     try:
-        found = json.loads(text)
+        value = json.loads(text)
     except ValueError as error:
-        raise ConfigError(f"{option}: is not valid JSON: {error}") from None  # without the text: it may hold secrets
-    assert isinstance(found, dict), "it begins with a brace"
-    return found
+        # The message omits the text, which may contain secrets.
+        raise ConfigError(f"{option}: is not valid JSON: {error}") from None
+    assert isinstance(value, dict), "callers pass only text that begins with a brace"
+    return value
 
 
 def streams(option: str, text: str) -> PerLocalRank:
-    """Parse `3` or `0:1,10:3`: the streams of each local rank. torch (2.13) accepts only ranks up to 9."""
+    """Parse the value of --redirects or --tee, in which 1 means stdout, 2 means stderr, and 3 means both.
+
+    A single number applies to all ranks. A list such as `0:1,10:3` selects the streams for each local rank. Unlike
+    torch 2.13, this function accepts local ranks above 9.
+    """
     if re.fullmatch(r"[0-3]", text):
         return Streams(int(text))
     if not re.fullmatch(r"\d+:[0-3](,\d+:[0-3])*", text):
         raise ConfigError(f"{option}={text}: must be one of 0, 1, 2, 3, or LOCAL_RANK:STREAM,... as in 0:1,1:3")
-    found: Mapping[int, Streams] = {
-        int(rank): Streams(int(value)) for rank, value in (part.split(":") for part in text.split(","))
-    }
-    return found
+
+    streams_by_rank = {}
+    for part in text.split(","):
+        local_rank, value = part.split(":")
+        streams_by_rank[int(local_rank)] = Streams(int(value))
+    return streams_by_rank
 
 
-def ranks(option: str, text: str) -> frozenset[int] | None:
-    """Parse `0,1,2`. Returns None, for all ranks, if the text is empty."""
+def parse_ranks(option: str, text: str) -> frozenset[int] | None:
+    """Parse a list of ranks such as `0,1,2`. Empty text results in None, which stands for all ranks."""
     if not text:
         return None
     if not re.fullmatch(r"\s*\d+\s*(,\s*\d+\s*)*", text):

@@ -13,7 +13,7 @@ from facts import facts
 from test_docs import DOCS, rows
 
 from raylaunch import ConfigError, distutils
-from raylaunch.distutils.config import Config, read
+from raylaunch.distutils.config import Config, parse_config
 
 FIELDS: dict[str, Any] = {"submit": False, "world_size": 4, "cpu": True, "distributed_backend": "gloo"}
 
@@ -60,18 +60,18 @@ class WithProperties:
     ids=lambda config: type(config).__name__,
 )
 def test_a_mapping_and_any_object_are_read(config):
-    assert read(config) == Config(submit=False, world_size=4, cpu=True, distributed_backend="gloo")
+    assert parse_config(config) == Config(submit=False, world_size=4, cpu=True, distributed_backend="gloo")
 
 
 def test_a_folder_may_be_a_path(tmp_path):
-    assert read({**FIELDS, "init_method": "file", "shared_file_dir": tmp_path}).shared_file_dir == tmp_path
+    assert parse_config({**FIELDS, "init_method": "file", "shared_file_dir": tmp_path}).shared_file_dir == tmp_path
 
 
 def test_all_other_fields_have_defaults():
     named = {"init_method": None, "shared_file_dir": None, "array_job_num": None, "timeout": None}
-    assert read({**FIELDS, **named}) == read(FIELDS)
-    assert read({**FIELDS, "world_size": None}).world_size is None
-    assert read(FIELDS).timeout == 30
+    assert parse_config({**FIELDS, **named}) == parse_config(FIELDS)
+    assert parse_config({**FIELDS, "world_size": None}).world_size is None
+    assert parse_config(FIELDS).timeout == 30
 
 
 @pytest.mark.parametrize(

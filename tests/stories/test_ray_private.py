@@ -89,7 +89,7 @@ def test_a_clusters_raylets_logs_and_address_are_found(one_node):
 def test_a_run_survives_without_any_private_function(one_node, start, monkeypatch, caplog):
     """As after a release of Ray that has removed them all."""
     monkeypatch.setattr(ray_private, "ray", SimpleNamespace(__version__="9.0"))
-    monkeypatch.setattr(ray_private, "_store", SimpleNamespace)
+    monkeypatch.setattr(ray_private, "_gcs_client", SimpleNamespace)
     ray_private.hidden_workers.cache_clear()
     try:
         assert list(start(lambda: 7).result()) == [7]

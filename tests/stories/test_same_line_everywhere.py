@@ -112,7 +112,7 @@ import sys
 from raylaunch.torchrun import attach
 from raylaunch.torchrun.run_command import main
 
-attach.END_RECORD_TIMEOUT = 0.5
+attach.COMPLETION_TIMEOUT = 0.5
 sys.exit(main(sys.argv[1:]))
 """
 

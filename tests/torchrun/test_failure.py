@@ -18,7 +18,7 @@ from raylaunch.errors import (
     RunFailedError,
     RunStoppedError,
 )
-from raylaunch.torchrun.execution import Stopped
+from raylaunch.torchrun.execution import SignalExit
 from raylaunch.torchrun.failure import exit_code, failure_table, propagate_error_file
 
 
@@ -51,8 +51,8 @@ def failure(kind: EndKind, rank: int = 1, **ending) -> Failure:
         (ConfigError("--nnodes=0"), 2),
         (ConnectionError("no cluster"), 1),
         (KeyboardInterrupt(), 130),
-        (Stopped(15), 143),
-        (Stopped(1), 129),
+        (SignalExit(15), 143),
+        (SignalExit(1), 129),
     ],
 )
 def test_exit_code(error, code):

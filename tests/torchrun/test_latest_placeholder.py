@@ -9,7 +9,7 @@ import pytest
 
 from raylaunch.errors import ConfigError
 from raylaunch.plugins.latest_checkpoint.placeholder import fill_in, find_matches, patterns_in
-from raylaunch.torchrun.entry import command_for
+from raylaunch.torchrun.entry import command_from_entrypoint
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import plan
 
@@ -61,7 +61,7 @@ def test_a_malformed_placeholder_is_refused(arg):
     with pytest.raises(ConfigError, match="placeholder"):
         plan(parse(["train.py", arg]), {}, "/")
     with pytest.raises(ConfigError, match="placeholder"):
-        command_for("python", ["train.py", arg])
+        command_from_entrypoint("python", ["train.py", arg])
 
 
 @pytest.mark.parametrize(

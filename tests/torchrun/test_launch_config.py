@@ -18,7 +18,7 @@ import raylaunch.torchrun
 from raylaunch.core.protocol.command import Entry, RankCommand, Streams
 from raylaunch.errors import ConfigError, Ending, EndKind, Failure, RunFailedError
 from raylaunch.torchrun import LaunchConfig
-from raylaunch.torchrun.launcher_api import child_failed_error, plan_of
+from raylaunch.torchrun.launcher_api import child_failed_error, plan_from_config
 from raylaunch.torchrun.plan import Size
 
 pytestmark = pytest.mark.matrix
@@ -48,7 +48,7 @@ def test_a_config_has_torchs_fields_and_defaults():
 
 def test_torchs_own_config_asks_for_the_same():
     theirs = torch_api.LaunchConfig(min_nodes=2, max_nodes=4, nproc_per_node=8, run_id="job", rdzv_backend="etcd")
-    asked = plan_of(theirs, train, ())
+    asked = plan_from_config(theirs, train, ())
     assert (asked.bounds, asked.size_request.per_node, asked.size_request.use_gpu) == ((2, 4), 8, None)
     assert asked.run_id == "job"
     assert asked.max_restarts == 3  # LaunchConfig's default, not the command's
@@ -60,7 +60,7 @@ def test_torchs_own_config_asks_for_the_same():
 
 def test_the_fields_mean_what_they_mean_to_torch(tmp_path):
     specs = DefaultLogsSpecs(str(tmp_path), redirects=Std.ALL, tee={0: Std.OUT}, local_ranks_filter={0, 1})
-    asked = plan_of(
+    asked = plan_from_config(
         config(
             logs_specs=specs,
             role="trainer",
@@ -104,7 +104,7 @@ def test_rays_fields_reach_the_run():
         "runtime_env": {"env_vars": {"A": "1"}},
         "preload": ("json",),
     }
-    options = plan_of(config(**given), train, ()).options_for(Size(4, use_gpu=False))
+    options = plan_from_config(config(**given), train, ()).options_for(Size(4, use_gpu=False))
     assert {name: getattr(options, name) for name in given} == given
 
 
@@ -118,7 +118,7 @@ def test_rays_fields_reach_the_run():
     ],
 )
 def test_this_python_as_a_program_is_forked(args, entry, target, rest):
-    command = plan_of(config(), sys.executable, args).command
+    command = plan_from_config(config(), sys.executable, args).command
     assert (command.entry, command.target, command.args) == (entry, target, rest)
 
 
@@ -127,12 +127,12 @@ def test_this_python_as_a_program_is_forked(args, entry, target, rest):
 )
 def test_a_config_that_cannot_work_is_refused(changes):
     with pytest.raises(ConfigError, match=r"min_nodes=.*max_nodes=.*nproc_per_node="):
-        plan_of(config(**changes), train, ())
+        plan_from_config(config(**changes), train, ())
 
 
 def test_an_entrypoint_that_cannot_work_is_refused():
     with pytest.raises(ConfigError, match=r"entrypoint=None:.*function"):
-        plan_of(config(), None, ())
+        plan_from_config(config(), None, ())
 
 
 # -- torch's error ---------------------------------------------------------------------------------------------------

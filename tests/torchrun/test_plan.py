@@ -13,7 +13,7 @@ from raylaunch.core.protocol.command import Entry, RankCommand, Streams
 from raylaunch.errors import ConfigError
 from raylaunch.torchrun.options import WITHOUT_EFFECT
 from raylaunch.torchrun.parser import parse
-from raylaunch.torchrun.plan import Plan, Size, plan, settled
+from raylaunch.torchrun.plan import Plan, Size, explicit_size, plan
 
 
 def planned(line: str, *, launch_style: bool = False, cwd: str = "/home/me", **environ: str) -> Plan:
@@ -22,7 +22,7 @@ def planned(line: str, *, launch_style: bool = False, cwd: str = "/home/me", **e
 
 def spec(line: str):
     asked = planned(line)
-    size = settled(asked.size_request)
+    size = explicit_size(asked.size_request)
     assert size is not None
     return asked.options_for(size).spec(asked.run_id or "random", asked.max_restarts)
 
@@ -116,8 +116,8 @@ def test_gpus_are_reserved_when_they_are_asked_for():
 
 
 def test_the_cluster_is_asked_only_if_needed():
-    assert settled(planned("--nproc-per-node=2 --no-use-gpu train.py").size_request) == Size(2, use_gpu=False)
-    assert settled(planned("--nproc-per-node=auto train.py").size_request) is None
+    assert explicit_size(planned("--nproc-per-node=2 --no-use-gpu train.py").size_request) == Size(2, use_gpu=False)
+    assert explicit_size(planned("--nproc-per-node=auto train.py").size_request) is None
 
 
 def test_standalone_is_one_node():

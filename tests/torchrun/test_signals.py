@@ -8,14 +8,14 @@ import signal
 import pytest
 
 from raylaunch.core.driver import signals
-from raylaunch.torchrun.execution import Stopped, raise_on_signals
+from raylaunch.torchrun.execution import SignalExit, raise_on_signals
 
 
 @pytest.mark.usefixtures("without_nohup")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGHUP, 129)])
 def test_a_signal_is_raised_and_restored(number, code):
     before = signal.getsignal(number)
-    with pytest.raises(Stopped) as stopped, raise_on_signals([number]):
+    with pytest.raises(SignalExit) as stopped, raise_on_signals([number]):
         os.kill(os.getpid(), number)
     assert stopped.value.code == code
     assert signal.getsignal(number) is before
@@ -24,11 +24,11 @@ def test_a_signal_is_raised_and_restored(number, code):
 def test_two_signals_at_once_are_one_request(monkeypatch):
     """`timeout` sends two: to its child, and to the child's process group."""
     with raise_on_signals([signal.SIGTERM]):
-        with pytest.raises(Stopped):
+        with pytest.raises(SignalExit):
             os.kill(os.getpid(), signal.SIGTERM)
         os.kill(os.getpid(), signal.SIGTERM)
         monkeypatch.setattr(signals, "ONE_REQUEST_SECONDS", 0.0)
-        with pytest.raises(Stopped):
+        with pytest.raises(SignalExit):
             os.kill(os.getpid(), signal.SIGTERM)
 
 

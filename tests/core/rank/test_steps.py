@@ -63,7 +63,7 @@ def test_a_notice_says_why_and_until_when(rank: Context):
         rank.rank_file,
         Notify(workers=(), generation=1, number=2, reason="node a is being drained", leaves=True, seconds=60),
     )
-    assert rank.notice == Notice(2, "node a is being drained", deadline, leaves=True)
+    assert rank.poll_notice() == Notice(2, "node a is being drained", deadline, leaves=True)
     assert read_steps(rank.rank_file).left
 
 
