@@ -176,7 +176,7 @@ sys.stdin.read()
 
 #: By the reason that the error must give: a sitecustomize.py that breaks the actor's constructor, or the agent's pidfd.
 FAULTS = {
-    "its actor ended while it started": "import os; os.setpgid = lambda *_: os._exit(1)",
+    "its actor died during startup": "import os; os.setpgid = lambda *_: os._exit(1)",
     "Too many open files": """
 from raylaunch.core.node import deaths
 def watch(process):

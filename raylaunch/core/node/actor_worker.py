@@ -21,7 +21,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from raylaunch.core.node.helper_process import log_path, printed
 from raylaunch.core.node.processes import Watch
 from raylaunch.core.node.ray_errors import ending_from, is_loss
-from raylaunch.core.node.worker import NodeWorker, WorkerGoneError
+from raylaunch.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, check_reply
 from raylaunch.core.protocol.commands import Assignment, Process, StartWorker
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.worker_calls import cannot_send
@@ -43,7 +43,7 @@ class ActorWorker(NodeWorker):
         self._placement_group = placement_group
         self._actor: Any = None
 
-    async def start(self) -> Process | Ending:
+    async def start(self) -> Process:
         """Create the actor, and return its process once its constructor has finished."""
         # In Ray 2.60, creating a named actor blocks until the GCS replies, so it can't be done on the event loop.
         self._actor = await self._in_thread(self._create_actor)
@@ -56,7 +56,8 @@ class ActorWorker(NodeWorker):
             if ending_from(error).kind is not EndKind.KILLED:
                 raise
             output = printed(self._directory, self._log) or str(error)
-            return Ending(EndKind.KILLED, message="its actor ended while it started", traceback=output)
+            ending = Ending(EndKind.KILLED, message="its actor died during startup", traceback=output)
+            raise WorkerFailedError(ending) from error
 
         spec = self._config.spec
         bundle_has_several_workers = spec.bounds.unit > 1
@@ -66,19 +67,19 @@ class ActorWorker(NodeWorker):
 
     async def prepare(self) -> int | Ending:
         """Prepare the actor as a spare, and return the port of its store."""
-        port: int | Ending = await self._future_reply(self._actor.prepare.remote())
-        return port
+        reply: int | Ending = await self._future_reply(self._actor.prepare.remote())
+        return reply
 
-    async def import_early(self, record: Path) -> tuple[str, ...] | Ending:
+    async def import_early(self, record: Path) -> tuple[str, ...]:
         """Make the actor import the libraries in an import record. See `NodeWorker.import_early`."""
-        pinned: tuple[str, ...] | Ending = await self._future_reply(self._actor.import_early.remote(record))
-        return pinned
+        reply: tuple[str, ...] | Ending = await self._future_reply(self._actor.import_early.remote(record))
+        return check_reply(reply)
 
     async def answer(self) -> None:
         """Ping the actor, and wait for its reply."""
         await self._future_reply(self._actor.answer.remote())
 
-    async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
+    async def join(self, assignment: Assignment, run: RunConfig) -> None:
         """Promote the actor to a rank, and wait until it has joined the process group.
 
         The actor's `run` call is queued right behind `join`, so that train_fn starts without another round trip.
@@ -94,8 +95,7 @@ class ActorWorker(NodeWorker):
 
         # The startup log is obsolete, because a rank writes to its own log files.
         log_path(self._directory, self._log).unlink(missing_ok=True)
-        failed: Ending | None = await joined
-        return failed
+        check_reply(await joined)
 
     async def result(self) -> Any:
         """Return an ObjectRef for train_fn's return value. See `NodeWorker.result`."""

@@ -216,7 +216,7 @@ class NodeAgent:
             emit=self._emit,
             call_failed=self._handle_call_error,
             report_exiting=self._report_exiting,
-            free_slot=self._wait_for_gpu_release,
+            wait_for_gpu_release=self._wait_for_gpu_release,
         )
         modules = plugin_modules(self._config.spec.plugins, "agent")
         plugins: list[AgentHooks] = [module.hooks(services) for module in modules]
@@ -337,7 +337,7 @@ class NodeAgent:
             await self._requests.serve()
             # The probe claims all GPUs of the bundle, so it must run before the actor claims its share.
             devices = await self._device_probes.bundle_devices(placement_group, command.group, command.bundle)
-            process = check_reply(await worker.start())
+            process = await worker.start()
             self._register_process(worker_id, worker, process, devices)
         except WorkerFailedError as failure:
             self._report_lost(worker_id, failure.ending)
@@ -398,7 +398,7 @@ class NodeAgent:
         The coordinator waits for this report even if there is no record.
         """
         try:
-            pinned_fields = () if record is None else check_reply(await worker.import_early(record))
+            pinned_fields = () if record is None else await worker.import_early(record)
         except WorkerFailedError as failure:
             self._emit(WorkerFailed(worker=worker_id, generation=_NO_GENERATION, ending=failure.ending))
         except Exception as error:
@@ -477,8 +477,8 @@ class NodeAgent:
         generation = assignment.generation
         try:
             rank_label = f"rank {assignment.rank} on {socket.gethostname()}"
-            check_reply(await self._wait_for_gpu_release(assignment.predecessors, rank_label))
-            check_reply(await worker.join(assignment, run))
+            await self._wait_for_gpu_release(assignment.predecessors, rank_label)
+            await worker.join(assignment, run)
             self._emit(WorkerJoined(worker=worker_id, generation=generation))
             self._monitor_rank(worker_id, worker, assignment, run)
             ending = await worker.run()
@@ -495,7 +495,7 @@ class NodeAgent:
             self._failed_ranks[worker_id] = _FailedRank(generation=generation, pickled_exception=worker.exception)
             self._emit(WorkerFailed(worker=worker_id, generation=generation, ending=ending))
 
-    async def _wait_for_gpu_release(self, predecessors: Sequence[Process], waiter: str) -> Ending | None:
+    async def _wait_for_gpu_release(self, predecessors: Sequence[Process], waiter: str) -> None:
         """Wait until the processes that previously used a slot's GPUs have exited.
 
         A process may hold its GPU memory for a while even after SIGKILL, so a new rank could run out of memory.
@@ -508,7 +508,7 @@ class NodeAgent:
             WorkerFailedError: A process is still alive when the timeout expires.
         """
         if not self._config.use_gpu:
-            return None
+            return
 
         deadline = time.monotonic() + self._config.slot_seconds
         for process in predecessors:
@@ -516,12 +516,11 @@ class NodeAgent:
             if await ended_within(process, seconds_until_warning):
                 continue
 
-            warning = f"{waiter} waits until process {process.pid} has ended: it may hold memory of its GPU"
+            warning = f"{waiter} is waiting for process {process.pid} to exit and release its GPU memory"
             self._emit(UserMessage(warning))
             if not await ended_within(process, deadline - time.monotonic()):
-                message = f"{waiter} can't start: process {process.pid}, which had its GPU, doesn't end after SIGKILL"
-                return Ending(EndKind.CANNOT_WORK, message=message)
-        return None
+                message = f"{waiter} can't start: process {process.pid} still holds its GPU after SIGKILL"
+                raise WorkerFailedError(Ending(EndKind.CANNOT_WORK, message=message))
 
     def _notify(self, command: Notify, _: CommandBatch) -> None:
         """Write a notice to the control page of each rank, and report if a rank never checks for notices."""

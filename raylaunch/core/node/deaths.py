@@ -69,7 +69,7 @@ SCAN_DELAY = 0.05
 
 #: The raylet reaps an actor at once, and Linux before 6.15 then forgets its exit status. Exits and crashes leave an
 #: exit record, so a process without one was almost certainly killed by SIGKILL.
-NO_STATUS = Ending(EndKind.SIGNALED, signal=int(signal.SIGKILL), message="presumably: its exit status is unknown")
+NO_STATUS = Ending(EndKind.SIGNALED, signal=int(signal.SIGKILL), message="presumably, since its exit status is unknown")
 
 
 class Deaths:

@@ -92,7 +92,7 @@ def _describe_failed_start(returncode: int) -> str:
         return f"killed by {signal_name(-returncode)}"
     if returncode > 0:
         return f"exit code {returncode}"
-    return "its fork has ended"
+    return "it exited before reporting its pid"
 
 
 def printed(directory: str, name: str) -> str:

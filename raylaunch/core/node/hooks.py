@@ -43,7 +43,7 @@ class AgentServices:
     report_exiting: Callable[[int, Ending], None]
     #: Waits until the given earlier processes of a slot have released its GPUs. The second argument describes the
     #: caller in messages, as in "rank 3 on host-a". Raises `WorkerFailedError` on timeout.
-    free_slot: Callable[[Sequence[Process], str], Awaitable[Ending | None]]
+    wait_for_gpu_release: Callable[[Sequence[Process], str], Awaitable[None]]
 
     def take_settings(self, plugin: str) -> Any:
         """Remove a plugin's settings from the config, so that workers don't receive them. Return them, or None."""

@@ -72,7 +72,7 @@ class NodeWorker(abc.ABC):
         self._thread = ThreadPoolExecutor(1, f"raylaunch-worker-{worker}")
 
     @abc.abstractmethod
-    async def start(self) -> Process | Ending:
+    async def start(self) -> Process:
         """Start the worker's process and return it. Raises `WorkerFailedError` if the process can't start."""
 
     @abc.abstractmethod
@@ -85,7 +85,7 @@ class NodeWorker(abc.ABC):
         """
 
     @abc.abstractmethod
-    async def import_early(self, record: Path) -> tuple[str, ...] | Ending:
+    async def import_early(self, record: Path) -> tuple[str, ...]:
         """Make the spare import the libraries in `record`, a file that lists the imports of a rank on this node.
 
         Returns:
@@ -100,7 +100,7 @@ class NodeWorker(abc.ABC):
         """Ping the worker's process, and wait for its reply."""
 
     @abc.abstractmethod
-    async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
+    async def join(self, assignment: Assignment, run: RunConfig) -> None:
         """Promote the worker to a rank, and wait until it has joined. Raises `WorkerFailedError` if that fails."""
 
     async def run(self) -> Ending:

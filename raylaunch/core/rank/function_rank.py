@@ -301,7 +301,7 @@ def _warn_about_threads(directory: str) -> None:
     main = threading.main_thread()
     names = [thread.name for thread in threading.enumerate() if not thread.daemon and thread is not main]
     rank_label = f"rank {os.environ['RANK']} on {socket.gethostname()}"
-    text = f"{rank_label}: train_fn has returned, but the run waits for its threads: {', '.join(names)}"
+    text = f"{rank_label}: train_fn has returned, but its threads are still running: {', '.join(names)}"
     ask_agent(directory, f"{NOTICE} {json.dumps(text)}", 0)
 
 

@@ -104,7 +104,7 @@ def join(
 
     # A value with a colon lists several backends, such as "cpu:gloo,cuda:nccl" (torch 2.13), and isn't checked here.
     if backend is not None and ":" not in backend and not dist.is_backend_available(backend):
-        raise CannotJoinError(f"backend={backend!r}: torch on {socket.gethostname()} doesn't have it")
+        raise CannotJoinError(f"backend={backend!r}: torch on {socket.gethostname()} doesn't support this backend")
 
     device = device_of(assignment, use_gpu=use_gpu, virtual_local_rank=virtual_local_rank)
     errors: list[BaseException] = []
@@ -129,7 +129,7 @@ def join(
     thread.start()
     if not device_selection_finished.wait(timeout / 2):
         raise DeviceError(
-            f"{device} on {socket.gethostname()} doesn't answer: CUDA has not started after {timeout / 2:g} s. Reset"
+            f"{device} on {socket.gethostname()} doesn't respond: CUDA has not started after {timeout / 2:g} s. Reset"
             " the GPU, or restart the node"
         )
     thread.join(deadline - time.monotonic())

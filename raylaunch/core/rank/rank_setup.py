@@ -109,7 +109,7 @@ def enter_driver_directory(config: WorkerConfig, directory: str, *, fallback: st
         text = (
             f"the ranks on {socket.gethostname()} ({config.host}) can't enter the driver's working directory"
             f" {directory} ({error.strerror}), so their relative paths refer to {fallback}. The same may apply to"
-            " other nodes. Use absolute paths on shared storage, or send the folder with"
+            " other nodes. Use absolute paths on shared storage, or upload the directory with"
             " runtime_env={'working_dir': '.'}"
         )
         message = {"topic": f"working directory {directory}", "text": text}

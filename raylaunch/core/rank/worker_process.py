@@ -79,9 +79,9 @@ def start_heartbeat(worker: int, directory: str, lease: float, exit_record: Exit
                     lease_expired = False
 
             if lease_expired:
-                reason = f"its lease of {lease:g} s without contact to the coordinator is over"
+                reason = f"its lease expired after {lease:g} s without contact with the coordinator"
                 with contextlib.suppress(OSError, ValueError):  # The disk may be full, or stderr may be closed.
-                    print(f"raylaunch: this worker ends itself: {reason}", file=sys.stderr, flush=True)  # noqa: T201
+                    print(f"raylaunch: this worker is exiting: {reason}", file=sys.stderr, flush=True)  # noqa: T201
                 exit_record.exit(1, reason)
             time.sleep(min(RECONNECT_DELAY, lease / 4))
 

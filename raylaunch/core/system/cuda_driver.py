@@ -24,7 +24,7 @@ _DEFAULT_REMEDY = "look at `nvidia-smi` and `dmesg` there; reset the GPUs, or re
 #: The name and the remedy for each common error code of `cuInit`. The codes are defined in cuda.h.
 _ERRORS = {
     3: ("CUDA_ERROR_NOT_INITIALIZED", _DEFAULT_REMEDY),
-    34: ("CUDA_ERROR_STUB_LIBRARY", "remove CUDA's stubs folder from LD_LIBRARY_PATH there"),
+    34: ("CUDA_ERROR_STUB_LIBRARY", "remove CUDA's stubs directory from LD_LIBRARY_PATH there"),
     100: ("CUDA_ERROR_NO_DEVICE", "look at `nvidia-smi` there, and whether the container still has its GPUs"),
     802: ("CUDA_ERROR_SYSTEM_NOT_READY", "start NVIDIA's fabric manager there: `systemctl start nvidia-fabricmanager`"),
     803: ("CUDA_ERROR_SYSTEM_DRIVER_MISMATCH", f"use the {LIBRARY} of the loaded driver; after an upgrade, reboot"),

@@ -59,7 +59,7 @@ def make_private(path: str) -> str:
     permissions = status.st_mode & 0o777
     is_private = status.st_uid == os.geteuid() and permissions == 0o700
     if not is_private or not stat.S_ISDIR(status.st_mode):
-        raise PermissionError(f"{path}: must be a folder that only user {os.geteuid()} can enter; remove it")
+        raise PermissionError(f"{path}: must be a directory that only user {os.geteuid()} can enter; remove it")
     return path
 
 
@@ -172,5 +172,5 @@ def no_logs(root: str, error: OSError) -> str:
     """Return the message for an error that occurred while creating log files below `root`."""
     reason = f"the ranks' logs can't be written below {root}: {error.strerror}"
     if isinstance(error, PermissionError):
-        return f"{reason}. Set log_dir or --log-dir to a folder of your own"
+        return f"{reason}. Set log_dir or --log-dir to a directory that you own"
     return reason

@@ -232,7 +232,7 @@ class _PathResolver:
         if writes and status.st_nlink > 1:  # Without fs.protected_hardlinks, any user can create a hard link.
             directory_status = os.fstat(self.directory_fd)
             if directory_status.st_mode & _WRITABLE_BY_OTHERS or not self._has_trusted_owner(directory_status):
-                raise self._untrusted_error(name, "is a hard link in a folder to which other users can write")
+                raise self._untrusted_error(name, "is a hard link in a directory to which other users can write")
 
     def check_owner(self, name: str, status: os.stat_result) -> None:
         """Raise `UntrustedPathError` unless an entry has a trusted owner. The name "" means the current directory."""

@@ -24,6 +24,7 @@ from collections.abc import Mapping, Sequence
 from typing import IO
 
 from raylaunch.core.node.hooks import AgentHooks, AgentServices
+from raylaunch.core.node.worker import WorkerFailedError
 from raylaunch.core.protocol.commands import Process, StartWorker
 from raylaunch.core.protocol.driver_settings import can_enter
 from raylaunch.core.protocol.exit_record import token_of
@@ -82,9 +83,10 @@ async def check_node(
     """
     if not command.check:
         return None
-    slot_failure = await agent.free_slot(command.predecessors, f"the health check on {socket.gethostname()}")
-    if slot_failure is not None:
-        return slot_failure
+    try:
+        await agent.wait_for_gpu_release(command.predecessors, f"the health check on {socket.gethostname()}")
+    except WorkerFailedError as failure:
+        return failure.ending
 
     config = agent.config
     node_name = f"node {short_id(agent.node)} ({config.host})"

@@ -22,7 +22,7 @@ import ray
 
 from raylaunch.core.node.helper_process import printed
 from raylaunch.core.node.processes import Watch, end_process, ending_from_status
-from raylaunch.core.node.worker import WorkerGoneError
+from raylaunch.core.node.worker import WorkerFailedError, WorkerGoneError, check_reply
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.exit_record import token_of
@@ -76,20 +76,20 @@ class CommandWorker(ForkWorker):
         self._exit_reported = False
         self._background = Background()
 
-    async def start(self) -> Process | Ending:
+    async def start(self) -> Process:
         """Fork the store process and the rank process, and return the store process."""
         try:
             await self._fork(PreloadMode.PRELOAD)
             self._rank_process = await self._rank_client.fork(PreloadMode.PRELOAD)
         except WorkerGoneError:
             forkserver = self._rank_client.forkserver if self._process.pid else WORKER_FORKSERVER
-            return self._startup_failure(forkserver)
+            raise WorkerFailedError(self._startup_failure(forkserver)) from None
         except ForkserverError as error:
-            return Ending(EndKind.CANNOT_WORK, message=str(error), fatal=True)
+            raise WorkerFailedError(Ending(EndKind.CANNOT_WORK, message=str(error), fatal=True)) from error
         self._rank_client.exit_status.add_done_callback(self._kill_store_if_spare)
         return self._process
 
-    async def import_early(self, record: Path) -> tuple[str, ...] | Ending:
+    async def import_early(self, record: Path) -> tuple[str, ...]:
         """Tell the rank process to import the libraries in `record`. See `NodeWorker` for the result."""
         if not self._config.forks_scripts:
             return ()
@@ -102,9 +102,9 @@ class CommandWorker(ForkWorker):
                 # next generation would wait for it.
                 watch.kill(SIGCONT)
             await asyncio.wait([reply], timeout=1.0)
-        return reply.result()
+        return check_reply(reply.result())
 
-    async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
+    async def join(self, assignment: Assignment, run: RunConfig) -> None:
         """Prepare the rank's log files, environment and port. The user's program joins the process group itself.
 
         This also waits for the ranks of older generations to exit, so that `run` can start the program immediately.
@@ -115,9 +115,8 @@ class CommandWorker(ForkWorker):
                 watch.kill(SIGCONT)
 
         rank = self._rank(assignment, run)
-        request: ForkRequest | Ending = await self._client.call("join", rank, os.getcwd())
-        if isinstance(request, Ending):
-            return request
+        reply: ForkRequest | Ending = await self._client.call("join", rank, os.getcwd())
+        request = check_reply(reply)
         if self._client.closed:
             raise WorkerGoneError
         self._session = self._sessions.add(self._rank_process, assignment.generation)
@@ -126,10 +125,9 @@ class CommandWorker(ForkWorker):
         surviving_pid = await self._sessions.terminate_older(self._session.generation)
         if surviving_pid is not None:
             message = f"on {socket.gethostname()}: process {surviving_pid}, an earlier rank, didn't exit after SIGKILL"
-            return Ending(EndKind.CANNOT_WORK, message=message)
+            raise WorkerFailedError(Ending(EndKind.CANNOT_WORK, message=message))
         if self._client.closed:  # this generation was stopped during the wait
             raise WorkerGoneError
-        return None
 
     async def find_latest(self) -> tuple[tuple[Match, ...], ...] | Ending:
         """Return this node's matches for each `{latest:GLOB}` placeholder, or an `Ending` if the search fails."""

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import ray
 
 from raylaunch.core.node.helper_process import log_path
-from raylaunch.core.node.worker import WorkerGoneError
+from raylaunch.core.node.worker import WorkerFailedError, WorkerGoneError, check_reply
 from raylaunch.core.pickling.pickled_call import PickledValue
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
@@ -62,7 +62,7 @@ class FunctionWorker(ForkWorker):
         self._forkserver = forkserver
         self._function_file = file
 
-    async def start(self) -> Process | Ending:
+    async def start(self) -> Process:
         """Fork the worker's process.
 
         If the fork dies immediately, a preloaded module may not support forking. The second attempt therefore executes
@@ -80,31 +80,31 @@ class FunctionWorker(ForkWorker):
                 await self._fork(PreloadMode.NONE if attempt.fresh_interpreter else PreloadMode.PRELOAD)
             except ForkserverError as error:
                 if attempt.fresh_interpreter:
-                    return Ending(EndKind.KILLED, message=str(error))
+                    raise WorkerFailedError(Ending(EndKind.KILLED, message=str(error))) from error
             except WorkerGoneError:
                 if self._client.closed:
                     raise
             else:
                 self._forkserver.has_forked = True
                 return self._process
-        return self._startup_failure()
+        raise WorkerFailedError(self._startup_failure())
 
-    async def import_early(self, record: Path) -> tuple[str, ...] | Ending:
+    async def import_early(self, record: Path) -> tuple[str, ...]:
         """Tell the fork to import the libraries in `record`. See `NodeWorker` for the result."""
-        pinned: tuple[str, ...] | Ending = await self._client.call("import_early", record)
-        return pinned
+        reply: tuple[str, ...] | Ending = await self._client.call("import_early", record)
+        return check_reply(reply)
 
-    async def join(self, assignment: Assignment, run: RunConfig) -> Ending | None:
+    async def join(self, assignment: Assignment, run: RunConfig) -> None:
         """Tell the fork to join the process group. Also queue the `run` call, so that train_fn starts without delay."""
         try:
             function_path = await self._function_file.ensure_written(run)
         except OSError as error:
-            return unhealthy(self._config.host, f"train_fn and its arguments can't be written to a file: {error}")
+            ending = unhealthy(self._config.host, f"train_fn and its arguments can't be written to a file: {error}")
+            raise WorkerFailedError(ending) from error
         join_reply = self._client.call("join", self._rank(assignment, run), function_path)
         log_path(self._directory, self._log).unlink(missing_ok=True)  # the rank has logs of its own
         self._ended = self._client.call("run")
-        failure: Ending | None = await join_reply
-        return failure
+        check_reply(await join_reply)
 
     async def result(self) -> Any:
         """Copy the function's return value to Ray's object store. See `NodeWorker` for the result."""

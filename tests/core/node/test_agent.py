@@ -15,7 +15,7 @@ from raylaunch.core.node.agent import NodeAgent
 from raylaunch.core.node.hooks import AgentHooks
 from raylaunch.core.node.processes import end_process
 from raylaunch.core.node.rank_requests import HeartbeatResult
-from raylaunch.core.node.worker import WorkerGoneError
+from raylaunch.core.node.worker import WorkerFailedError, WorkerGoneError
 from raylaunch.core.protocol.commands import Assignment, KillWorkers, Process, Promote, StopWorkers
 from raylaunch.core.protocol.events import WorkerReturned
 from raylaunch.core.protocol.messages import CommandBatch
@@ -90,7 +90,9 @@ def test_a_hung_earlier_process_is_named(agent, monkeypatch):
         return False
 
     monkeypatch.setattr(module, "ended_within", hangs)
-    ending = asyncio.run(agent._wait_for_gpu_release([Process(4321, 1)], "rank 3 on host"))
+    with pytest.raises(WorkerFailedError) as raised:
+        asyncio.run(agent._wait_for_gpu_release([Process(4321, 1)], "rank 3 on host"))
+    ending = raised.value.ending
     (message,) = agent.emitted
     assert all(fact in text for fact in ("rank 3 on host", "4321") for text in (message.text, ending.message))
     assert ending.kind is EndKind.CANNOT_WORK

@@ -87,7 +87,9 @@ def test_a_node_is_used_without_an_answer():
     said: list[Any] = []
     config = SimpleNamespace(spec=make_spec(), token="", code_path=(), host="gpu-12")
     config.process_env, config.command = dict, SimpleNamespace(cwd="")
-    agent: Any = SimpleNamespace(config=config, node="a", free_slot=AsyncMock(return_value=None), emit=said.append)
+    agent: Any = SimpleNamespace(
+        config=config, node="a", wait_for_gpu_release=AsyncMock(return_value=None), emit=said.append
+    )
     order: Any = SimpleNamespace(check=True, predecessors=())
     assert asyncio.run(check_node(agent, ("no-such-command",), order, Process(1, 1), ())) is None
     assert "no-such-command" in said[0].text

@@ -22,7 +22,7 @@ from specs import make_spec
 
 from raylaunch.core.node.helper_process import HelperError, printed
 from raylaunch.core.node.processes import Watch, end_process, ending_from_status, strays
-from raylaunch.core.node.worker import WorkerGoneError
+from raylaunch.core.node.worker import WorkerFailedError, WorkerGoneError
 from raylaunch.core.protocol.command import Entry, RankCommand
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.config import WorkerConfig
@@ -72,7 +72,11 @@ class Client:
         config = replace(node.settings, directory=directory, command=RankCommand(Entry.PROGRAM, "true"))
         self.node = node
         self.worker = node.do(CommandWorker, len(node.clients), config, node.sessions, print).result()
-        self.process = node.do(self.worker.start).result()
+        try:
+            self.process = node.do(self.worker.start).result()
+        except WorkerFailedError:
+            self.close()
+            raise
 
     def open_store(self):
         return self.node.do(self.worker.prepare).result()
@@ -644,7 +648,9 @@ def test_sigterm_does_not_end_the_forkserver(node):
 def test_a_module_that_does_not_import_is_named(tmp_path):
     node = Node(tmp_path, preload=("no_such_module",))
     try:
-        assert "no_such_module" in node.client().process.message
+        with pytest.raises(WorkerFailedError) as raised:
+            node.client()
+        assert "no_such_module" in raised.value.ending.message
     finally:
         node.close()
 
@@ -773,7 +779,9 @@ def test_no_preload_is_retried_beside_forks(tmp_path):
     client = ForkserverClient(str(node.directory))
     try:
         process = node.do(client.fork, PreloadMode.NONE).result()
-        assert "flaky" in node.client().process.message
+        with pytest.raises(WorkerFailedError) as raised:
+            node.client()
+        assert "flaky" in raised.value.ending.message
         assert runs(process.pid)
     finally:
         node.do(client.close).result()
