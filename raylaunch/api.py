@@ -28,7 +28,7 @@ from raylaunch.options import (
     Timeouts,
     plain,
     random_id,
-    spelling_checked,
+    with_argument_hints,
 )
 from raylaunch.plugins import PLUGINS
 from raylaunch.result import RunResult
@@ -52,7 +52,7 @@ _MISPLACED_ARGUMENT_ADVICE = {
 
 def _explain_unknown_arguments(function: Callable[P, R]) -> Callable[P, R]:
     """Make a misspelt or misplaced keyword argument raise a `ConfigError` that suggests a correction."""
-    return spelling_checked(function, _MISPLACED_ARGUMENT_ADVICE)
+    return with_argument_hints(function, _MISPLACED_ARGUMENT_ADVICE)
 
 
 @_explain_unknown_arguments

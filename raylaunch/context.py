@@ -367,7 +367,7 @@ def get_context() -> Context:
     """
     if _context is None and "TORCHELASTIC_RUN_ID" in os.environ:
         with contextlib.suppress(KeyError, ValueError):  # The program may have changed or removed the variables.
-            enter_context(context_in(os.environ))
+            enter_context(context_from_environment(os.environ))
     return _context or Context()
 
 
@@ -377,7 +377,7 @@ def enter_context(context: Context) -> None:
     _context = context
 
 
-def context_in(environ: Mapping[str, str]) -> Context:
+def context_from_environment(environ: Mapping[str, str]) -> Context:
     """Build a context from the environment variables of a rank.
 
     Raises:

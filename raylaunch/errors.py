@@ -334,8 +334,8 @@ class RunFailedError(RaylaunchError):
     run_id: str
     journal: str
 
-    # The following methods deliberately don't call `super()`. `run_failed` creates subclasses with a second base class,
-    # such as UnicodeDecodeError or CalledProcessError, whose constructor may require other arguments.
+    # The following methods deliberately don't call `super()`. `combine_with_cause` creates subclasses with a second
+    # base class, such as UnicodeDecodeError or CalledProcessError, whose constructor may require other arguments.
     def __new__(cls, *_args: Any, **_kwargs: Any) -> RunFailedError:  # noqa: PYI034, D102 - shared by all subclasses
         instance: RunFailedError = built_in_base(cls).__new__(cls)
         return instance
@@ -391,7 +391,7 @@ class RunStoppedError(RunFailedError):
     """The run was stopped on request, for example with `raylaunch stop`."""
 
 
-def run_failed(error: RunFailedError, cause: BaseException | None) -> RunFailedError:
+def combine_with_cause(error: RunFailedError, cause: BaseException | None) -> RunFailedError:
     """Combine the error of a run with the exception that a rank raised, and return the error to raise.
 
     The result has `cause` as its `__cause__`. If possible, the result is a copy of `error` whose class inherits from
@@ -479,7 +479,7 @@ def _unpickle_run_error(cls: type[RunFailedError], arguments: tuple[Any, ...], c
         original = pickle.loads(cause) if cause is not None else None  # noqa: S301 - made by __reduce__
     except Exception:  # The class of the cause may not be importable in this process.
         original = None
-    return run_failed(cls(*arguments), original)
+    return combine_with_cause(cls(*arguments), original)
 
 
 def ending_of(error: BaseException, *, collateral: bool = False, fatal: bool = False, skip_frames: int = 0) -> Ending:

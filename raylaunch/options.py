@@ -55,7 +55,7 @@ R = TypeVar("R")
 Check = Callable[[str, Any], None]
 
 
-def spelling_checked(function: Callable[P, R], advice: Mapping[str, str] | None = None) -> Callable[P, R]:
+def with_argument_hints(function: Callable[P, R], advice: Mapping[str, str] | None = None) -> Callable[P, R]:
     """Wrap a function so that an unknown keyword argument raises a `ConfigError` that suggests a similar name.
 
     Args:
@@ -149,7 +149,7 @@ class Timeouts:
         return 600.0 if self.placement is None else self.placement
 
 
-Timeouts.__init__ = spelling_checked(Timeouts.__init__)  # type: ignore[method-assign]
+Timeouts.__init__ = with_argument_hints(Timeouts.__init__)  # type: ignore[method-assign]
 
 
 def _check_timeout(name: str, value: Any) -> None:
@@ -735,8 +735,8 @@ def random_id() -> str:
     return os.urandom(5).hex()
 
 
-def excluded_as(names: Sequence[str], node: str, address: str, hostname: str) -> str:
-    """Return the entry of `exclude_nodes` that matches a node, or an empty string if no entry matches.
+def matching_exclusion(names: Sequence[str], node: str, address: str, hostname: str) -> str | None:
+    """Return the entry of `exclude_nodes` that matches a node, or None if no entry matches.
 
     An entry can be the node's address, its hostname with or without the domain, or at least the first 8 characters of
     its id.
@@ -750,7 +750,7 @@ def excluded_as(names: Sequence[str], node: str, address: str, hostname: str) ->
         matches_id = len(name) >= 8 and node.startswith(lower_name)
         if name == address or matches_hostname or matches_id:
             return name
-    return ""
+    return None
 
 
 def describe_resources(resources: Mapping[str, float]) -> str:

@@ -32,7 +32,7 @@ logger = logging.getLogger("raylaunch")
 #: The timeout for a write to Ray's key-value store, in seconds. The store doesn't respond while it is restarting.
 STORE_SECONDS = 10.0
 #: Ray's log monitor doesn't forward lines with this prefix from a worker's log to the driver's console.
-UNFORWARDED = ":task_name:"
+UNFORWARDED_LINE_PREFIX = ":task_name:"
 #: The exceptions that indicate that a private API was removed, or has changed its signature or its result.
 _API_CHANGE_ERRORS = (ImportError, AttributeError, TypeError, KeyError)
 
@@ -124,7 +124,7 @@ def in_worker() -> bool:
 
 
 @_optional_feature("tell whether the driver has started the cluster", fallback=bool)
-def started_here() -> bool:
+def owns_cluster() -> bool:
     """Return whether this process started the cluster to which it is connected.
 
     The name of a Ray session ends with the pid of the process that started the cluster.
@@ -188,7 +188,7 @@ def put(key: bytes, value: bytes, namespace: str) -> None:
 
 
 @_optional_feature("use the bundles of the caller's placement group", fallback=bool)
-def put_new(key: bytes, value: bytes, namespace: str) -> bool:
+def put_if_absent(key: bytes, value: bytes, namespace: str) -> bool:
     """Write a value to the cluster's key-value store unless the key exists. Return whether the value was written."""
     return bool(_gcs_client().internal_kv_put(key, value, False, namespace.encode(), STORE_SECONDS))
 
@@ -267,7 +267,7 @@ def _patched(feature: str, module: str, name: str, wrap: Callable[[Any], Any]) -
         yield
 
 
-def started_in_own_sessions() -> contextlib.AbstractContextManager[None]:
+def start_ray_in_new_sessions() -> contextlib.AbstractContextManager[None]:
     """Return a context manager in which `ray.init` starts its processes in new Unix sessions.
 
     The processes then don't receive signals from the terminal, such as the SIGINT of Ctrl-C.
@@ -280,7 +280,7 @@ def started_in_own_sessions() -> contextlib.AbstractContextManager[None]:
     )
 
 
-def sigterm_handler_kept() -> contextlib.AbstractContextManager[None]:
+def preserve_sigterm_handler() -> contextlib.AbstractContextManager[None]:
     """Return a context manager in which `ray.init` doesn't replace an existing SIGTERM handler.
 
     Ray's own handler would exit the process with code 15.
@@ -296,7 +296,7 @@ def sigterm_handler_kept() -> contextlib.AbstractContextManager[None]:
     return _patched(feature="keep its SIGTERM handler", module="_private.utils", name="set_sigterm_handler", wrap=wrap)
 
 
-def no_notices() -> contextlib.AbstractContextManager[None]:
+def suppress_worker_death_messages() -> contextlib.AbstractContextManager[None]:
     """Return a context manager in which Ray prints no messages about dead workers.
 
     `log_to_driver=False` doesn't suppress these messages.
@@ -310,7 +310,7 @@ def no_notices() -> contextlib.AbstractContextManager[None]:
 
 
 @contextlib.contextmanager
-def no_address_file() -> Iterator[None]:
+def preserve_address_file() -> Iterator[None]:
     """Prevent Ray's `Cluster` class from overwriting or removing the host's address file during the block.
 
     That file may point to the user's real cluster, which a test cluster must not hide.

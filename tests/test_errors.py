@@ -23,8 +23,8 @@ from raylaunch.errors import (
     NoProgressError,
     PlacementTimeout,
     RunFailedError,
+    combine_with_cause,
     ending_of,
-    run_failed,
 )
 
 
@@ -55,7 +55,7 @@ FAILURE = Failure(Ending(EndKind.RAISED, error_type="X", traceback="Traceback: .
 
 
 def failed(cause):
-    return run_failed(RunFailedError("it failed", FAILURE, {2: FAILURE}, "r1", "/j"), cause)
+    return combine_with_cause(RunFailedError("it failed", FAILURE, {2: FAILURE}, "r1", "/j"), cause)
 
 
 @pytest.mark.parametrize(
@@ -206,7 +206,7 @@ def test_every_kind_of_failed_run_pickles(kind):
 
 
 def test_a_no_progress_error_has_its_causes_type():
-    error = run_failed(NoProgressError("stuck"), ZeroDivisionError("x"))
+    error = combine_with_cause(NoProgressError("stuck"), ZeroDivisionError("x"))
     for one in (error, pickle.loads(pickle.dumps(error))):
         assert isinstance(one, NoProgressError)
         assert isinstance(one, ZeroDivisionError)

@@ -21,7 +21,7 @@ import os, signal, ray
 from raylaunch import ray_private
 signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
 ray._private.node.Node = lambda *_, **__: os.kill(os.getpid(), signal.SIGTERM)
-with ray_private.sigterm_handler_kept():
+with ray_private.preserve_sigterm_handler():
     ray.init(address="local")
 """
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 143
@@ -30,7 +30,7 @@ with ray_private.sigterm_handler_kept():
 def test_rays_messages_can_be_switched_off():
     notice = {"ip": "10.0.0.1", "pid": "raylet", "lines": ["a worker died"]}
     shown = io.StringIO()
-    with ray_private.no_notices():
+    with ray_private.suppress_worker_death_messages():
         ray._private.worker.print_worker_logs(notice, shown)
     assert shown.getvalue() == ""
     ray._private.worker.print_worker_logs(notice, shown)

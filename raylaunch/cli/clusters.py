@@ -111,7 +111,8 @@ def connected(address: str) -> Iterator[None]:
                 raise ConfigError(f"{where}: {error}") from error
             hint = "" if discovery.raylets() else ". Only the cluster's nodes can connect, and this machine is none"
             raise NoAnswerError(f"{where}: no Ray cluster answers there: {error}{hint}") from error
-        with ray_private.no_notices():  # Ray would print them to stdout, between the command's output
+        # Ray would print these messages to stdout, amid the output of the subcommand.
+        with ray_private.suppress_worker_death_messages():
             try:
                 yield
             finally:

@@ -19,7 +19,7 @@ from raylaunch.elastic.device_strings import NodeDevices, parse_devices, resolve
 from raylaunch.elastic.params import PARAMETER_NAMES, RUN_OPTION_HINTS, Params, unknown_parameter_message
 from raylaunch.elastic.rank_info import RankInfo
 from raylaunch.errors import ConfigError
-from raylaunch.options import RunOptions, spelling_checked
+from raylaunch.options import RunOptions, with_argument_hints
 
 if TYPE_CHECKING:
     import torch
@@ -334,7 +334,7 @@ class ElasticLauncher(RankInfo):
 
 
 # Make the constructor suggest a correction when it receives an unknown keyword argument.
-ElasticLauncher.__init__ = spelling_checked(ElasticLauncher.__init__, RUN_OPTION_HINTS)  # type: ignore[method-assign]
+ElasticLauncher.__init__ = with_argument_hints(ElasticLauncher.__init__, RUN_OPTION_HINTS)  # type: ignore[method-assign]
 
 
 def get_current_launcher() -> ElasticLauncher:

@@ -18,7 +18,7 @@ from raylaunch.elastic.device_strings import parse_devices
 from raylaunch.errors import ConfigError
 from raylaunch.options import BACKENDS, Options, check_max_restarts
 from raylaunch.torchrun import values
-from raylaunch.torchrun.rendezvous_options import check_backend, parse_conf, timeouts_of
+from raylaunch.torchrun.rendezvous_options import check_backend, parse_conf, parse_timeouts
 
 ON_INTERRUPT_CHOICES = ("stop", "save_then_stop")
 OMP_NUM_THREADS = "OMP_NUM_THREADS"
@@ -135,11 +135,11 @@ class Params:
 
     def parse_streams(self, name: str) -> PerLocalRank:
         """Parse the parameter "redirects" or "tee", or raise `ConfigError` if its value is invalid."""
-        return values.streams(name, str(getattr(self, name)))
+        return values.parse_streams(name, str(getattr(self, name)))
 
     def parse_timeouts(self) -> dict[str, float]:
         """Return the timeouts in `rdzv_configs`, in seconds, or raise `ConfigError` if they are invalid."""
-        return timeouts_of(parse_conf(self.rdzv_configs), "rdzv_configs ")
+        return parse_timeouts(parse_conf(self.rdzv_configs), "rdzv_configs ")
 
     def describe_ignored_parameters(self) -> list[str]:
         """Describe each ignored parameter that the user has set, together with the reason why it is ignored."""
@@ -207,7 +207,7 @@ def _check_integer(name: str, value: Any, *, minimum: int, maximum: int = 2**31)
 def _check_seconds(name: str, value: Any) -> None:
     if not isinstance(value, (int, float)) or isinstance(value, bool):
         raise ConfigError(f"{name}={value!r}: must be a number of seconds")
-    values.seconds(name, str(value))
+    values.parse_seconds(name, str(value))
 
 
 def unknown_parameter_message(name: str) -> str:

@@ -267,7 +267,7 @@ class LocalCluster:
         if gpus > real_gpu_count:
             options["env_vars"] = {FAKE_GPUS: "1", **options.get("env_vars", {})}
         with (
-            ray_private.no_address_file(),
+            ray_private.preserve_address_file(),
             sigterm_untouched(),
             environment({CLUSTER_ID_VARIABLE: self._cluster_id, RAY_ADDRESS: None}),
         ):
@@ -350,7 +350,7 @@ class LocalCluster:
         finally:
             self.nodes.clear()
             try:
-                with ray_private.no_address_file():
+                with ray_private.preserve_address_file():
                     self._cluster.shutdown()
             finally:
                 self._reap()

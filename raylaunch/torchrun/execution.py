@@ -144,7 +144,7 @@ def launch(
 
     with (
         raise_on_signals(plan.signals, exception_for) as reinstall_handlers,
-        ray_private.sigterm_handler_kept(),
+        ray_private.preserve_sigterm_handler(),
         connection,
     ):
         reinstall_handlers()

@@ -32,7 +32,7 @@ from raylaunch.torchrun.execution import FollowerExit, launch, launch_or_follow,
 from raylaunch.torchrun.failure import error_data, process_exit_code, to_epoch_seconds, write_error_file
 from raylaunch.torchrun.logs_specs import apply_stream_settings, log_dir_of, logs_specs_warnings
 from raylaunch.torchrun.plan import Plan, SizeRequest, parse_signals, provisional_options, shutdown_seconds
-from raylaunch.torchrun.rendezvous_options import run_id_for, timeouts_of
+from raylaunch.torchrun.rendezvous_options import parse_timeouts, run_id_for
 
 __all__ = [
     "ChildFailedError",
@@ -287,7 +287,7 @@ def _log_settings(config: Any) -> Logs:
 def _timeouts(config: Any) -> Timeouts:
     stop_timeout = shutdown_seconds(_field_value(config, "shutdown_timeout"), os.environ)
     rdzv_configs = dict(item for item in config.rdzv_configs.items() if item != _DEFAULT_RDZV_TIMEOUT)
-    return Timeouts(stop=stop_timeout, **timeouts_of(rdzv_configs, "rdzv_configs "))
+    return Timeouts(stop=stop_timeout, **parse_timeouts(rdzv_configs, "rdzv_configs "))
 
 
 def child_failed_error(name: str, error: RunFailedError) -> ChildFailedError | None:

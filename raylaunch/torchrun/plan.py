@@ -421,15 +421,15 @@ def _parse_preload(args: argparse.Namespace) -> tuple[str, ...]:
 
 def _parse_timeouts(args: argparse.Namespace, environ: Mapping[str, str]) -> Timeouts:
     rdzv_conf = rendezvous_options.parse_conf(args.rdzv_conf)
-    timeouts = rendezvous_options.timeouts_of(rdzv_conf, "--rdzv-conf ")
+    timeouts = rendezvous_options.parse_timeouts(rdzv_conf, "--rdzv-conf ")
     if args.start_timeout is not None:
-        timeouts["start"] = values.seconds("--start-timeout", args.start_timeout)
+        timeouts["start"] = values.parse_seconds("--start-timeout", args.start_timeout)
     timeouts["stop"] = shutdown_seconds(args.shutdown_timeout, environ)
 
     hang_timeout = args.hang_timeout
     if hang_timeout != "auto":
         # On the command line, 0 disables hang detection. `Timeouts` uses None for that.
-        hang_timeout = values.seconds("--hang-timeout", hang_timeout) or None
+        hang_timeout = values.parse_seconds("--hang-timeout", hang_timeout) or None
     return Timeouts(hang=hang_timeout, **timeouts)
 
 
@@ -437,8 +437,8 @@ def shutdown_seconds(shutdown_timeout: int | None, environ: Mapping[str, str]) -
     """Return the grace period between SIGTERM and SIGKILL. As in torch, the option overrides the environment."""
     if shutdown_timeout is None:
         name = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
-        return values.seconds(name, environ[name]) if name in environ else DEFAULT_SHUTDOWN_SECONDS
-    return values.seconds("--shutdown-timeout", str(shutdown_timeout))
+        return values.parse_seconds(name, environ[name]) if name in environ else DEFAULT_SHUTDOWN_SECONDS
+    return values.parse_seconds("--shutdown-timeout", str(shutdown_timeout))
 
 
 def parse_signals(text: str) -> tuple[signal.Signals, ...]:
@@ -459,8 +459,8 @@ def parse_signals(text: str) -> tuple[signal.Signals, ...]:
 
 def _log_settings(args: argparse.Namespace, environ: Mapping[str, str]) -> Logs:
     logs = Logs(
-        redirects=values.streams("--redirects", args.redirects),
-        tee=values.streams("--tee", args.tee),
+        redirects=values.parse_streams("--redirects", args.redirects),
+        tee=values.parse_streams("--tee", args.tee),
         local_ranks_filter=values.parse_ranks("--local-ranks-filter", args.local_ranks_filter),
         duplicate_stdout_filters=_parse_filters(args.duplicate_stdout_filters),
         duplicate_stderr_filters=_parse_filters(args.duplicate_stderr_filters),

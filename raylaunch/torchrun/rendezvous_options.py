@@ -78,7 +78,7 @@ def parse_conf(text: str) -> dict[str, str]:
     return conf
 
 
-def timeouts_of(conf: Mapping[str, Any], error_prefix: str) -> dict[str, float]:
+def parse_timeouts(conf: Mapping[str, Any], error_prefix: str) -> dict[str, float]:
     """Return the timeouts in a rendezvous configuration, as keyword arguments for `Timeouts`.
 
     In an error message, `error_prefix` precedes the name of the invalid key.
@@ -86,7 +86,7 @@ def timeouts_of(conf: Mapping[str, Any], error_prefix: str) -> dict[str, float]:
     timeouts = {}
     for key, field_name in TIMEOUT_FIELDS.items():
         if key in conf:
-            timeouts[field_name] = values.seconds(f"{error_prefix}{key}", str(conf[key]))
+            timeouts[field_name] = values.parse_seconds(f"{error_prefix}{key}", str(conf[key]))
     return timeouts
 
 

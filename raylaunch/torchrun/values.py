@@ -20,7 +20,7 @@ from raylaunch.errors import ConfigError
 from raylaunch.options import LONGEST_TIMEOUT
 
 
-def seconds(option: str, text: str) -> float:
+def parse_seconds(option: str, text: str) -> float:
     """Parse a non-negative number of seconds."""
     try:
         value = float(text)
@@ -137,7 +137,7 @@ def _parse_json_object(option: str, text: str) -> dict[str, Any]:
     return value
 
 
-def streams(option: str, text: str) -> PerLocalRank:
+def parse_streams(option: str, text: str) -> PerLocalRank:
     """Parse the value of --redirects or --tee, in which 1 means stdout, 2 means stderr, and 3 means both.
 
     A single number applies to all ranks. A list such as `0:1,10:3` selects the streams for each local rank. Unlike

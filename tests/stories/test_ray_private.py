@@ -35,14 +35,14 @@ def test_only_tasks_and_actors_are_in_a_worker(one_node):
 
 
 def test_the_starter_of_the_cluster_is_known(one_node):
-    assert ray_private.started_here()
-    assert not ray.get(ray.remote(num_cpus=0)(ray_private.started_here).remote())
+    assert ray_private.owns_cluster()
+    assert not ray.get(ray.remote(num_cpus=0)(ray_private.owns_cluster).remote())
 
 
 def test_the_key_value_store_returns_what_was_written(one_node):
     assert ray_private.get(b"raylaunch-test", "raylaunch") is None
     ray_private.put(b"raylaunch-test", b"1", "raylaunch")
-    assert not ray_private.put_new(b"raylaunch-test", b"2", "raylaunch")
+    assert not ray_private.put_if_absent(b"raylaunch-test", b"2", "raylaunch")
     assert ray_private.get(b"raylaunch-test", "raylaunch") == b"1"
     assert ray_private.keys(b"raylaunch-t", "raylaunch") == [b"raylaunch-test"]
     ray_private.delete(b"raylaunch-test", "raylaunch")
@@ -53,7 +53,7 @@ def test_the_key_value_store_returns_what_was_written(one_node):
 OWN_CLUSTER = """
 import contextlib, os, psutil, ray
 from raylaunch import ray_private
-with ray_private.started_in_own_sessions():
+with ray_private.start_ray_in_new_sessions():
     ray.init(address="local", num_cpus=0, include_dashboard=False)
 children = {child.name(): child for child in psutil.Process().children()}
 assert "raylet" in children

@@ -123,7 +123,7 @@ class Caller:
             if missing_count <= 0:
                 break
             key = f"{prefix}{index}".encode()
-            is_claimed = ray_private.put_new(key, spec.run_id.encode(), CLAIMS)
+            is_claimed = ray_private.put_if_absent(key, spec.run_id.encode(), CLAIMS)
             if is_claimed:
                 indices += [index] * min(capacity, missing_count)
         return indices

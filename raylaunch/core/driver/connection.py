@@ -108,7 +108,8 @@ def connected(
     if original_breakpoint is not None:  # The user's debugger takes precedence over Ray's.
         os.environ["PYTHONBREAKPOINT"] = original_breakpoint
 
-    with ray_private.no_notices():  # Ray would print its cluster messages to stdout, amid the output of the ranks.
+    # Ray would print its cluster messages to stdout, amid the output of the ranks.
+    with ray_private.suppress_worker_death_messages():
         try:
             yield
         finally:
@@ -146,7 +147,7 @@ def _start_standalone(min_cpus: int, options: Mapping[str, Any]) -> None:
     terminal, `timeout` or a batch system, would kill Ray before the driver could stop the run. Ray's processes are
     therefore started in Unix sessions of their own. The kernel still kills them when the driver exits.
     """
-    with ray_private.started_in_own_sessions(), _translate_upload_errors(options.get("runtime_env", {})):
+    with ray_private.start_ray_in_new_sessions(), _translate_upload_errors(options.get("runtime_env", {})):
         try:
             start_private_ray(num_cpus=max(os.cpu_count() or 1, min_cpus), include_dashboard=False, **options)
         except OSError as error:  # Typical causes are permissions, a full disk, or a socket path that is too long.

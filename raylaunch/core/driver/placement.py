@@ -28,7 +28,7 @@ from raylaunch.core.driver import discovery
 from raylaunch.core.protocol.commands import RequestBundles
 from raylaunch.core.protocol.events import Growth
 from raylaunch.errors import ConfigError, short_id
-from raylaunch.options import RunSpec, count_fitting, describe_resources, excluded_as
+from raylaunch.options import RunSpec, count_fitting, describe_resources, matching_exclusion
 
 #: Matches the names that `group_name` generates, and captures the run id.
 _GROUP_NAME_PATTERN = re.compile("raylaunch:(.+):(?:minimum|growth):[0-9]+")
@@ -79,7 +79,7 @@ def _remove_orphaned_groups(table: Iterable[Mapping[str, Any]]) -> None:
 
 def _is_excluded(names: Sequence[str], node: Mapping[str, Any]) -> bool:
     """Return whether any of the names from `exclude_nodes` matches a node's id, address or hostname."""
-    return bool(excluded_as(names, node["NodeID"], node["NodeManagerAddress"], node["NodeManagerHostname"]))
+    return bool(matching_exclusion(names, node["NodeID"], node["NodeManagerAddress"], node["NodeManagerHostname"]))
 
 
 def _live_nodes() -> list[dict[str, Any]]:
@@ -344,7 +344,7 @@ def _cluster_growth(nodes: Sequence[Mapping[str, Any]]) -> Growth:
     """Return how the cluster may grow. KubeRay, `ray up` and similar tools label each node with its node group."""
     if any(NODE_GROUP_LABEL in node["Labels"] for node in nodes):
         return Growth.MANAGED
-    return Growth.NONE if ray_private.started_here() else Growth.BY_HAND
+    return Growth.NONE if ray_private.owns_cluster() else Growth.BY_HAND
 
 
 def _is_for_growth(name: str) -> bool:

@@ -23,7 +23,7 @@ import ray.exceptions
 
 from raylaunch.core.protocol.commands import Finish, Outcome
 from raylaunch.core.protocol.config import RunConfig
-from raylaunch.errors import NoProgressError, PlacementTimeout, RunFailedError, RunStoppedError, run_failed
+from raylaunch.errors import NoProgressError, PlacementTimeout, RunFailedError, RunStoppedError, combine_with_cause
 from raylaunch.options import RunSpec
 from raylaunch.result import RunResult
 
@@ -133,7 +133,7 @@ class RunHandle:
         }
         error_class = error_classes.get(finish.outcome, RunFailedError)
         error = error_class(message, finish.root_cause, failures, self.spec.run_id, self.journal)
-        return run_failed(error, _load_exception(exception))
+        return combine_with_cause(error, _load_exception(exception))
 
 
 def _load_exception(pickled: bytes | None) -> BaseException | None:

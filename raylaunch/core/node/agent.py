@@ -104,7 +104,7 @@ from raylaunch.core.system.env import FAKE_GPUS, device_order, rocm_conflict
 from raylaunch.core.system.linux import start_time, usable_cpus
 from raylaunch.core.system.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
-from raylaunch.options import excluded_as
+from raylaunch.options import matching_exclusion
 from raylaunch.version import versions
 
 #: The user is warned when a rank has waited this many seconds for the previous process in its slot to exit.
@@ -411,7 +411,9 @@ class NodeAgent:
         node_label = f"node {short_id(self._node)} ({self._host})"
 
         # A node in `exclude_nodes` can receive workers if it joined the cluster after the run began.
-        excluded_name = excluded_as(self._config.spec.exclude_nodes, self._node, self._host, socket.gethostname())
+        excluded_name = matching_exclusion(
+            self._config.spec.exclude_nodes, self._node, self._host, socket.gethostname()
+        )
         if excluded_name:
             message = f"{node_label} is in exclude_nodes, as {excluded_name}"
             return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message)

@@ -42,7 +42,7 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import IO, Any, NamedTuple, NoReturn
 
-from raylaunch.context import context_in, enter_context
+from raylaunch.context import context_from_environment, enter_context
 from raylaunch.core.pickling.pickled_call import Dumps, NoRetry, PayloadError, load
 from raylaunch.core.protocol.agent_socket import NOTICE, ask_agent
 from raylaunch.core.protocol.config import WorkerConfig
@@ -176,7 +176,7 @@ class FunctionRank(WorkerProcess):
         log_settings.set_levels(driver.logs)
         log_settings.install_handler(driver.logs)
 
-        enter_context(replace(context_in(os.environ), _shards=self._shards))
+        enter_context(replace(context_from_environment(os.environ), _shards=self._shards))
         for plugin in self._hooks:
             if plugin.before_function_loads is not None:
                 plugin.before_function_loads(config.directory)

@@ -80,7 +80,7 @@ class WorkerActor(FunctionRank):
         """Redirect the output, and note the new paths in Ray's logs of this actor, which the dashboard shows."""
         super()._redirect(stdout, stderr)
         for descriptor, path in zip(self._ray_log_descriptors, (stdout, stderr), strict=True):
-            note = f"{ray_private.UNFORWARDED}raylaunch writes this worker's output to {path}\n"
+            note = f"{ray_private.UNFORWARDED_LINE_PREFIX}raylaunch writes this worker's output to {path}\n"
             with contextlib.suppress(OSError):  # The disk may be full.
                 os.write(descriptor, os.fsencode(note))
 

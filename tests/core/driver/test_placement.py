@@ -19,7 +19,7 @@ from raylaunch.core.protocol.commands import RequestBundles, StartWorker
 from raylaunch.core.protocol.events import Growth
 from raylaunch.core.system.background import Background
 from raylaunch.errors import ConfigError
-from raylaunch.options import count_fitting, excluded_as
+from raylaunch.options import count_fitting, matching_exclusion
 
 
 @pytest.mark.parametrize(
@@ -57,11 +57,11 @@ def test_the_nodes_of_a_group(own, only, avoid, condition):
     ],
 )
 def test_the_names_of_a_node(name, excluded):
-    assert bool(excluded_as([name], "3f2a90c1d4e5", "10.0.0.7", "gpu-12.cluster.example")) == excluded
+    assert bool(matching_exclusion([name], "3f2a90c1d4e5", "10.0.0.7", "gpu-12.cluster.example")) == excluded
 
 
 def test_a_full_name_means_a_short_hostname_too():
-    assert excluded_as(["x", "gpu-12.cluster.example"], "3f2a90c1d4e5", "10.0.0.7", "gpu-12")
+    assert matching_exclusion(["x", "gpu-12.cluster.example"], "3f2a90c1d4e5", "10.0.0.7", "gpu-12")
 
 
 @pytest.mark.parametrize(
