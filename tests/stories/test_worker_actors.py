@@ -181,7 +181,7 @@ FAULTS = {
 from raylaunch.core.node import deaths
 def watch(process):
     raise OSError(24, "Too many open files")
-deaths.Watch = watch
+deaths.ProcessHandle = watch
 """,
 }
 

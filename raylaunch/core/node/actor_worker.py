@@ -18,8 +18,8 @@ import ray.exceptions
 from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-from raylaunch.core.node.helper_process import log_path, printed
-from raylaunch.core.node.processes import Watch
+from raylaunch.core.node.helper_process import log_path, read_log_tail
+from raylaunch.core.node.processes import ProcessHandle
 from raylaunch.core.node.ray_errors import ending_from, is_loss
 from raylaunch.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, check_reply
 from raylaunch.core.protocol.commands import Assignment, Process, StartWorker
@@ -55,7 +55,7 @@ class ActorWorker(NodeWorker):
         except ray.exceptions.RayActorError as error:
             if ending_from(error).kind is not EndKind.KILLED:
                 raise
-            output = printed(self._directory, self._log) or str(error)
+            output = read_log_tail(self._directory, self._startup_log_name) or str(error)
             ending = Ending(EndKind.KILLED, message="its actor died during startup", traceback=output)
             raise WorkerFailedError(ending) from error
 
@@ -75,9 +75,9 @@ class ActorWorker(NodeWorker):
         reply: tuple[str, ...] | Ending = await self._future_reply(self._actor.import_early.remote(record))
         return check_reply(reply)
 
-    async def answer(self) -> None:
+    async def ping(self) -> None:
         """Ping the actor, and wait for its reply."""
-        await self._future_reply(self._actor.answer.remote())
+        await self._future_reply(self._actor.ping.remote())
 
     async def join(self, assignment: Assignment, run: RunConfig) -> None:
         """Promote the actor to a rank, and wait until it has joined the process group.
@@ -86,15 +86,15 @@ class ActorWorker(NodeWorker):
         """
         # Ray would wait for an ObjectRef argument before making the call, but not for an ObjectRef inside a list.
         shards = [run.shards]
-        settings = self._rank(assignment, run)
+        settings = self._rank_settings(assignment, run)
         joined = self._future_reply(self._actor.join.remote(settings, run.function, shards))
 
         # `ps` and `ray list tasks` show this name.
         task_name = f"{run.run_id} rank {assignment.rank} of {assignment.world_size}"
-        self._ended = self._future_reply(self._actor.run.options(name=task_name).remote())
+        self._run_reply = self._future_reply(self._actor.run.options(name=task_name).remote())
 
         # The startup log is obsolete, because a rank writes to its own log files.
-        log_path(self._directory, self._log).unlink(missing_ok=True)
+        log_path(self._directory, self._startup_log_name).unlink(missing_ok=True)
         check_reply(await joined)
 
     async def result(self) -> Any:
@@ -108,7 +108,7 @@ class ActorWorker(NodeWorker):
         if failure is not None:
             return failure
 
-        await self._finish(self._future_reply(self._actor.finish.remote()))
+        await self._wait_for_exit_handlers(self._future_reply(self._actor.finish.remote()))
         return value_ref
 
     def close(self) -> None:
@@ -117,7 +117,7 @@ class ActorWorker(NodeWorker):
         A spare is killed through Ray, because the agent may not know its process yet.
         """
         super().close()
-        is_spare = self._ended is None
+        is_spare = self._run_reply is None
         if is_spare:
             self.kill_actor()
 
@@ -144,12 +144,12 @@ class ActorWorker(NodeWorker):
             scheduling_strategy=PlacementGroupSchedulingStrategy(self._placement_group, command.bundle),
             **options,
         )
-        return actor_class.remote(command.worker, config, str(log_path(self._directory, self._log)))
+        return actor_class.remote(command.worker, config, str(log_path(self._directory, self._startup_log_name)))
 
     def _future_reply(self, reference: Any) -> asyncio.Future[Any]:
         """Wrap the ObjectRef of an actor call in a future that raises `WorkerGoneError` if the process has died.
 
-        Ray's error about a dead actor is discarded, because `Deaths` learns the exact cause from the kernel. The error
+        Ray's error about a dead actor is discarded, because `DeathMonitor` gets the cause from the kernel. The error
         is kept if Ray's memory monitor killed the actor, since the kernel then reports nothing but SIGKILL.
         """
 
@@ -157,7 +157,7 @@ class ActorWorker(NodeWorker):
             try:
                 return await reference
             except ray.exceptions.RayError as error:
-                with Watch(self._process) as watch:
+                with ProcessHandle(self._process) as watch:
                     has_died = is_loss(error) and watch.exiting()
                     if has_died and ending_from(error).kind is not EndKind.OUT_OF_MEMORY:
                         raise WorkerGoneError from None

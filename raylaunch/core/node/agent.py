@@ -59,16 +59,16 @@ import ray
 
 from raylaunch.core.coordinator.root_cause import LONGEST_WINDOW
 from raylaunch.core.node.actor_worker import ActorWorker
-from raylaunch.core.node.deaths import Deaths
+from raylaunch.core.node.deaths import DeathMonitor
 from raylaunch.core.node.driver_link import DriverLink, OutputReader
 from raylaunch.core.node.gpu_probe import DeviceProbes
 from raylaunch.core.node.hooks import AgentHooks, AgentServices, JoinedRank
-from raylaunch.core.node.processes import Watch, ended_within
+from raylaunch.core.node.processes import ProcessHandle, exits_within
 from raylaunch.core.node.rank_output import Output, Source, sources
-from raylaunch.core.node.rank_requests import HeartbeatRelay, RankRequests
+from raylaunch.core.node.rank_requests import HeartbeatRelay, RequestServer
 from raylaunch.core.node.ray_errors import ending_from
-from raylaunch.core.node.reaper import claim_folder, end_earlier_agents, start_reaper
-from raylaunch.core.node.steps import StepWatch
+from raylaunch.core.node.reaper import claim_directory, kill_earlier_agents, start_reaper
+from raylaunch.core.node.steps import StepMonitor
 from raylaunch.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, check_reply
 from raylaunch.core.plugin_loader import plugin_modules
 from raylaunch.core.protocol.commands import (
@@ -102,7 +102,13 @@ from raylaunch.core.system import cuda_driver, shared_folders
 from raylaunch.core.system.background import Background
 from raylaunch.core.system.env import FAKE_GPUS, device_order, rocm_conflict
 from raylaunch.core.system.linux import start_time, usable_cpus
-from raylaunch.core.system.paths import log_root, rank_folder, remove_old_logs, run_folder, run_folder_path
+from raylaunch.core.system.paths import (
+    agent_directory_path,
+    log_root,
+    make_agent_directory,
+    rank_folder,
+    remove_old_logs,
+)
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.options import matching_exclusion
 from raylaunch.version import versions
@@ -140,13 +146,13 @@ class NodeAgent:
         # Processes are recognized by the agent's token and directory. Both differ between incarnations, so that an
         # agent can't mistake the processes of another incarnation for its own.
         earlier_tokens = [f"{config.token}.{number}" for number in range(1, incarnation)]
-        self._earlier_directories = [run_folder_path(config.spec.run_id, token) for token in earlier_tokens]
+        self._earlier_directories = [agent_directory_path(config.spec.run_id, token) for token in earlier_tokens]
         config = _make_node_config(config, node, token=f"{config.token}.{incarnation}")
         self._config = config
         self._directory = config.directory
         self._node = node
         self._host = config.host
-        claim_folder(self._directory, agent_process)
+        claim_directory(self._directory, agent_process)
 
         self._driver = DriverLink(self._execute_batch)
         self._output = OutputReader()
@@ -159,7 +165,7 @@ class NodeAgent:
             try:
                 self._plugins = self._start_plugins()
                 requests = {name: handler for plugin in self._plugins for name, handler in plugin.requests.items()}
-                self._requests = RankRequests(
+                self._requests = RequestServer(
                     coordinator, config, self._emit, heartbeat=self._handle_heartbeat, plugin_handlers=requests
                 )
                 reaper.result()
@@ -168,7 +174,7 @@ class NodeAgent:
                     shutil.rmtree(self._directory, ignore_errors=True)
 
         timeouts = config.spec.timeouts
-        self._deaths = Deaths(
+        self._deaths = DeathMonitor(
             config.token, self._directory, self._plugins, on_lost=self._report_lost, on_exiting=self._report_exiting
         )
         self._relay = HeartbeatRelay(
@@ -185,7 +191,7 @@ class NodeAgent:
         self._failed_ranks: dict[int, _FailedRank] = {}
         self._run: RunConfig | None = None
         after_poll = [plugin.steps_polled for plugin in self._plugins if plugin.steps_polled is not None]
-        self._steps = StepWatch(timeouts.hang, self._emit, after_poll)
+        self._steps = StepMonitor(timeouts.hang, self._emit, after_poll)
         self._background = Background()
 
         self._handlers: dict[type[Command], Callable[[Any, CommandBatch], None]] = {
@@ -360,7 +366,7 @@ class NodeAgent:
     async def _clean_up_earlier_agents(self) -> None:
         """Wait until the processes of earlier incarnations are gone. All callers share one cleanup task."""
         if self._earlier_agents_cleanup is None:
-            cleanup = end_earlier_agents(self._earlier_directories, self._config.spec.timeouts.stop)
+            cleanup = kill_earlier_agents(self._earlier_directories, self._config.spec.timeouts.stop)
             self._earlier_agents_cleanup = asyncio.get_running_loop().create_task(cleanup)
         await asyncio.shield(self._earlier_agents_cleanup)
 
@@ -448,7 +454,7 @@ class NodeAgent:
 
     async def _await_ping_reply(self, worker_id: int, ping: int) -> None:
         try:
-            await self._workers[worker_id].answer()
+            await self._workers[worker_id].ping()
         except Exception as error:
             self._handle_call_error(worker_id, error)
         else:
@@ -515,12 +521,12 @@ class NodeAgent:
         deadline = time.monotonic() + self._config.slot_seconds
         for process in predecessors:
             seconds_until_warning = min(GPU_WAIT_WARNING_SECONDS, deadline - time.monotonic())
-            if await ended_within(process, seconds_until_warning):
+            if await exits_within(process, seconds_until_warning):
                 continue
 
             warning = f"{waiter} is waiting for process {process.pid} to exit and release its GPU memory"
             self._emit(UserMessage(warning))
-            if not await ended_within(process, deadline - time.monotonic()):
+            if not await exits_within(process, deadline - time.monotonic()):
                 message = f"{waiter} can't start: process {process.pid} still holds its GPU after SIGKILL"
                 raise WorkerFailedError(Ending(EndKind.CANNOT_WORK, message=message))
 
@@ -604,9 +610,9 @@ class NodeAgent:
         self._emit(WorkerLost(worker=worker_id, ending=ending, killed=False, certain=False))
 
     def _handle_call_error(self, worker_id: int, error: Exception) -> None:
-        """Report the exception from a call to a worker, unless `Deaths` will report the same failure more precisely.
+        """Report the exception from a call to a worker, unless `DeathMonitor` will report the failure more precisely.
 
-        The exception may arrive before or after `Deaths` notices that the process has exited.
+        The exception may arrive before or after `DeathMonitor` notices that the process has exited.
         """
         ending = ending_from(error)
         is_watched = worker_id in self._deaths
@@ -689,7 +695,7 @@ def _make_node_config(config: WorkerConfig, node: str, token: str) -> WorkerConf
         plugin_settings=dict(config.plugin_settings),
         copied_env={**config.copied_env, **home_env},
         log_dir=config.log_dir or log_root(),
-        directory=run_folder(config.spec.run_id, token),
+        directory=make_agent_directory(config.spec.run_id, token),
         host=ray.util.get_node_ip_address(),
         raylet=Process(os.getppid(), start_time(os.getppid()) or 0),
     )
@@ -708,7 +714,7 @@ def _initial_env() -> dict[str, str]:
 
 def _exit_when_raylet_dies(raylet: Process) -> None:
     """Wait until the raylet dies, and then exit. In Ray 2.60, an async actor would otherwise outlive its raylet."""
-    with Watch(raylet) as watch:
+    with ProcessHandle(raylet) as watch:
         while not watch.wait(3600):
             pass
     os._exit(1)

@@ -40,9 +40,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from raylaunch.core.node.helper_process import printed, worker_log
+from raylaunch.core.node.helper_process import read_log_tail, startup_log_name
 from raylaunch.core.node.hooks import AgentHooks
-from raylaunch.core.node.processes import Watch, end_process, ending_from_status, strays
+from raylaunch.core.node.processes import ProcessHandle, ending_from_status, find_descendants, kill_and_wait
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.control_page import remove_progress_files
 from raylaunch.core.protocol.exit_record import (
@@ -72,7 +72,7 @@ SCAN_DELAY = 0.05
 NO_STATUS = Ending(EndKind.SIGNALED, signal=int(signal.SIGKILL), message="presumably, since its exit status is unknown")
 
 
-class Deaths:
+class DeathMonitor:
     """Watches the processes of the node's workers. Runs on the agent's event loop.
 
     Args:
@@ -99,7 +99,7 @@ class Deaths:
         self._plugins = plugins
         self._on_lost = on_lost
         self._on_exiting = on_exiting
-        self._watches: dict[int, Watch] = {}
+        self._watches: dict[int, ProcessHandle] = {}
         self._processes: dict[int, Process] = {}
         #: The watched workers for which `on_lost` hasn't been called yet.
         self._unreported: set[int] = set()
@@ -122,7 +122,7 @@ class Deaths:
 
     def watch(self, worker: int, process: Process) -> None:
         """Watch a worker's process. Raises OSError if the agent is out of file descriptors."""
-        watch = Watch(process)
+        watch = ProcessHandle(process)
         self._watches[worker] = watch
         self._processes[worker] = process
         self._unreported.add(worker)
@@ -170,12 +170,14 @@ class Deaths:
 
     async def kill_descendants_and_wait(self, seconds: float) -> list[int]:
         """Kill all processes that the workers have started, and return the pids that are alive after `seconds`."""
-        descendants = await asyncio.get_running_loop().run_in_executor(None, strays, self._token, self._directory)
+        descendants = await asyncio.get_running_loop().run_in_executor(
+            None, find_descendants, self._token, self._directory
+        )
         return await self._kill_and_wait([process for process, _ in descendants], seconds)
 
     async def _kill_and_wait(self, processes: list[Process], seconds: float) -> list[int]:
         loop = asyncio.get_running_loop()
-        kills = [loop.run_in_executor(None, end_process, process, seconds) for process in processes]
+        kills = [loop.run_in_executor(None, kill_and_wait, process, seconds) for process in processes]
         outcomes = await asyncio.gather(*kills)
         return [process.pid for process, has_exited in zip(processes, outcomes, strict=True) if not has_exited]
 
@@ -246,7 +248,7 @@ class Deaths:
 
         # An exit by train_fn would have left an exit record, so Ray or a C library must have called exit().
         code = os.waitstatus_to_exitcode(status)
-        output = printed(self._directory, worker_log(worker))
+        output = read_log_tail(self._directory, startup_log_name(worker))
         message = f"its process exited unexpectedly with code {code}"
         return Ending(EndKind.KILLED, message=message, traceback=output)
 
@@ -269,7 +271,7 @@ class Deaths:
             await asyncio.sleep(SCAN_DELAY)
             dead_workers = dict(self._awaiting_cleanup)
             try:
-                descendants = await loop.run_in_executor(None, strays, self._token, self._directory)
+                descendants = await loop.run_in_executor(None, find_descendants, self._token, self._directory)
             except OSError:  # The agent is out of file descriptors.
                 continue
             orphans = [
@@ -283,7 +285,7 @@ class Deaths:
             await asyncio.wait(dead_workers.values())
             for process in dead_workers:
                 remove_progress_files(exit_record_path(self._directory, process))
-                # The exit record is removed last, because `strays` recognizes the worker's forks by this file.
+                # The exit record is removed last, because `find_descendants` recognizes the worker's forks by it.
                 remove_exit_record(self._directory, process)
                 del self._awaiting_cleanup[process]
             if not self._awaiting_cleanup:

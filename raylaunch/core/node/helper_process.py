@@ -81,7 +81,9 @@ def start_helper(
     code = starter.wait()
     if code or not fields:
         starter.stdin.close()
-        raise HelperError(f"the {name} process can't start: {_describe_failed_start(code)}\n{printed(directory, name)}")
+        raise HelperError(
+            f"the {name} process can't start: {_describe_failed_start(code)}\n{read_log_tail(directory, name)}"
+        )
     pid, started = fields
     return Process(int(pid), int(started)), starter.stdin
 
@@ -95,7 +97,7 @@ def _describe_failed_start(returncode: int) -> str:
     return "it exited before reporting its pid"
 
 
-def printed(directory: str, name: str) -> str:
+def read_log_tail(directory: str, name: str) -> str:
     """Return the last part of a helper's log or a worker's startup log, or "" if the file can't be read."""
     try:
         with log_path(directory, name).open("rb") as log:
@@ -127,7 +129,7 @@ def report_started() -> None:
     os.close(devnull)
 
 
-def worker_log(worker: int) -> str:
+def startup_log_name(worker: int) -> str:
     """Return the name of the log that a worker writes until it becomes a rank."""
     return f"worker-{worker}"
 

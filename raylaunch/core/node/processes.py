@@ -1,7 +1,7 @@
 """Finds, watches and kills processes that aren't children of the caller. The agent and its reaper use this module.
 
 Linux reuses pids, so a process is always identified by a `Process`, which combines the pid with the start time.
-`Watch` is a handle for one such process. `strays` finds the processes that workers have started, even
+`ProcessHandle` is a handle for one such process. `find_descendants` finds the processes that workers have started, even
 after the workers have died.
 """
 
@@ -41,7 +41,7 @@ from raylaunch.core.system.linux import (
 from raylaunch.errors import Ending, EndKind
 
 _PF_EXITING = 0x4  # linux/sched.h
-#: The value of `Watch.fileno` if there is no open pidfd.
+#: The value of `ProcessHandle.fileno` if there is no open pidfd.
 _NO_PIDFD = -1
 #: The bit for SIGKILL in the signal masks of /proc/PID/status.
 _SIGKILL_BIT = 1 << (_signal.SIGKILL - 1)
@@ -59,7 +59,7 @@ END_POLL_INTERVAL = 0.005
 POLL_INTERVAL = 1.0
 
 
-class Watch:
+class ProcessHandle:
     """A pidfd-based handle with which to wait for a process, signal it, and read its exit status.
 
     The handle never refers to another process that reuses the pid. It may be created for a process that no longer
@@ -146,7 +146,7 @@ class Watch:
             os.close(self._fd)
             self._fd = _NO_PIDFD
 
-    def __enter__(self) -> Watch:  # noqa: PYI034 - typing.Self came with Python 3.11
+    def __enter__(self) -> ProcessHandle:  # noqa: PYI034 - typing.Self came with Python 3.11
         return self
 
     def __exit__(
@@ -163,18 +163,18 @@ def ending_from_status(status: int) -> Ending:
     return Ending(EndKind.EXITED, exit_code=code) if code else Ending(EndKind.RETURNED)
 
 
-def end_process(process: Process, seconds: float) -> bool:
+def kill_and_wait(process: Process, seconds: float) -> bool:
     """Send SIGKILL to a process, and return whether it exits within `seconds`."""
-    with Watch(process) as watch:
+    with ProcessHandle(process) as watch:
         watch.kill()
         return watch.wait(seconds)
 
 
-async def ended_within(process: Process, seconds: float) -> bool:
+async def exits_within(process: Process, seconds: float) -> bool:
     """Return whether a process that was killed exits within `seconds`. SIGKILL is repeated if the exit is slow."""
     started_at = time.monotonic()
     deadline = started_at + seconds
-    with Watch(process) as watch:
+    with ProcessHandle(process) as watch:
         while watch.alive() and time.monotonic() < deadline:
             if time.monotonic() > started_at + KILL_AGAIN_SECONDS:
                 watch.kill()
@@ -182,11 +182,11 @@ async def ended_within(process: Process, seconds: float) -> bool:
         return not watch.alive()
 
 
-def wait_for_end(process: Process, longest_stop: float) -> None:
+def wait_for_exit(process: Process, longest_stop: float) -> None:
     """Wait until a process exits. Kill the process if it stays stopped (SIGSTOP) for `longest_stop` seconds."""
     # Count polls instead of reading a clock, so that time in which the caller was stopped as well doesn't count.
     polls_while_stopped = 0
-    with Watch(process) as watch:
+    with ProcessHandle(process) as watch:
         while not watch.wait(POLL_INTERVAL):
             fields = stat_fields(process.pid)
             is_stopped = bool(fields) and fields[STATE] == b"T"
@@ -195,7 +195,7 @@ def wait_for_end(process: Process, longest_stop: float) -> None:
                 watch.kill()
 
 
-def strays(token: str, directory: str) -> list[tuple[Process, Process]]:
+def find_descendants(token: str, directory: str) -> list[tuple[Process, Process]]:
     """Return a pair `(process, worker)` for each live process that one of an agent's workers has started.
 
     Parent pids are of no use here, because Linux reparents the children of a dead worker. Instead, a process belongs to
@@ -206,16 +206,18 @@ def strays(token: str, directory: str) -> list[tuple[Process, Process]]:
     - It has the worker's exit record open. Forks inherit this file descriptor.
     - It is in the session of the worker's rank, or in the Unix process group of a worker actor.
 
-    Processes that clean up shared memory are omitted: see `is_cleaner`.
+    Processes that clean up shared memory are omitted: see `is_shared_memory_cleaner`.
     """
     descendants = []
-    sessions = {session: worker for worker in workers_in(directory) for session in recorded_sessions(directory, worker)}
+    sessions = {
+        session: worker for worker in recorded_workers(directory) for session in recorded_sessions(directory, worker)
+    }
     for pid in psutil.pids():
         started = start_time(pid)
         worker = (
             _worker_by_token(pid, token) or _worker_by_open_file(pid, directory) or _worker_by_session(pid, sessions)
         )
-        if worker is None or pid in (worker.pid, os.getpid()) or is_cleaner(pid):
+        if worker is None or pid in (worker.pid, os.getpid()) or is_shared_memory_cleaner(pid):
             continue
         # The process may have exited during these checks, and another process may have taken its pid.
         if started is not None and started == start_time(pid):
@@ -223,7 +225,7 @@ def strays(token: str, directory: str) -> list[tuple[Process, Process]]:
     return descendants
 
 
-def is_cleaner(pid: int) -> bool:
+def is_shared_memory_cleaner(pid: int) -> bool:
     """Return whether a process is torch's shm manager or a resource tracker of multiprocessing.
 
     A cleaner waits until the processes that use it have exited, removes their files from /dev/shm, and exits. The shm
@@ -282,7 +284,7 @@ def _worker_by_session(pid: int, sessions: Mapping[Process, Process]) -> Process
     return None
 
 
-def workers_in(directory: str) -> list[Process]:
+def recorded_workers(directory: str) -> list[Process]:
     """Return all processes, alive or dead, that have an exit record in an agent's directory."""
     try:
         # Check the owner, because any user can recreate the directory after it has been removed.
@@ -295,7 +297,7 @@ def workers_in(directory: str) -> list[Process]:
 
 
 def register_process(directory: str) -> None:
-    """Create an empty exit record, so that `workers_in` finds this process."""
+    """Create an empty exit record, so that `recorded_workers` finds this process."""
     process = Process(os.getpid(), start_time(os.getpid()) or 0)
     shared_folders.make_folder(directory)
     exit_record_path(directory, process).touch(0o600)

@@ -82,7 +82,7 @@ class Reader(Protocol):
         """Close the reader's file descriptors."""
 
 
-class Follower:
+class FileTailer:
     """Reads a file as it grows, like `tail -f`. The file doesn't have to exist yet."""
 
     def __init__(self, path: str, *, whole_lines: bool, offset: int = 0) -> None:
@@ -135,7 +135,7 @@ class Followers:
 
     def follow(self, source: Source, path: str, offset: int = 0) -> None:
         """Add a source whose output is in a file, starting at byte `offset`."""
-        self.add(source, Follower(path, whole_lines=source.prefix is not None, offset=offset))
+        self.add(source, FileTailer(path, whole_lines=source.prefix is not None, offset=offset))
 
     def add(self, source: Source, reader: Reader) -> None:
         """Add a source. Once a source is two generations old, it is read to its end and then removed."""

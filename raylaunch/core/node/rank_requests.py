@@ -40,7 +40,7 @@ from raylaunch.core.system.linux import is_own_user
 RETRY_SECONDS = 0.2
 
 
-class RankRequests:
+class RequestServer:
     """The request server of one node. Runs on the agent's event loop."""
 
     def __init__(

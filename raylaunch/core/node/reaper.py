@@ -9,7 +9,7 @@ Each agent therefore starts a reaper, which uses neither Ray nor threads. The re
 3. Whenever a worker has exited, it kills the worker's descendants.
 4. When no worker remains, it removes the agent's directory and exits.
 
-A new agent on the same node waits for this cleanup before it starts workers (`end_earlier_agents`).
+A new agent on the same node waits for this cleanup before it starts workers (`kill_earlier_agents`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from raylaunch.core.node.helper_process import detach, report_started, start_helper
-from raylaunch.core.node.processes import Watch, end_process, strays, wait_for_end, workers_in
+from raylaunch.core.node.processes import (
+    ProcessHandle,
+    find_descendants,
+    kill_and_wait,
+    recorded_workers,
+    wait_for_exit,
+)
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.exit_record import remove_exit_record
 from raylaunch.core.system import shared_folders
@@ -65,14 +71,14 @@ def start_reaper(config: WorkerConfig, agent: Process) -> None:
 
 def reap(token: str, directory: str, raylet: Process) -> None:
     """Kill the descendants of each worker that exits, and remove the agent's directory when no worker remains."""
-    with Watch(raylet) as raylet_watch, contextlib.ExitStack() as stack:
-        watches: dict[Process, Watch] = {}
+    with ProcessHandle(raylet) as raylet_watch, contextlib.ExitStack() as stack:
+        watches: dict[Process, ProcessHandle] = {}
         while True:
             # List the descendants before the workers, so that the worker of every descendant is listed too.
-            descendants = strays(token, directory)
-            for worker in workers_in(directory):
+            descendants = find_descendants(token, directory)
+            for worker in recorded_workers(directory):
                 if worker not in watches:
-                    watches[worker] = stack.enter_context(Watch(worker))
+                    watches[worker] = stack.enter_context(ProcessHandle(worker))
 
             if not raylet_watch.alive():
                 for watch in watches.values():
@@ -89,7 +95,7 @@ def reap(token: str, directory: str, raylet: Process) -> None:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def _find_dead_workers(watches: dict[Process, Watch], raylet_watch: Watch) -> list[Process]:
+def _find_dead_workers(watches: dict[Process, ProcessHandle], raylet_watch: ProcessHandle) -> list[Process]:
     """Return the workers that have exited. If the raylet is dead, the workers were just killed, so wait for them."""
     dead_workers = []
     for worker, watch in watches.items():
@@ -103,13 +109,13 @@ def _kill_orphans(descendants: Sequence[tuple[Process, Process]]) -> None:
     """Kill each descendant whose worker has exited."""
     for process, worker in descendants:
         # Open a new handle, because the worker may belong to another Ray node on the same host.
-        with Watch(worker) as watch:
+        with ProcessHandle(worker) as watch:
             is_orphan = not watch.alive()
         if is_orphan:
-            end_process(process, KILL_TIMEOUT)
+            kill_and_wait(process, KILL_TIMEOUT)
 
 
-def _wait_for_next_exit(watches: dict[Process, Watch], raylet_watch: Watch) -> None:
+def _wait_for_next_exit(watches: dict[Process, ProcessHandle], raylet_watch: ProcessHandle) -> None:
     """Block until a worker or the raylet exits."""
     poller = select.poll()
     for watch in watches.values():
@@ -123,11 +129,11 @@ def main() -> None:
     """Run the reaper. This is the entry point of its process."""
     settings: _ReaperSettings = detach()
     report_started()
-    wait_for_end(settings.agent, settings.lease)
+    wait_for_exit(settings.agent, settings.lease)
 
     if settings.workers_are_actors:  # Ray 2.60 would let the actors run for another 5 s.
-        for worker in workers_in(settings.directory):
-            end_process(worker, KILL_TIMEOUT)
+        for worker in recorded_workers(settings.directory):
+            kill_and_wait(worker, KILL_TIMEOUT)
     reap(settings.token, settings.directory, settings.raylet)
 
 
@@ -139,12 +145,12 @@ AGENT_FILE = "agent"
 EARLIER_AGENT_TIMEOUT = 10.0
 
 
-def claim_folder(directory: str, agent: Process) -> None:
+def claim_directory(directory: str, agent: Process) -> None:
     """Record which agent owns a directory, so that a later agent on this node can kill it."""
     Path(directory, AGENT_FILE).write_text(f"{agent.pid} {agent.started}")
 
 
-async def end_earlier_agents(directories: Sequence[str], stop_seconds: float) -> None:
+async def kill_earlier_agents(directories: Sequence[str], stop_seconds: float) -> None:
     """Kill the agents that own these directories, and wait until their processes have been cleaned up."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + stop_seconds + EARLIER_AGENT_TIMEOUT
@@ -159,8 +165,8 @@ async def end_earlier_agents(directories: Sequence[str], stop_seconds: float) ->
             await asyncio.sleep(0.02)
 
         # Finish the cleanup here in case the reaper has died or timed out.
-        for process in workers_in(directory):
-            await loop.run_in_executor(None, end_process, process, EARLIER_AGENT_TIMEOUT)
+        for process in recorded_workers(directory):
+            await loop.run_in_executor(None, kill_and_wait, process, EARLIER_AGENT_TIMEOUT)
         shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -170,4 +176,4 @@ def _kill_agent(directory: str) -> None:
         pid, started = shared_folders.read_bytes(Path(directory, AGENT_FILE)).split()
     except (OSError, ValueError):
         return
-    end_process(Process(int(pid), int(started)), EARLIER_AGENT_TIMEOUT)
+    kill_and_wait(Process(int(pid), int(started)), EARLIER_AGENT_TIMEOUT)

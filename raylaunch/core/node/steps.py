@@ -41,7 +41,7 @@ class _MonitoredRank:
         return read_steps(control_page_path(self.exit_record))
 
 
-class StepWatch:
+class StepMonitor:
     """Reports the first step of each generation, and the step of its most advanced rank. Runs on the event loop.
 
     Args:

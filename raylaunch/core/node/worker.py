@@ -4,7 +4,7 @@
 `scripts` plugin provides workers that are forked processes. The agent calls the methods in this order, where the calls
 in parentheses are optional:
 
-    start -> prepare -> (import_early, answer) -> join -> run -> result -> close
+    start -> prepare -> (import_early, ping) -> join -> run -> result -> close
 
 A worker's process reports a failure by replying with an `Ending`, which is plain data and can cross any process
 boundary. Within the agent, `check_reply` turns such a reply into a `WorkerFailedError`.
@@ -19,8 +19,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raylaunch.core.node.helper_process import log_path, worker_log
-from raylaunch.core.node.processes import Watch
+from raylaunch.core.node.helper_process import log_path, startup_log_name
+from raylaunch.core.node.processes import ProcessHandle
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.driver_settings import working_directory
@@ -57,7 +57,7 @@ class NodeWorker(abc.ABC):
         self._config = config
         self._directory = config.directory
         #: The name of the startup log, which receives the worker's output until its promotion.
-        self._log = worker_log(worker)
+        self._startup_log_name = startup_log_name(worker)
         #: The worker's process. The pid is 0 until the process has started.
         self._process = Process(pid=0, started=0)
         #: The pickled exception that train_fn raised, if any.
@@ -65,7 +65,7 @@ class NodeWorker(abc.ABC):
         #: The GPUs of the bundle that Ray has assigned to this worker. If this is empty, the coordinator assigns them.
         self.own_devices: tuple[str, ...] = ()
         #: The future outcome of train_fn: its `Ending` and its pickled exception. `join` sets this attribute.
-        self._ended: asyncio.Future[tuple[Ending, bytes | None]] | None = None
+        self._run_reply: asyncio.Future[tuple[Ending, bytes | None]] | None = None
         #: The port of the worker's TCPStore, or 0 until the worker is prepared.
         self.port = 0
         self._closed = False
@@ -96,7 +96,7 @@ class NodeWorker(abc.ABC):
         """
 
     @abc.abstractmethod
-    async def answer(self) -> None:
+    async def ping(self) -> None:
         """Ping the worker's process, and wait for its reply."""
 
     @abc.abstractmethod
@@ -105,8 +105,8 @@ class NodeWorker(abc.ABC):
 
     async def run(self) -> Ending:
         """Wait until the rank's function or script has finished, and return the outcome."""
-        assert self._ended is not None, "join must be called first"
-        ending, self.exception = await self._ended
+        assert self._run_reply is not None, "join must be called first"
+        ending, self.exception = await self._run_reply
         return ending
 
     def rank_pid(self) -> int:
@@ -126,14 +126,14 @@ class NodeWorker(abc.ABC):
 
     def stop(self, seconds: float, signal: int = SIGTERM) -> None:  # noqa: ARG002 - subclasses use `seconds`
         """Send a signal that asks the rank to exit within `seconds`. By default, the coordinator enforces that time."""
-        with Watch(self._process) as watch:
+        with ProcessHandle(self._process) as watch:
             watch.kill(signal)
 
     def close(self) -> None:
         """Release the proxy's resources. The process either exits by itself or is killed separately by the agent."""
         self._closed = True
         self._thread.shutdown(wait=False)
-        log_path(self._directory, self._log).unlink(missing_ok=True)
+        log_path(self._directory, self._startup_log_name).unlink(missing_ok=True)
 
     async def _in_thread(self, call: Callable[..., T], *arguments: Any) -> T:
         """Call a function in this proxy's own thread. Use this for calls that may block on a file system or on Ray."""
@@ -141,7 +141,7 @@ class NodeWorker(abc.ABC):
             raise WorkerGoneError
         return await asyncio.get_running_loop().run_in_executor(self._thread, call, *arguments)
 
-    async def _finish(self, finished: asyncio.Future[None]) -> None:
+    async def _wait_for_exit_handlers(self, finished: asyncio.Future[None]) -> None:
         """Wait up to `timeouts.stop` for the rank's exit handlers, which may wait for a child that never exits."""
         await asyncio.wait({finished}, timeout=self._config.spec.timeouts.stop)
         if finished.done():
@@ -151,7 +151,7 @@ class NodeWorker(abc.ABC):
         """Return the CPUs to bind the rank to, and a message for its stderr. By default, both are empty."""
         return (), ""
 
-    def _rank(self, assignment: Assignment, run: RunConfig) -> RankSettings:
+    def _rank_settings(self, assignment: Assignment, run: RunConfig) -> RankSettings:
         """Return the settings that the worker's process needs in order to become a rank."""
         cpus, note = self._cpu_binding(assignment)
         return RankSettings(

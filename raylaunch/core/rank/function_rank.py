@@ -50,7 +50,7 @@ from raylaunch.core.protocol.worker_calls import RankSettings, cannot_send, unhe
 from raylaunch.core.rank import cpu_pickler, log_settings, process_group, rank_setup
 from raylaunch.core.rank.collateral import is_collateral
 from raylaunch.core.rank.hooks import ShardGetter, load_rank_hooks
-from raylaunch.core.rank.preload import add_code_path, cannot_import, gc_paused, import_without_rank
+from raylaunch.core.rank.preload import add_code_path, describe_import_error, gc_paused, import_without_rank
 from raylaunch.core.rank.process_group import CannotJoinError, DeviceError
 from raylaunch.core.rank.progress import after_each_step
 from raylaunch.core.rank.worker_process import WorkerProcess
@@ -107,7 +107,7 @@ class FunctionRank(WorkerProcess):
             with gc_paused():
                 rank_dependencies = self._import_preload_modules()
         except BaseException as error:  # A module may raise anything, including SystemExit.
-            message = cannot_import(self._config.preload, error)
+            message = describe_import_error(self._config.preload, error)
             return Ending(EndKind.CANNOT_WORK, message=message, traceback=traceback.format_exc(), fatal=True)
         if rank_dependencies:
             details = ", ".join(f"{module} reads {variable}" for module, variable in rank_dependencies.items())

@@ -17,7 +17,7 @@ from typing import Any
 ContextFactory = Callable[[], contextlib.AbstractContextManager[Any]]
 
 
-class Observer:
+class SpecObserver:
     """A meta path finder that calls `on_spec` with every module spec that the remaining finders produce.
 
     The constructor installs the finder at the front of `sys.meta_path`.
@@ -90,4 +90,4 @@ def when_imported(name: str, callback: Callable[[], None]) -> None:
         if spec.name == name:
             load_within(spec, call_afterwards)
 
-    observer = Observer(on_spec)
+    observer = SpecObserver(on_spec)

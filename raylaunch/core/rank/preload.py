@@ -39,7 +39,7 @@ def add_code_path(paths: Sequence[str]) -> None:
     sys.path += [path for path in paths if path not in sys.path and os.path.isdir(path)]
 
 
-def cannot_import(preload: Sequence[str], error: BaseException) -> str:
+def describe_import_error(preload: Sequence[str], error: BaseException) -> str:
     """Return the error message for a module in `preload` that failed to import."""
     return f"preload={list(preload)!r} can't be imported there: {type(error).__name__}: {error}"
 

@@ -27,7 +27,7 @@ from raylaunch.core.rank.hooks import RankHooks
 from raylaunch.core.rank.import_hooks import when_imported
 from raylaunch.core.rank.progress import count_steps
 from raylaunch.core.system import env, shared_folders
-from raylaunch.core.system.paths import RankFiles, make_rank_folder
+from raylaunch.core.system.paths import RankFiles, make_rank_directory
 
 #: How long the agent may take to accept a message for the user, in seconds.
 DELIVERY_TIMEOUT = 10.0
@@ -35,7 +35,7 @@ DELIVERY_TIMEOUT = 10.0
 
 def create_log_files(config: WorkerConfig, rank: RankSettings) -> RankFiles:
     """Create the rank's log directory and log files, and write `rank.note` to its stderr. Raises OSError."""
-    files = make_rank_folder(config.log_dir, rank.run_id, rank.assignment.generation, rank.assignment.rank)
+    files = make_rank_directory(config.log_dir, rank.run_id, rank.assignment.generation, rank.assignment.rank)
     if rank.note:
         with contextlib.suppress(OSError):  # The disk may be full.
             shared_folders.write_text(files.stderr, f"{rank.note}\n")

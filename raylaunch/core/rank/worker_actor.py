@@ -27,7 +27,7 @@ from raylaunch.core.protocol.exit_record import record_session
 from raylaunch.core.protocol.worker_calls import RankSettings, own_process
 from raylaunch.core.rank.function_rank import FunctionRank
 from raylaunch.core.rank.rank_setup import replace_environ
-from raylaunch.core.system.env import set_by_ray
+from raylaunch.core.system.env import ray_variables
 from raylaunch.core.system.linux import start_time
 from raylaunch.errors import Ending
 
@@ -42,7 +42,7 @@ class WorkerActor(FunctionRank):
 
         # RAY_ADDRESS lets programs that train_fn starts connect to the same cluster.
         cluster_env = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
-        replace_environ({**set_by_ray(os.environ), **cluster_env, **config.worker_env()})
+        replace_environ({**ray_variables(os.environ), **cluster_env, **config.worker_env()})
 
         # Ray 2.60 blocks SIGINT, and its SIGTERM handler aborts the process after 3 s, perhaps during a checkpoint.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])

@@ -42,7 +42,7 @@ class WorkerProcess:
         self._single_node_interface = ""
         self._multi_node_interface = ""
 
-    def answer(self) -> None:
+    def ping(self) -> None:
         """Reply to the agent's ping. The reply itself proves that the process is responsive."""
 
     def _open_store(self, port: int = 0) -> int:

@@ -135,7 +135,7 @@ def startup_env(worker_env: Mapping[str, str], node_env: Mapping[str, str]) -> d
     }
 
 
-def set_by_ray(environ: Mapping[str, str]) -> dict[str, str]:
+def ray_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return Ray's own variables from an environment. `process_env` removes them, but an actor must keep them."""
     return {name: value for name, value in environ.items() if name.startswith("RAY_") or is_rays_debugger(name, value)}
 

@@ -21,16 +21,16 @@ from typing import Any
 from raylaunch.core.system import shared_folders
 
 
-def run_folder(name: str, token: str) -> str:
+def make_agent_directory(name: str, token: str) -> str:
     """Create the agent's directory for the run called `name`, if necessary, and return its path. Raises OSError.
 
     Only the user who runs Ray can enter the directory. Other users can't create it first, because its name is derived
     from the secret `token`.
     """
-    return make_private(run_folder_path(name, token))
+    return make_private(agent_directory_path(name, token))
 
 
-def run_folder_path(name: str, token: str) -> str:
+def agent_directory_path(name: str, token: str) -> str:
     """Return the path of the agent's directory, in a location where other users can't rename it.
 
     Ray 2.61 lets all users write to its temporary directory, so the agent's directory is placed next to that directory,
@@ -41,7 +41,7 @@ def run_folder_path(name: str, token: str) -> str:
     ray_temp_dir = context.get_temp_dir()
     if "container" in os.environ:  # podman sets this variable.
         parent = ray_temp_dir
-    elif is_safe(os.path.dirname(ray_temp_dir)):
+    elif is_safe_from_renaming(os.path.dirname(ray_temp_dir)):
         parent = os.path.dirname(ray_temp_dir)
     else:
         parent = "/tmp"  # noqa: S108
@@ -63,7 +63,7 @@ def make_private(path: str) -> str:
     return path
 
 
-def is_safe(directory: str) -> bool:
+def is_safe_from_renaming(directory: str) -> bool:
     """Return whether this user can create files in a directory that no other user can then rename."""
     path = Path(directory).resolve()
     if not os.access(path, os.W_OK):
@@ -124,7 +124,7 @@ class RankFiles:
     error: str
 
 
-def make_rank_folder(root: str, run_id: str, generation: int, rank: int) -> RankFiles:
+def make_rank_directory(root: str, run_id: str, generation: int, rank: int) -> RankFiles:
     """Create a rank's log directory with empty log files, and return their paths. Raises OSError.
 
     Files from an earlier run with the same id are renamed instead of being overwritten.

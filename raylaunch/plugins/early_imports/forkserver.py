@@ -17,7 +17,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
 from raylaunch.core.protocol.command import Entry, RankCommand
-from raylaunch.core.rank.import_hooks import Observer, load_within
+from raylaunch.core.rank.import_hooks import SpecObserver, load_within
 from raylaunch.core.rank.preload import watch_environ
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch.plugins.early_imports.rank import EarlyImports
@@ -95,7 +95,7 @@ class Head:
         """Run an import statement. Raises `UnshareableError`, or whatever the import raises."""
         code = compile(ast.Module([statement], []), self._path, "exec", dont_inherit=True)
         self._state, before = process_state(), dict(self._early.variables)
-        with self.importing(), contextlib.closing(Observer(self._check)), self._watching():
+        with self.importing(), contextlib.closing(SpecObserver(self._check)), self._watching():
             exec(code, {"__name__": "__main__", "__file__": self._path})  # noqa: S102 - an import statement
             self._check(None)
         overwritten = self._constants.keys() & dict(self._early.variables.items() - before.items())

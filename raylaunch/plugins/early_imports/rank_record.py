@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from importlib.machinery import ExtensionFileLoader, ModuleSpec
 from pathlib import Path
 
-from raylaunch.core.rank.import_hooks import Observer, load_within
+from raylaunch.core.rank.import_hooks import SpecObserver, load_within
 from raylaunch.core.rank.preload import watch_environ
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch.core.system.shared_folders import opener
@@ -136,7 +136,7 @@ class Recorder:
         self._sources, self._recorded_sources = {script: modified_at(script)} if script else {}, 0
         #: The modules that were found during the current import of a library. None: there is none.
         self._nested: list[ModuleSpec] | None = None
-        self._observer: Observer | None = Observer(self._found)
+        self._observer: SpecObserver | None = SpecObserver(self._found)
         own = {name: self._environ[name] for name in (*RANK_VARIABLES, *GENERATION_VARIABLES) if name in self._environ}
         self._write("wb", own, *replayed)
 

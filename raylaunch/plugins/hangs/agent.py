@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raylaunch.core.node.hooks import AgentHooks, AgentServices, JoinedRank
-from raylaunch.core.node.processes import Watch
+from raylaunch.core.node.processes import ProcessHandle
 from raylaunch.core.node.steps import POLL_INTERVAL
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.control_page import STACKS_SIGNAL, RankSteps, control_page_path, read_steps
@@ -245,8 +245,8 @@ def _cut(stack: str) -> str:
     return stack if len(stack) <= STACK_LIMIT else stack[:STACK_LIMIT].rpartition("\n")[0] + "\n  ..."
 
 
-def _watch(rank: Watched) -> Watch:
-    return Watch(Process(rank.pid(), start_time(rank.pid()) or 0))
+def _watch(rank: Watched) -> ProcessHandle:
+    return ProcessHandle(Process(rank.pid(), start_time(rank.pid()) or 0))
 
 
 def _position(found: Inspection) -> tuple[str, str, str]:

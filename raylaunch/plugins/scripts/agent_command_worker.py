@@ -20,8 +20,8 @@ from typing import Any
 
 import ray
 
-from raylaunch.core.node.helper_process import printed
-from raylaunch.core.node.processes import Watch, end_process, ending_from_status
+from raylaunch.core.node.helper_process import read_log_tail
+from raylaunch.core.node.processes import ProcessHandle, ending_from_status, kill_and_wait
 from raylaunch.core.node.worker import WorkerFailedError, WorkerGoneError, check_reply
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
@@ -97,7 +97,7 @@ class CommandWorker(ForkWorker):
         self._rank_client.send(ImportRequest(record=record, env=env))
         reply: asyncio.Future[tuple[str, ...] | Ending] = self._rank_client.next_reply()
         while not reply.done():
-            with Watch(self._rank_process) as watch:
+            with ProcessHandle(self._rank_process) as watch:
                 # The rank process sends no heartbeats. If it were stopped by a signal, nobody would notice, and the
                 # next generation would wait for it.
                 watch.kill(SIGCONT)
@@ -110,11 +110,11 @@ class CommandWorker(ForkWorker):
         This also waits for the ranks of older generations to exit, so that `run` can start the program immediately.
         """
         for process in (self._process, self._rank_process):
-            with Watch(process) as watch:
+            with ProcessHandle(process) as watch:
                 # Resume a spare that was stopped by a signal, or all other ranks would wait for it.
                 watch.kill(SIGCONT)
 
-        rank = self._rank(assignment, run)
+        rank = self._rank_settings(assignment, run)
         reply: ForkRequest | Ending = await self._client.call("join", rank, os.getcwd())
         request = check_reply(reply)
         if self._client.closed:
@@ -159,7 +159,7 @@ class CommandWorker(ForkWorker):
         if status is None and self._rank_client.closed:
             raise WorkerGoneError
         if status is None:
-            output = printed(self._directory, self._rank_client.forkserver)
+            output = read_log_tail(self._directory, self._rank_client.forkserver)
             return Ending(EndKind.KILLED, message="its node's forkserver has died", traceback=output)
         ending = await self._build_ending(status)
         self._exit_reported = True
@@ -183,8 +183,8 @@ class CommandWorker(ForkWorker):
         If the rank is already exiting with an error, report that error, because it may be the root cause.
         """
         if self._program_started and not self._exit_reported:
-            # `Watch` raises OSError if the agent has run out of file descriptors.
-            with contextlib.suppress(OSError), Watch(self._rank_process) as watch:
+            # `ProcessHandle` raises OSError if the agent has run out of file descriptors.
+            with contextlib.suppress(OSError), ProcessHandle(self._rank_process) as watch:
                 if status := watch.exit_status():
                     self._background.start(self._report_exiting(status))
         if self._session is not None:
@@ -194,7 +194,7 @@ class CommandWorker(ForkWorker):
         """Release the worker. A spare is killed immediately, while a rank has `timeouts.stop` seconds to exit."""
         super().close()
         if self._session is None:
-            end_process(self._rank_process, 0.0)
+            kill_and_wait(self._rank_process, 0.0)
             self._rank_client.close()
         else:
             # Close the connection last. While it is open, the forkserver doesn't reap the rank, so the session id can't
@@ -230,4 +230,4 @@ class CommandWorker(ForkWorker):
     def _kill_store_if_spare(self, _: object) -> None:
         """Kill the store process if the rank process exits before it is promoted."""
         if self._session is None:
-            end_process(self._process, 0.0)
+            kill_and_wait(self._process, 0.0)

@@ -19,8 +19,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO
 
-from raylaunch.core.node.helper_process import HelperError, printed, start_helper
-from raylaunch.core.node.processes import Watch, end_process, wait_for_end
+from raylaunch.core.node.helper_process import HelperError, read_log_tail, start_helper
+from raylaunch.core.node.processes import ProcessHandle, kill_and_wait, wait_for_exit
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.system.env import import_env
@@ -146,12 +146,12 @@ class ForkserverSupervisor:
 
     def is_alive(self) -> bool:
         """Return whether the forkserver is running. An exiting forkserver counts as dead, since its forks die too."""
-        with Watch(self._forkserver) as watch:
+        with ProcessHandle(self._forkserver) as watch:
             return not watch.exiting()
 
     def output_tail(self) -> str:
         """Return the end of the forkserver's output."""
-        return printed(self._settings.config.directory, self._settings.name)
+        return read_log_tail(self._settings.config.directory, self._settings.name)
 
     def stop_preloading(self) -> None:
         """Restart the forkserver without any preloaded modules, on the suspicion that they make forks crash.
@@ -165,7 +165,7 @@ class ForkserverSupervisor:
                     " Remove the module that doesn't support forks from preload"
                 )
                 self._set_preload(())
-                end_process(self._forkserver, EXIT_SECONDS)
+                kill_and_wait(self._forkserver, EXIT_SECONDS)
 
     def shut_down(self, at_once: bool) -> None:
         """Ask the forkserver to exit, and kill it after `EXIT_SECONDS`, or immediately if `at_once` is set."""
@@ -173,19 +173,19 @@ class ForkserverSupervisor:
             self._shutting_down = True
             self.needed.set()
             self._pipe.close()
-        with Watch(self._forkserver) as watch:
+        with ProcessHandle(self._forkserver) as watch:
             # SIGTERM terminates a forkserver that is still importing, and so has no forks. Later it is ignored.
             watch.kill(signal.SIGTERM)
             watch.kill(signal.SIGCONT)
         if not at_once:
             self._thread.join(EXIT_SECONDS)
-        end_process(self._forkserver, EXIT_SECONDS)
+        kill_and_wait(self._forkserver, EXIT_SECONDS)
 
     def _supervise(self) -> None:
         """Restart the forkserver whenever it exits, until `shut_down` is called."""
         while True:
             # The wait also kills a forkserver that stays suspended, because it couldn't report a rank's exit.
-            wait_for_end(self._forkserver, self._settings.config.spec.timeouts.lease)
+            wait_for_exit(self._forkserver, self._settings.config.spec.timeouts.lease)
             self._pipe.close()
             exit_was_expected = self._shutting_down or self._drop_unforkable_import()
             if not exit_was_expected:

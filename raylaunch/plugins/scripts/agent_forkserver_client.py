@@ -14,7 +14,7 @@ import time
 from collections import deque
 from typing import Any
 
-from raylaunch.core.node.helper_process import log_path, printed
+from raylaunch.core.node.helper_process import log_path, read_log_tail
 from raylaunch.core.node.worker import NodeWorker, WorkerGoneError
 from raylaunch.core.protocol.command import Entry
 from raylaunch.core.protocol.commands import Assignment, Process
@@ -174,9 +174,9 @@ class ForkWorker(NodeWorker):
         port: int | Ending = await self._client.call("prepare")
         return port
 
-    async def answer(self) -> None:
+    async def ping(self) -> None:
         """Ping the fork, and wait for its reply."""
-        await self._client.call("answer")
+        await self._client.call("ping")
 
     def close(self) -> None:
         """Close the connection to the fork, and release the worker's resources."""
@@ -197,7 +197,7 @@ class ForkWorker(NodeWorker):
 
     def _build_request(self, fresh_interpreter: bool) -> ForkRequest:
         """Return the request that turns a new fork into a `WorkerProcess`."""
-        log_file = str(log_path(self._directory, self._log))
+        log_file = str(log_path(self._directory, self._startup_log_name))
         return ForkRequest(
             entry=Entry.FUNCTION,
             target="",
@@ -211,5 +211,5 @@ class ForkWorker(NodeWorker):
 
     def _startup_failure(self, forkserver: str = WORKER_FORKSERVER) -> Ending:
         """Return the `Ending` of a worker that died during startup, with its output or the forkserver's output."""
-        output = printed(self._directory, self._log) or printed(self._directory, forkserver)
+        output = read_log_tail(self._directory, self._startup_log_name) or read_log_tail(self._directory, forkserver)
         return Ending(EndKind.KILLED, message="its process or its forkserver died during startup", traceback=output)

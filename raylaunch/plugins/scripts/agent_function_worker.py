@@ -101,9 +101,9 @@ class FunctionWorker(ForkWorker):
         except OSError as error:
             ending = unhealthy(self._config.host, f"train_fn and its arguments can't be written to a file: {error}")
             raise WorkerFailedError(ending) from error
-        join_reply = self._client.call("join", self._rank(assignment, run), function_path)
-        log_path(self._directory, self._log).unlink(missing_ok=True)  # the rank has logs of its own
-        self._ended = self._client.call("run")
+        join_reply = self._client.call("join", self._rank_settings(assignment, run), function_path)
+        log_path(self._directory, self._startup_log_name).unlink(missing_ok=True)  # the rank has logs of its own
+        self._run_reply = self._client.call("run")
         check_reply(await join_reply)
 
     async def result(self) -> Any:
@@ -117,7 +117,7 @@ class FunctionWorker(ForkWorker):
             raise
         except Exception as error:  # Ray's object store is full
             return cannot_send(error)
-        await self._finish(self._client.call("finish"))
+        await self._wait_for_exit_handlers(self._client.call("finish"))
         return reference
 
 

@@ -31,7 +31,7 @@ from dataclasses import dataclass
 
 import psutil
 
-from raylaunch.core.node.processes import END_POLL_INTERVAL, Watch, is_cleaner
+from raylaunch.core.node.processes import END_POLL_INTERVAL, ProcessHandle, is_shared_memory_cleaner
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.events import EarlierRanksRemain
 from raylaunch.core.system.linux import SESSION, STARTED, STATE, stat_fields
@@ -137,7 +137,7 @@ class RankSessions:
             # Search repeatedly, because a process may start new children while it shuts down.
             while True:
                 processes = await self._find_members(session)
-                trackers = [process for process in processes if is_cleaner(process.pid)]
+                trackers = [process for process in processes if is_shared_memory_cleaner(process.pid)]
                 targets = [process for process in processes if process not in trackers]
                 if not targets:
                     break
@@ -158,7 +158,7 @@ class RankSessions:
 
         Returns True when the process exits, or False if it is still alive `kill_timeout` seconds after the deadline.
         """
-        with Watch(process) as watch:
+        with ProcessHandle(process) as watch:
             if time.monotonic() < session.deadline:
                 already_signalled = session.signal_forwarded and _pgid_of(process) == session.leader.pid
                 if not already_signalled:
@@ -211,7 +211,7 @@ async def _wait_for_trackers(trackers: list[Process]) -> None:
     """Wait briefly for resource trackers to exit, because the next rank may reuse the names of shared memory."""
     deadline = time.monotonic() + TRACKER_SECONDS
     for tracker in trackers:
-        with Watch(tracker) as watch:
+        with ProcessHandle(tracker) as watch:
             while watch.alive():
                 if time.monotonic() >= deadline:
                     return

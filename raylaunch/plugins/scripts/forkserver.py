@@ -50,10 +50,10 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from raylaunch.core.node.helper_process import detach, report_started
-from raylaunch.core.node.processes import Watch, register_process
+from raylaunch.core.node.processes import ProcessHandle, register_process
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.rank.hooks import import_rank_modules
-from raylaunch.core.rank.preload import add_code_path, cannot_import, gc_paused, import_without_rank
+from raylaunch.core.rank.preload import add_code_path, describe_import_error, gc_paused, import_without_rank
 from raylaunch.core.system import cuda_driver, shared_folders
 from raylaunch.core.system.linux import is_own_user, start_time
 from raylaunch.plugins.early_imports.forkserver import Head, UnshareableError
@@ -82,7 +82,7 @@ class Fork:
     """A forked process that hasn't been reaped."""
 
     process: Process
-    watch: Watch
+    watch: ProcessHandle
     connection: socket.socket
 
 
@@ -96,7 +96,7 @@ class Forkserver:
         self._pid = os.getpid()
         self._selector = selectors.DefaultSelector()
         self._forks: set[Fork] = set()
-        self._raylet = Watch(config.raylet)
+        self._raylet = ProcessHandle(config.raylet)
         self._listener = listener
         #: The error message if preloading has failed.
         self._preload_error: str | None = None
@@ -157,7 +157,7 @@ class Forkserver:
             self._preload_error = None
         except BaseException as error:  # a module may raise anything, also SystemExit
             traceback.print_exc()
-            reason = cannot_import(self._config.preload, error)
+            reason = describe_import_error(self._config.preload, error)
             # Keep the first error, because a retry may fail only as a consequence of the first attempt.
             if self._preload_error is None:
                 self._preload_error = reason
@@ -250,7 +250,7 @@ class Forkserver:
             if pid == 0:
                 return connection
             process = Process(pid=pid, started=start_time(pid) or 0)
-            fork = Fork(process=process, watch=Watch(process), connection=connection)
+            fork = Fork(process=process, watch=ProcessHandle(process), connection=connection)
         except (ForkserverError, OSError, ValueError) as error:  # OSError: out of processes or file descriptors
             _send(connection, ForkserverError(f"the process can't be started: {error}"))
             connection.close()

@@ -75,7 +75,7 @@ class TerminalOutput(PseudoTerminal):
         os.close(self._slave)
 
     def read(self, *, ended: bool) -> bytes:
-        """Return new output for the console, like `Follower.read`."""
+        """Return new output for the console, like `FileTailer.read`."""
         if ended:
             self.flush()
         with self._spooling:

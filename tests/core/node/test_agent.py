@@ -13,7 +13,7 @@ from raylaunch.core.node import agent as module
 from raylaunch.core.node import deaths
 from raylaunch.core.node.agent import NodeAgent
 from raylaunch.core.node.hooks import AgentHooks
-from raylaunch.core.node.processes import end_process
+from raylaunch.core.node.processes import kill_and_wait
 from raylaunch.core.node.rank_requests import HeartbeatResult
 from raylaunch.core.node.worker import WorkerFailedError, WorkerGoneError
 from raylaunch.core.protocol.commands import Assignment, KillWorkers, Process, Promote, StopWorkers
@@ -89,7 +89,7 @@ def test_a_hung_earlier_process_is_named(agent, monkeypatch):
     async def hangs(*_):
         return False
 
-    monkeypatch.setattr(module, "ended_within", hangs)
+    monkeypatch.setattr(module, "exits_within", hangs)
     with pytest.raises(WorkerFailedError) as raised:
         asyncio.run(agent._wait_for_gpu_release([Process(4321, 1)], "rank 3 on host"))
     ending = raised.value.ending
@@ -106,7 +106,7 @@ def test_a_replaced_worker_can_be_inspected_before_its_heartbeat_ends_it(agent, 
     async def story() -> None:
         lost: asyncio.Queue[int] = asyncio.Queue()
         agent._relay = SimpleNamespace(send_heartbeat=lambda _: asyncio.sleep(0, HeartbeatResult(is_replaced=True)))
-        agent._deaths = deaths.Deaths(
+        agent._deaths = deaths.DeathMonitor(
             "token", str(tmp_path), (), lambda worker, *_: lost.put_nowait(worker), on_exiting=print
         )
         agent._deaths.watch(1, Process(process.pid, start_time(process.pid)))
@@ -122,10 +122,10 @@ def test_a_replaced_worker_can_be_inspected_before_its_heartbeat_ends_it(agent, 
 def test_deaths_at_once_need_one_search(tmp_path, monkeypatch):
     """It reads all of /proc."""
     searches, lost = [], []
-    monkeypatch.setattr(deaths, "strays", lambda *where: searches.append(where) or [])
+    monkeypatch.setattr(deaths, "find_descendants", lambda *where: searches.append(where) or [])
 
     async def story() -> None:
-        watched = deaths.Deaths(
+        watched = deaths.DeathMonitor(
             "token",
             str(tmp_path),
             (),
@@ -148,9 +148,11 @@ def test_a_failed_call_hides_no_exact_cause(agent, python, tmp_path):
 
     async def story() -> None:
         agent._workers, agent._steps = {1: SimpleNamespace(close=list)}, SimpleNamespace(forget=str)
-        agent._deaths = deaths.Deaths("token", str(tmp_path), (), agent._report_lost, on_exiting=agent._report_exiting)
+        agent._deaths = deaths.DeathMonitor(
+            "token", str(tmp_path), (), agent._report_lost, on_exiting=agent._report_exiting
+        )
         agent._deaths.watch(1, known)
-        assert end_process(known, 60)
+        assert kill_and_wait(known, 60)
         agent._deaths._on_exit(1)
         agent._handle_call_error(1, WorkerGoneError())
         await agent._deaths._background.finish(60)
@@ -167,7 +169,7 @@ def test_the_death_of_a_reaped_process_has_a_cause(agent, python, tmp_path, monk
     process, endings = python("input()"), []
 
     async def story() -> None:
-        watched = deaths.Deaths(
+        watched = deaths.DeathMonitor(
             "token", str(tmp_path), (), lambda _, ending, __: endings.append(ending), on_exiting=print
         )
         watched.watch(1, Process(process.pid, start_time(process.pid)))

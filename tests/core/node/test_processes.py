@@ -17,7 +17,14 @@ import psutil
 import pytest
 from harness import eventually, runs
 
-from raylaunch.core.node.processes import Watch, end_process, ended_within, ending_from_status, strays, workers_in
+from raylaunch.core.node.processes import (
+    ProcessHandle,
+    ending_from_status,
+    exits_within,
+    find_descendants,
+    kill_and_wait,
+    recorded_workers,
+)
 from raylaunch.core.node.reaper import start_reaper
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.exit_record import REPLACED, read_exit_record, remove_exit_record, request_exit
@@ -45,7 +52,7 @@ def identity(popen) -> Process:
 
 
 def test_a_title_leaves_the_environment_alone(sleeper):
-    """Both the initial one, by which `strays` finds processes, and the one that the user's code sees."""
+    """Both the initial one, by which `find_descendants` finds processes, and the one that the user's code sees."""
     program = """
 import os
 from raylaunch.core.system.linux import set_title
@@ -71,29 +78,29 @@ def test_a_start_time_is_read_past_any_name(sleeper):
 def test_a_process_that_is_not_there():
     gone = Process(2**22 + 1, 1)  # above the greatest pid there can be
     assert start_time(gone.pid) is None
-    with Watch(gone) as watch:
+    with ProcessHandle(gone) as watch:
         assert watch.fileno() == -1
         assert not watch.alive()
         assert watch.wait(10)
         assert watch.exit_status() is None
         watch.kill()
-    assert end_process(gone, 10)
+    assert kill_and_wait(gone, 10)
 
 
 def test_a_reused_pid_is_never_touched(sleeper):
     other = sleeper()
-    with Watch(Process(other.pid, start_time(other.pid) - 1)) as watch:
+    with ProcessHandle(Process(other.pid, start_time(other.pid) - 1)) as watch:
         assert not watch.alive()
         watch.kill()
-    assert end_process(Process(other.pid, start_time(other.pid) - 1), 0)
-    with Watch(identity(other)) as watch:
+    assert kill_and_wait(Process(other.pid, start_time(other.pid) - 1), 0)
+    with ProcessHandle(identity(other)) as watch:
         assert watch.alive()
 
 
 def test_a_thread_is_not_a_process(sleeper):
     threads = sleeper("import threading; threading.Thread(target=threading.Event().wait).start();" + SLEEPER)
     (thread,) = {int(name) for name in os.listdir(f"/proc/{threads.pid}/task")} - {threads.pid}
-    with Watch(Process(thread, start_time(thread))) as watch:
+    with ProcessHandle(Process(thread, start_time(thread))) as watch:
         assert watch.fileno() == -1
 
 
@@ -101,9 +108,9 @@ def test_no_file_descriptor_is_leaked(sleeper):
     process = identity(sleeper())
     before = os.listdir("/proc/self/fd")
     for started in (process.started, 1):
-        with Watch(Process(process.pid, started)):
+        with ProcessHandle(Process(process.pid, started)):
             pass
-    watch = Watch(process)
+    watch = ProcessHandle(process)
     watch.close()
     watch.close()
     assert os.listdir("/proc/self/fd") == before
@@ -111,7 +118,7 @@ def test_no_file_descriptor_is_leaked(sleeper):
 
 def test_a_poller_sees_the_end(sleeper):
     process = sleeper()
-    with Watch(identity(process)) as watch:
+    with ProcessHandle(identity(process)) as watch:
         assert watch.alive()
         assert not watch.wait(0)
         assert watch.exit_status() is None
@@ -136,7 +143,7 @@ def test_a_poller_sees_the_end(sleeper):
 )
 def test_an_exit_status_of_a_zombie_is_known(python, program, ending):
     process = python(f"input()\n{program}")
-    with Watch(identity(process)) as watch:
+    with ProcessHandle(identity(process)) as watch:
         process.stdin.write("\n")
         process.stdin.flush()
         assert watch.wait(20)
@@ -150,13 +157,13 @@ def test_processes_that_ignore_signals_are_ended(sleeper, stop):
     if stop:
         os.kill(deaf.pid, signal.SIGSTOP)
         os.waitid(os.P_PID, deaf.pid, os.WSTOPPED | os.WNOWAIT)
-    assert end_process(process, 20)
+    assert kill_and_wait(process, 20)
     assert deaf.wait() == -signal.SIGKILL
-    assert end_process(process, 20)
+    assert kill_and_wait(process, 20)
 
 
 def test_waiting_is_bounded(sleeper):
-    with Watch(identity(sleeper())) as watch:
+    with ProcessHandle(identity(sleeper())) as watch:
         started = time.monotonic()
         assert not watch.wait(0.05)
         assert not watch.wait(-1)
@@ -206,13 +213,13 @@ def test_programs_and_forks_of_a_worker_are_found(worker, sleeper, tmp_path):
     sleeper(SLEEPER, RAYLAUNCH_TOKEN="run-11-1-1")
     sleeper(SLEEPER, OTHER_RAYLAUNCH_TOKEN="run-1-1-1")
     who = identity(mine)
-    assert set(strays("run-1", words)) == {(child, who) for child in children}
-    assert workers_in(words) == [who]
+    assert set(find_descendants("run-1", words)) == {(child, who) for child in children}
+    assert recorded_workers(words) == [who]
     mine.kill()
     mine.wait()
     remove_exit_record(words, who)
-    assert set(strays("run-1", words)) == {(child, who) for child in children}
-    assert strays("run-2", str(tmp_path)) == []
+    assert set(find_descendants("run-1", words)) == {(child, who) for child in children}
+    assert find_descendants("run-2", str(tmp_path)) == []
 
 
 #: Creates shared memory with torch and with multiprocessing, and prints the paths of both files.
@@ -241,7 +248,7 @@ def test_the_shared_memory_of_a_killed_rank_is_freed(python, tmp_path):
     sessions.add(identity(rank), generation=1)
     try:
         assert asyncio.run(sessions.terminate_older()) is None
-        assert strays("shared", str(tmp_path)) == []
+        assert find_descendants("shared", str(tmp_path)) == []
         eventually(lambda: not any(file.exists() for file in files), "the shared memory is freed")
     finally:
         for file in files:
@@ -318,7 +325,7 @@ def test_the_reaper_ends_a_stopped_agent(worker, sleeper, tmp_path):
 
 
 def alive(process: Process) -> bool:
-    with Watch(process) as watch:
+    with ProcessHandle(process) as watch:
         return watch.alive()
 
 
@@ -454,10 +461,10 @@ def test_missing_descriptors_do_not_count_as_an_end(python):
     process = python(
         "import os, resource\n"
         "from raylaunch.core.protocol.commands import Process\n"
-        "from raylaunch.core.node.processes import Watch; from raylaunch.core.system.linux import start_time\n"
+        "from raylaunch.core.node.processes import ProcessHandle; from raylaunch.core.system.linux import start_time\n"
         "myself = Process(os.getpid(), start_time(os.getpid()))\n"
         "resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))\n"
-        "Watch(myself)"
+        "ProcessHandle(myself)"
     )
     _, errors = process.communicate()
     assert "Too many open files" in errors
@@ -465,7 +472,7 @@ def test_missing_descriptors_do_not_count_as_an_end(python):
 
 def test_a_process_with_a_pending_sigkill_is_exiting():
     with subprocess.Popen(["sleep", "60"]) as child:
-        watch = Watch(Process(child.pid, start_time(child.pid)))
+        watch = ProcessHandle(Process(child.pid, start_time(child.pid)))
         assert not watch.exiting()
         child.kill()
         assert watch.exiting()
@@ -495,6 +502,6 @@ def test_an_earlier_process_is_awaited(sleeper, monkeypatch):
     """A hung GPU kernel can keep a process from ending. Here the same is achieved by not killing it."""
     running = sleeper()
     with monkeypatch.context() as patched:
-        patched.setattr(Watch, "kill", lambda *_: None)
-        assert not asyncio.run(ended_within(identity(running), 0.1))
-    assert asyncio.run(ended_within(identity(running), 60))
+        patched.setattr(ProcessHandle, "kill", lambda *_: None)
+        assert not asyncio.run(exits_within(identity(running), 0.1))
+    assert asyncio.run(exits_within(identity(running), 60))

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from raylaunch.core.node.rank_output import BATCH, CHUNK, Filter, Follower, Followers, Merger, Source
+from raylaunch.core.node.rank_output import BATCH, CHUNK, FileTailer, Filter, Followers, Merger, Source
 
 OUT = Source(1, 0, "stdout")
 RED, BLUE = (Source(1, rank, "stdout", f"[{rank}]:") for rank in (0, 1))
@@ -53,7 +53,7 @@ def all_of(follower, ended=True):
 def test_nothing_is_lost(tmp_path, text, whole_lines):
     path = tmp_path / "log"
     path.write_bytes(text)
-    assert all_of(Follower(str(path), whole_lines=whole_lines)) == text
+    assert all_of(FileTailer(str(path), whole_lines=whole_lines)) == text
 
 
 @pytest.mark.parametrize("text", [b"short\n" * 1_000_000, b"x" * 10_000_000 + b"\n" + b"y" * 1000 + b"\n"])
@@ -63,7 +63,7 @@ def test_prefixes_change_nothing_else(tmp_path, text):
     console = Console()
     pieces = []
     console.merger = Merger(pieces.append)
-    follower = Follower(str(path), whole_lines=True)
+    follower = FileTailer(str(path), whole_lines=True)
     while data := follower.read(ended=False):
         console.merger.show(RED, data)
     follower.close()
@@ -72,7 +72,7 @@ def test_prefixes_change_nothing_else(tmp_path, text):
 
 def test_a_file_is_followed_as_it_grows(tmp_path):
     path = tmp_path / "log"
-    plain, lines = (Follower(str(path), whole_lines=whole) for whole in (False, True))
+    plain, lines = (FileTailer(str(path), whole_lines=whole) for whole in (False, True))
     assert plain.read(ended=False) == lines.read(ended=False) == b""  # it isn't there yet
     with path.open("ab", buffering=0) as file:
         file.write(b"one\ntw")

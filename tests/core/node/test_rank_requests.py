@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 from specs import make_spec
 
-from raylaunch.core.node.rank_requests import RankRequests
+from raylaunch.core.node.rank_requests import RequestServer
 from raylaunch.core.protocol.agent_socket import ask_agent
 from raylaunch.plugins.early_imports import agent as early_imports
 from raylaunch.plugins.early_imports.rank_advice import IMPORT_ADVICE
@@ -20,7 +20,7 @@ from raylaunch.plugins.early_imports.rank_advice import IMPORT_ADVICE
 
 def test_systemd_does_not_delete_the_folder(tmp_path: Path):
     """systemd-tmpfiles skips a folder that it can't lock."""
-    requests = RankRequests(
+    requests = RequestServer(
         None, SimpleNamespace(spec=make_spec(), directory=str(tmp_path)), None, heartbeat=None, plugin_handlers={}
     )
     folder = os.open(tmp_path, os.O_RDONLY)
@@ -39,7 +39,7 @@ def test_advice_on_imports_is_dropped_if_the_user_has_turned_them_off(tmp_path: 
 
     async def send() -> None:
         plugin = early_imports.hooks(SimpleNamespace(config=config, emit=shown.append))
-        requests = RankRequests(None, config, None, heartbeat=None, plugin_handlers=plugin.requests)
+        requests = RequestServer(None, config, None, heartbeat=None, plugin_handlers=plugin.requests)
         await requests.serve()
         request = f"{IMPORT_ADVICE} {json.dumps({'text': 'slow'})}"
         assert await asyncio.to_thread(ask_agent, str(tmp_path), request, None)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raylaunch.context import step_loop
-from raylaunch.core.node.steps import StepWatch
+from raylaunch.core.node.steps import StepMonitor
 from raylaunch.core.protocol.control_page import control_page_path, read_steps
 from raylaunch.core.protocol.events import Event, FirstStep, StepReached
 
@@ -21,7 +21,7 @@ def only_steps(emit: Callable[[StepReached], None]) -> Callable[[Event], None]:
 def test_a_node_reports_the_first_finished_step_once(tmp_path: Path):
     async def train() -> None:
         events: asyncio.Queue[Event] = asyncio.Queue()
-        watch = StepWatch("auto", events.put_nowait)
+        watch = StepMonitor("auto", events.put_nowait)
         loops = [step_loop(control_page_path(tmp_path / f"{worker}.txt")) for worker in range(3)]
         for worker, loop in enumerate(loops):
             watch.watch(worker, tmp_path / f"{worker}.txt", generation=1)
@@ -43,7 +43,7 @@ def test_each_generation_reports_its_steps(tmp_path: Path):
     said: list[StepReached] = []
 
     async def train() -> None:
-        watch = StepWatch("auto", only_steps(said.append))
+        watch = StepMonitor("auto", only_steps(said.append))
         for generation, step in ((1, 1000), (2, 10)):
             exit_record = tmp_path / f"{generation}.txt"
             watch.watch(generation, exit_record, generation=generation)
@@ -83,7 +83,7 @@ def test_an_evaluation_keeps_the_total(tmp_path: Path):
     said: list[StepReached] = []
 
     async def train() -> None:
-        watch = StepWatch("auto", only_steps(said.append))
+        watch = StepMonitor("auto", only_steps(said.append))
         watch.watch(1, tmp_path / "1.txt", generation=1)
         loop = step_loop(control_page_path(tmp_path / "1.txt"))
         loop.reached(10, 100)
@@ -99,7 +99,7 @@ def test_only_the_first_node_reports_each_step(tmp_path: Path):
 
     async def train() -> None:
         reports: asyncio.Queue[StepReached] = asyncio.Queue()
-        watches = [StepWatch(0.08, only_steps(reports.put_nowait)), StepWatch(0.08, only_steps(other.append))]
+        watches = [StepMonitor(0.08, only_steps(reports.put_nowait)), StepMonitor(0.08, only_steps(other.append))]
         for node_rank, watch in enumerate(watches):
             exit_record = tmp_path / f"{node_rank}.txt"
             watch.watch(1, exit_record, generation=1, node_rank=node_rank)

@@ -23,10 +23,10 @@ from specs import make_status
 from raylaunch import cli
 from raylaunch.core.coordinator.journal import Journal, encode
 from raylaunch.core.driver.session import prepare_log_folder
-from raylaunch.core.node.reaper import end_earlier_agents
+from raylaunch.core.node.reaper import kill_earlier_agents
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.linux import start_time
-from raylaunch.core.system.paths import make_rank_folder, remove_old_logs
+from raylaunch.core.system.paths import make_rank_directory, remove_old_logs
 from raylaunch.core.system.shared_folders import UntrustedPathError
 from raylaunch.errors import ConfigError
 from raylaunch.plugins.status import driver_files as status_files
@@ -127,7 +127,7 @@ def test_a_runs_folder_is_private(shared):
         (shared / "ray" / "logs").symlink_to("../big-disk")
         journal = Journal(str(shared / "ray" / "logs" / "driver"), "driver")
         journal.close()
-        files = make_rank_folder(str(shared / "ray" / "logs"), "node", 1, 0)
+        files = make_rank_directory(str(shared / "ray" / "logs"), "node", 1, 0)
         status_files.write(str(shared), make_status("job"))
         status = status_files.path_of(str(shared), "job")
     for path in (journal.path, files.stdout, status):
@@ -143,7 +143,7 @@ def test_an_administrators_link_works(shared):
     (shared / "data").mkdir()
     os.chown(shared / "data", OTHER, OTHER)
     assert other_user("mkdir -m 777 disk; ln -s disk scratch", shared / "data")
-    make_rank_folder(str(shared / "data" / "scratch"), "job", 1, 0)
+    make_rank_directory(str(shared / "data" / "scratch"), "job", 1, 0)
     assert mode_of(shared / "data" / "disk" / "job") == 0o700
 
 
@@ -155,7 +155,7 @@ import ctypes
 from raylaunch.core.system import paths, shared_folders
 ctypes.CDLL(None).setfsuid({OTHER})
 for _ in range(2):
-    files = paths.make_rank_folder({str(shared)!r}, "job", 1, 0)
+    files = paths.make_rank_directory({str(shared)!r}, "job", 1, 0)
     shared_folders.write_text(files.stdout, "step 1")
     assert shared_folders.read_bytes(files.stdout) == b"step 1"
 """
@@ -178,13 +178,13 @@ def test_a_planted_log_folder_is_refused(session, thesis, plant):
     with pytest.raises(ConfigError, match=r"another user.*log_dir"):
         prepare_log_folder(str(session), root, "job")
     with pytest.raises(UntrustedPathError):
-        make_rank_folder(root, "job", 1, 0)
+        make_rank_directory(root, "job", 1, 0)
 
 
 @needs_root
 def test_old_logs_are_not_removed_through_a_link(shared, tmp_path):
     (tmp_path / "generation_2").mkdir()
-    make_rank_folder(str(shared), "job", 1, 0)
+    make_rank_directory(str(shared), "job", 1, 0)
     assert other_user(f"mv job moved; ln -s {tmp_path} job", shared)
     remove_old_logs(str(shared), "job", generation=9, kept=1)
     assert (tmp_path / "generation_2").exists()
@@ -200,7 +200,7 @@ def test_a_driver_shares_the_folder_with_rays_user(shared, driver, umask, mode):
         folder = prepare_log_folder(str(shared / "session"), root, "job")
     shared_folders.trust(driver)  # as an agent does
     with as_user(OTHER):
-        files = make_rank_folder(root, "job", 1, 0)
+        files = make_rank_directory(root, "job", 1, 0)
     with as_user(driver):
         assert shared_folders.read_bytes(files.stdout) == b""
     assert mode_of(folder) == mode
@@ -260,5 +260,5 @@ def test_an_agent_ignores_a_planted_folder_of_its_predecessor(shared):
     """The folder's name was visible in /tmp. Its files name the processes that the next agent kills."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as bystander:
         assert other_user(f"mkdir earlier; echo {bystander.pid} {start_time(bystander.pid)} >earlier/agent", shared)
-        asyncio.run(end_earlier_agents([str(shared / "earlier")], stop_seconds=0.0))
+        asyncio.run(kill_earlier_agents([str(shared / "earlier")], stop_seconds=0.0))
     assert bystander.returncode == 0

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from raylaunch.context import step_loop
-from raylaunch.core.node.steps import StepWatch
+from raylaunch.core.node.steps import StepMonitor
 from raylaunch.core.protocol.control_page import control_page_path
 from raylaunch.core.protocol.events import Event
 from raylaunch.plugins.hangs.agent import HangWatch, Watched, hang_timeout
@@ -29,7 +29,7 @@ from raylaunch.plugins.hangs.rank import Frame, place_of
 def polled_watch(limit: float, emit: Callable[[Event], None], folder: Path) -> HangWatch:
     """Return a `HangWatch` that is polled as in the agent, where the polls begin with the first rank."""
     watch = HangWatch(limit, emit)
-    StepWatch(limit, lambda _: None, [watch.poll]).watch(0, folder / "first.txt", generation=0)
+    StepMonitor(limit, lambda _: None, [watch.poll]).watch(0, folder / "first.txt", generation=0)
     return watch
 
 

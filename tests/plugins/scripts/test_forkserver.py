@@ -20,8 +20,8 @@ import pytest
 from harness import eventually, runs
 from specs import make_spec
 
-from raylaunch.core.node.helper_process import HelperError, printed
-from raylaunch.core.node.processes import Watch, end_process, ending_from_status, strays
+from raylaunch.core.node.helper_process import HelperError, read_log_tail
+from raylaunch.core.node.processes import ProcessHandle, ending_from_status, find_descendants, kill_and_wait
 from raylaunch.core.node.worker import WorkerFailedError, WorkerGoneError
 from raylaunch.core.protocol.command import Entry, RankCommand
 from raylaunch.core.protocol.commands import Process
@@ -178,9 +178,9 @@ class Node:
     def close(self):
         """Close as an agent does: end what is left of the run."""
         self.agent.close()
-        end_process(self.forkserver, SECONDS)
-        for process, _ in strays("token", str(self.directory)):
-            end_process(process, SECONDS)
+        kill_and_wait(self.forkserver, SECONDS)
+        for process, _ in find_descendants("token", str(self.directory)):
+            kill_and_wait(process, SECONDS)
         for client in self.clients:
             client.close()
         self.do(self.sessions.terminate_older).result()
@@ -511,18 +511,20 @@ def test_a_waiting_order_can_be_cancelled(node):
 
 def test_a_dying_forkserver_ends_its_ranks(node):
     client, rank, order = node.start(CHILDREN, "deaf")
-    with Watch(node.forkserver) as watch:
+    with ProcessHandle(node.forkserver) as watch:
         watch.kill()
     gone([rank])
     assert client.wait().kind is EndKind.KILLED
     # The rank's children are left: their forkserver is gone, and no variable in their environment identifies them.
-    assert {process.pid for process, _ in strays("token", str(node.directory))} == set(pids_of(order)) - {rank}
+    assert {process.pid for process, _ in find_descendants("token", str(node.directory))} == set(pids_of(order)) - {
+        rank
+    }
 
 
 def test_a_fork_is_reaped_after_its_connection(node):
     """Until then its exit status can be read, however slow the agent is."""
     client = node.client()
-    with Watch(client.process) as watch:
+    with ProcessHandle(client.process) as watch:
         watch.kill()
         eventually(client.worker._client.exit_status.done, "the forkserver has reported the end")
         assert watch.exit_status() == signal.SIGKILL
@@ -562,7 +564,11 @@ def test_a_process_that_left_the_session_is_found(node, python):
     client.start(ForkRequest(**{**vars(order), "exit_record": exit_record}))
     eventually(lambda: "up" in Path(order.stdout).read_text(), "it is up", SECONDS)
     rank, left, _ = pids_of(order)
-    owned = {process.pid: process for process, owner in strays("token", str(node.directory)) if owner.pid == worker.pid}
+    owned = {
+        process.pid: process
+        for process, owner in find_descendants("token", str(node.directory))
+        if owner.pid == worker.pid
+    }
     assert {rank, left} <= set(owned)
     assert owned[rank] in node.sessions
     assert owned[left] not in node.sessions
@@ -572,7 +578,7 @@ def test_a_process_that_left_the_session_is_found(node, python):
 
 
 def test_a_supervisor_restarts_a_dead_forkserver(node):
-    end_process(node.forkserver, SECONDS)
+    kill_and_wait(node.forkserver, SECONDS)
     supervisor = ForkserverSupervisor(ForkserverSettings(node.settings), os.environ, pytest.fail)
     supervisor.needed.set()
     eventually(supervisor.is_alive, "there is a forkserver", SECONDS)
@@ -661,7 +667,7 @@ def test_an_import_that_hangs_is_named(tmp_path):
     node = Node(tmp_path, preload=("stuck",), code_path=(str(tmp_path),), start=0.5)
     try:
         gone([node.forkserver.pid])
-        assert "stuck.py" in printed(str(node.directory), "forkserver")
+        assert "stuck.py" in read_log_tail(str(node.directory), "forkserver")
     finally:
         node.close()
 
@@ -810,7 +816,7 @@ def test_a_stopped_forkserver_ends_without_delay(tmp_path):
 def test_only_a_needed_forkserver_is_restarted(tmp_path):
     settings = config_for(tmp_path / "directory", os.getpid())
     supervisor = ForkserverSupervisor(ForkserverSettings(settings), os.environ, pytest.fail)
-    assert end_process(supervisor._forkserver, SECONDS)
+    assert kill_and_wait(supervisor._forkserver, SECONDS)
     eventually(lambda: supervisor.needed._cond._waiters, "the supervisor waits", SECONDS)
     assert not supervisor.is_alive()
     supervisor.needed.set()
