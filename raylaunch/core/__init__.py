@@ -1,12 +1,18 @@
-"""The specification of raylaunch, with one folder for each process. ARCHITECTURE.md gives the order for reading.
+"""The core of raylaunch: everything that is needed to start ranks on Ray and to restart them after a failure.
 
-    coordinator/   decides who takes part, who gets which rank, and what follows from a failure
-    driver/        reserves resources, and carries out the coordinator's commands
-    node/          the agent, which starts, watches and stops the workers of one node
-    rank/          the worker actor, the process group and the steps
-    protocol/      the messages between these processes
-    system/        the calls to Linux and CUDA, and the files and variables that several processes use
-    pickling/      sends the training function to the ranks, and its return value back
+Four kinds of process take part in a run, and each has its own subpackage:
 
-Nothing here imports a plugin. `plugin_loader.py` loads the plugins that a run names.
+    coordinator/   decides which workers take part, assigns their ranks, and reacts to failures
+    driver/        runs in the user's process, reserves resources, and executes the coordinator's commands
+    node/          the node agent, which starts, monitors and stops the workers of one node
+    rank/          the worker, which joins the process group and calls the training function
+
+These processes share the remaining subpackages:
+
+    protocol/      the messages that the processes exchange
+    system/        calls to Linux and CUDA, shared files, and environment variables
+    pickling/      serialization of the training function and of its return value
+
+Further features are plugins, which the core loads only by name (see `plugin_loader.py`). ARCHITECTURE.md suggests an
+order in which to read the files.
 """

@@ -1,8 +1,12 @@
-"""Loads the part of each plugin that belongs to one kind of process.
+"""Imports the plugins of a run.
 
-The core knows no plugin. A run's `RunSpec.plugins` has their names, and each process imports only its own file of each
-plugin. So an agent never imports a plugin's code for the ranks, which may need torch. The file `hooks.py` in the folder
-of each process defines the function that such a file must have, and the hooks that the function may return.
+A plugin is a package in `raylaunch.plugins`, and `RunSpec.plugins` lists the plugins that a run uses. The package
+contains a module for each kind of process that the plugin extends: `coordinator.py`, `driver.py`, `agent.py` or
+`rank.py`. A process imports only its own module. This keeps the code for ranks, which may import torch, out of the
+node agents.
+
+The interface that these modules implement is described in the `hooks.py` of each process, for example in
+`coordinator/hooks.py`.
 """
 
 from __future__ import annotations
@@ -17,6 +21,6 @@ ProcessName = Literal["coordinator", "driver", "agent", "rank"]
 
 
 def plugin_modules(plugins: Sequence[str], process: ProcessName) -> list[ModuleType]:
-    """Import and return the modules of these plugins for one process. A plugin needn't have such a module."""
+    """Import and return each plugin's module for the given process. Plugins without such a module are skipped."""
     names = [f"raylaunch.plugins.{plugin}.{process}" for plugin in plugins]
     return [importlib.import_module(name) for name in names if importlib.util.find_spec(name) is not None]

@@ -1,1 +1,48 @@
-"""The coordinator: a pure state machine with events as input and commands as output. Begin with `machine.py`."""
+"""The coordinator, which decides which workers take part in a run, assigns their ranks, and reacts to failures.
+
+The coordinator is a state machine inside a Ray actor. The driver sends it *events*, such as "worker 3 is ready", and
+executes the *commands* that it returns, such as "promote workers 1 to 4".
+
+These terms are used throughout the package:
+
+- A *run* is one call of `raylaunch.run`. A *launcher* reserves resources for several consecutive runs.
+- A *generation* is the lifetime of one process group within a run. Every restart begins a new generation.
+- A *bundle* is a bundle of a Ray placement group. It is the unit by which a run grows or shrinks, and it contains one
+  *slot* for each rank that it can host.
+- The *minimum group* is the placement group that contains the bundles for the run's minimum size. Every further bundle
+  is a placement group of its own, called a *growth group*.
+- A *worker* is a process in a slot. It starts as a *spare*, which imports torch and waits. *Promotion* turns the spare
+  into a *rank*, which is a *member* of one generation. No worker is reused for a second generation.
+- To *fence* a generation is to declare it over, so that its ranks can no longer commit checkpoints.
+
+Read the modules in this order. The first four are enough to understand the design.
+
+The state machine:
+    machine.py            how an event is processed, and which phase may follow which
+    state.py              the state, with its parts in cluster_state.py, run.py and generation.py
+    handlers.py           one function per event
+    transitions.py        one function per phase
+
+Starting a generation:
+    formation.py          the rendezvous, which waits until enough workers are ready
+    ranks.py              the assignment of ranks
+    spares.py             preparing the workers of the next generation in advance
+
+Failures:
+    failures.py           ending a generation or a run
+    root_cause.py         finding the failure that caused the others
+    restart_policy.py     whether to restart, and after which delay
+    startup_failures.py   workers that fail before their promotion
+    exclusion.py          avoiding nodes that fail repeatedly
+    recovery.py           log messages about the progress of a recovery
+
+Planned changes:
+    scaling.py            growing, and moving off nodes that are being drained
+    graceful_exit.py      asking the ranks to save and exit
+
+Around the state machine:
+    hooks.py              the interface for plugins
+    actor.py              the Ray actor
+    liveness.py           heartbeats and network probes
+    journal.py            the file that records events and decisions
+"""

@@ -1,12 +1,17 @@
-"""The coordinator's Ray actor: the state machine and the heartbeats of one run.
+"""The Ray actor that hosts the coordinator's state machine, and monitors the heartbeats of its workers.
 
-The driver sends events to `handle` and receives decisions. The call is idempotent: events have sequence numbers, and a
-retry returns the cached decisions. If the actor dies, Ray restarts it with an empty state (`max_restarts=-1`). It then
-returns `Behind`, and the driver sends the last snapshot and replays all later events. The state machine is pure, so
-this restores the same state.
+The driver starts the actor on its own node. It sends batches of events to `handle`, and receives the decisions. A Ray
+call can fail even though it was executed, so `handle` is idempotent: events have sequence numbers, and a retry returns
+the cached decisions.
 
-Heartbeats are not journaled. The actor is async: in Ray 2.60 all its methods run on one event loop, so long polls don't
-delay heartbeats.
+If the actor dies, Ray restarts it with an empty state. `handle` then notices a gap in the sequence numbers, and returns
+`ReplayRequest`. The driver responds by restoring its latest copy of the state, and by replaying all later events. The
+state machine is pure, so this rebuilds exactly the state that was lost.
+
+Heartbeats bypass the state machine and the journal. The driver polls `next_silent`, and creates an event only when
+heartbeats are missing.
+
+The actor is async. In Ray 2.60, all of its methods run on one event loop, so long polls don't delay the heartbeats.
 """
 
 from __future__ import annotations
@@ -28,7 +33,7 @@ from ray.util.placement_group import placement_group_table, remove_placement_gro
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch.core.coordinator.cluster_state import WorkerState
-from raylaunch.core.coordinator.liveness import HeartbeatMonitor, Reachability
+from raylaunch.core.coordinator.liveness import HeartbeatMonitor, Reachability, SilentWorker, UnreachableNode
 from raylaunch.core.coordinator.machine import Coordinator, Decision
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.events import Event
@@ -37,14 +42,14 @@ from raylaunch.errors import InternalError, RunInUseError
 from raylaunch.options import Timeouts
 
 NAMESPACE = "raylaunch"
-#: The garbage collector's threshold for generation 0. With Python 3.10's default of 700, a run with thousands of ranks
-#: would spend a quarter of its decision time on garbage collection.
+#: The number of allocations that triggers Python's garbage collector. With Python 3.10's default of 700, a run with
+#: thousands of ranks would spend a quarter of its decision time on garbage collection.
 GC_ALLOCATIONS = 50_000
 
 
 @dataclass(frozen=True)
-class Behind:
-    """The coordinator has applied events only up to `seq`. The driver must replay the missing ones."""
+class ReplayRequest:
+    """The actor's reply if it has handled events only up to number `seq`, and needs the driver to replay the rest."""
 
     seq: int
 
@@ -61,7 +66,7 @@ class Member:
 
 @dataclass(frozen=True)
 class Status:
-    """A snapshot of the run for users and tests."""
+    """The current phase and ranks of a run, for the command line and for tests."""
 
     phase: str
     generation: int
@@ -77,16 +82,16 @@ def actor_name(run_id: str) -> str:
 
 def group_name(run_id: str, group: int, *, minimum: bool) -> str:
     """Return the name of one of the run's placement groups."""
-    return f"raylaunch:{run_id}:{'minimum' if minimum else 'growth'}:{group}"
+    kind = "minimum" if minimum else "growth"
+    return f"raylaunch:{run_id}:{kind}:{group}"
 
 
 @dataclass(frozen=True)
 class Silence:
-    """Workers that have missed heartbeats, and unreachable nodes, each with the duration in seconds."""
+    """The workers that have missed heartbeats, and the nodes that are unreachable."""
 
-    workers: list[tuple[int, float]]
-    #: Node id, seconds, and whether the host refuses the connection.
-    nodes: list[tuple[str, float, bool]]
+    workers: list[SilentWorker]
+    nodes: list[UnreachableNode]
 
 
 @dataclass(frozen=True)
@@ -104,12 +109,15 @@ class CoordinatorActor:
 
     def __init__(self, run_id: str, timeouts: Timeouts, driver_pid: int, owns_job: bool) -> None:
         gc.set_threshold(GC_ALLOCATIONS)
-        gc.freeze()  # collections skip the objects of the imports
+        gc.freeze()  # Later collections needn't scan the objects that the imports have created.
         self._run_id = run_id
         self._machine = Coordinator()
+        #: The sequence number of the last event that was handled.
         self._seq = 0
-        self._last: dict[int, Decision | None] = {}
-        self._restored = asyncio.Event()
+        #: The decisions of the latest batch by sequence number, in case the driver retries the call.
+        self._cached_decisions: dict[int, Decision | None] = {}
+        #: Set once the state is up to date, after the actor's start or restart.
+        self._state_ready = asyncio.Event()
         self._heartbeats = HeartbeatMonitor(timeouts)
         #: The number of nodes with bundles at the last poll.
         self._node_count = 0
@@ -119,71 +127,89 @@ class CoordinatorActor:
             self._watch_driver(driver_pid)
 
     async def handle(self, first: int, events: bytes, *, replay: bool = False) -> bytes:
-        """Handle pickled events, which are numbered from `first`. Return the pickled decisions, or a `Behind`.
+        """Pass a batch of events to the state machine.
 
-        With `replay`, no decisions are returned: the caller already has them. Most decisions are empty, and are sent as
-        None. Events and decisions are pickled here because Ray's serialization takes three times as long (2.60).
+        Events and decisions are pickled explicitly, because the serialization of Ray 2.60 takes three times as long.
+
+        Args:
+            first: The sequence number of the first event.
+            events: The pickled list of events.
+            replay: Whether the driver already has the decisions for these events, so that none need to be returned.
+
+        Returns:
+            The pickled list of decisions, in which None stands for an empty decision. If earlier events are missing,
+            the result is a pickled `ReplayRequest` instead.
         """
-        return pickle.dumps(self._handle(first, pickle.loads(events), replay=replay))  # noqa: S301 - the driver's
+        batch = pickle.loads(events)  # noqa: S301 - the data comes from the driver
+        return pickle.dumps(self._handle(first, batch, replay=replay))
 
-    def _handle(self, first: int, events: list[Event], *, replay: bool) -> list[Decision | None] | Behind:
+    def _handle(self, first: int, events: list[Event], *, replay: bool) -> list[Decision | None] | ReplayRequest:
         if first > self._seq + 1:
-            return Behind(self._seq)
+            return ReplayRequest(seq=self._seq)
+
+        self._cached_decisions = {seq: decision for seq, decision in self._cached_decisions.items() if seq >= first}
         decisions: list[Decision | None] = []
-        self._last = {known: decision for known, decision in self._last.items() if known >= first}
         for seq, event in enumerate(events, first):
             if seq > self._seq:
-                self._last[seq] = _decide(self._machine, event)
+                self._cached_decisions[seq] = _decide(self._machine, event)
                 self._seq = seq
-            decisions += [] if replay else [self._last[seq]]
+            if not replay:
+                decisions.append(self._cached_decisions[seq])
+
         if replay:
-            self._last.clear()
-            return []
-        if self._seq:  # the driver's first call has no events
-            self._restored.set()
+            self._cached_decisions.clear()
+        elif self._seq > 0:  # The driver's first call contains no events.
+            self._state_ready.set()
         return decisions
 
-    async def snapshot(self) -> tuple[int, bytes]:
-        """Return the number of the last event and the pickled state after it."""
+    async def dump_state(self) -> tuple[int, bytes]:
+        """Return the sequence number of the last event, and the pickled state after that event."""
         return self._seq, pickle.dumps(self._machine)
 
     async def restore(self, seq: int, state: bytes) -> None:
-        """Continue from a snapshot after a restart of this actor."""
-        self._machine, self._seq = pickle.loads(state), seq  # noqa: S301 - `snapshot` made it
+        """Load the result of an earlier `dump_state`, after Ray has restarted this actor."""
+        self._machine = pickle.loads(state)  # noqa: S301 - the data comes from `dump_state`
+        self._seq = seq
 
     async def heartbeat(self, workers: list[int]) -> HeartbeatReply:
-        """Record that these workers are alive. A node's agent calls this for all of its workers."""
+        """Record that the given workers are alive. A node's agent calls this for all of its workers."""
         self._heartbeats.record(workers, time.monotonic())
-        if not self._restored.is_set():
-            return HeartbeatReply(self._heartbeats.interval(0), ())
-        cluster = self._machine.cluster
-        known = [cluster.workers.get(worker) for worker in workers]
-        ended = [
-            n for n, record in zip(workers, known, strict=True) if record is None or record.state is WorkerState.DYING
-        ]
-        return HeartbeatReply(self._heartbeats.interval(self._node_count), tuple(ended))
+        if not self._state_ready.is_set():
+            return HeartbeatReply(interval=self._heartbeats.interval(nodes=0), ended=())
+
+        replaced_ids = []
+        for worker_id in workers:
+            worker = self._machine.cluster.workers.get(worker_id)
+            if worker is None or worker.state is WorkerState.DYING:
+                replaced_ids.append(worker_id)
+        return HeartbeatReply(interval=self._heartbeats.interval(self._node_count), ended=tuple(replaced_ids))
 
     async def is_current(self, generation: int) -> bool:
         """Return whether a generation is live and may commit a checkpoint. Blocks until the state is restored."""
-        await self._restored.wait()
+        await self._state_ready.wait()
         return self._machine.is_current(generation)
 
     async def status(self) -> Status:
         """Return the run's current status, for users and tests."""
-        await self._restored.wait()
+        await self._state_ready.wait()
         machine = self._machine
         workers = machine.cluster.workers
-        members = {
-            rank: Member(rank, worker.node, worker.host, worker.process)
-            for rank, number in sorted(machine.generation.members.items())
-            if (worker := workers.get(number)) is not None and worker.process is not None
-        }
-        spares = sum(worker.state is WorkerState.READY for worker in workers.values())
-        return Status(machine.phase.value, machine.generation.number, members, spares, machine.run.restarts.total)
+        members = {}
+        for rank, worker_id in sorted(machine.generation.members.items()):
+            worker = workers.get(worker_id)
+            if worker is not None and worker.process is not None:
+                members[rank] = Member(rank=rank, node=worker.node, host=worker.host, process=worker.process)
+        return Status(
+            phase=machine.phase.value,
+            generation=machine.generation.number,
+            members=members,
+            ready_spares=sum(1 for worker in workers.values() if worker.state is WorkerState.READY),
+            restarts=machine.run.restarts.total,
+        )
 
     async def run_status(self, epoch: float) -> object:
         """Return the status that the driver publishes about the run. See `CoordinatorHooks.run_status`."""
-        await self._restored.wait()
+        await self._state_ready.wait()
         for hooks in self._machine.hooks:
             if hooks.run_status is not None:
                 return hooks.run_status(self._machine, epoch)
@@ -194,11 +220,11 @@ class CoordinatorActor:
         self._stop_requests.put_nowait((run_id, at_once))
 
     async def next_stop(self) -> tuple[str, bool]:
-        """Long-poll for a stop request. Return the run's id, and whether to stop immediately."""
+        """Wait for the next call of `request_stop`, and return its `run_id` and `at_once` to the driver."""
         return await self._stop_requests.get()
 
-    async def over(self) -> None:
-        """Block forever. The call fails when this actor exits, and so tells other launchers that the run is over."""
+    async def wait_forever(self) -> None:
+        """Never return. The call fails when this actor exits, which tells the caller that the run is over."""
         await asyncio.Event().wait()
 
     async def next_silent(self) -> Silence:
@@ -207,24 +233,30 @@ class CoordinatorActor:
         A worker is reported twice: after `timeouts.lease` and after `timeouts.unresponsive`. Nodes are probed if their
         heartbeat is overdue or an incident suspects them, and are reported at every poll while they are unreachable.
         """
-        await self._restored.wait()
+        await self._state_ready.wait()
         while True:
             await asyncio.sleep(self._heartbeats.poll_interval(self._node_count))
-            cluster, now = self._machine.cluster, time.monotonic()
-            workers = self._heartbeats.silent(cluster.workers, now)
+            cluster = self._machine.cluster
+            now = time.monotonic()
+            silent_workers = self._heartbeats.poll_silent_workers(cluster.workers, now)
+
             last_seen = self._heartbeats.last_seen_by_node(cluster.workers)
-            due = now - self._heartbeats.interval(self._node_count)
-            self._node_count = sum(bool(node.bundles) for node in cluster.nodes.values())
-            late = {node for node, at in last_seen.items() if at < due} | self._machine.run.incidents.suspects()
-            nodes = await asyncio.get_running_loop().run_in_executor(None, self._reachability.check, last_seen, late)
-            if workers or nodes:
-                return Silence(workers, nodes)
+            cutoff = now - self._heartbeats.interval(self._node_count)
+            self._node_count = sum(1 for node in cluster.nodes.values() if node.bundles)
+            overdue_nodes = {node for node, seen_at in last_seen.items() if seen_at < cutoff}
+            suspect_nodes = overdue_nodes | self._machine.run.incidents.suspect_nodes()
+            loop = asyncio.get_running_loop()
+            unreachable_nodes = await loop.run_in_executor(None, self._reachability.check, last_seen, suspect_nodes)
+
+            if silent_workers or unreachable_nodes:
+                return Silence(workers=silent_workers, nodes=unreachable_nodes)
 
     def _watch_driver(self, pid: int) -> None:
-        """Remove the run's placement groups when the driver dies. Ray 2.60 removes them only when the whole job ends.
+        """Start a thread that removes the run's placement groups and kills this actor when the driver dies.
 
-        Needed if the driver is itself a Ray task or actor. The coordinator is then detached, because Ray would kill it
-        together with its owner. The watcher is a thread because the constructor runs outside the event loop.
+        This is needed if the driver is itself a Ray task or actor, because Ray 2.60 removes placement groups only when
+        the whole job ends. In that case this actor is detached, so that it survives the driver to clean up. A thread
+        is used because the constructor runs outside the event loop.
         """
 
         def watch() -> None:
@@ -240,6 +272,7 @@ class CoordinatorActor:
 
 
 def _decide(machine: Coordinator, event: Event) -> Decision | None:
+    """Return the state machine's decision for an event, or None if the decision is empty."""
     try:
         decision = machine.handle(event)
         return None if decision.is_empty() else decision
@@ -248,8 +281,14 @@ def _decide(machine: Coordinator, event: Event) -> Decision | None:
 
 
 def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool) -> Any:
-    """Start the coordinator actor on this node, without resources. Raises `RunInUseError` if the run id is in use."""
-    here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
+    """Start the coordinator's actor on this node, and return its handle. The actor reserves no resources.
+
+    `owns_job` is true if the calling process is the driver of its Ray job, and false if it is a Ray task or actor.
+
+    Raises:
+        RunInUseError: A run with this id is already active in the cluster.
+    """
+    this_node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
     remote_class = ray.remote(enable_task_events=False)(CoordinatorActor)  # its calls would flood `ray list tasks`
     try:
         return remote_class.options(
@@ -259,7 +298,7 @@ def start_coordinator(run_id: str, timeouts: Timeouts, *, owns_job: bool) -> Any
             num_cpus=0,
             max_restarts=-1,
             max_concurrency=100_000,  # many calls may wait while it restarts
-            scheduling_strategy=here,
+            scheduling_strategy=this_node,
         ).remote(run_id, timeouts, os.getpid(), owns_job)
     except ray.exceptions.ActorAlreadyExistsError as error:
         raise RunInUseError(f"run_id={run_id!r} is in use: a run with this id is active in this cluster") from error

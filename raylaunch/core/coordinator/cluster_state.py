@@ -1,10 +1,18 @@
-"""Groups, bundles, slots, workers and nodes of a run, with counters that make every query O(1).
+"""The coordinator's records of placement groups, bundles, slots, workers and nodes.
 
-    group 1──n bundle 1──unit slot 1──1 spare   (a worker without a rank)
-                                  1──1 member  (the worker that is a rank of the live generation)
+The records form a tree:
 
-`ClusterState` only stores facts; `transitions.py` makes the decisions. Bundle states and their counts are updated
-incrementally, so the cost per event doesn't depend on the number of slots.
+    Group               a placement group
+      Bundle            one of its bundles, which Ray places on a node
+        Slot            the place for one rank
+          member        the worker that is a rank of the live generation, if any
+          spare         the worker that waits to become a rank of the next generation, if any
+          predecessors  killed workers whose processes may not have exited yet
+
+After almost every event, the transition functions ask questions such as "how many bundles are usable?". `ClusterState`
+maintains counters for these questions, so that the answers don't get slower with the number of slots. Other modules
+may set the descriptive fields of the records directly, but any change that affects the state of a bundle must go
+through `ClusterState`.
 """
 
 from __future__ import annotations
@@ -15,33 +23,41 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from raylaunch.core.protocol.commands import Assignment, Process, Promote
 from raylaunch.core.protocol.events import WorkerReady
 from raylaunch.errors import Ending, Failure
 
-#: A bundle's group id and its index in that group.
+#: The id of a bundle's placement group, and the bundle's index in that placement group.
 BundleKey = tuple[int, int]
+
+#: The sort position of GPUs that are identified by a UUID. It is larger than any GPU index.
+_UUID_POSITION = 1 << 30
 
 
 class WorkerState(str, enum.Enum):
     """The states of a worker."""
 
-    STARTING = "starting"  # requested; its process is not known yet
-    WARMING = "warming"  # its process runs and imports modules
-    READY = "ready"  # a warm spare
-    SILENT = "silent"  # a spare that didn't answer the ping
-    JOINING = "joining"  # promoted: loads train_fn and joins the process group
-    RUNNING = "running"  # in train_fn
-    RETURNED = "returned"  # train_fn returned; the worker still holds its value
-    COLLECTED = "collected"  # the driver has its value
-    DYING = "dying"  # killed by the run; its process may still exist
-    GONE = "gone"
+    STARTING = "starting"  # The worker was requested, but its process hasn't reported yet.
+    WARMING = "warming"  # The process is importing modules.
+    READY = "ready"  # The worker is a spare that can be promoted.
+    SILENT = "silent"  # The worker is a spare whose node didn't answer a ping.
+    JOINING = "joining"  # The worker was promoted. It loads train_fn and joins the process group.
+    RUNNING = "running"  # The worker is executing train_fn.
+    RETURNED = "returned"  # train_fn has returned, but the driver hasn't fetched the return value yet.
+    COLLECTED = "collected"  # The driver has fetched the return value.
+    DYING = "dying"  # The coordinator has ordered the worker to be killed, but the process may still exist.
+    GONE = "gone"  # The process has exited.
 
 
 #: After this many consecutive failed starts, the node is excluded. Before the first generation, the run fails instead.
 MAX_FAILED_STARTS = 3
-#: A worker in one of these states holds a rank of the live generation.
+#: The states of a spare that isn't ready yet.
+PREPARING_STATES = (WorkerState.STARTING, WorkerState.WARMING)
+#: The states of a rank that hasn't returned yet.
+BUSY_STATES = (WorkerState.JOINING, WorkerState.RUNNING)
+#: The states of a rank of the live generation.
 MEMBER_STATES = frozenset({WorkerState.JOINING, WorkerState.RUNNING, WorkerState.RETURNED, WorkerState.COLLECTED})
 
 #: `Failure.phase` for each state in which a worker can fail.
@@ -55,12 +71,12 @@ FAILURE_PHASES = {
 
 
 class BundleState(str, enum.Enum):
-    """Whether a bundle can be used."""
+    """Whether a bundle could be part of the next generation."""
 
-    PENDING = "pending"  # not reserved: never placed, or lost with its node
-    BLOCKED = "blocked"  # reserved, but its node is draining or suspect, or one of its spares is silent
-    STARTING = "starting"  # reserved; its workers are starting
-    USABLE = "usable"  # every slot has a ready spare
+    PENDING = "pending"  # Ray hasn't placed the bundle yet, or the bundle was lost with its node.
+    BLOCKED = "blocked"  # The bundle's node is draining, unhealthy or possibly lost.
+    STARTING = "starting"  # At least one slot has no ready spare yet.
+    USABLE = "usable"  # Every slot has a ready spare.
 
 
 @dataclass(slots=True, eq=False)
@@ -73,18 +89,27 @@ class Worker:
     node: str = ""
     host: str = ""
     process: Process | None = None
+    #: The port of the worker's TCPStore.
     port: int = 0
-    own_devices: tuple[str, ...] = ()  # see `WorkerStarted.own_devices`
+    #: The GPUs that Ray has assigned to the worker's actor. See `WorkerStarted.own_devices`.
+    own_devices: tuple[str, ...] = ()
+    #: The generation into which the worker was promoted. Generations count from 1, so this is 0 for a spare.
     generation: int = 0
     rank: int | None = None
     local_rank: int | None = None
-    ping: int = 0  # the number of its outstanding ping; 0: none
+    #: The number of the ping that the worker has yet to answer, if any.
+    ping: int | None = None
     silent_since: float = 0.0
-    runs_health_check: bool = False  # whether it runs the health check before it is ready
-    early_ready: WorkerReady | None = None  # a WorkerReady that arrived before WorkerStarted
+    #: Whether the worker runs the user's health check before it reports that it is ready.
+    runs_health_check: bool = False
+    #: A `WorkerReady` event that arrived before `WorkerStarted`, and is handled after it.
+    deferred_ready: WorkerReady | None = None
+    #: The command that promoted the worker.
     promotion: Promote | None = None
-    imported_as: Assignment | None = None  # of the rank whose imports it repeats (`spares.py`)
-    pinned: tuple[str, ...] = ()  # see `WorkerReady.pinned`
+    #: The assignment of the rank whose imports this spare repeats. See `spares.py`.
+    imported_as: Assignment | None = None
+    #: The fields of `imported_as` on which the imported libraries depend. See `WorkerReady.pinned`.
+    pinned: tuple[str, ...] = ()
 
     def failure(self, ending: Ending, state: WorkerState, at: float) -> Failure:
         """Return a `Failure` with this worker's rank, node and process. `state` is the state in which it failed."""
@@ -113,13 +138,13 @@ class Slot:
     predecessors: list[Worker] = field(default_factory=list)
     #: The number of consecutive failed starts.
     failed_starts: int = 0
-    #: The last failed start. Cleared when a spare becomes ready.
-    failed: tuple[Worker, Failure] | None = None
+    #: The worker whose start failed most recently, and its failure. This is cleared when a spare becomes ready.
+    last_failed_start: tuple[Worker, Failure] | None = None
     #: Whether a rank has failed here and no health check has passed since.
     needs_health_check: bool = False
-    #: The last generation in which a spare failed here while it imported early.
-    import_failed_in: int = 0
-    #: When to retry a failed start, or when the current start times out. None: neither is pending.
+    #: The latest generation during which a spare in this slot failed in its early imports, if any.
+    import_failed_in: int | None = None
+    #: When to retry a failed start, or when the current start times out. None if no start is pending.
     due_at: float | None = None
 
     @property
@@ -130,27 +155,30 @@ class Slot:
 
 @dataclass(slots=True, eq=False)
 class Bundle:
-    """One bundle of a placement group: the slots that the run gains or loses together."""
+    """One bundle of a placement group. The run gains or loses all slots of a bundle together."""
 
     group: Group
     index: int
     placed: bool = False
     node: str = ""
     devices: tuple[str, ...] = ()
-    device_order: tuple[str, ...] = ()  # see `WorkerStarted.device_order`
+    #: The node's GPUs in the order of the CUDA_VISIBLE_DEVICES with which Ray was started, if that was set.
+    device_order: tuple[str, ...] = ()
     slots: list[Slot] = field(default_factory=list)
     state: BundleState = BundleState.PENDING
 
     @property
     def key(self) -> BundleKey:
-        """Identifies the bundle within the run."""
+        """The key that identifies the bundle within the run."""
         return self.group.id, self.index
 
     def device_key(self, device: str) -> tuple[int, str]:
-        """Return the sort key of a GPU of the bundle's node: its position in the node's mask, or else its index."""
+        """Return a key that sorts the node's GPUs by `device_order` if possible, and otherwise by index or UUID."""
         if device in self.device_order:
             return self.device_order.index(device), ""
-        return (int(device), "") if device.isdigit() else (1 << 30, device)
+        if device.isdigit():
+            return int(device), ""
+        return _UUID_POSITION, device
 
     @property
     def occupied(self) -> bool:
@@ -166,6 +194,7 @@ class Group:
     """One placement group."""
 
     id: int
+    #: True for the minimum group, and false for a growth group, which has exactly one bundle.
     minimum: bool
     bundles: list[Bundle] = field(default_factory=list)
 
@@ -175,73 +204,108 @@ class Node:
     """One Ray node that the run uses or has used."""
 
     id: str
-    order: int  # position in the order in which the run first used its nodes
-    #: See `WorkerStarted.cpus`.
+    #: The number of nodes that the run had seen before this node.
+    order: int
+    #: The number of CPUs that the node's processes may use, or None if the number is unknown.
     cpus: int | None = None
     draining: bool = False
-    #: When a draining node terminates; None: unknown.
-    ends_at: float | None = None
-    #: The number of checkpoints requested because of this node's drain.
-    saves: int = 0
+    #: When a draining node will terminate, or None if the time is unknown.
+    terminates_at: float | None = None
+    #: The number of checkpoints that were requested because this node is draining.
+    requested_saves: int = 0
+    #: Whether Ray has declared the node dead.
     lost: bool = False
+    #: Whether the node has stopped answering, and may be lost.
     suspect: bool = False
-    unhealthy: str = ""  # why no rank may start there, such as wrong versions; "": ranks may start
+    #: Why no rank may start on the node, or None if the node is healthy.
+    unhealthy_reason: str | None = None
     unhealthy_until: float = math.inf
-    exclusions: int = 0  # how often it has been excluded for repeated failures
+    #: How many times the node has been excluded for repeated failures.
+    exclusions: int = 0
     bundles: dict[BundleKey, Bundle] = field(default_factory=dict)
+
+    @property
+    def accepts_ranks(self) -> bool:
+        """Whether new ranks may start on the node."""
+        return not (self.draining or self.lost or self.unhealthy_reason)
+
+    @property
+    def occupied(self) -> bool:
+        """Whether a rank of the live generation runs on the node."""
+        return any(bundle.occupied for bundle in self.bundles.values())
+
+    def slots(self) -> list[Slot]:
+        """Return the slots of all bundles on the node."""
+        return [slot for bundle in self.bundles.values() for slot in bundle.slots]
+
+
+class _SlotTimer(NamedTuple):
+    """An entry in the heap of `Slot.due_at` times. It is obsolete if the slot's `due_at` has changed since."""
+
+    at: float
+    #: Breaks ties between equal times, because slots can't be compared.
+    sequence_number: int
+    slot: Slot
 
 
 class ClusterState:
-    """All groups, workers and nodes of a run. Its methods keep the counters up to date."""
+    """All placement groups, workers and nodes of a run, with indexes and counters for frequent queries."""
 
-    def __init__(self, unit: int) -> None:
-        self.unit = unit
+    def __init__(self, slots_per_bundle: int) -> None:
+        self.slots_per_bundle = slots_per_bundle
         self.groups: dict[int, Group] = {}
-        self.workers: dict[int, Worker] = {}  # all that are not GONE
+        #: All workers whose processes may exist, by id.
+        self.workers: dict[int, Worker] = {}
         self.nodes: dict[str, Node] = {}
-        #: All nodes that Ray has declared dead. A delayed `BundlesPlaced` may still name them.
-        self.dead: set[str] = set()
-        self.usable: dict[BundleKey, Bundle] = {}
-        self.bundle_states: Counter[BundleState] = Counter()
-        #: The number of bundles without ranks in each state. Growth can use these.
-        self.unoccupied: Counter[BundleState] = Counter()
-        self.silent: dict[int, Worker] = {}
-        self.draining: set[str] = set()
-        self.unhealthy: set[str] = set()
-        #: Whether the set of the run's nodes, or their health, has changed. See `clear_nodes_changed`.
-        self.nodes_changed = False
-        #: Number of bundles of the minimum group that are not reserved.
-        self.minimum_pending = 0
-        self._due: list[tuple[float, int, Slot]] = []
-        self._due_seq = 0  # tie-breaker for slots that are due at the same time
+        #: The highest ids that have been assigned so far.
         self.last_worker = 0
         self.last_group = 0
+
+        self.usable_bundles: dict[BundleKey, Bundle] = {}
+        self.silent_spares: dict[int, Worker] = {}
+        self.draining_nodes: set[str] = set()
+        self.unhealthy_nodes: set[str] = set()
+        #: All nodes that Ray has declared dead. A delayed `BundlesPlaced` event may still refer to them.
+        self.dead_nodes: set[str] = set()
+        #: Whether the run's nodes or their health have changed since the last call of `clear_nodes_changed`.
+        self.nodes_changed = False
+
+        #: The number of bundles in each state.
+        self.bundle_states: Counter[BundleState] = Counter()
+        #: The number of bundles in each state that contain no rank. The run can grow into these bundles.
+        self.unoccupied: Counter[BundleState] = Counter()
+        #: The number of pending bundles in the minimum group.
+        self.minimum_pending = 0
+        #: The values of `state` and `occupied` with which each bundle is included in the counters above.
         self._counted: dict[BundleKey, tuple[BundleState, bool]] = {}
+
+        self._timers: list[_SlotTimer] = []
+        self._timer_count = 0
 
     # -- groups and bundles ------------------------------------------------------------------------------------------
 
     def add_group(self, bundles: int, *, minimum: bool) -> Group:
-        """Add a group whose bundles are not placed yet."""
+        """Add a placement group with the given number of pending bundles."""
         self.last_group += 1
         group = Group(self.last_group, minimum)
         for index in range(bundles):
             bundle = Bundle(group, index)
-            bundle.slots = [Slot(bundle, number) for number in range(self.unit)]
+            bundle.slots = [Slot(bundle, number) for number in range(self.slots_per_bundle)]
             group.bundles.append(bundle)
             self.refresh(bundle)
         self.groups[group.id] = group
         return group
 
     def remove_group(self, group: Group) -> None:
-        """Remove a group. Its workers must already have been killed."""
+        """Remove a placement group. Its workers must already have been killed."""
         for bundle in group.bundles:
             self._move(bundle, "")
             for slot in bundle.slots:
                 slot.due_at = None
             key = bundle.key
             state, occupied = self._counted.pop(key)
-            self._count(bundle, state, occupied, -1)
-            self.usable.pop(key, None)
+            self._count(bundle, state, occupied, change=-1)
+            self.usable_bundles.pop(key, None)
         del self.groups[group.id]
 
     def place(self, bundle: Bundle, node: str) -> None:
@@ -250,15 +314,17 @@ class ClusterState:
         bundle.placed = True
         self.refresh(bundle)
 
-    def lose(self, bundle: Bundle) -> None:
+    def mark_lost(self, bundle: Bundle) -> None:
         """Record that the bundle was lost with its node. Ray keeps trying to place it again."""
         self._move(bundle, "")
         bundle.placed = False
         self.refresh(bundle)
 
     def _move(self, bundle: Bundle, node: str) -> None:
+        """Move a bundle to the given node's record. An empty node id only removes the bundle from its current node."""
         key = bundle.key
-        self.nodes_changed = self.nodes_changed or bundle.node != node
+        if bundle.node != node:
+            self.nodes_changed = True
         if bundle.node and bundle.node in self.nodes:
             self.nodes[bundle.node].bundles.pop(key, None)
         bundle.node = node
@@ -266,22 +332,24 @@ class ClusterState:
             self.node(node).bundles[key] = bundle
 
     def refresh(self, bundle: Bundle) -> None:
-        """Recompute a bundle's state after something in it has changed."""
+        """Recompute a bundle's state and update the counters, after the bundle or its workers have changed."""
         key = bundle.key
-        old = self._counted.get(key)
+        counted_as = self._counted.get(key)
         state = self._state_of(bundle)
         occupied = bundle.occupied
         bundle.state = state
-        if old == (state, occupied):
+        if counted_as == (state, occupied):
             return
-        if old is not None:
-            self._count(bundle, *old, -1)
-        self._count(bundle, state, occupied, 1)
+
+        if counted_as is not None:
+            previous_state, was_occupied = counted_as
+            self._count(bundle, previous_state, was_occupied, change=-1)
+        self._count(bundle, state, occupied, change=1)
         self._counted[key] = (state, occupied)
         if state is BundleState.USABLE:
-            self.usable[key] = bundle
+            self.usable_bundles[key] = bundle
         else:
-            self.usable.pop(key, None)
+            self.usable_bundles.pop(key, None)
 
     def _count(self, bundle: Bundle, state: BundleState, occupied: bool, change: int) -> None:
         self.bundle_states[state] += change
@@ -294,22 +362,41 @@ class ClusterState:
         if not bundle.placed:
             return BundleState.PENDING
         node = self.nodes.get(bundle.node)
-        if node is not None and (node.draining or node.lost or node.unhealthy):
+        if node is not None and not node.accepts_ranks:
             return BundleState.BLOCKED
-        for slot in bundle.slots:  # a plain loop is faster, and this runs for most events
+
+        for slot in bundle.slots:  # A plain loop is faster than all(), and this runs for most events.
             if slot.spare is None or slot.spare.state is not WorkerState.READY:
                 break
         else:
             return BundleState.USABLE
-        silent = self.silent and any(slot.spare is not None and slot.spare.id in self.silent for slot in bundle.slots)
-        if silent or (node is not None and node.suspect):
+
+        if self.silent_spares:
+            for slot in bundle.slots:
+                if slot.spare is not None and slot.spare.id in self.silent_spares:
+                    return BundleState.BLOCKED
+        if node is not None and node.suspect:
             return BundleState.BLOCKED
         return BundleState.STARTING
 
     def bundles(self) -> Iterator[Bundle]:
-        """Iterate over the bundles of all groups."""
+        """Iterate over the bundles of all placement groups."""
         for group in self.groups.values():
             yield from group.bundles
+
+    def growth_bundles(self) -> list[Bundle]:
+        """Return the single bundle of each growth group, whether it is placed or pending."""
+        return [group.bundles[0] for group in self.groups.values() if not group.minimum]
+
+    def slots(self) -> Iterator[Slot]:
+        """Iterate over the slots of all bundles."""
+        for bundle in self.bundles():
+            yield from bundle.slots
+
+    @property
+    def growth_pending(self) -> int:
+        """The number of growth bundles that Ray hasn't placed yet."""
+        return self.bundle_states[BundleState.PENDING] - self.minimum_pending
 
     @property
     def reserved(self) -> int:
@@ -324,7 +411,7 @@ class ClusterState:
     # -- nodes -------------------------------------------------------------------------------------------------------
 
     def node(self, node: str) -> Node:
-        """Return the node's record; create it if there is none."""
+        """Return the record of the node with the given id, creating the record if necessary."""
         if node not in self.nodes:
             self.nodes[node] = Node(node, order=len(self.nodes))
         return self.nodes[node]
@@ -333,17 +420,25 @@ class ClusterState:
         """Record that the growth requests reflect the current nodes."""
         self.nodes_changed = False
 
-    def suspect(self, node: str, suspect: bool) -> None:
+    def set_suspect(self, node: str, *, suspect: bool) -> None:
         """Mark a node as possibly lost, or clear the mark."""
         record = self.nodes.get(node)
         if record is not None and record.suspect != suspect:
             record.suspect = suspect
             self._refresh_bundles(record)
 
-    def set_unhealthy(self, node: Node, why: str, until: float = math.inf) -> None:
-        """Mark a node as unhealthy until the given time. An empty `why` marks it as healthy."""
-        node.unhealthy, node.unhealthy_until = why, until
-        (self.unhealthy.add if why else self.unhealthy.discard)(node.id)
+    def set_unhealthy(self, node: Node, reason: str, until: float = math.inf) -> None:
+        """Prevent ranks from starting on a node until the given time, or permanently by default."""
+        node.unhealthy_reason = reason
+        node.unhealthy_until = until
+        self.unhealthy_nodes.add(node.id)
+        self.refresh_node(node)
+
+    def set_healthy(self, node: Node) -> None:
+        """Allow ranks to start on a node again."""
+        node.unhealthy_reason = None
+        node.unhealthy_until = math.inf
+        self.unhealthy_nodes.discard(node.id)
         self.refresh_node(node)
 
     def refresh_node(self, node: Node) -> None:
@@ -357,23 +452,24 @@ class ClusterState:
 
     # -- workers -----------------------------------------------------------------------------------------------------
 
-    def add_worker(self, slot: Slot, *, until: float) -> Worker:
-        """Add a spare to a slot that has none. `until` is the deadline for its start."""
+    def add_worker(self, slot: Slot, *, deadline: float) -> Worker:
+        """Add a spare to a slot that doesn't have a spare. The start times out at `deadline`."""
         assert slot.spare is None, f"slot {slot.index} of bundle {slot.bundle.index} already has a spare"
         self.last_worker += 1
         worker = Worker(self.last_worker, slot)
         self.workers[worker.id] = worker
         slot.spare = worker
-        self.set_due(slot, until)
+        self.set_due(slot, deadline)
         self.refresh(slot.bundle)
         return worker
 
     def set_state(self, worker: Worker, state: WorkerState) -> None:
         """Set a worker's state and update its slot."""
-        started = state is WorkerState.WARMING and worker.state is WorkerState.STARTING
-        same_role = started or (state in MEMBER_STATES and worker.state in MEMBER_STATES)
+        begins_warming = worker.state is WorkerState.STARTING and state is WorkerState.WARMING
+        remains_member = worker.state in MEMBER_STATES and state in MEMBER_STATES
+        affects_bundle = not (begins_warming or remains_member)
         self._set_state(worker, state)
-        if not same_role and worker.slot.bundle.group.id in self.groups:
+        if affects_bundle and worker.slot.bundle.group.id in self.groups:
             self.refresh(worker.slot.bundle)
 
     def set_states(self, workers: Sequence[Worker], state: WorkerState) -> None:
@@ -385,13 +481,14 @@ class ClusterState:
                 self.refresh(bundle)
 
     def _set_state(self, worker: Worker, state: WorkerState) -> None:
+        """Set a worker's state and its role in its slot, without recomputing the state of the bundle."""
         slot = worker.slot
         worker.state = state
-        self.silent.pop(worker.id, None)
+        self.silent_spares.pop(worker.id, None)
         if slot.spare is worker and state is not WorkerState.WARMING:
             slot.due_at = None
         if state is WorkerState.SILENT:
-            self.silent[worker.id] = worker
+            self.silent_spares[worker.id] = worker
         elif state in MEMBER_STATES:
             if slot.spare is worker:
                 slot.spare = None
@@ -409,29 +506,32 @@ class ClusterState:
                     slot.predecessors.remove(worker)
 
     def forget_predecessors(self, slot: Slot) -> None:
-        """Drop the slot's earlier workers: its new worker has verified that their processes have exited."""
+        """Forget a slot's earlier workers, after its new rank has verified that their processes have exited."""
         for worker in slot.predecessors:
             self.workers.pop(worker.id, None)
         slot.predecessors.clear()
 
     def set_due(self, slot: Slot, at: float) -> None:
-        """Schedule the retry of a failed start, or the timeout of the current one."""
+        """Set a slot's timer, either to retry a failed start or to time out the current start."""
         slot.due_at = at
-        self._due_seq += 1
-        heapq.heappush(self._due, (at, self._due_seq, slot))
+        self._timer_count += 1
+        heapq.heappush(self._timers, _SlotTimer(at, self._timer_count, slot))
 
-    def due_slots(self, now: float) -> list[Slot]:
-        """Return the slots that are due, and remove them from the schedule."""
-        due = []
-        while self._due and self._due[0][0] <= now:
-            at, _, slot = heapq.heappop(self._due)
-            if slot.due_at == at:  # otherwise it was rescheduled or cancelled
-                slot.due_at = None
-                due.append(slot)
-        return due
+    def pop_due_slots(self, now: float) -> list[Slot]:
+        """Return the slots whose timers have expired, and clear those timers."""
+        due_slots = []
+        while self._timers and self._timers[0].at <= now:
+            timer = heapq.heappop(self._timers)
+            if timer.slot.due_at == timer.at:
+                timer.slot.due_at = None
+                due_slots.append(timer.slot)
+        return due_slots
 
-    def next_due(self) -> float | None:
-        """Return when the next slot is due, or None."""
-        while self._due and self._due[0][2].due_at != self._due[0][0]:
-            heapq.heappop(self._due)
-        return self._due[0][0] if self._due else None
+    def next_due_time(self) -> float | None:
+        """Return when the next timer of a slot expires, or None if no timer is set."""
+        while self._timers:
+            timer = self._timers[0]
+            if timer.slot.due_at == timer.at:
+                return timer.at
+            heapq.heappop(self._timers)
+        return None

@@ -1,11 +1,15 @@
 """Temporarily excludes nodes on which ranks repeatedly fail or can't start.
 
-An excluded node is unhealthy for 30 minutes, doubling with each exclusion up to 16 hours: no rank starts there, and
-growth avoids it. Its bundles of the minimum group stay reserved, and the run requests replacements. If the minimum
-can't be met without the node, it is readmitted immediately.
+A node with a faulty GPU would otherwise break every generation, until the run has used up its restarts. So
+`failures.py` and `startup_failures.py` report suspicious nodes to this module.
 
-Nodes with mismatched versions, with a failed health check, or in `exclude_nodes` are unhealthy permanently: see
-`startup_failures.spare_failed`.
+An excluded node is marked as unhealthy: no rank starts there, and growth avoids the node. The first exclusion lasts 30
+minutes, and each further exclusion lasts twice as long, up to 16 hours. Bundles of the minimum group can't be released
+individually, so they stay reserved, and the run requests growth groups to replace them. If the run can't reach its
+minimum size without the node, the node is readmitted.
+
+A node is permanently unhealthy if it has the wrong versions, fails the health check, or is listed in `exclude_nodes`.
+`startup_failures.handle_spare_failure` handles those cases.
 """
 
 from __future__ import annotations
@@ -13,7 +17,7 @@ from __future__ import annotations
 import math
 
 from raylaunch.core.coordinator import spares
-from raylaunch.core.coordinator.cluster_state import Bundle, BundleState, Node
+from raylaunch.core.coordinator.cluster_state import BundleState, Node
 from raylaunch.core.coordinator.generation import Shortage
 from raylaunch.core.coordinator.root_cause import Incident
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
@@ -21,92 +25,105 @@ from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import short_id
 
 #: A node is excluded after it has been the root cause this many times without progress in between.
-MAX_BLAMED = 2
+MAX_INCIDENTS_PER_NODE = 2
 #: The duration of a node's first exclusion, and the maximum number of times that it doubles.
 FIRST_EXCLUSION_SECONDS = 1800.0
 MAX_DOUBLINGS = 5
 #: How long to wait for Ray to place replacement bundles before a node is readmitted. Ray needs about 5 ms.
-REPLACED_SECONDS = 0.3
+REPLACEMENT_WAIT_SECONDS = 0.3
 
 
 def blame(state: CoordinatorState, incident: Incident) -> None:
-    """Count a settled incident against its node, and exclude the node at `MAX_BLAMED`."""
-    node = state.cluster.nodes.get(incident.blamed_node())
-    if node is None or node.lost or node.draining or node.unhealthy or not incident.charged:
+    """Count a settled incident against the node that caused it, and exclude the node if it reaches the limit."""
+    node_id = incident.blamed_node()
+    if node_id is None or not incident.charged:
         return
-    if incident.opened_at < state.run.restarts.progress_at:
+    node = state.cluster.nodes.get(node_id)
+    if node is None or not node.accepts_ranks:
         return
-    if state.run.progress.blame(node.id) < MAX_BLAMED or not _can_replace_nodes(state):
+    if incident.opened_at < state.run.restarts.progress_at:  # The run has made progress since the incident.
         return
-    state.run.progress.clear_blame(node.id)
-    exclude(state, node, f"was the root cause {MAX_BLAMED} times without progress in between")
+
+    incident_count = state.run.progress.blame(node.id)
+    if incident_count >= MAX_INCIDENTS_PER_NODE and _can_replace_nodes(state):
+        state.run.progress.clear_blame(node.id)
+        exclude(state, node, reason=f"was the root cause {MAX_INCIDENTS_PER_NODE} times without progress in between")
 
 
-def exclude(state: CoordinatorState, node: Node, why: str) -> None:
-    """Exclude a node temporarily if others could replace it. `why` completes the sentence "node X ..."."""
-    if node.lost or node.draining or node.unhealthy or not _can_replace_nodes(state):
+def exclude(state: CoordinatorState, node: Node, *, reason: str) -> None:
+    """Exclude a node temporarily, if another node could replace it. `reason` completes the sentence "node X ..."."""
+    if not node.accepts_ranks or not _can_replace_nodes(state):
         return
     seconds = FIRST_EXCLUSION_SECONDS * 2 ** min(node.exclusions, MAX_DOUBLINGS)
     node.exclusions += 1
-    why = f"node {short_id(node.id)} {why}"
-    state.cluster.set_unhealthy(node, why, until=state.now + seconds)
-    state.log(f"{why}: it is excluded for {seconds / 60:.0f} minutes", Level.WARNING)
+    description = f"node {short_id(node.id)} {reason}"
+    state.cluster.set_unhealthy(node, description, until=state.now + seconds)
+    state.log(f"{description}: it is excluded for {seconds / 60:.0f} minutes", Level.WARNING)
 
 
 def is_undecided(state: CoordinatorState) -> bool:
-    """Return whether settling an open incident may exclude a node."""
-    return bool(state.run.progress.blamed_nodes and state.run.incidents.open) and _can_replace_nodes(state)
+    """Return whether an open incident may still lead to the exclusion of a node."""
+    if not state.run.progress.blamed_nodes or not state.run.incidents.open:
+        return False
+    return _can_replace_nodes(state)
 
 
 def _can_replace_nodes(state: CoordinatorState) -> bool:
-    """Return whether another node could replace one of the run's."""
+    """Return whether the run could move from one of its nodes to another node."""
     capacity = state.placement.capacity
-    return state.spec.placement_strategy != "STRICT_PACK" and (capacity is None or capacity.nodes != 1)
+    is_single_node_cluster = capacity is not None and capacity.nodes == 1
+    return state.spec.placement_strategy != "STRICT_PACK" and not is_single_node_cluster
 
 
-def excluded(state: CoordinatorState) -> list[Node]:
-    """Return the temporarily excluded nodes, without the permanently unhealthy ones."""
-    nodes = [state.cluster.nodes[node] for node in sorted(state.cluster.unhealthy)]
+def excluded_nodes(state: CoordinatorState) -> list[Node]:
+    """Return the temporarily excluded nodes. Permanently unhealthy nodes aren't included."""
+    nodes = [state.cluster.nodes[node_id] for node_id in sorted(state.cluster.unhealthy_nodes)]
     return [node for node in nodes if node.unhealthy_until < math.inf]
 
 
-def readmit(state: CoordinatorState, nodes: list[Node], why: str) -> None:
-    """End the exclusion of these nodes."""
+def readmit(state: CoordinatorState, nodes: list[Node], *, reason: str) -> None:
+    """End the exclusion of the given nodes."""
     for node in nodes:
-        state.cluster.set_unhealthy(node, "")
-        state.log(f"node {short_id(node.id)} is no longer excluded: {why}", Level.WARNING)
+        state.cluster.set_healthy(node)
+        state.log(f"node {short_id(node.id)} is no longer excluded: {reason}", Level.WARNING)
     if nodes and state.phase is Phase.RUNNING:
         spares.request(state)
 
 
-def review(state: CoordinatorState) -> None:
-    """Readmit nodes whose exclusion has expired, or without which the minimum can't be met."""
-    if state.cluster.unhealthy:
-        readmit(
-            state, [node for node in excluded(state) if state.now >= node.unhealthy_until], "its exclusion has expired"
-        )
-        short = state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.ROOM
-        if short and state.now >= state.rendezvous.shortage_began_at + REPLACED_SECONDS:
-            readmit(state, excluded(state), "the minimum can't be held without it")
-        for node in excluded(state):
-            state.output.wake_at(node.unhealthy_until)
-    # Release unused replacement bundles that now exceed the maximum.
+def review_exclusions(state: CoordinatorState) -> None:
+    """Readmit the nodes whose exclusion has expired, or all excluded nodes if the run lacks capacity without them."""
+    if not state.cluster.unhealthy_nodes:
+        return
+    expired_nodes = [node for node in excluded_nodes(state) if state.now >= node.unhealthy_until]
+    readmit(state, expired_nodes, reason="its exclusion has expired")
+
+    lacks_capacity = state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.CAPACITY
+    if lacks_capacity and state.now >= state.rendezvous.shortage_began_at + REPLACEMENT_WAIT_SECONDS:
+        readmit(state, excluded_nodes(state), reason="the run can't reach its minimum size without it")
+
+    for node in excluded_nodes(state):
+        state.output.wake_at(node.unhealthy_until)
+
+
+def release_surplus_replacements(state: CoordinatorState) -> None:
+    """Release unused growth groups beyond the run's maximum size. Readmitting a replaced node creates this surplus."""
     bounds = state.spec.bounds
-    surplus = (
-        len(state.generation.members) // bounds.unit + state.cluster.unoccupied[BundleState.USABLE] - bounds.max_units
-    )
-    if surplus > 0:
-        growth = [group for group in state.cluster.groups.values() if not group.minimum]
-        state.release_groups([group for group in growth if _is_ready(group.bundles[0])][-surplus:])
+    occupied_count = len(state.generation.members) // bounds.unit
+    surplus = occupied_count + state.cluster.unoccupied[BundleState.USABLE] - bounds.max_units
+    if surplus <= 0:
+        return
+    bundles = state.cluster.growth_bundles()
+    unused_groups = [bundle.group for bundle in bundles if bundle.state is BundleState.USABLE and not bundle.occupied]
+    state.release_groups(unused_groups[-surplus:])
 
 
-def _is_ready(bundle: Bundle) -> bool:
-    return bundle.state is BundleState.USABLE and not bundle.occupied
-
-
-def replaceable(state: CoordinatorState) -> int:
-    """Return the number of unoccupied bundles on unhealthy nodes, for which replacements are requested."""
-    if state.spec.placement_strategy == "STRICT_PACK":  # growth must be on the same node
+def count_bundles_to_replace(state: CoordinatorState) -> int:
+    """Return the number of bundles that need a replacement, because they sit unused on unhealthy nodes."""
+    if state.spec.placement_strategy == "STRICT_PACK":  # A replacement would have to be on the same node.
         return 0
-    bundles = [bundle for node in state.cluster.unhealthy for bundle in state.cluster.nodes[node].bundles.values()]
-    return sum(not bundle.occupied for bundle in bundles)
+    count = 0
+    for node_id in state.cluster.unhealthy_nodes:
+        for bundle in state.cluster.nodes[node_id].bundles.values():
+            if not bundle.occupied:
+                count += 1
+    return count

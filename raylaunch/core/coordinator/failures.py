@@ -1,7 +1,18 @@
-"""Handles failures, and ends generations and runs.
+"""Reacts to the failure of a rank, and ends generations and runs.
 
-The first failure of a rank ends the whole generation: its ranks are fenced and killed, and the next rendezvous begins
-without waiting for them to exit. Meanwhile `root_cause.py` determines the root cause.
+A process group can't continue without one of its ranks, so the first failure ends the whole generation. `fail` then
+takes these steps:
+
+1. It records the failure in an *incident*, which collects the failures that have the same root cause.
+2. It fences the generation, and kills the remaining ranks.
+3. It *charges* the incident, which means that it counts a restart against the limits in `restart_policy.py`.
+4. It begins the next rendezvous, without waiting for the old ranks to exit.
+
+The other ranks usually fail a moment later, and `record_late_failure` adds their failures to the incident. After a few
+seconds at most, the incident is *settled*, which makes its root cause final (see `root_cause.py`).
+
+If the run can't be restarted, `fail_run` enters `Phase.SETTLING`, so that the user's error can name the root cause.
+Every run, successful or not, ends in `finish_run`.
 """
 
 from __future__ import annotations
@@ -16,9 +27,9 @@ from raylaunch.errors import SIGTERM, UNHEALTHY, Ending, EndKind, Failure
 
 
 def end_generation(state: CoordinatorState, *, collect_errors: bool = False) -> None:
-    """Fence the live generation and kill its workers. Events from it are ignored from now on.
+    """Fence the live generation and kill its ranks.
 
-    Set `collect_errors` if the root cause is unknown: the ranks can then report their errors before they are killed.
+    Set `collect_errors` if the root cause is unknown. The ranks can then report their errors before they are killed.
     """
     formed_at = state.generation.formed_at
     if state.phase is Phase.RUNNING and formed_at is not None:
@@ -27,38 +38,50 @@ def end_generation(state: CoordinatorState, *, collect_errors: bool = False) -> 
 
 
 def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float = 0.0) -> None:
-    """End the live generation because one of its workers failed `ago` seconds ago, and prepare the next one."""
-    failure, generation = failure_of(state, worker, ending), state.generation
-    incident = incident_for(state, worker, ending)
-    failed_at = max(state.now - ago, generation.first_step_at or 0, generation.formed_at or generation.promoted_at)
-    state.run.incidents.record_failure(incident, failed_at)
-    incident.record_ended(state.members(), worker, state.now)
+    """End the live generation because a rank failed `ago` seconds ago, and restart the run if that is allowed."""
+    failure = make_failure(state, worker, ending)
+    incident = find_or_open_incident(state, worker, ending)
+    state.run.incidents.record_failure_time(incident, _failure_time(state, ago))
+    incident.record_members(state.members(), failed_worker=worker, now=state.now)
     incident.add(worker.id, failure, state.now)
-    state.pings.require(root_cause.may_be_lost_node(ending))
+
+    state.pings.require(needed=root_cause.may_be_lost_node(ending))
     _require_health_check(state, worker, ending)
     end_generation(state, collect_errors=ending.collateral)
-    if _ends_run(state, failure):
-        conclude(state, fatal_reason(ending))
+
+    if _is_node_defect(state, failure):
+        _exclude_defective_node(state, failure)
+    elif ending.fatal:
+        fail_run(state, fatal_reason(ending))
         return
-    if not charge(state, incident, worker):
+    may_restart = charge_restart(state, incident, worker)
+    if not may_restart:
         return
+
     state.run.incidents.begin_recovery(incident)
-    incident.logged = incident.describe()
-    text = incident.logged if incident.generation == state.generation.number else failure.describe()
-    state.log(f"generation {state.generation.number} ended: {text}; re-forming", Level.WARNING)
-    prepare_next(state)
+    incident.logged_cause = incident.describe()
+    cause = incident.logged_cause if incident.generation == state.generation.number else failure.describe()
+    state.log(f"generation {state.generation.number} ended: {cause}; re-forming", Level.WARNING)
+    prepare_next_generation(state)
 
 
-def _ends_run(state: CoordinatorState, failure: Failure) -> bool:
-    """Return whether a rank's failure ends the run, because a restart can't help.
+def _failure_time(state: CoordinatorState, ago: float) -> float:
+    """Return the time `ago` seconds before now, but no earlier than the generation's formation or first step."""
+    generation = state.generation
+    started_at = generation.formed_at or generation.promoted_at
+    return max(state.now - ago, generation.first_step_at or 0, started_at)
 
-    A rank that can't initialize is fatal only in the first generation. Later, its node is excluded instead.
+
+def _is_node_defect(state: CoordinatorState, failure: Failure) -> bool:
+    """Return whether a failure should exclude the rank's node instead of failing the run.
+
+    A rank that can't initialize is fatal in the first generation. In later generations, its node takes the blame.
     """
-    ending = failure.ending
-    if ending.error_type == UNHEALTHY and failure.generation > state.run.first_generation:
-        exclusion.exclude(state, state.cluster.node(failure.node), "can't run a rank")
-        return False
-    return ending.fatal
+    return failure.ending.error_type == UNHEALTHY and failure.generation > state.run.first_generation
+
+
+def _exclude_defective_node(state: CoordinatorState, failure: Failure) -> None:
+    exclusion.exclude(state, state.cluster.node(failure.node), reason="can't run a rank")
 
 
 def _require_health_check(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
@@ -67,89 +90,101 @@ def _require_health_check(state: CoordinatorState, worker: Worker, ending: Endin
         worker.slot.needs_health_check = True
 
 
-def failure_of(state: CoordinatorState, worker: Worker, ending: Ending) -> Failure:
+def make_failure(state: CoordinatorState, worker: Worker, ending: Ending) -> Failure:
     """Return a `Failure` for a worker that fails now."""
     return worker.failure(ending, worker.state, state.now)
 
 
-def incident_for(state: CoordinatorState, worker: Worker, ending: Ending) -> root_cause.Incident:
-    """Return the open incident if this ending may belong to it, otherwise a new one.
+def find_or_open_incident(state: CoordinatorState, worker: Worker, ending: Ending) -> root_cause.Incident:
+    """Return the newest incident if it is still open and may explain a worker's failure, or else open a new one."""
+    incident = state.run.incidents.newest
+    if incident is not None and not incident.settled:
+        is_spare = worker.generation == 0
+        is_same_generation = worker.generation == incident.generation
+        # The next generation can fail to form because of the same problem that ended the previous generation.
+        may_be_consequence = state.phase is not Phase.RUNNING and not root_cause.is_primary(ending)
+        was_on_lost_node = worker.node in incident.lost_nodes and root_cause.may_be_lost_node(ending)
+        if is_spare or is_same_generation or may_be_consequence or was_on_lost_node:
+            return incident
+    return state.run.incidents.begin(now=state.now, generation=worker.generation)
 
-    A primary failure (`root_cause.is_cause`) in a later generation always opens a new incident.
+
+def charge_restart(state: CoordinatorState, incident: root_cause.Incident, worker: Worker) -> bool:
+    """Count a restart for an incident, and return whether the run may continue.
+
+    Each incident is counted at most once. If the restart policy refuses the restart, this function fails the run.
     """
-    known = state.run.incidents.newest
-    if known is not None and not known.settled:
-        same_generation = worker.generation in (known.generation, 0)
-        consequence = state.phase is not Phase.RUNNING and not root_cause.is_cause(ending)
-        lost_with_its_node = worker.node in known.lost_nodes and root_cause.may_be_lost_node(ending)
-        if same_generation or consequence or lost_with_its_node:
-            return known
-    return state.run.incidents.begin(state.now, worker.generation)
-
-
-def charge(state: CoordinatorState, incident: root_cause.Incident, worker: Worker) -> bool:
-    """Charge an incident to the restart policy, once. If a restart is refused, fail the run and return False."""
-    # A drain isn't charged, even if the node's peers report its loss first.
-    if incident.charged or (incident.suspects() | {worker.node}) & state.cluster.draining:
+    if incident.charged:
         return True
+    # Losing a draining node costs no restart, even if ranks on other nodes are the first to notice the loss.
+    involved_nodes = incident.suspect_nodes() | {worker.node}
+    if involved_nodes & state.cluster.draining_nodes:
+        return True
+
     promoted_at = state.generation.promoted_at if worker.generation else None
     refusal = state.run.restarts.charge(promoted_at=promoted_at)
     if refusal is not None:
-        conclude(state, refusal.reason, refusal.outcome)
+        fail_run(state, refusal.reason, refusal.outcome)
         return False
     incident.charged = True
     return True
 
 
-def prepare_next(state: CoordinatorState) -> None:
+def prepare_next_generation(state: CoordinatorState) -> None:
     """Start the next rendezvous. If a node may have been lost, first ping the spares."""
     spares = [spare for spare in state.cluster.workers.values() if spare.state is WorkerState.READY]
     if state.pings.needed and spares:
-        state.output.add(state.pings.send(spares, state.now))
+        state.output.add(state.pings.start(spares, state.now))
         state.enter(Phase.PINGING)
     else:
-        formation.begin(state)
+        formation.begin_rendezvous(state)
 
 
-def conclude(state: CoordinatorState, reason: str, outcome: Outcome = Outcome.FAILED) -> None:
-    """Fail the run and kill its workers. `finish` follows once the root cause is settled."""
+def fail_run(state: CoordinatorState, reason: str, outcome: Outcome = Outcome.FAILED) -> None:
+    """Mark the run as failed and kill its ranks. `transitions.settling` finishes it once the root cause is final."""
     state.run.fail(reason, outcome)
     state.output.explain(reason)
     end_generation(state)
-    if not state.held:
+    if not state.keeps_groups:
         kill_spares(state)
     state.enter(Phase.SETTLING)
 
 
 def kill_spares(state: CoordinatorState) -> None:
-    """Kill every worker without a rank: there will be no further generation."""
+    """Kill every worker that isn't a rank, because no further generation will form."""
     state.kill([worker for worker in state.cluster.workers.values() if worker.state not in MEMBER_STATES])
 
 
-def finish(state: CoordinatorState, outcome: Outcome, reason: str, incident: root_cause.Incident | None = None) -> None:
-    """End the run. `incident` is why it failed, if it did.
+def finish_run(
+    state: CoordinatorState, outcome: Outcome, reason: str, incident: root_cause.Incident | None = None
+) -> None:
+    """End the run, and report its outcome to the driver. If the run has failed, `incident` is the cause.
 
-    A launcher keeps its groups and starts spares for the next run, unless there was no room for this one.
+    A launcher keeps its placement groups and starts spares for its next run, unless this run lacked capacity.
     """
-    culprit = 0
+    culprit = 0  # Worker ids count from 1.
     cause: Failure | None = None
     failures: tuple[Failure, ...] = ()
     if incident is not None:
         culprit, cause = incident.cause()
         failures = tuple(incident.failures.values())
     workers = tuple(state.generation.members[rank] for rank in sorted(state.generation.members))
+
     end_generation(state)
-    if not state.held or outcome is Outcome.NO_ROOM:
+    if not state.keeps_groups or outcome is Outcome.NO_ROOM:
         state.release_all()
     state.run.incidents.end_run()
+
     costs = state.run.costs(state.now)
     if outcome is Outcome.SUCCEEDED:
         reason = f"{reason} in {costs.with_time()}"
         state.log(reason)
     else:
         state.log(reason, Level.WARNING)
-        # Only for the log: the last message of the run's status is the reason.
+        # This bypasses `state.log`, so that the reason remains the last message in the run's status.
         state.output.add(Log(text=f"run {state.spec.run_id} took {costs.with_time()}"))
+
+    recoveries = tuple(state.run.recovery(record, state.now) for record in state.run.incidents.recoveries)
     state.output.add(
         Finish(
             outcome=outcome,
@@ -161,18 +196,19 @@ def finish(state: CoordinatorState, outcome: Outcome, reason: str, incident: roo
             world_size=state.generation.world_size,
             generation=state.generation.number,
             restarts=state.run.restarts.total,
-            recoveries=tuple([state.run.recovery(one, state.now) for one in state.run.incidents.recoveries]),
+            recoveries=recoveries,
             costs=costs,
         )
     )
-    if not state.held:
+
+    if state.keeps_groups:
+        state.enter(Phase.HELD)
+        formation.fill_slots(state, reset_failures=False)
+    else:
         state.enter(Phase.DONE)
-        return
-    state.enter(Phase.HELD)
-    formation.fill_slots(state, reset_failures=False)
 
 
-def release(state: CoordinatorState, reason: str) -> None:
+def release_launcher(state: CoordinatorState, reason: str) -> None:
     """Release all placement groups of an idle launcher."""
     state.release_all()
     state.output.explain(reason)
@@ -180,10 +216,10 @@ def release(state: CoordinatorState, reason: str) -> None:
 
 
 def settle(state: CoordinatorState, incident: root_cause.Incident) -> None:
-    """Close the incident. Log its root cause if that differs from the one logged first."""
+    """Make an incident's root cause final. If the cause differs from the first guess, log a correction."""
     state.run.incidents.settle(incident)
     text = incident.describe()
-    if incident.logged and text != incident.logged:
+    if incident.logged_cause and text != incident.logged_cause:
         state.log(f"generation {incident.generation} ended because {text}", Level.WARNING)
     exclusion.blame(state, incident)
 
@@ -198,61 +234,70 @@ def settle_due_incidents(state: CoordinatorState) -> None:
 
 
 def attribute_to_node(state: CoordinatorState, node: str) -> None:
-    """Attribute the newest open incident that involves this node to the node's loss."""
-    about = [one for one in state.run.incidents.open if any(member.node == node for member in one.members.values())]
-    for incident in (about or state.run.incidents.open)[-1:]:
-        incident.lose_node(node, state.now)
+    """Record the loss of a node in the newest open incident, preferring incidents that had ranks on that node."""
+    open_incidents = state.run.incidents.open
+    related_incidents = [incident for incident in open_incidents if node in incident.member_nodes()]
+    candidates = related_incidents or open_incidents
+    if candidates:
+        candidates[-1].record_lost_node(node, state.now)
 
 
-def member_ended(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float = 0.0) -> None:
-    """Handle a rank's exit. It is a failure unless the exit was requested or the rank's result was collected."""
-    if worker.state is WorkerState.COLLECTED:
+def handle_rank_exit(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float = 0.0) -> None:
+    """Handle a rank that has exited or raised an exception.
+
+    This is a failure, unless the rank was asked to exit or its return value has already been fetched.
+    """
+    if worker.state is WorkerState.COLLECTED or state.generation.exiting:
         state.kill([worker])
-    elif state.phase is Phase.STOPPING or state.generation.exiting:
-        failed_to_save = ending.kind is EndKind.RAISED and not (ending.collateral or state.generation.exiting)
-        if failed_to_save:
-            state.log(
-                f"{failure_of(state, worker, ending).describe()}; so the ranks may have saved no checkpoint",
-                Level.WARNING,
-            )
+    elif state.phase is Phase.STOPPING:
+        if ending.kind is EndKind.RAISED and not ending.collateral:
+            failure = make_failure(state, worker, ending)
+            state.log(f"{failure.describe()}; so the ranks may have saved no checkpoint", Level.WARNING)
         state.kill([worker])
     else:
         fail(state, worker, ending, ago=ago)
 
 
-def record_late_failure(state: CoordinatorState, worker: int, ending: Ending) -> None:
-    """Add a late report of a worker's own failure to the incident."""
-    incident = next((one for one in state.run.incidents.open if worker in one.failures or worker in one.members), None)
+def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending) -> None:
+    """Add a failure to its incident, when the report arrives after the worker's generation has ended."""
+    incident = state.run.incidents.find_open(worker_id)
     if incident is None:
-        return state.output.ignore("the cause is settled, or the worker had no rank in a generation that failed")
-    failed = incident.failures.get(worker)
-    if failed is None and ending.signal == SIGTERM:  # the agent stops scripts with SIGTERM
-        return state.output.explain("killed by the coordinator")
-    if failed is None:
-        rank = incident.members[worker]
-        failure = rank.worker.failure(ending, rank.state, state.now)
+        state.output.ignore("the cause is settled, or the worker had no rank in a generation that failed")
+        return
+
+    earlier_failure = incident.failures.get(worker_id)
+    if earlier_failure is not None:
+        failure = replace(earlier_failure, ending=ending, pid=ending.pid or earlier_failure.pid, at=state.now)
+    elif ending.signal == SIGTERM:  # The agent terminates scripts with SIGTERM, so this isn't a failure.
+        state.output.explain("killed by the coordinator")
+        return
     else:
-        failure = replace(failed, ending=ending, pid=ending.pid or failed.pid, at=state.now)
-    incident.add(worker, failure, state.now)
-    state.output.skip_transitions(ending.collateral and not ending.fatal)  # a collateral failure changes nothing
-    if worker in state.cluster.workers:
-        _require_health_check(state, state.cluster.workers[worker], ending)
-    active = state.phase in (Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.RUNNING)
-    if active and _ends_run(state, failure):
-        conclude(state, fatal_reason(ending))
-    return None
+        member = incident.members[worker_id]
+        failure = member.worker.failure(ending, member.state, state.now)
+    incident.add(worker_id, failure, state.now)
+
+    # Every rank may report a collateral failure, and these reports change no decision.
+    state.output.skip_transitions(skip=ending.collateral and not ending.fatal)
+    if worker_id in state.cluster.workers:
+        _require_health_check(state, state.cluster.workers[worker_id], ending)
+
+    if state.phase in (Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.RUNNING):
+        if _is_node_defect(state, failure):
+            _exclude_defective_node(state, failure)
+        elif ending.fatal:
+            fail_run(state, fatal_reason(ending))
 
 
 def fatal_reason(ending: Ending) -> str:
-    """Return why a fatal ending isn't retried."""
+    """Return the explanation for the user of why a fatal failure isn't retried."""
     if ending.kind is EndKind.CANNOT_WORK or ending.is_permanent:
         return "a restart can't help"
     return "no_retry names this exception"
 
 
-def collect_returned(state: CoordinatorState) -> None:
-    """Fetch the values of ranks that returned while the group was still forming."""
-    for number in state.generation.members.values():
-        worker = state.cluster.workers.get(number)
+def collect_early_results(state: CoordinatorState) -> None:
+    """Fetch the return values of ranks that returned while other ranks were still joining the process group."""
+    for worker_id in state.generation.members.values():
+        worker = state.cluster.workers.get(worker_id)
         if worker is not None and worker.state is WorkerState.RETURNED:
             state.output.add(CollectResult(worker=worker.id, generation=state.generation.number))

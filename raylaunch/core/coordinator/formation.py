@@ -1,337 +1,433 @@
-"""The rendezvous: collects ready slots, and decides whether to wait, to form a generation or to time out.
+"""The rendezvous, which waits until enough spares are ready and then forms a generation from them.
 
-- The maximum is ready: form immediately.
-- The minimum is ready: wait for workers that are starting. The limit is `timeouts.last_call`, or the time that the
-  minimum took if that is longer, since a slow file system delays all workers. Only the first generation also waits for
-  pending bundles; later ones add them by growth.
-- Less than the minimum is ready: log the reason, and wait for at most `timeouts.placement` (too few bundles) or
-  `timeouts.start` (enough bundles, but their workers aren't ready).
+The workers don't negotiate with each other, as torchrun's agents do. The coordinator already knows which bundles are
+*usable*, meaning that each of their slots contains a ready spare. It only has to choose when to stop waiting. If it
+stops too early, the run needs another restart to add the stragglers. If it stops too late, GPUs sit idle.
 
-With `world_sizes`, the generation has the largest listed size that is ready, and `ranks.py` selects its bundles.
+`transitions.rendezvous` calls `form_or_wait` after each event. There are three cases:
+
+1. The usable bundles reach the run's maximum size. The generation forms immediately.
+
+2. They reach the minimum size. Workers that are still starting get a *last call*, after which the generation forms
+   without them. The last call lasts for `timeouts.last_call`, or for as long as it took to reach the minimum if that
+   is longer, because a slow file system delays all workers alike. Only the first generation also waits for bundles
+   that Ray hasn't placed yet. Later generations add such bundles by growing (see `scaling.py`).
+
+3. They don't reach the minimum size. The rendezvous waits, and periodically logs the reason. If enough bundles are
+   placed but their workers aren't ready, `timeouts.start` applies, after which the slow workers are replaced. If too
+   few bundles are placed, `timeouts.placement` applies, after which the run fails.
+
+A shortage of capacity doesn't always resolve itself. Ray never moves a bundle off a draining node, and it may have
+placed a bundle on a node that is unreachable. Two partly lost placement groups can also deadlock, when each reserves
+resources that the other needs (ray#65147). So before the rendezvous gives up, it tries one *renewal*: it releases all
+of its placement groups, and requests them again.
+
+If the user has set `world_sizes`, the generation takes the largest listed size that the usable bundles allow, and
+`ranks.py` selects the bundles.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 
 from raylaunch.core.coordinator import exclusion, spares
 from raylaunch.core.coordinator.cluster_state import Bundle, BundleState, Node, WorkerState
 from raylaunch.core.coordinator.generation import Reminder, Shortage
-from raylaunch.core.coordinator.ranks import promotions, select
+from raylaunch.core.coordinator.ranks import build_promotions, select_bundles
 from raylaunch.core.coordinator.restart_policy import jitter
 from raylaunch.core.coordinator.state import CoordinatorState
-from raylaunch.core.protocol.commands import Level, Outcome
+from raylaunch.core.protocol.commands import Level
 from raylaunch.core.protocol.events import Growth
 from raylaunch.errors import short_id
 from raylaunch.options import describe_resources
+from raylaunch.text import plural
 
-#: The lower bound of `timeouts.placement`. Ray places a feasible group in about 5 ms.
+#: The lower bound of `timeouts.placement`. Ray places a feasible placement group in about 5 ms.
 PLACEMENT_FLOOR_SECONDS = 1.0
-#: In a manually started cluster that is too small, how long to wait for each further node. Not measured.
+#: How long to wait for each further node if a manually started cluster is too small. The value is chosen, not measured.
 NODE_JOIN_SECONDS = 40.0
-#: The same for a local cluster, whose resources Ray may not have registered yet.
+#: How long to wait if a local cluster seems too small. Ray may not have registered its resources yet.
 LOCAL_REGISTRATION_SECONDS = 3.0
-#: When to release all groups and request them again, as a fraction of `timeouts.placement`. The second value applies
-#: while other jobs have pending groups, which may take the released nodes immediately.
-RENEWAL_SHARES = (0.5, 0.9)
-#: The tolerance for a draining node's announced termination time. Not measured.
-NODE_END_SECONDS = 30.0
-#: The range of the delay between releasing all groups and requesting them again. Two partly lost groups can deadlock
-#: (ray#65147), so the delay is jittered per run.
-RENEWAL_PAUSE_SECONDS = (0.5, 2.5)
-#: The maximum number of nodes listed in a message.
+#: The renewal happens after this fraction of `timeouts.placement`.
+RENEWAL_FRACTION = 0.5
+#: The renewal happens later while other jobs are waiting, because they may take the released resources immediately.
+CONTENDED_RENEWAL_FRACTION = 0.9
+#: How far a draining node may miss its announced termination time. The value is chosen, not measured.
+TERMINATION_TOLERANCE_SECONDS = 30.0
+#: The range of the pause within a renewal. The pause differs between runs, so that deadlocked runs don't collide again.
+MIN_RENEWAL_PAUSE_SECONDS = 0.5
+MAX_RENEWAL_PAUSE_SECONDS = 2.5
+#: The maximum number of nodes that a message lists.
 MAX_LISTED_NODES = 8
 
 
-@dataclass(frozen=True, slots=True)
-class RendezvousTimeout:
-    """The rendezvous has timed out: there was no room (NO_ROOM), or workers didn't get ready (FAILED)."""
-
-    outcome: Outcome
-    reason: str
+class CapacityTimeoutError(Exception):
+    """Too few bundles for the minimum size were available within `timeouts.placement`."""
 
 
-def begin(state: CoordinatorState, *, expected: int = 0) -> None:
-    """Start a rendezvous, and a spare in every slot that has none. See `Rendezvous.expected`."""
-    state.begin_rendezvous(backoff=_backoff(state), expected=expected)
+class StartTimeoutError(Exception):
+    """Enough bundles were available, but their workers didn't become ready within `timeouts.start`."""
+
+
+# -- beginning a rendezvous ------------------------------------------------------------------------------------------
+
+
+def begin_rendezvous(state: CoordinatorState, *, expected_bundles: int = 0) -> None:
+    """Begin a rendezvous, and start the missing spares. See also `Rendezvous.expected_bundles`."""
+    state.begin_rendezvous(backoff=_choose_backoff(state), expected_bundles=expected_bundles)
     fill_slots(state, reset_failures=True)
     if state.spec.world_sizes:
         _expect_survivors(state)
 
 
 def _expect_survivors(state: CoordinatorState) -> None:
-    """Make the rendezvous wait for the starting workers in the bundles of the last generation.
+    """Make the rendezvous wait for the workers that are starting in the bundles of the previous generation.
 
-    Unused bundles have warm spares. They would otherwise replace the nodes that hold the snapshot of `State`.
+    With `world_sizes`, the run may have unused bundles whose spares are already ready. Without this wait, those bundles
+    would displace the nodes that store the snapshot of `State`.
     """
-    last_keys = {key for keys in state.rank_order.last.values() for key in keys}
-    starting = [bundle for bundle in state.cluster.bundles() if bundle.state is BundleState.STARTING]
-    survivors = sum(bundle.key in last_keys for bundle in starting)
-    state.rendezvous.expect(len(state.cluster.usable) + survivors)
+    previous_keys = {key for keys in state.rank_order.last_layout.values() for key in keys}
+    survivors = [bundle for bundle in _bundles_in(state, BundleState.STARTING) if bundle.key in previous_keys]
+    state.rendezvous.expect(len(state.cluster.usable_bundles) + len(survivors))
 
 
-def _backoff(state: CoordinatorState) -> float:
-    """Return the delay in seconds before the next generation, and log a long one. Planned changes have no delay."""
+def _choose_backoff(state: CoordinatorState) -> float:
+    """Return the delay in seconds before the next generation, and log it if it is long. Only failures cause a delay."""
     if not state.run.incidents.recovering:
         return 0.0
     policy = state.run.restarts
     seed = f"{state.spec.run_id} {state.generation.number}"
-    pause = policy.backoff(promoted_at=state.generation.promoted_at, now=state.now, seed=seed)
-    if pause > 1:
-        why = f"{policy.failures_without_progress} generations in a row have failed without progress"
-        state.log(f"{why}: the next one starts in {pause:.0f} s", Level.WARNING)
-    return pause
+    delay = policy.backoff(promoted_at=state.generation.promoted_at, now=state.now, seed=seed)
+    if delay > 1:
+        reason = f"{policy.failures_without_progress} generations in a row have failed without progress"
+        state.log(f"{reason}: the next one starts in {delay:.0f} s", Level.WARNING)
+    return delay
 
 
 def predict_ranks(state: CoordinatorState) -> None:
-    """Predict the next generation's ranks, so that workers can be named after them before it forms.
-
-    The size of an elastic run's first generation is unknown until the maximum is placed.
-    """
+    """Predict the ranks of the next generation, so that new workers can be named after their future ranks."""
     bounds = state.spec.bounds
-    bundles = [
-        bundle for bundle in state.cluster.bundles() if bundle.state in (BundleState.USABLE, BundleState.STARTING)
-    ]
-    if (bounds.min_units if state.generation.number else bounds.max_units) <= len(bundles) <= bounds.max_units:
+    bundles = _bundles_in(state, BundleState.USABLE, BundleState.STARTING)
+    # The first generation waits for pending bundles, so its size is unknown until all bundles are placed.
+    required_count = bounds.max_units if state.generation.number == 0 else bounds.min_units
+    if required_count <= len(bundles) <= bounds.max_units:
         _order_ranks(state, bundles)
 
 
-def _order_ranks(state: CoordinatorState, bundles: list[Bundle]) -> list[list[Bundle]]:
-    """Return the bundles of the largest generation that these bundles allow, grouped by node and in rank order."""
-    count = state.spec.bounds.fitting_units(len(bundles))
-    selected = select(bundles, count, last=state.rank_order.last, domains=state.rank_order.domains)
-    return state.rank_order.order(selected, state.cluster.nodes)
+def _order_ranks(state: CoordinatorState, candidates: list[Bundle]) -> list[list[Bundle]]:
+    """Select as many candidates as the allowed world sizes permit, and return them grouped by node, in rank order."""
+    rank_order = state.rank_order
+    count = state.spec.bounds.fitting_units(len(candidates))
+    bundles = select_bundles(candidates, count, last_layout=rank_order.last_layout, domains=rank_order.domains)
+    return rank_order.order(bundles, state.cluster.nodes)
+
+
+def _bundles_in(state: CoordinatorState, *bundle_states: BundleState) -> list[Bundle]:
+    return [bundle for bundle in state.cluster.bundles() if bundle.state in bundle_states]
 
 
 def fill_slots(state: CoordinatorState, *, reset_failures: bool) -> None:
-    """Start a spare in every slot that has none. With `reset_failures`, also retry exhausted slots.
+    """Start a spare in every slot that lacks one.
 
-    This includes lost bundles, whose workers wait until Ray has placed them again. In slots that need a health check,
-    existing spares are replaced.
+    This includes the slots of lost bundles, whose workers start once Ray has placed the bundles again. Slots that have
+    reached `MAX_FAILED_STARTS` are skipped, unless `reset_failures` is true.
     """
     if state.spec.health_check:
-        spares = [slot.spare for bundle in state.cluster.bundles() for slot in bundle.slots if slot.needs_health_check]
-        state.kill([spare for spare in spares if spare is not None and not spare.runs_health_check])
+        # The health check runs when a worker starts, so a slot that needs the check needs a new spare.
+        existing_spares = [slot.spare for slot in state.cluster.slots() if slot.needs_health_check]
+        state.kill([spare for spare in existing_spares if spare is not None and not spare.runs_health_check])
     predict_ranks(state)
+
     for bundle in state.cluster.bundles():
-        node = state.cluster.nodes[bundle.node] if bundle.node else None
-        if node is not None and (node.lost or (node.unhealthy and node.unhealthy_until == math.inf)):
+        if bundle.node and _is_permanently_unusable(state.cluster.nodes[bundle.node]):
             continue
         for slot in bundle.slots:
             if slot.spare is not None:
                 continue
-            lost = slot.due_at is not None or slot.failed_starts
+            awaits_retry = slot.due_at is not None or slot.failed_starts > 0
             if reset_failures:
                 slot.failed_starts = 0
-            if (bundle.placed or lost) and not slot.exhausted:
+            if (bundle.placed or awaits_retry) and not slot.exhausted:
                 state.start_worker(slot)
 
 
-def decide(state: CoordinatorState) -> RendezvousTimeout | None:
-    """Form a generation or wait. Return a `RendezvousTimeout` if the rendezvous has timed out."""
-    rendezvous, bounds, usable = state.rendezvous, state.spec.bounds, state.cluster.bundle_states[BundleState.USABLE]
-    if state.now < rendezvous.began_at:
+def _is_permanently_unusable(node: Node) -> bool:
+    return node.lost or (node.unhealthy_reason is not None and node.unhealthy_until == math.inf)
+
+
+# -- forming or waiting ----------------------------------------------------------------------------------------------
+
+
+def form_or_wait(state: CoordinatorState) -> None:
+    """Form a generation if the time has come, and otherwise keep waiting.
+
+    Raises:
+        CapacityTimeoutError: `timeouts.placement` has expired.
+        StartTimeoutError: `timeouts.start` has expired.
+    """
+    rendezvous = state.rendezvous
+    if state.now < rendezvous.began_at:  # The backoff hasn't expired yet.
         state.output.wake_at(rendezvous.began_at)
-        return None
+        return
     if state.run.incidents.recovering and exclusion.is_undecided(state):
-        return None  # the incident will soon be settled
-    if usable >= bounds.max_units:
-        form(state)
-        return None
-    if usable >= bounds.min_units:
-        _last_call(state, usable)
-        return None
-    if state.placement.retry_at is not None:  # no group is requested, so the placement timeout is paused
-        rendezvous.record_shortage(None, state.now)
-        return None
-    return _wait(state)
+        return  # The incident will soon be settled, and may exclude a node that this generation would use.
 
-
-def _last_call(state: CoordinatorState, usable: int) -> None:
-    rendezvous, last_call = state.rendezvous, state.spec.timeouts.last_call
-    ready_at = rendezvous.reach_minimum(state.now)
-    until = state.now
-    if state.cluster.bundle_states[BundleState.STARTING]:
-        until = ready_at + max(last_call, ready_at - rendezvous.began_at)
-        if usable < rendezvous.expected:
-            until = rendezvous.began_at + state.spec.timeouts.start
-    if not state.generation.number and state.cluster.requested > state.cluster.reserved + state.cluster.minimum_pending:
-        until = max(until, rendezvous.growth_requested_at + last_call)
-    if state.now < until:
-        state.output.wake_at(until)
+    usable_count = state.cluster.bundle_states[BundleState.USABLE]
+    if usable_count >= state.spec.bounds.max_units:
+        _form_generation(state)
+    elif usable_count >= state.spec.bounds.min_units:
+        _form_after_last_call(state, usable_count)
+    elif state.placement.retry_at is not None:
+        rendezvous.pause_timeouts(state.now)  # Ray can't place the minimum group before it is requested again.
+    elif _available_bundle_count(state) >= state.spec.bounds.min_units:
+        _wait_for_workers(state)
     else:
-        form(state)
+        _wait_for_capacity(state)
 
 
-def _wait(state: CoordinatorState) -> RendezvousTimeout | None:
-    rendezvous, limits, bundle_states = state.rendezvous, state.spec.timeouts, state.cluster.bundle_states
-    room = bundle_states[BundleState.USABLE] + bundle_states[BundleState.STARTING]
-    if room >= state.spec.bounds.min_units:
-        spent, limit = rendezvous.record_shortage(Shortage.READY_WORKERS, state.now), limits.start
-    else:
-        spent = rendezvous.record_shortage(Shortage.ROOM, state.now)
-        limit = _placement_timeout(state, spent)
-        if exclusion.excluded(state):
-            state.output.wake_at(rendezvous.shortage_began_at + exclusion.REPLACED_SECONDS)
-    if spent >= limit:
-        return _timeout(state, spent, room)
-    if (
-        rendezvous.shortage is Shortage.ROOM
-        and not rendezvous.renewed
-        and (state.cluster.reserved or state.cluster.workers)
-    ):
-        # Ray moves no bundle off a draining node, and may have placed lost bundles on an unreachable node.
-        drained = any(_pins_bundles(state, state.cluster.nodes[node]) for node in state.cluster.draining)
-        share, share_if_others_wait = RENEWAL_SHARES
-        renew_after = limit * (share_if_others_wait if state.placement.others_waiting else share)
-        if drained or spent >= renew_after:
-            _renew(state, "a node is being drained" if drained else f"there has been no room for {spent:.0f} s")
-            return None
-        state.output.wake_at(state.now + renew_after - spent)
-    state.output.wake_at(state.now + limit - spent)
-    _log_waiting(state, room, limit - spent)
-    return None
+def _available_bundle_count(state: CoordinatorState) -> int:
+    """Return the number of bundles whose spares are ready or starting."""
+    return state.cluster.bundle_states[BundleState.USABLE] + state.cluster.bundle_states[BundleState.STARTING]
 
 
-def _pins_bundles(state: CoordinatorState, node: Node) -> bool:
-    """Return whether a draining node holds bundles and won't terminate soon. Ray reschedules them only then."""
-    near = max(NODE_END_SECONDS, state.spec.timeouts.stop)
-    return bool(node.bundles) and (node.ends_at is None or abs(node.ends_at - state.now) > near)
-
-
-def _placement_timeout(state: CoordinatorState, spent: float) -> float:
-    """Return the placement timeout of this rendezvous in seconds, of which `spent` have elapsed."""
-    limits, cluster = state.spec.timeouts, state.placement.capacity
-    first = limits.placement is None and not state.generation.number  # later, a lost node may come back
-    if first and cluster is not None and not cluster.enough and cluster.growth is not Growth.MANAGED:
-        joining = NODE_JOIN_SECONDS if cluster.growth is Growth.BY_HAND else LOCAL_REGISTRATION_SECONDS
-        return spent + max(0.0, cluster.at + joining - state.now)
-    return max(limits.longest_placement, PLACEMENT_FLOOR_SECONDS)
-
-
-def _too_small(state: CoordinatorState) -> str:
-    """Return why the cluster is too small for the minimum, with a remedy, or ''."""
-    if state.placement.capacity is None or state.placement.capacity.enough:
-        return ""
-    bounds = state.spec.bounds
-    where = f" ({bounds.unit} on each node)" if bounds.unit > 1 else ""
-    cluster = "the cluster without exclude_nodes" if state.spec.exclude_nodes else "the cluster"
-    if state.cluster.unhealthy:
-        cluster = "the cluster without its unhealthy nodes"
-    labels = state.spec.label_selector
-    cluster += f", counting only nodes with the labels {labels}," if labels else ""
-    return (
-        f"{cluster} is too small for {bounds.min_workers} workers{where} with"
-        f" {describe_resources(state.spec.resources_per_worker)} each, even when nothing else runs there: ask for fewer"
-        " workers, let each reserve less (resources_per_worker, --resources-per-worker), or add nodes"
-    )
-
-
-def _timeout(state: CoordinatorState, spent: float, room: int) -> RendezvousTimeout:
-    """Return the `RendezvousTimeout` that describes the current shortage."""
-    rendezvous, bounds = state.rendezvous, state.spec.bounds
-    after = f" after {state.run.incidents.recovering[-1].describe()}" if state.run.incidents.recovering else ""
-    if rendezvous.shortage is Shortage.ROOM:
-        text = (
-            f"run {state.spec.run_id} failed{after}: the cluster had no room for {bounds.min_workers} workers for"
-            f" {spent:.0f} s (timeouts.placement, --rdzv-conf join_timeout): {room} of {bounds.min_units} bundles of"
-            f" {describe_resources(state.spec.bundle_resources)} could be used"
-        )
-        if too_small := _too_small(state):
-            text += f"; {too_small}"
-        unhealthy = sorted(node.unhealthy for node in state.cluster.nodes.values() if node.unhealthy)
-        if unhealthy:
-            more = f"; and {len(unhealthy) - MAX_LISTED_NODES} more nodes" if len(unhealthy) > MAX_LISTED_NODES else ""
-            text += f"; not used: {'; '.join(unhealthy[:MAX_LISTED_NODES])}{more}"
-        if rendezvous.refusal:
-            text += f"; Ray: {rendezvous.refusal}"
-        return RendezvousTimeout(Outcome.NO_ROOM, text)
-    slow = sorted(
-        {_describe_unready(bundle) for bundle in state.cluster.bundles() if bundle.state is BundleState.STARTING}
-    )
-    rendezvous.restart_start_timeout(state.now)
-    text = f"not ready after {spent:.0f} s (timeouts.start, --start-timeout): {'; '.join(slow[:MAX_LISTED_NODES])}"
-    return RendezvousTimeout(Outcome.FAILED, text)
-
-
-def _renew(state: CoordinatorState, why: str) -> None:
-    """Release all groups and request them again. This happens once per shortage of bundles."""
-    state.rendezvous.record_renewal(state.now)
-    low, high = RENEWAL_PAUSE_SECONDS
-    retry_at = state.now + low + (high - low) * jitter(state.spec.run_id)
-    state.placement.schedule_retry(retry_at)
-    state.output.wake_at(retry_at)
-    state.release_all()
-    state.log(f"{why}: releasing all resources and requesting them again", Level.WARNING, shortage=True)
-
-
-def form(state: CoordinatorState) -> None:
-    """Form a generation: assign ranks to the ready spares and promote them."""
-    usable = list(state.cluster.usable.values())
-    commands = promotions(
-        _order_ranks(state, usable),
+def _form_generation(state: CoordinatorState) -> None:
+    """Assign ranks to the ready spares and promote them, unless some of the spares must be replaced first."""
+    usable_bundles = list(state.cluster.usable_bundles.values())
+    promotions = build_promotions(
+        _order_ranks(state, usable_bundles),
         generation=state.generation.number + 1,
         restart_count=state.run.restarts.total,
         gpus_per_worker=state.spec.gpus_per_worker,
     )
-    if spares.replace_mismatched(state, commands):
-        state.rendezvous.expect(len(usable))
+    mismatched_spares = spares.find_mismatched(state, promotions)
+    if mismatched_spares:
+        spares.replace_mismatched(state, mismatched_spares)
+        state.rendezvous.expect(len(usable_bundles))
         state.output.wake_at(state.now)
         return
+
     for hooks in state.hooks:
         if hooks.before_generation is not None:
             hooks.before_generation(state)
     state.rank_order.commit()
-    state.begin_generation(commands)
-    low, high = state.spec.bounds.min_workers, state.spec.bounds.max_workers
-    short = "" if state.generation.world_size == high else f", minimum is {low}"
-    state.output.explain(f"forming with {state.generation.world_size} of {high}{short}")
+    state.begin_generation(promotions)
+
+    bounds = state.spec.bounds
+    explanation = f"forming with {state.generation.world_size}/{bounds.max_workers} workers"
+    if state.generation.world_size != bounds.max_workers:
+        explanation += f", minimum is {bounds.min_workers}"
+    state.output.explain(explanation)
+
+
+def _form_after_last_call(state: CoordinatorState, usable_count: int) -> None:
+    """Form a generation below the maximum size, once no further bundle is worth waiting for."""
+    rendezvous = state.rendezvous
+    timeouts = state.spec.timeouts
+    minimum_ready_at = rendezvous.record_minimum_ready(state.now)
+
+    if not state.cluster.bundle_states[BundleState.STARTING]:
+        deadline = state.now
+    elif usable_count < rendezvous.expected_bundles:
+        deadline = rendezvous.began_at + timeouts.start
+    else:
+        seconds_to_minimum = minimum_ready_at - rendezvous.began_at
+        deadline = minimum_ready_at + max(timeouts.last_call, seconds_to_minimum)
+    if state.generation.number == 0 and state.cluster.growth_pending > 0:
+        deadline = max(deadline, rendezvous.growth_requested_at + timeouts.last_call)
+
+    if state.now < deadline:
+        state.output.wake_at(deadline)
+    else:
+        _form_generation(state)
+
+
+def _wait_for_workers(state: CoordinatorState) -> None:
+    """Keep waiting for starting workers, or raise `StartTimeoutError`."""
+    elapsed = state.rendezvous.record_shortage(Shortage.READY_WORKERS, state.now)
+    timeout = state.spec.timeouts.start
+    if elapsed >= timeout:
+        state.rendezvous.reset_start_timeout(state.now)
+        raise StartTimeoutError(_describe_start_timeout(state, elapsed))
+    state.output.wake_at(state.now + timeout - elapsed)
+    _log_waiting(state, seconds_left=timeout - elapsed)
+
+
+def _wait_for_capacity(state: CoordinatorState) -> None:
+    """Keep waiting for Ray to place bundles, renew the placement groups, or raise `CapacityTimeoutError`."""
+    rendezvous = state.rendezvous
+    cluster = state.cluster
+    elapsed = rendezvous.record_shortage(Shortage.CAPACITY, state.now)
+    timeout = _placement_timeout(state, elapsed)
+    if exclusion.excluded_nodes(state):
+        state.output.wake_at(rendezvous.shortage_began_at + exclusion.REPLACEMENT_WAIT_SECONDS)
+    if elapsed >= timeout:
+        raise CapacityTimeoutError(_describe_capacity_timeout(state, elapsed))
+
+    has_resources = cluster.reserved or cluster.workers
+    if has_resources and not rendezvous.renewed:
+        if any(_has_stuck_bundles(state, cluster.nodes[node_id]) for node_id in cluster.draining_nodes):
+            _renew_placement_groups(state, "a node is being drained")
+            return
+        fraction = CONTENDED_RENEWAL_FRACTION if state.placement.others_waiting else RENEWAL_FRACTION
+        renew_after = timeout * fraction
+        if elapsed >= renew_after:
+            _renew_placement_groups(state, f"no capacity after {elapsed:.0f} s")
+            return
+        state.output.wake_at(state.now + renew_after - elapsed)
+
+    state.output.wake_at(state.now + timeout - elapsed)
+    _log_waiting(state, seconds_left=timeout - elapsed)
+
+
+def _has_stuck_bundles(state: CoordinatorState, node: Node) -> bool:
+    """Return whether a draining node has bundles and isn't about to terminate.
+
+    Ray places the bundles elsewhere only after the node has terminated.
+    """
+    if not node.bundles:
+        return False
+    tolerance = max(TERMINATION_TOLERANCE_SECONDS, state.spec.timeouts.stop)
+    return node.terminates_at is None or abs(node.terminates_at - state.now) > tolerance
+
+
+def _placement_timeout(state: CoordinatorState, elapsed: float) -> float:
+    """Return how many seconds the rendezvous may wait for capacity in total, including the `elapsed` seconds.
+
+    If the cluster is too small and has no autoscaler, a long wait is pointless, so the default timeout is shortened.
+    This applies only before the first generation. Later, the cluster may be missing a node that will come back.
+    """
+    timeouts = state.spec.timeouts
+    capacity = state.placement.capacity
+    may_shorten = timeouts.placement is None and state.generation.number == 0
+    if may_shorten and capacity is not None and not capacity.enough and capacity.growth is not Growth.MANAGED:
+        join_seconds = NODE_JOIN_SECONDS if capacity.growth is Growth.BY_HAND else LOCAL_REGISTRATION_SECONDS
+        deadline = capacity.at + join_seconds
+        return elapsed + max(0.0, deadline - state.now)
+    return max(timeouts.longest_placement, PLACEMENT_FLOOR_SECONDS)
+
+
+def _renew_placement_groups(state: CoordinatorState, reason: str) -> None:
+    """Release all placement groups, and schedule a new request for the minimum group."""
+    state.rendezvous.record_renewal(state.now)
+    extra_pause = (MAX_RENEWAL_PAUSE_SECONDS - MIN_RENEWAL_PAUSE_SECONDS) * jitter(state.spec.run_id)
+    retry_at = state.now + MIN_RENEWAL_PAUSE_SECONDS + extra_pause
+    state.placement.schedule_retry(retry_at)
+    state.output.wake_at(retry_at)
+    state.release_all()
+    state.log(f"{reason}: releasing all resources and requesting them again", Level.WARNING, shortage=True)
+
+
+# -- messages --------------------------------------------------------------------------------------------------------
 
 
 def log_forming(state: CoordinatorState) -> None:
-    """Periodically log how many ranks have not joined yet."""
+    """Periodically log how many ranks have joined the process group."""
     generation = state.generation
-    waiting = f"{generation.world_size - generation.joined} of {generation.world_size} ranks"
-    _remind(state, generation.reminder, f"forming generation {generation.number}: {waiting} have not joined yet")
+    message = f"forming generation {generation.number}: {generation.joined}/{generation.world_size} ranks joined"
+    _log_if_due(state, generation.reminder, message)
 
 
-def _log_waiting(state: CoordinatorState, room: int, left: float) -> None:
-    rendezvous, wanted = state.rendezvous, state.spec.bounds.min_units
-    if state.now < rendezvous.reminder.due_at:
-        state.output.wake_at(rendezvous.reminder.due_at)
+def _log_waiting(state: CoordinatorState, *, seconds_left: float) -> None:
+    """Periodically log why the rendezvous is waiting."""
+    reminder = state.rendezvous.reminder
+    if state.now < reminder.due_at:  # Building the message is too expensive to do for every event.
+        state.output.wake_at(reminder.due_at)
         return
-    if rendezvous.shortage is Shortage.ROOM and not rendezvous.reminder.count and (too_small := _too_small(state)):
-        text = too_small
-    elif rendezvous.shortage is Shortage.ROOM:
-        each = describe_resources(state.spec.bundle_resources)
-        text = f"waiting for room: {room} of {wanted} bundles of {each} can be used"
+
+    is_first_message = reminder.count == 0
+    lacks_capacity = state.rendezvous.shortage is Shortage.CAPACITY
+    if not lacks_capacity:
+        message = f"waiting for workers: {_describe_starting_workers(state, with_hint=not is_first_message)}"
+    elif is_first_message and _cluster_is_too_small(state):
+        message = _describe_small_cluster(state)
     else:
-        spares = [
-            slot.spare for bundle in state.cluster.bundles() for slot in bundle.slots if slot.spare and bundle.placed
-        ]
-        nodes = len({spare.slot.bundle.node for spare in spares})
-        ready = sum(spare.state is WorkerState.READY for spare in spares)
-        processes = f"{len(spares)} process{'es'[: 2 * (len(spares) != 1)]}"
-        text = f"starting {processes} on {nodes} node{'s'[: nodes != 1]}: {ready} of them are ready"
-        if any(spare.imported_as and spare.state is WorkerState.WARMING for spare in spares):
-            text += ", and spares are still importing the program's libraries"
-        late = [spare for spare in spares if spare.state is not WorkerState.READY]
-        if rendezvous.reminder.count and late and late[0].process:
-            text += f" (process {late[0].process.pid} on node {short_id(late[0].node)} isn't)"
-        elif rendezvous.reminder.count:  # Ray 2.60 retries without reporting errors
-            text += " (if Ray can't start raylaunch's agent, the reason is in raylet.err in Ray's logs on that node)"
-    _remind(
-        state, rendezvous.reminder, f"{text}; gives up in {left:.0f} s", shortage=rendezvous.shortage is Shortage.ROOM
-    )
+        message = f"waiting for capacity: {_describe_available_bundles(state)}"
+    _log_if_due(state, reminder, f"{message} (timeout in {seconds_left:.0f} s)", shortage=lacks_capacity)
 
 
-def _remind(state: CoordinatorState, reminder: Reminder, text: str, *, shortage: bool = False) -> None:
+def _log_if_due(state: CoordinatorState, reminder: Reminder, message: str, *, shortage: bool = False) -> None:
     if reminder.fire(state.now):
-        state.log(text, Level.WARNING, shortage=shortage)
+        state.log(message, Level.WARNING, shortage=shortage)
     state.output.wake_at(reminder.due_at)
 
 
-def _describe_unready(bundle: Bundle) -> str:
-    states = [slot.spare.state.value if slot.spare else "not started" for slot in bundle.slots]
-    return f"a worker on node {bundle.node[:8]} is {', '.join(sorted(set(states) - {'ready'}))}"
+def _describe_starting_workers(state: CoordinatorState, *, with_hint: bool) -> str:
+    """Describe how many workers are ready, optionally with a hint about where to look for the problem."""
+    workers = [slot.spare for slot in state.cluster.slots() if slot.spare is not None and slot.bundle.placed]
+    late_workers = [worker for worker in workers if worker.state is not WorkerState.READY]
+    ready_count = len(workers) - len(late_workers)
+    node_count = len({worker.slot.bundle.node for worker in workers})
+
+    text = f"{ready_count}/{len(workers)} ready on {plural(node_count, 'node')}"
+    if any(worker.imported_as and worker.state is WorkerState.WARMING for worker in workers):
+        text += "; spares are still importing the program's libraries"
+    if not with_hint:
+        return text
+    if late_workers and late_workers[0].process:
+        return f"{text}; process {late_workers[0].process.pid} on node {short_id(late_workers[0].node)} isn't ready"
+    # Ray 2.60 retries a failing start without reporting the error.
+    return f"{text}; if Ray can't start raylaunch's agent, the reason is in raylet.err in Ray's logs on that node"
+
+
+def _describe_available_bundles(state: CoordinatorState) -> str:
+    resources = describe_resources(state.spec.bundle_resources)
+    return f"{_available_bundle_count(state)}/{state.spec.bounds.min_units} bundles of {resources} available"
+
+
+def _cluster_is_too_small(state: CoordinatorState) -> bool:
+    """Return whether the cluster is known to be too small for the run's minimum size, even without other jobs."""
+    return state.placement.capacity is not None and not state.placement.capacity.enough
+
+
+def _describe_small_cluster(state: CoordinatorState) -> str:
+    """Explain that the cluster is too small for the run, and what the user can do about it."""
+    spec = state.spec
+    if state.cluster.unhealthy_nodes:
+        subject = "the cluster without its unhealthy nodes"
+    elif spec.exclude_nodes:
+        subject = "the cluster without exclude_nodes"
+    else:
+        subject = "the cluster"
+    if spec.label_selector:
+        subject += f", counting only nodes with the labels {spec.label_selector},"
+
+    per_node = f" ({spec.bounds.unit} on each node)" if spec.bounds.unit > 1 else ""
+    return (
+        f"{subject} is too small for {spec.bounds.min_workers} workers{per_node} with"
+        f" {describe_resources(spec.resources_per_worker)} each, even when nothing else runs there: ask for fewer"
+        " workers, let each reserve less (resources_per_worker, --resources-per-worker), or add nodes"
+    )
+
+
+def _describe_capacity_timeout(state: CoordinatorState, elapsed: float) -> str:
+    """Return the error message of a run that fails for lack of capacity."""
+    text = f"run {state.spec.run_id} failed"
+    if state.run.incidents.recovering:
+        text += f" after {state.run.incidents.recovering[-1].describe()}"
+    text += (
+        f": the cluster had no capacity for {state.spec.bounds.min_workers} workers for {elapsed:.0f} s"
+        f" (timeouts.placement, --rdzv-conf join_timeout): {_describe_available_bundles(state)}"
+    )
+    if _cluster_is_too_small(state):
+        text += f"; {_describe_small_cluster(state)}"
+
+    reasons = sorted(node.unhealthy_reason for node in state.cluster.nodes.values() if node.unhealthy_reason)
+    if reasons:
+        text += f"; not used: {'; '.join(reasons[:MAX_LISTED_NODES])}"
+    if len(reasons) > MAX_LISTED_NODES:
+        text += f"; and {len(reasons) - MAX_LISTED_NODES} more nodes"
+    if state.rendezvous.refusal:
+        text += f"; Ray: {state.rendezvous.refusal}"
+    return text
+
+
+def _describe_start_timeout(state: CoordinatorState, elapsed: float) -> str:
+    descriptions = {_describe_starting_bundle(bundle) for bundle in _bundles_in(state, BundleState.STARTING)}
+    details = "; ".join(sorted(descriptions)[:MAX_LISTED_NODES])
+    return f"not ready after {elapsed:.0f} s (timeouts.start, --start-timeout): {details}"
+
+
+def _describe_starting_bundle(bundle: Bundle) -> str:
+    worker_states = {slot.spare.state.value if slot.spare else "not started" for slot in bundle.slots}
+    worker_states.discard(WorkerState.READY.value)
+    return f"a worker on node {bundle.node[:8]} is {', '.join(sorted(worker_states))}"

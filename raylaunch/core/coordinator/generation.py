@@ -1,4 +1,7 @@
-"""State that lasts for one generation, or for the rendezvous before it."""
+"""The parts of the coordinator's state that last for one generation, or for the rendezvous that precedes it.
+
+`state.py` creates these objects. `formation.py` explains the rendezvous, and `scaling.py` explains planned changes.
+"""
 
 from __future__ import annotations
 
@@ -29,71 +32,82 @@ class Reminder:
 
 
 class Shortage(enum.Enum):
-    """Why a rendezvous has less than the minimum."""
+    """The reason why a rendezvous hasn't reached the run's minimum size."""
 
-    ROOM = enum.auto()  # too few usable bundles; limited by `timeouts.placement`
-    READY_WORKERS = enum.auto()  # enough bundles, but their workers are starting; limited by `timeouts.start`
+    #: Too few bundles are placed on healthy nodes. `timeouts.placement` applies.
+    CAPACITY = enum.auto()
+    #: There are enough bundles, but their workers are still starting. `timeouts.start` applies.
+    READY_WORKERS = enum.auto()
 
 
 class Rendezvous:
     """The wait for enough ready spares to form a generation."""
 
-    def __init__(self, began_at: float, expected: int = 0) -> None:
-        #: In the future during a backoff.
+    def __init__(self, began_at: float, expected_bundles: int = 0) -> None:
+        #: When the rendezvous began. During the backoff after a failure, this time lies in the future.
         self.began_at = began_at
-        #: After a planned change, the number of bundles to wait for so that the group doesn't shrink. Further bundles
-        #: get only `timeouts.last_call`, because training is interrupted.
-        self.expected = expected
-        #: When the minimum became ready, or None while it isn't.
+        #: The number of bundles that are worth waiting up to `timeouts.start` for. A planned change sets this, so that
+        #: slow workers don't make the run shrink. Further bundles get only the last call, because training is paused.
+        self.expected_bundles = expected_bundles
+        #: When enough bundles for the minimum size became ready, or None while too few are ready.
         self.minimum_ready_at: float | None = None
         self.shortage: Shortage | None = None
         self.shortage_began_at = 0.0
-        #: The accumulated seconds of each kind of shortage, without the current period.
-        self._waited = dict.fromkeys(Shortage, 0.0)
-        #: Whether all groups were released and requested again during this shortage of bundles.
+        #: The seconds spent in each kind of shortage before `shortage_began_at`.
+        self._waited_seconds = dict.fromkeys(Shortage, 0.0)
+        #: Whether all placement groups were released and requested again during this shortage of capacity.
         self.renewed = False
-        #: Ray's error message, if it has rejected the minimum group.
-        self.refusal = ""
+        #: Ray's error message, if Ray has rejected or removed the minimum group.
+        self.refusal: str | None = None
         self.growth_requested_at = -math.inf
-        self.reminder = Reminder(began_at + FIRST_REMINDER_SECONDS)
-        self._last_start_failure = ""
+        self.reminder = Reminder(due_at=began_at + FIRST_REMINDER_SECONDS)
+        self._last_start_failure: str | None = None
 
     def expect(self, bundles: int) -> None:
-        """Wait for at least this many bundles."""
-        self.expected = max(self.expected, bundles)
+        """Raise `expected_bundles` to at least the given number."""
+        self.expected_bundles = max(self.expected_bundles, bundles)
 
-    def reach_minimum(self, now: float) -> float:
-        """Record that the minimum is ready, and return when it became ready."""
+    def record_minimum_ready(self, now: float) -> float:
+        """Record that enough bundles for the minimum size are ready, and return the time since which they have been."""
         if self.minimum_ready_at is None:
-            self.record_shortage(None, now)
+            self.pause_timeouts(now)
             self.minimum_ready_at = now
         return self.minimum_ready_at
 
-    def record_shortage(self, shortage: Shortage | None, now: float) -> float:
-        """Record that less than the minimum is ready, and return the total duration of this kind of shortage.
+    def record_shortage(self, shortage: Shortage, now: float) -> float:
+        """Record why too few bundles are ready, and return the total seconds spent in this kind of shortage."""
+        self._set_shortage(shortage, now)
+        if shortage is Shortage.READY_WORKERS:
+            # There is enough capacity now, so a later shortage of capacity gets the full timeout again.
+            self._waited_seconds[Shortage.CAPACITY] = 0.0
+            self.renewed = False
+        return self._waited_seconds[shortage] + now - self.shortage_began_at
 
-        None stops the clock: no group is requested, so the time counts against no timeout.
-        """
+    def pause_timeouts(self, now: float) -> None:
+        """Stop counting time against the timeouts until the next call of `record_shortage`."""
+        self._set_shortage(None, now)
+
+    def _set_shortage(self, shortage: Shortage | None, now: float) -> None:
         self.minimum_ready_at = None
-        if shortage is not self.shortage:
-            if self.shortage is not None:
-                self._waited[self.shortage] += now - self.shortage_began_at
-            self.shortage, self.shortage_began_at = shortage, now
-        if shortage is Shortage.READY_WORKERS:  # a later shortage of bundles counts from zero
-            self._waited[Shortage.ROOM], self.renewed = 0.0, False
-        return 0.0 if shortage is None else self._waited[shortage] + now - self.shortage_began_at
+        if shortage is self.shortage:
+            return
+        if self.shortage is not None:
+            self._waited_seconds[self.shortage] += now - self.shortage_began_at
+        self.shortage = shortage
+        self.shortage_began_at = now
 
-    def restart_start_timeout(self, now: float) -> None:
+    def reset_start_timeout(self, now: float) -> None:
         """Give new workers the full `timeouts.start`."""
-        self._waited[Shortage.READY_WORKERS], self.shortage_began_at = 0.0, now
+        self._waited_seconds[Shortage.READY_WORKERS] = 0.0
+        self.shortage_began_at = now
 
     def record_renewal(self, now: float) -> None:
-        """Record that all groups were released, to be requested again."""
+        """Record that all placement groups were released in order to be requested again."""
         self.renewed = True
-        self.record_shortage(None, now)
+        self.pause_timeouts(now)
 
     def record_refusal(self, message: str) -> None:
-        """Record why the minimum's group is gone."""
+        """Record why Ray has rejected or removed the minimum group."""
         self.refusal = message
 
     def record_growth_request(self, now: float) -> None:
@@ -102,8 +116,9 @@ class Rendezvous:
 
     def record_start_failure(self, description: str) -> bool:
         """Record why a worker failed to start, and return whether the reason differs from the last one."""
-        previous, self._last_start_failure = self._last_start_failure, description
-        return description != previous
+        is_new = description != self._last_start_failure
+        self._last_start_failure = description
+        return is_new
 
     def remind_now(self, now: float) -> None:
         """Restart the reminders, with the first one due now."""
@@ -112,26 +127,25 @@ class Rendezvous:
 
 @dataclass(slots=True, eq=False)
 class PlannedChange:
-    """A change of the running group, for growth or a drain, that waits for spares."""
+    """A restart for growth or for a drain, which is postponed until the spares are ready. `scaling.py` modifies it."""
 
     reason: str
-    #: The spares that were starting in occupied slots when the change was planned, and may still be.
-    awaited: set[int]
-    #: The end of the batching window, in which further new bundles can join the same restart.
+    #: The ids of the spares to wait for. They were starting beside running ranks when the change was planned.
+    awaited_spares: set[int]
+    #: Until this time, the change waits for further new bundles, so that a single restart can add them all.
     batch_until: float
-    #: When to stop waiting for `awaited`. A drain then proceeds without them, leaving the ranks half of the node's
-    #: remaining time to save. Before growth they are replaced.
+    #: When to stop waiting for the spares. A drain then proceeds without them, whereas growth replaces them.
     deadline: float
 
 
 @dataclass(slots=True, eq=False)
-class Leaving:
-    """A request that the ranks save and exit. Owned by `graceful_exit.py`."""
+class ExitRequest:
+    """A request that the ranks save a checkpoint and exit. `graceful_exit.py` modifies it."""
 
     reason: str
-    #: The seconds between SIGTERM and SIGKILL if the program ignores notices.
-    grace: float
-    #: When the ranks are killed. None: no limit yet.
+    #: The time between SIGTERM and SIGKILL, if the program ignores notices.
+    grace_seconds: float
+    #: When the remaining ranks are killed. This is None until a rank has exited or has ignored the notice.
     deadline: float | None = None
 
 
@@ -139,41 +153,49 @@ class Leaving:
 class Generation:
     """One process group, from the promotion of its ranks until it is fenced."""
 
-    #: 0 before the first generation.
+    #: Generations count from 1. The number is 0 until the first generation begins.
     number: int = 0
     world_size: int = 0
     num_nodes: int = 0
     promoted_at: float = 0.0
-    #: When all ranks had joined, or None.
+    #: When the last rank joined the process group, or None if some ranks haven't joined.
     formed_at: float | None = None
-    #: When a rank first finished a step, or None. It may be known before `formed_at`, or after the generation's end.
+    #: When a rank first finished a step, or None if no step was reported. The report may arrive before all ranks
+    #: are known to have joined, or after the generation has ended.
     first_step_at: float | None = None
 
     # The remaining fields apply only while the generation is live.
     #: Worker ids by rank.
     members: dict[int, int] = field(default_factory=dict)
-    #: For the wait until all ranks have joined, and then for the first step.
+    #: Schedules the log messages while the run waits for the ranks to join, and later for their first step.
     reminder: Reminder = field(default_factory=lambda: Reminder(math.inf))
     #: The number of ranks that have joined, and the number whose return values the driver has collected.
     joined: int = 0
     collected: int = 0
-    #: The earliest time at which `spares.py` looks for missing spares again. None: no spare is missing.
+    #: The earliest time at which `spares.py` prepares further spares, or None if no spares are needed.
     spares_due_at: float | None = None
     plan: PlannedChange | None = None
-    leaving: Leaving | None = None
+    exit_request: ExitRequest | None = None
+    #: Whether a rank has received a notice without ever having called `Context.between_steps`.
     ignores_notices: bool = False
     plugins: PluginState = field(default_factory=PluginState)
-    _warnings: set[str] = field(default_factory=set)
+    _warned_topics: set[str] = field(default_factory=set)
 
     @property
     def exiting(self) -> bool:
         """Whether the ranks are expected to exit, in which case an exit isn't a failure."""
-        return self.leaving is not None and self.leaving.deadline is not None
+        return self.exit_request is not None and self.exit_request.deadline is not None
 
-    def ended(self) -> Generation:
-        """Return what remains of this generation after it is fenced."""
-        times = self.promoted_at, self.formed_at, self.first_step_at
-        return Generation(self.number, self.world_size, self.num_nodes, *times)
+    def summary(self) -> Generation:
+        """Return a copy with only those fields that remain meaningful after the generation has ended."""
+        return Generation(
+            number=self.number,
+            world_size=self.world_size,
+            num_nodes=self.num_nodes,
+            promoted_at=self.promoted_at,
+            formed_at=self.formed_at,
+            first_step_at=self.first_step_at,
+        )
 
     def record_joined(self) -> None:
         """Count a rank that has joined the process group."""
@@ -181,40 +203,45 @@ class Generation:
 
     def record_formed(self, now: float) -> None:
         """Record that all ranks have joined."""
-        self.formed_at, self.reminder = now, Reminder(now + FIRST_REMINDER_SECONDS)
+        self.formed_at = now
+        self.reminder = Reminder(due_at=now + FIRST_REMINDER_SECONDS)
 
     def record_first_step(self, at: float) -> None:
-        """Record that the program has set itself up, and trains."""
+        """Record when a rank finished the generation's first step."""
         self.first_step_at = at
 
     def record_collected(self) -> None:
         """Count a return value that the driver has received."""
         self.collected += 1
 
-    def record_ignored_notice(self) -> bool:
-        """Record that the program ignores notices, and return whether that is new."""
-        known, self.ignores_notices = self.ignores_notices, True
-        return not known
+    def record_ignored_notice(self) -> None:
+        """Record that the program ignores notices."""
+        self.ignores_notices = True
 
     def first_warning(self, topic: str) -> bool:
-        """Return True once per topic, so that a warning isn't repeated within a generation."""
-        first = topic not in self._warnings
-        self._warnings.add(topic)
-        return first
+        """Record a warning on the given topic, and return whether it is the first such warning in this generation."""
+        is_first = topic not in self._warned_topics
+        self._warned_topics.add(topic)
+        return is_first
 
     def schedule_spares(self, at: float | None) -> None:
-        """Set `spares_due_at`."""
+        """Set when to prepare further spares. Passing None means that no spares are needed."""
         self.spares_due_at = at
 
-    def plan_change(self, plan: PlannedChange | None) -> None:
-        """Set or drop the planned change."""
+    def plan_change(self, plan: PlannedChange) -> None:
+        """Record a planned change."""
         self.plan = plan
 
-    def begin_leaving(self, reason: str, grace: float) -> Leaving:
-        """Record that the ranks are asked to leave."""
-        self.leaving = Leaving(reason, grace)
-        return self.leaving
+    def drop_plan(self) -> None:
+        """Discard the planned change, if there is one."""
+        self.plan = None
+
+    def record_exit_request(self, reason: str, *, grace_seconds: float) -> ExitRequest:
+        """Record that the ranks are asked to exit, and return the request."""
+        self.exit_request = ExitRequest(reason=reason, grace_seconds=grace_seconds)
+        return self.exit_request
 
     def cancel_change(self) -> None:
-        """Drop the planned change and the request to leave, so that both are decided again."""
-        self.plan = self.leaving = None
+        """Discard the planned change and the exit request, so that `scaling.py` decides on both again."""
+        self.plan = None
+        self.exit_request = None

@@ -1,107 +1,133 @@
-"""Graceful exit of a running generation before a planned change, without losing steps.
+"""Asks the ranks to save a checkpoint and exit, so that a planned change or a stop loses no steps.
 
-The ranks receive a notice. Programs that poll for notices (`Context.between_steps`) save a checkpoint and return, all
-after the same step. There is no timeout, because a step or a checkpoint may take minutes. Other programs get SIGTERM
-before a drain or a stop, on which many frameworks save a checkpoint. If a signal has stopped the launcher, they
-get that one instead. Before growth they are killed.
+`request_exit` sends the ranks a *notice*. What happens next depends on the program:
+
+- A program that calls `Context.between_steps` finds the notice there. All ranks save after the same step, and return.
+  A planned change sets no timeout for this, because a step or a checkpoint may take minutes.
+- For any other program, the agents report that the notice was ignored. Before a drain or a stop, the ranks then
+  receive SIGTERM, on which many frameworks save a checkpoint. If the stop was caused by a signal to the driver, the
+  ranks receive that signal instead. Before growth, the ranks are killed immediately.
+
+A notice can also ask the ranks to save a checkpoint and keep training.
 """
 
 from __future__ import annotations
 
-from raylaunch.core.coordinator.cluster_state import Worker, WorkerState
+from raylaunch.core.coordinator.cluster_state import BUSY_STATES, Worker, WorkerState
 from raylaunch.core.coordinator.state import CoordinatorState
 from raylaunch.core.protocol.commands import Level, Notify, StopWorkers
 
-#: The grace period of the other ranks after the first one has left. All have saved by then.
-LEAVE_SECONDS = 10.0
+#: How long the remaining ranks may take to exit after the first rank has exited. All ranks have saved by then.
+EXIT_SECONDS = 10.0
 
 
-def announce(state: CoordinatorState, reason: str, *, leaves: bool, seconds: float | None = None) -> None:
-    """Send a notice to all running ranks."""
-    running = _running(state)
-    if running:
+def send_notice(state: CoordinatorState, reason: str, *, then_exit: bool, seconds: float | None = None) -> None:
+    """Ask all running ranks to save a checkpoint. `seconds` is the time that they have left, if it is known."""
+    worker_ids = _running_worker_ids(state)
+    if worker_ids:
         state.output.add(
             Notify(
-                workers=running,
+                workers=worker_ids,
                 generation=state.generation.number,
-                number=state.next_notice(),
+                number=state.next_notice_number(),
                 reason=reason,
-                leaves=leaves,
+                leaves=then_exit,
                 seconds=seconds,
             )
         )
 
 
 def deliver_save_request(state: CoordinatorState) -> None:
-    """Deliver the run's save request, unless it has expired or the ranks are about to leave."""
+    """Send the run's `SaveRequest` to the ranks, unless it has expired or the ranks were already asked to exit."""
     request = state.run.save_request
-    if request is not None and state.generation.leaving is None and request.deliver(state.now):
-        announce(state, request.reason, leaves=False)
-
-
-def begin(state: CoordinatorState, reason: str, *, graceful: bool, seconds: float | None = None) -> None:
-    """Ask all ranks to leave.
-
-    If they ignore notices and `graceful` is set, they get SIGTERM with a grace period of `seconds` or `timeouts.stop`.
-    """
-    state.generation.begin_leaving(reason, (seconds or state.spec.timeouts.stop) if graceful else 0.0)
-    announce(state, reason, leaves=True, seconds=seconds)
-
-
-def ignored(state: CoordinatorState) -> None:
-    """Terminate the ranks of a program that ignores notices."""
-    leaving = state.generation.leaving
-    assert leaving is not None
-    if state.run.progress.steps.saved() is not None:
-        # The program has a State, so it is only still setting up after a restart. It finds the notice in its loop, and
-        # then writes the snapshot to storage. A signal would lose that snapshot.
+    if request is None or state.generation.exit_request is not None:
         return
-    if leaving.deadline is None:
-        leaving.deadline = state.now + leaving.grace
-        if leaving.grace:
-            state.output.add(StopWorkers(workers=_running(state), seconds=leaving.grace, signal=state.run.stop_signal))
+    if state.now < request.expires_at:
+        request.record_delivery(state.now)
+        send_notice(state, request.reason, then_exit=False)
+
+
+def request_exit(state: CoordinatorState, reason: str, *, signal_first: bool, seconds: float | None = None) -> None:
+    """Ask all ranks to save a checkpoint and exit.
+
+    Args:
+        state: The coordinator's state.
+        reason: The reason that the ranks see in the notice.
+        signal_first: Whether ranks that ignore the notice receive a signal and a grace period before they are killed.
+        seconds: The time that the ranks have left, if it is known. The grace period defaults to `timeouts.stop`.
+    """
+    grace_seconds = 0.0
+    if signal_first:
+        grace_seconds = seconds or state.spec.timeouts.stop
+    state.generation.record_exit_request(reason, grace_seconds=grace_seconds)
+    send_notice(state, reason, then_exit=True, seconds=seconds)
+
+
+def handle_ignored_request(state: CoordinatorState) -> None:
+    """Terminate the ranks of a program that has ignored the request to exit."""
+    request = state.generation.exit_request
+    assert request is not None
+    if state.run.progress.steps.saved() is not None:
+        # A program that uses State does check for notices, so it must still be setting up after a restart. Its loop
+        # will find the notice, and write the snapshot to storage. A signal would lose that snapshot.
+        return
+    if request.deadline is not None:
+        return
+
+    request.deadline = state.now + request.grace_seconds
+    if request.grace_seconds:
+        worker_ids = _running_worker_ids(state)
+        state.output.add(StopWorkers(workers=worker_ids, seconds=request.grace_seconds, signal=state.run.stop_signal))
 
 
 def warn_about_unsaved_steps(state: CoordinatorState) -> None:
-    """Tell the user if a stop between two generations loses steps that a State has only in memory."""
+    """Tell the user if a stop between two generations loses a snapshot that is newer than the last checkpoint."""
     saved = state.run.progress.steps.saved()
-    if saved is None or saved.snapshot_step is None or saved.snapshot_step <= (saved.checkpoint_step or 0):
+    if saved is None or saved.snapshot_step is None:
         return
-    state.log(
-        f"no ranks are running that could write the snapshot of step {saved.snapshot_step} to storage, so the next run"
-        f" continues from step {saved.checkpoint_step or 0}",
-        Level.WARNING,
-    )
+    checkpoint_step = saved.checkpoint_step or 0
+    if saved.snapshot_step > checkpoint_step:
+        state.log(
+            f"no ranks are running that could write the snapshot of step {saved.snapshot_step} to storage, so the next"
+            f" run continues from step {checkpoint_step}",
+            Level.WARNING,
+        )
 
 
-def joined_late(state: CoordinatorState, worker: Worker) -> None:
-    """Stop a rank that has joined after the stop began: with a notice, or a signal if the program ignores notices."""
-    seconds = max(0.0, state.run.stop_deadline - state.now)
-    leaving = state.generation.leaving
-    if leaving is not None and leaving.deadline is None:
-        announce(state, leaving.reason, leaves=True, seconds=seconds)
+def stop_late_rank(state: CoordinatorState, worker: Worker) -> None:
+    """Stop a rank that has joined the process group after the stop began, and so has missed the notice.
+
+    The notice is repeated, unless the other ranks are already exiting. In that case, the rank receives a signal.
+    """
+    seconds_left = max(0.0, state.run.stop_deadline - state.now)
+    request = state.generation.exit_request
+    if request is not None and request.deadline is None:
+        send_notice(state, request.reason, then_exit=True, seconds=seconds_left)
     else:
-        state.output.add(StopWorkers(workers=(worker.id,), seconds=seconds, signal=state.run.stop_signal))
+        state.output.add(StopWorkers(workers=(worker.id,), seconds=seconds_left, signal=state.run.stop_signal))
 
 
-def left(state: CoordinatorState) -> None:
-    """Record that a rank has left. All ranks have saved by then, so the others get only `LEAVE_SECONDS`."""
-    leaving = state.generation.leaving or state.generation.begin_leaving("the ranks have left", 0.0)
-    leaving.deadline = leaving.deadline or state.now + LEAVE_SECONDS
+def record_rank_exit(state: CoordinatorState) -> None:
+    """Record that a rank has exited on request, which starts the deadline for the other ranks."""
+    request = state.generation.exit_request
+    if request is None:  # The request was cancelled, but the ranks had already received its notice.
+        request = state.generation.record_exit_request("the ranks have exited", grace_seconds=0.0)
+    if not request.deadline:
+        request.deadline = state.now + EXIT_SECONDS
 
 
-def have_left(state: CoordinatorState) -> bool:
-    """Return whether all ranks have left, or their grace period has expired."""
-    leaving = state.generation.leaving
-    assert leaving is not None
-    if leaving.deadline is None:  # no rank has left yet; any that returned has finished training
+def poll_completion(state: CoordinatorState) -> bool:
+    """Return whether all ranks have exited or their deadline has passed. Request a `Tick` for a future deadline."""
+    request = state.generation.exit_request
+    assert request is not None
+    if request.deadline is None:  # No rank has exited on request. Any rank that has returned has finished training.
         return False
-    if all(worker.state not in (WorkerState.JOINING, WorkerState.RUNNING) for worker in state.members()):
-        return True
-    if state.now < leaving.deadline:
-        state.output.wake_at(leaving.deadline)
-    return state.now >= leaving.deadline
+    ranks_remain = any(worker.state in BUSY_STATES for worker in state.members())
+    if ranks_remain and state.now < request.deadline:
+        state.output.wake_at(request.deadline)
+        return False
+    return True
 
 
-def _running(state: CoordinatorState) -> tuple[int, ...]:
+def _running_worker_ids(state: CoordinatorState) -> tuple[int, ...]:
     return tuple(worker.id for worker in state.members() if worker.state is WorkerState.RUNNING)

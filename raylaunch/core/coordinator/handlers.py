@@ -1,8 +1,11 @@
-"""One handler per event. A handler records the event in the state.
+"""The event handlers, which record events in the coordinator's state.
 
-`transitions.py` decides what to do next, except that a request to start or stop, and a failure, change the phase
-immediately. A handler looks at the phase where the event's meaning depends on it: for example, a rank's exit is no
-failure while the run is stopping. An event about something that has already ended is late and changes nothing.
+`Coordinator.handle` calls one handler for each event. Most handlers only update the state, and leave the next step to
+`transitions.py`. The exceptions are failures and requests to start or stop, which change the phase immediately.
+
+Events can be repeated, can overtake each other, and can concern a worker or a generation that no longer exists. So most
+handlers first check that the event still applies. Some also look at the phase. For example, the exit of a rank isn't
+a failure while the run is stopping.
 """
 
 from __future__ import annotations
@@ -19,428 +22,548 @@ from raylaunch.core.coordinator import (
     spares,
     startup_failures,
 )
-from raylaunch.core.coordinator.cluster_state import MEMBER_STATES, Bundle, Worker, WorkerState
+from raylaunch.core.coordinator.cluster_state import MEMBER_STATES, PREPARING_STATES, Bundle, Worker, WorkerState
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
-from raylaunch.core.protocol import events as e
+from raylaunch.core.protocol import events
 from raylaunch.core.protocol.commands import CollectResult, Level, Outcome, Process
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.options import RunSpec
+from raylaunch.text import plural
 
-#: Ranks that can't reach the coordinator's node exit after `timeouts.unreachable`. The others wait this much longer
-#: before they re-form, because both sides poll at least once a second.
+#: An agent that can't reach the coordinator's node kills its ranks after `timeouts.unreachable`. The coordinator waits
+#: this much longer before it replaces those ranks, because the two sides may notice the outage up to a second apart.
 FENCE_SECONDS = 1.0
-#: A node that has been unreachable for this long becomes the root cause of its peers' connection errors.
+#: Once a node has been unreachable for this long, it is taken as the root cause of connection errors on other nodes.
 SUSPECT_SECONDS = 1.0
+#: The delay before the minimum group is requested again, after Ray has rejected or removed it.
+PLACEMENT_RETRY_SECONDS = 1.0
 
 
-def hold_requested(state: CoordinatorState, event: e.HoldRequested) -> None:
-    state.output.explain(f"{_size_range(event.spec)} workers are to be reserved")
-    state.reserve(event.spec, held=True)
+# -- requests from the user ------------------------------------------------------------------------------------------
+
+
+def hold_requested(state: CoordinatorState, event: events.HoldRequested) -> None:
+    """Reserve resources for a launcher, which is then idle until its first run."""
+    state.output.explain(f"reserving {_describe_size(event.spec)} workers")
+    state.reserve(event.spec, for_launcher=True)
     state.enter(Phase.HELD)
 
 
-def run_requested(state: CoordinatorState, event: e.RunRequested) -> None:
-    state.output.explain(f"a run of {_size_range(event.spec)} workers was requested")
+def run_requested(state: CoordinatorState, event: events.RunRequested) -> None:
+    """Begin a run. The run reserves its own resources, unless it belongs to a launcher."""
+    state.output.explain(f"a run of {_describe_size(event.spec)} workers was requested")
     if state.phase is Phase.NEW:
-        state.reserve(event.spec, held=False)
+        state.reserve(event.spec, for_launcher=False)
         state.begin_run(event.spec, ray_start_seconds=event.ray_start_seconds)
-        return state.enter(Phase.RENDEZVOUS)
+        state.enter(Phase.RENDEZVOUS)
+        return
+
     for incident in tuple(state.run.incidents.open):
         failures.settle(state, incident)
     state.begin_run(event.spec, ray_start_seconds=event.ray_start_seconds)
-    exclusion.readmit(state, exclusion.excluded(state), "another run begins")
-    if not state.cluster.groups and state.placement.retry_at is None:  # the previous run released its groups: no room
+    exclusion.readmit(state, exclusion.excluded_nodes(state), reason="another run begins")
+    if not state.cluster.groups and state.placement.retry_at is None:
+        # The previous run failed for lack of capacity, and released the launcher's placement groups.
         state.placement.schedule_retry(state.now)
-    return failures.prepare_next(state)
+    failures.prepare_next_generation(state)
 
 
-def bundles_placed(state: CoordinatorState, event: e.BundlesPlaced) -> None:
-    group = state.cluster.groups.get(event.group)
+def stop_requested(state: CoordinatorState, event: events.StopRequested) -> None:
+    """Stop the run. Live ranks get time to save a checkpoint, unless this is the second request."""
+    if state.phase is Phase.HELD:
+        state.output.ignore("no run is active")
+    elif state.phase is Phase.SETTLING:
+        assert state.run.incidents.newest is not None
+        state.run.incidents.newest.close_window(state.now)
+    elif state.phase in (Phase.FORMING, Phase.RUNNING):
+        _begin_stopping(state, event)
+    else:
+        graceful_exit.warn_about_unsaved_steps(state)
+        failures.finish_run(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {event.reason}")
+
+
+def _begin_stopping(state: CoordinatorState, event: events.StopRequested) -> None:
+    """Enter `Phase.STOPPING`, and ask the ranks to exit."""
+    timeout = state.spec.timeouts.stop
+    if state.phase is Phase.FORMING:
+        failures.collect_early_results(state)
+    state.enter(Phase.STOPPING)
+    state.run.stop(event.reason, deadline=state.now + timeout, signal=event.signal)
+    if not state.keeps_groups:
+        failures.kill_spares(state)
+    state.log(f"stopping: {event.reason}; the workers have {timeout:g} s to exit", Level.WARNING)
+
+    # Ranks that are already exiting must not receive a second SIGTERM while they save.
+    if not state.generation.exiting:
+        graceful_exit.request_exit(state, f"the run is stopped: {event.reason}", signal_first=True, seconds=timeout)
+
+
+def release_requested(state: CoordinatorState, event: events.ReleaseRequested) -> None:
+    """Close a launcher. If a run is active, stop the run first."""
+    if state.phase is Phase.HELD:
+        failures.release_launcher(state, event.reason)
+        return
+
+    state.close_launcher()
+    if state.phase in (Phase.STOPPING, Phase.SETTLING):
+        failures.kill_spares(state)  # The run is about to end, which releases everything else.
+    else:
+        stop_requested(state, events.StopRequested(at=state.now, reason=event.reason))
+
+
+def _describe_size(spec: RunSpec) -> str:
+    """Return the allowed numbers of workers as text, such as "4", "2 to 8" or "2 or 4"."""
+    if spec.world_sizes:
+        return " or ".join(map(str, spec.world_sizes))
+    if spec.bounds.min_workers == spec.bounds.max_workers:
+        return str(spec.bounds.min_workers)
+    return f"{spec.bounds.min_workers} to {spec.bounds.max_workers}"
+
+
+# -- placement groups ------------------------------------------------------------------------------------------------
+
+
+def bundles_placed(state: CoordinatorState, event: events.BundlesPlaced) -> None:
+    """Record where Ray has placed a placement group, and start a worker in each of its empty slots."""
+    cluster = state.cluster
+    group = cluster.groups.get(event.group)
     if group is None:
-        return state.output.ignore("the group was released")
-    if state.phase in (Phase.STOPPING, Phase.SETTLING) and not state.held:
-        return state.output.explain("the run is about to end")
-    for bundle, node in zip(group.bundles, event.nodes, strict=True):
+        state.output.ignore("the placement group was released")
+        return
+    if state.phase in (Phase.STOPPING, Phase.SETTLING) and not state.keeps_groups:
+        state.output.explain("the run is about to end")
+        return
+
+    for bundle, node_id in zip(group.bundles, event.nodes, strict=True):
         if not bundle.placed:
-            state.cluster.place(bundle, node)
-    forget_bundles(state, [bundle for bundle in group.bundles if bundle.node in state.cluster.dead])
-    # Not for each growth bundle: that would be quadratic.
-    if not state.generation.members and (group.minimum or state.cluster.reserved == state.spec.bounds.max_units):
+            cluster.place(bundle, node_id)
+    _handle_lost_bundles(state, [bundle for bundle in group.bundles if bundle.node in cluster.dead_nodes])
+
+    # Predicting the ranks after every single growth group would take quadratic time.
+    reached_min_or_max = group.minimum or cluster.reserved == state.spec.bounds.max_units
+    if reached_min_or_max and not state.generation.members:
         formation.predict_ranks(state)
-    for bundle in group.bundles if group.id in state.cluster.groups else ():
-        for slot in bundle.slots:
-            if bundle.placed and slot.spare is None and slot.member is None:
-                state.start_worker(slot)
-    state.output.explain(f"group {group.id} is placed on {len(set(event.nodes))} nodes")
-    return None
+
+    if group.id in cluster.groups:  # A growth group on a dead node was released above.
+        for bundle in group.bundles:
+            for slot in bundle.slots:
+                if bundle.placed and slot.spare is None and slot.member is None:
+                    state.start_worker(slot)
+    state.output.explain(f"placement group {group.id} is placed on {plural(len(set(event.nodes)), 'node')}")
 
 
-def bundles_lost(state: CoordinatorState, event: e.BundlesLost) -> None:
+def bundles_lost(state: CoordinatorState, event: events.BundlesLost) -> None:
+    """Handle a placement group that Ray has rejected or removed. The minimum group is requested again."""
     group = state.cluster.groups.get(event.group)
     if group is None:
-        return state.output.ignore("the group was released")
+        state.output.ignore("the placement group was released")
+        return
+
     ending = Ending(EndKind.KILLED, message=f"its placement group is gone: {event.reason}")
-    for slot in [slot for bundle in group.bundles for slot in bundle.slots]:
-        if slot.member is not None:
-            failures.member_ended(state, slot.member, ending)
+    for bundle in group.bundles:
+        for slot in bundle.slots:
+            if slot.member is not None:
+                failures.handle_rank_exit(state, slot.member, ending)
+
     if event.group in state.cluster.groups:
         state.release_groups([group])
-        state.output.explain(f"group {group.id} is gone: {event.reason}")
+        state.output.explain(f"placement group {group.id} is gone: {event.reason}")
         if group.minimum:
             state.rendezvous.record_refusal(event.reason)
-            state.placement.schedule_retry(state.now + 1.0)
-    return None
+            state.placement.schedule_retry(state.now + PLACEMENT_RETRY_SECONDS)
 
 
-def worker_started(state: CoordinatorState, event: e.WorkerStarted) -> None:
-    worker = _spare(state, event.worker, WorkerState.STARTING)
+def others_waiting(state: CoordinatorState, event: events.OthersWaiting) -> None:
+    """Record whether other jobs are waiting for resources. While they are, the run requests no growth."""
+    state.placement.record_others_waiting(event)
+    if state.phase is Phase.RUNNING:
+        scaling.log_blocked_growth(state)
+
+
+def cluster_measured(state: CoordinatorState, event: events.ClusterMeasured) -> None:
+    """Record the cluster's size. If the cluster turns out to be too small, the rendezvous logs this immediately."""
+    previous_capacity = state.placement.capacity
+    seemed_large_enough = previous_capacity is None or previous_capacity.enough
+    state.placement.record_capacity(event)
+    if state.phase is Phase.RENDEZVOUS and seemed_large_enough and not event.enough:
+        state.rendezvous.remind_now(state.now)
+
+
+def _handle_lost_bundles(state: CoordinatorState, bundles: list[Bundle]) -> None:
+    """Handle bundles whose node has died.
+
+    Growth groups are released. Bundles of the minimum group become pending, because Ray places them again by itself.
+    """
+    for bundle in bundles:
+        state.kill([slot.spare for slot in bundle.slots if slot.spare is not None])
+        if bundle.group.minimum:
+            state.cluster.mark_lost(bundle)
+            for slot in bundle.slots:
+                state.cluster.set_due(slot, state.now + startup_failures.RETRY_SECONDS[0])
+    state.release_groups([bundle.group for bundle in bundles if not bundle.group.minimum])
+
+
+# -- workers ---------------------------------------------------------------------------------------------------------
+
+
+def worker_started(state: CoordinatorState, event: events.WorkerStarted) -> None:
+    """Record a new worker's process, node and GPUs, and check that the node has the same versions as the driver."""
+    worker = _expect_worker(state, event.worker, WorkerState.STARTING)
     if worker is None:
         return
+    worker.node = event.node
+    worker.host = event.host
+    worker.process = Process(pid=event.pid, started=event.pid_started)
+    worker.own_devices = event.own_devices
+
     bundle = worker.slot.bundle
-    worker.node, worker.host = event.node, event.host
-    worker.process = Process(event.pid, event.pid_started)
-    bundle.devices, bundle.device_order, worker.own_devices = event.devices, event.device_order, event.own_devices
+    bundle.devices = event.devices
+    bundle.device_order = event.device_order
     if not bundle.placed or bundle.node != event.node:
         state.cluster.place(bundle, event.node)
     state.cluster.node(event.node).cpus = event.cpus
     state.cluster.set_state(worker, WorkerState.WARMING)
-    state.cluster.suspect(event.node, suspect=False)
+    state.cluster.set_suspect(event.node, suspect=False)
+
     mismatch = version_mismatch(state.spec.versions, event.versions)
     if mismatch:
-        ending = Ending(
-            EndKind.CANNOT_WORK,
-            error_type=UNHEALTHY,
-            message=f"node {short_id(event.node)} has {mismatch}",
-            fatal=True,
-        )
-        startup_failures.spare_failed(state, worker, ending)
-    elif worker.early_ready is not None:
-        worker_ready(state, worker.early_ready)
+        message = f"node {short_id(event.node)} has {mismatch}"
+        ending = Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, fatal=True)
+        startup_failures.handle_spare_failure(state, worker, ending)
+    elif worker.deferred_ready is not None:
+        worker_ready(state, worker.deferred_ready)
 
 
-def worker_ready(state: CoordinatorState, event: e.WorkerReady) -> None:
-    known = state.cluster.workers.get(event.worker)
-    if known is not None and known.state is WorkerState.STARTING:  # this event came before WorkerStarted
-        known.early_ready = event
+def version_mismatch(driver: Mapping[str, str], node: Mapping[str, str]) -> str:
+    """List the packages whose versions differ between the driver and a node. The text is empty if all match."""
+    mismatches = []
+    for name, driver_version in driver.items():
+        node_version = node.get(name, "none")
+        # The local part of torch's version, such as +cpu or +cu130, may differ.
+        if node_version.split("+")[0] != driver_version.split("+")[0]:
+            mismatches.append(f"{name} {node_version} where the driver has {driver_version}")
+    return ", ".join(mismatches)
+
+
+def worker_ready(state: CoordinatorState, event: events.WorkerReady) -> None:
+    """Record that a spare can be promoted, and begin its early imports if they are due."""
+    worker = state.cluster.workers.get(event.worker)
+    if worker is not None and worker.state is WorkerState.STARTING:  # This event has overtaken WorkerStarted.
+        worker.deferred_ready = event
         return
-    worker = _spare(state, event.worker, WorkerState.WARMING)
+
+    worker = _expect_worker(state, event.worker, WorkerState.WARMING)
     if worker is None:
         return
-    worker.port, worker.pinned = event.port, event.pinned
+    worker.port = event.port
+    worker.pinned = event.pinned
     if worker.runs_health_check:
         worker.slot.needs_health_check = False
-    worker.slot.failed = None
-    state.cluster.suspect(worker.node, suspect=False)
+    worker.slot.last_failed_start = None
+    state.cluster.set_suspect(worker.node, suspect=False)
     state.cluster.set_state(worker, WorkerState.READY)
+
     if spares.import_is_due(state, worker):
         spares.begin_import(state, worker)
 
 
-def worker_answered(state: CoordinatorState, event: e.WorkerAnswered) -> None:
+def worker_answered(state: CoordinatorState, event: events.WorkerAnswered) -> None:
+    """Record the answer to a ping. It shows that the node is alive, so all spares on the node can be used."""
     worker = state.cluster.workers.get(event.worker)
     if worker is None or worker.ping != event.ping or worker.state is WorkerState.DYING:
-        return state.output.ignore("the ping is over")
+        state.output.ignore("the ping is over")
+        return
+
     state.pings.record_answer(worker)
-    node = state.cluster.node(worker.node)
-    on_node = [slot.spare for bundle in node.bundles.values() for slot in bundle.slots if slot.spare is not None]
-    silent = [spare for spare in on_node if spare.state is WorkerState.SILENT]
-    state.cluster.set_states(silent, WorkerState.READY)
-    state.cluster.suspect(worker.node, suspect=False)
-    return None
+    node_spares = [slot.spare for slot in state.cluster.node(worker.node).slots() if slot.spare is not None]
+    silent_spares = [spare for spare in node_spares if spare.state is WorkerState.SILENT]
+    state.cluster.set_states(silent_spares, WorkerState.READY)
+    state.cluster.set_suspect(worker.node, suspect=False)
 
 
-def worker_joined(state: CoordinatorState, event: e.WorkerJoined) -> None:
-    worker = _member(state, event.worker, event.generation, WorkerState.JOINING)
-    if worker is not None:
-        state.cluster.suspect(worker.node, suspect=False)
-        state.cluster.set_state(worker, WorkerState.RUNNING)
-        state.cluster.forget_predecessors(worker.slot)
-        worker.slot.failed_starts = 0
-        state.generation.record_joined()
-        if state.phase is Phase.STOPPING:
-            graceful_exit.joined_late(state, worker)
+def worker_joined(state: CoordinatorState, event: events.WorkerJoined) -> None:
+    """Record that a rank has joined the process group."""
+    worker = _expect_rank(state, event.worker, event.generation, WorkerState.JOINING)
+    if worker is None:
+        return
+    state.cluster.set_suspect(worker.node, suspect=False)
+    state.cluster.set_state(worker, WorkerState.RUNNING)
+    state.cluster.forget_predecessors(worker.slot)
+    worker.slot.failed_starts = 0
+    state.generation.record_joined()
+    if state.phase is Phase.STOPPING:
+        graceful_exit.stop_late_rank(state, worker)
 
 
-def worker_returned(state: CoordinatorState, event: e.WorkerReturned) -> None:
-    known = state.cluster.workers.get(event.worker)
-    if known is not None and known.state is WorkerState.JOINING:  # this event came before WorkerJoined
-        worker_joined(state, e.WorkerJoined(at=event.at, worker=event.worker, generation=event.generation))
-    worker = _member(state, event.worker, event.generation, WorkerState.RUNNING)
-    if worker is not None:
-        state.cluster.set_state(worker, WorkerState.RETURNED)
-        if event.left or state.generation.exiting:  # or it returned because of SIGTERM
-            graceful_exit.left(state)
-        elif state.phase is not Phase.FORMING:  # a collected rank leaves its group: joining ranks would fail
-            state.output.add(CollectResult(worker=worker.id, generation=state.generation.number))
-        for hooks in state.hooks:
-            if hooks.rank_returned is not None:
-                hooks.rank_returned(state)
+def worker_returned(state: CoordinatorState, event: events.WorkerReturned) -> None:
+    """Record that a rank has returned from train_fn. If the rank has finished training, fetch its return value."""
+    worker = state.cluster.workers.get(event.worker)
+    if worker is not None and worker.state is WorkerState.JOINING:  # This event has overtaken WorkerJoined.
+        worker_joined(state, events.WorkerJoined(at=event.at, worker=event.worker, generation=event.generation))
+
+    worker = _expect_rank(state, event.worker, event.generation, WorkerState.RUNNING)
+    if worker is None:
+        return
+    state.cluster.set_state(worker, WorkerState.RETURNED)
+    if event.left or state.generation.exiting:
+        # The rank has returned early, because of a notice or of SIGTERM.
+        graceful_exit.record_rank_exit(state)
+    elif state.phase is not Phase.FORMING:
+        # A rank leaves the process group once its value is fetched, which would break ranks that are still joining.
+        state.output.add(CollectResult(worker=worker.id, generation=state.generation.number))
+
+    for hooks in state.hooks:
+        if hooks.rank_returned is not None:
+            hooks.rank_returned(state)
 
 
-def result_collected(state: CoordinatorState, event: e.ResultCollected) -> None:
-    worker = _member(state, event.worker, event.generation, WorkerState.RETURNED)
+def result_collected(state: CoordinatorState, event: events.ResultCollected) -> None:
+    """Record that the driver has fetched a rank's return value."""
+    worker = _expect_rank(state, event.worker, event.generation, WorkerState.RETURNED)
     if worker is not None:
         state.cluster.set_state(worker, WorkerState.COLLECTED)
         state.generation.record_collected()
 
 
-def worker_failed(state: CoordinatorState, event: e.WorkerFailed) -> None:
+def worker_failed(state: CoordinatorState, event: events.WorkerFailed) -> None:
+    """Handle an error that a worker has reported itself, such as an exception in train_fn."""
     worker = state.cluster.workers.get(event.worker)
     if worker is None:
-        return state.output.ignore("the worker is gone")
-    if worker.state in MEMBER_STATES and event.generation == state.generation.number:
-        return failures.member_ended(state, worker, event.ending)
-    if worker.state in (WorkerState.STARTING, WorkerState.WARMING):
-        return startup_failures.spare_failed(state, worker, event.ending)
-    if worker.state is WorkerState.DYING and event.generation == worker.generation:
-        return failures.record_late_failure(state, worker.id, event.ending)
-    return state.output.ignore("the worker's generation is over")
-
-
-def worker_lost(state: CoordinatorState, event: e.WorkerLost) -> None:
-    worker = state.cluster.workers.get(event.worker)
-    silent = event.ending.kind is EndKind.NODE_LOST
-    if worker is not None and silent:
-        state.cluster.suspect(worker.node or worker.slot.bundle.node, suspect=True)
-    if worker is None or worker.state is WorkerState.DYING:
-        if event.killed or (event.killed is None and event.ending.kind is EndKind.KILLED):
-            state.output.skip_transitions()  # the run has killed it
-        else:
-            failures.record_late_failure(state, event.worker, event.ending)
-        if worker is not None and silent:
-            state.output.skip_transitions(False)  # the run may be waiting for workers on that node
-    elif worker.state in MEMBER_STATES:
-        failures.member_ended(state, worker, event.ending)
+        state.output.ignore("the worker is gone")
+    elif worker.state in MEMBER_STATES and event.generation == state.generation.number:
+        failures.handle_rank_exit(state, worker, event.ending)
+    elif worker.state in PREPARING_STATES:
+        startup_failures.handle_spare_failure(state, worker, event.ending)
+    elif worker.state is WorkerState.DYING and event.generation == worker.generation:
+        failures.record_late_failure(state, worker.id, event.ending)
     else:
-        startup_failures.spare_failed(state, worker, event.ending)
-    # A process that may still be alive has been killed. It stays among its slot's predecessors.
-    if worker is not None and worker.state is not WorkerState.GONE and event.certain:
+        state.output.ignore("the worker's generation is over")
+
+
+def worker_lost(state: CoordinatorState, event: events.WorkerLost) -> None:
+    """Handle a worker whose process has exited or can no longer be reached."""
+    worker = state.cluster.workers.get(event.worker)
+    if worker is None:
+        _record_exit_after_kill(state, event)
+        return
+
+    node_may_be_lost = event.ending.kind is EndKind.NODE_LOST
+    if node_may_be_lost:
+        state.cluster.set_suspect(worker.node or worker.slot.bundle.node, suspect=True)
+
+    if worker.state is WorkerState.DYING:
+        _record_exit_after_kill(state, event)
+        if node_may_be_lost:
+            state.output.skip_transitions(skip=False)  # The rendezvous may be waiting for workers on that node.
+    elif worker.state in MEMBER_STATES:
+        failures.handle_rank_exit(state, worker, event.ending)
+    else:
+        startup_failures.handle_spare_failure(state, worker, event.ending)
+
+    # If the process may still exist, the worker stays DYING, and so remains among its slot's predecessors.
+    if event.certain and worker.state is not WorkerState.GONE:
         state.cluster.set_state(worker, WorkerState.GONE)
 
 
-def domains_found(state: CoordinatorState, event: e.DomainsFound) -> None:
+def _record_exit_after_kill(state: CoordinatorState, event: events.WorkerLost) -> None:
+    """Handle the exit of a worker that was to be killed. If it died by itself first, it may be the root cause."""
+    was_killed = event.killed
+    if was_killed is None:
+        was_killed = event.ending.kind is EndKind.KILLED
+    if was_killed:
+        state.output.skip_transitions()
+    else:
+        failures.record_late_failure(state, event.worker, event.ending)
+
+
+def heartbeat_missed(state: CoordinatorState, event: events.HeartbeatMissed) -> None:
+    """Treat a worker as failed if it has sent no heartbeat for too long. For a rank, a warning comes first."""
+    worker = state.cluster.workers.get(event.worker)
+    if worker is None or worker.state is WorkerState.DYING:
+        state.output.ignore("the worker has been killed")
+        return
+
+    timeouts = state.spec.timeouts
+    if worker.state not in MEMBER_STATES:
+        # Imports may hold the GIL for a long time, so a spare that isn't ready gets the longer timeout.
+        timeout = timeouts.lease if worker.state is WorkerState.READY else timeouts.unresponsive
+        if event.silent >= timeout:
+            startup_failures.handle_spare_failure(state, worker, Ending(EndKind.UNRESPONSIVE))
+    elif event.silent >= timeouts.unresponsive:
+        ending = Ending(EndKind.UNRESPONSIVE, message=f"no heartbeat for {event.silent:.0f} s")
+        failures.handle_rank_exit(state, worker, ending, ago=event.silent)
+    elif state.generation.first_warning(f"heartbeat of {worker.id}"):
+        state.log(
+            f"rank {worker.rank} (node {short_id(worker.node)}) has sent no heartbeat for {event.silent:.0f} s"
+            f" (timeout after {timeouts.unresponsive:.0f} s)",
+            Level.WARNING,
+        )
+
+
+def _expect_worker(state: CoordinatorState, worker_id: int, expected_state: WorkerState) -> Worker | None:
+    """Return the worker if it is in the expected state. Otherwise, mark the event as late and return None."""
+    worker = state.cluster.workers.get(worker_id)
+    if worker is None or worker.state is not expected_state:
+        state.output.ignore("the worker has already exited, or the event is repeated")
+        return None
+    return worker
+
+
+def _expect_rank(
+    state: CoordinatorState, worker_id: int, generation: int, expected_state: WorkerState
+) -> Worker | None:
+    """Like `_expect_worker`, but also require that the event comes from the latest generation."""
+    if generation != state.generation.number:
+        state.output.ignore("the worker's generation is over")
+        return None
+    return _expect_worker(state, worker_id, expected_state)
+
+
+# -- nodes -----------------------------------------------------------------------------------------------------------
+
+
+def domains_found(state: CoordinatorState, event: events.DomainsFound) -> None:
+    """Record the nodes' values of `topology_label`, which affect the order of ranks."""
     state.rank_order.record_domains(event.domains)
     state.output.skip_transitions()
 
 
-def node_lost(state: CoordinatorState, event: e.NodeLost) -> None:
-    node = state.cluster.nodes.get(event.node)
-    state.cluster.dead.add(event.node)
+def node_lost(state: CoordinatorState, event: events.NodeLost) -> None:
+    """Give up the workers and bundles of a node that Ray has declared dead."""
+    cluster = state.cluster
+    node = cluster.nodes.get(event.node)
+    cluster.dead_nodes.add(event.node)
     if node is None or node.lost:
-        return state.output.explain("the run doesn't use this node")
+        state.output.explain("the run doesn't use this node")
+        return
+
     failures.attribute_to_node(state, node.id)
     node.lost = True
-    state.cluster.unhealthy.discard(node.id)
-    slots = [slot for bundle in node.bundles.values() for slot in bundle.slots]
+    cluster.unhealthy_nodes.discard(node.id)
+    slots = node.slots()
     state.kill([slot.spare for slot in slots if slot.spare is not None])
     for slot in slots:
         if slot.member is not None:
-            failures.member_ended(state, slot.member, Ending(EndKind.NODE_LOST))
-    state.cluster.draining.discard(node.id)  # only now: the loss of a drained node isn't charged
-    for worker in [w for w in state.cluster.workers.values() if w.state is WorkerState.DYING and w.node == node.id]:
-        state.cluster.set_state(worker, WorkerState.GONE)  # a dead node has no processes left
-    forget_bundles(state, [bundle for bundle in node.bundles.values() if bundle.group.id in state.cluster.groups])
-    return state.output.explain(f"Ray has declared node {short_id(event.node)} dead")
+            failures.handle_rank_exit(state, slot.member, Ending(EndKind.NODE_LOST))
+    # This must follow the failures above, which don't count against `max_restarts` if the node was draining.
+    cluster.draining_nodes.discard(node.id)
+
+    # A dead node has no processes left.
+    for worker in list(cluster.workers.values()):
+        if worker.state is WorkerState.DYING and worker.node == node.id:
+            cluster.set_state(worker, WorkerState.GONE)
+    _handle_lost_bundles(state, [bundle for bundle in node.bundles.values() if bundle.group.id in cluster.groups])
+    state.output.explain(f"Ray has declared node {short_id(event.node)} dead")
 
 
-def node_unreachable(state: CoordinatorState, event: e.NodeUnreachable) -> None:
-    """Treat an unreachable node as lost once its ranks have fenced themselves, or immediately if its raylet is gone.
+def node_unreachable(state: CoordinatorState, event: events.NodeUnreachable) -> None:
+    """Give up the workers of an unreachable node, once it is safe to replace them.
 
-    Its bundles stay reserved. Workers requested there start when it is back, unless Ray declares it dead first.
+    That is the case when the node's agent must have killed them (see `FENCE_SECONDS`), or when the raylet has exited.
+    The node's bundles stay reserved. New workers start there if the node returns before Ray declares it dead.
     """
     node = state.cluster.nodes.get(event.node)
     if node is None or node.lost:
-        return state.output.explain("the run doesn't use this node")
-    limit = state.spec.timeouts.unreachable + FENCE_SECONDS
-    lost = event.refused or event.seconds >= limit
-    explains = event.seconds >= SUSPECT_SECONDS and node.id in state.run.incidents.suspects()
-    if lost or explains:
+        state.output.explain("the run doesn't use this node")
+        return
+
+    timeout = state.spec.timeouts.unreachable + FENCE_SECONDS
+    is_lost = event.refused or event.seconds >= timeout
+    explains_incident = event.seconds >= SUSPECT_SECONDS and node.id in state.run.incidents.suspect_nodes()
+    if is_lost or explains_incident:
         failures.attribute_to_node(state, node.id)
-    if not lost:
-        return state.output.explain(
-            f"node {short_id(node.id)} counts as lost once it has been unreachable for {limit:g} s"
-        )
-    slots = [slot for bundle in node.bundles.values() for slot in bundle.slots]
+    if not is_lost:
+        state.output.explain(f"node {short_id(node.id)} counts as lost once it has been unreachable for {timeout:g} s")
+        return
+
+    slots = node.slots()
     for slot in slots:
         if slot.spare is not None and slot.spare.process is not None:
-            startup_failures.spare_failed(state, slot.spare, Ending(EndKind.NODE_LOST))
-    state.cluster.suspect(node.id, suspect=True)
-    why = "its raylet has ended" if event.refused else f"unreachable for {event.seconds:.0f} s"
+            startup_failures.handle_spare_failure(state, slot.spare, Ending(EndKind.NODE_LOST))
+    state.cluster.set_suspect(node.id, suspect=True)
+
+    message = "its raylet has exited" if event.refused else f"unreachable for {event.seconds:.0f} s"
     for slot in slots:
         if slot.member is not None:
-            failures.member_ended(state, slot.member, Ending(EndKind.NODE_LOST, message=why), ago=event.seconds)
-    return None
+            failures.handle_rank_exit(state, slot.member, Ending(EndKind.NODE_LOST, message=message), ago=event.seconds)
 
 
-def forget_bundles(state: CoordinatorState, bundles: list[Bundle]) -> None:
-    """Handle bundles that were lost with their node. Growth bundles are released; Ray reschedules the minimum's."""
-    growth = {bundle.group.id: bundle.group for bundle in bundles if not bundle.group.minimum}
-    for bundle in bundles:
-        state.kill([slot.spare for slot in bundle.slots if slot.spare is not None])
-        if bundle.group.minimum:
-            state.cluster.lose(bundle)
-            for slot in bundle.slots:
-                state.cluster.set_due(slot, state.now + startup_failures.RETRY_SECONDS[0])
-    state.release_groups(list(growth.values()))
-
-
-def node_draining(state: CoordinatorState, event: e.NodeDraining) -> None:
+def node_draining(state: CoordinatorState, event: events.NodeDraining) -> None:
+    """Record that Ray is about to remove a node. `scaling.py` then moves the run off the node if it can."""
     node = state.cluster.node(event.node)
-    if not node.draining:
-        node.draining = True
-        node.ends_at = None if event.seconds is None else state.now + event.seconds
-        state.cluster.draining.add(node.id)
-        state.cluster.refresh_node(node)
-        if state.phase is Phase.RUNNING and not state.generation.exiting:
-            state.generation.cancel_change()  # losing this node too may put the run below its minimum
-        if node.bundles:
-            state.log(f"node {short_id(event.node)} is being drained{': ' + event.reason if event.reason else ''}")
+    if node.draining:
+        return
+    node.draining = True
+    node.terminates_at = None if event.seconds is None else state.now + event.seconds
+    state.cluster.draining_nodes.add(node.id)
+    state.cluster.refresh_node(node)
+
+    if state.phase is Phase.RUNNING and not state.generation.exiting:
+        # A change that is already planned may rely on this node to reach the minimum size.
+        state.generation.cancel_change()
+    if node.bundles:
+        detail = f": {event.reason}" if event.reason else ""
+        state.log(f"node {short_id(event.node)} is being drained{detail}")
 
 
-def preemption_announced(state: CoordinatorState, event: e.PreemptionAnnounced) -> None:
+# -- training --------------------------------------------------------------------------------------------------------
+
+
+def preemption_announced(state: CoordinatorState, event: events.PreemptionAnnounced) -> None:
+    """Ask the ranks to save a checkpoint, because the driver has received a preemption signal."""
     if state.phase in (Phase.HELD, Phase.STOPPING, Phase.SETTLING):
-        return state.output.ignore("the run is about to end")
+        state.output.ignore("the run is about to end")
+        return
     state.log(f"{event.reason}: requesting a checkpoint", Level.WARNING)
     state.run.request_save(event.reason)
-    return graceful_exit.deliver_save_request(state) if state.phase is Phase.RUNNING else None
-
-
-def notice_ignored(state: CoordinatorState, event: e.NoticeIgnored) -> None:
-    if event.generation != state.generation.number or not state.generation.members:
-        return state.output.ignore("the generation has ended")
-    first = state.generation.record_ignored_notice()
-    if state.generation.leaving is not None:
-        # The answer to an earlier notice may arrive late, when the program has begun to poll.
-        return graceful_exit.ignored(state) if event.leaves else None
-    if first:
-        state.log("the ranks save when they call `between_steps`, which they haven't done so far", Level.WARNING)
-    return None
-
-
-def others_waiting(state: CoordinatorState, event: e.OthersWaiting) -> None:
-    state.placement.record_others(event)
     if state.phase is Phase.RUNNING:
-        scaling.log_blocked_growth(state)
+        graceful_exit.deliver_save_request(state)
 
 
-def cluster_measured(state: CoordinatorState, event: e.ClusterMeasured) -> None:
-    known = state.placement.capacity
-    state.placement.record_capacity(event)
-    if state.phase is Phase.RENDEZVOUS and not event.enough and (known is None or known.enough):
-        state.rendezvous.remind_now(state.now)
-
-
-def heartbeat_missed(state: CoordinatorState, event: e.HeartbeatMissed) -> None:
-    worker = state.cluster.workers.get(event.worker)
-    if worker is None or worker.state is WorkerState.DYING:
-        return state.output.ignore("the worker has been killed")
-    spec = state.spec.timeouts
-    if worker.state in MEMBER_STATES:
-        if event.silent >= spec.unresponsive:
-            ending = Ending(EndKind.UNRESPONSIVE, message=f"no heartbeat for {event.silent:.0f} s")
-            return failures.member_ended(state, worker, ending, ago=event.silent)
-        if state.generation.first_warning(f"heartbeat of {worker.id}"):
-            state.log(
-                f"rank {worker.rank} (node {short_id(worker.node)}) has sent no heartbeat for {event.silent:.0f} s;"
-                f" after {spec.unresponsive:.0f} s it counts as failed",
-                Level.WARNING,
-            )
-    elif event.silent >= (spec.lease if worker.state is WorkerState.READY else spec.unresponsive):
-        # Imports may hold the GIL for a long time, so a warming spare gets the longer timeout.
-        startup_failures.spare_failed(state, worker, Ending(EndKind.UNRESPONSIVE))
-    return None
-
-
-def first_step(state: CoordinatorState, event: e.FirstStep) -> None:
+def notice_ignored(state: CoordinatorState, event: events.NoticeIgnored) -> None:
+    """Handle a program that doesn't check for notices. If its ranks were asked to exit, terminate them instead."""
     generation = state.generation
-    at = state.now - event.ago
-    if event.generation >= state.run.first_generation:  # also a late report ends a recovery
-        recovery.end_at_step(state, event.generation, at)
-    if event.generation != generation.number or generation.first_step_at is not None:
-        state.output.ignore("another node has reported it, or a later generation has begun")
+    if event.generation != generation.number or not generation.members:
+        state.output.ignore("the generation has ended")
         return
-    generation.record_first_step(max(at, generation.promoted_at))
+
+    is_first_report = not generation.ignores_notices
+    generation.record_ignored_notice()
+    if generation.exit_request is not None:
+        # A report about an earlier notice proves nothing, because the program may have begun to check since then.
+        if event.leaves:
+            graceful_exit.handle_ignored_request(state)
+    elif is_first_report:
+        state.log("checkpoint delayed: the ranks haven't called `between_steps` yet", Level.WARNING)
+
+
+def first_step(state: CoordinatorState, event: events.FirstStep) -> None:
+    """Record the first step of a generation, which completes a recovery."""
+    generation = state.generation
+    stepped_at = state.now - event.ago
+    if event.generation >= state.run.first_generation:  # Even a late report completes a recovery.
+        recovery.record_first_step(state, event.generation, stepped_at)
+
+    if event.generation != generation.number or generation.first_step_at is not None:
+        state.output.ignore("another node has reported the step, or a later generation has begun")
+        return
+    generation.record_first_step(max(stepped_at, generation.promoted_at))
     spares.request(state)  # Spares that have already started can now import the libraries of the ranks.
 
 
-def step_reached(state: CoordinatorState, event: e.StepReached) -> None:
+def step_reached(state: CoordinatorState, event: events.StepReached) -> None:
+    """Record the progress of training."""
     if event.generation < state.run.first_generation:
-        return state.output.ignore("the launcher's earlier run is over")
-    is_highest = state.run.record_step(event, current=event.generation == state.generation.number)
+        state.output.ignore("the launcher's earlier run is over")
+        return
+
+    is_highest = state.run.record_step(event, from_latest_generation=event.generation == state.generation.number)
     if is_highest:
         for hooks in state.hooks:
             if hooks.new_highest_step is not None:
                 hooks.new_highest_step(state, event.generation)
-    return recovery.warn_if_begun_again(state)
+    recovery.warn_if_started_over(state)
 
 
-def stop_requested(state: CoordinatorState, event: e.StopRequested) -> None:
-    if state.phase is Phase.HELD:
-        return state.output.ignore("no run is active")
-    if state.phase is Phase.SETTLING:
-        assert state.run.incidents.newest is not None
-        return state.run.incidents.newest.close_window(state.now)
-    if state.phase not in (Phase.FORMING, Phase.RUNNING):
-        graceful_exit.warn_about_unsaved_steps(state)
-        return failures.finish(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {event.reason}")
-    if state.phase is Phase.FORMING:
-        failures.collect_returned(state)
-    state.enter(Phase.STOPPING)
-    state.run.stop(event.reason, state.now + state.spec.timeouts.stop, event.signal)
-    if not state.held:
-        failures.kill_spares(state)
-    state.log(f"stopping: {event.reason}; the workers have {state.spec.timeouts.stop:g} s", Level.WARNING)
-    if not state.generation.exiting:  # otherwise they would get a second SIGTERM while they save
-        graceful_exit.begin(
-            state, f"the run is stopped: {event.reason}", graceful=True, seconds=state.spec.timeouts.stop
-        )
-    return None
-
-
-def release_requested(state: CoordinatorState, event: e.ReleaseRequested) -> None:
-    if state.phase is Phase.HELD:
-        return failures.release(state, event.reason)
-    state.close_launcher()
-    if state.phase not in (Phase.STOPPING, Phase.SETTLING):
-        return stop_requested(state, e.StopRequested(at=state.now, reason=event.reason))
-    return failures.kill_spares(state)  # the run is about to end and releases everything
-
-
-def tick(state: CoordinatorState, event: e.Tick) -> None:
-    pass
-
-
-def _spare(state: CoordinatorState, worker: int, expected: WorkerState) -> Worker | None:
-    """Return the worker if it is a spare in this state, otherwise None: the event is late or repeated."""
-    known = state.cluster.workers.get(worker)
-    if known is None or known.state is not expected:
-        state.output.ignore("it has already ended, or the event is repeated")
-        return None
-    return known
-
-
-def _member(state: CoordinatorState, worker: int, generation: int, expected: WorkerState) -> Worker | None:
-    known = state.cluster.workers.get(worker)
-    if known is None or known.state is not expected or generation != state.generation.number:
-        state.output.ignore("it has already ended, or the event is repeated")
-        return None
-    return known
-
-
-def _size_range(spec: RunSpec) -> str:
-    if spec.world_sizes:
-        return " or ".join(map(str, spec.world_sizes))
-    low, high = spec.bounds.min_workers, spec.bounds.max_workers
-    return str(low) if low == high else f"{low} to {high}"
-
-
-def version_mismatch(driver: Mapping[str, str], node: Mapping[str, str]) -> str:
-    """Return which of the node's versions differ from the driver's, or ''."""
-    mismatches = []
-    for name, version in driver.items():
-        installed = node.get(name, "none")
-        if (
-            installed.split("+")[0] != version.split("+")[0]
-        ):  # the local part of torch's version (+cpu, +cu130) may differ
-            mismatches.append(f"{name} {installed} where the driver has {version}")
-    return ", ".join(mismatches)
+def tick(state: CoordinatorState, event: events.Tick) -> None:
+    """Do nothing. A tick only advances `state.now`, so that the transition function can check its deadlines."""

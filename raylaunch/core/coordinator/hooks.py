@@ -1,8 +1,10 @@
-"""The hooks by which plugins take part in the coordinator.
+"""The interface through which plugins extend the coordinator.
 
-A plugin's `coordinator.py` has a function `hooks()` that returns a `CoordinatorHooks`. The first event names the
-plugins. Their code must be as pure as the coordinator's own, because a journal's replay runs it too. Each hook must be
-a module-level function, because the coordinator is pickled with its hooks.
+A plugin's `coordinator.py` defines a function `hooks()` that returns a `CoordinatorHooks`. The coordinator loads the
+hooks when it receives its first event, whose `RunSpec` lists the plugins.
+
+Hooks must be pure, like the rest of the state machine (see `machine.py`), because they run again when a journal is
+replayed. They must also be module-level functions, because they are pickled together with the coordinator's state.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from typing import Any, Generic, TypeVar, cast
 from raylaunch.core.plugin_loader import plugin_modules
 from raylaunch.core.protocol.events import Event
 
-#: The coordinator's `State`. It is a parameter here, because `state.py` imports this module.
+#: Stands for `CoordinatorState`, which can't be imported here because `state.py` imports this module.
 StateT = TypeVar("StateT")
 #: A function that records one type of event in the state.
 Handler = Callable[[StateT, Any], None]
@@ -26,7 +28,7 @@ _T = TypeVar("_T")
 class CoordinatorHooks(Generic[StateT]):
     """The functions of one plugin that the coordinator calls."""
 
-    #: The handlers of the plugin's own events. The journal also finds the types of these events here.
+    #: The handlers for the events that the plugin defines. The journal uses the keys to decode these events.
     handlers: Mapping[type[Event], Handler[StateT]] = field(default_factory=dict)
     #: Called just before spares are promoted, while `state.generation` is still the previous generation.
     before_generation: Callable[[StateT], None] | None = None
@@ -36,24 +38,24 @@ class CoordinatorHooks(Generic[StateT]):
     rank_returned: Callable[[StateT], None] | None = None
     #: Called when the program has reported a new highest step, with the generation that has reached this step.
     new_highest_step: Callable[[StateT, int], None] | None = None
-    #: Called by the actor's `run_status`, with the offset from event times to seconds since the epoch. The result goes
-    #: to the driver. Only one plugin may have this hook.
+    #: Returns the status that the driver publishes. The second argument is the offset that converts event times to
+    #: seconds since the epoch. Only one plugin may define this hook.
     run_status: Callable[[StateT, float], object] | None = None
 
 
 def load_hooks(plugins: Sequence[str]) -> tuple[CoordinatorHooks[Any], ...]:
-    """Return the coordinator's hooks of these plugins."""
+    """Import the given plugins, and return their hooks for the coordinator."""
     return tuple(module.hooks() for module in plugin_modules(plugins, "coordinator"))
 
 
 class PluginState:
-    """The objects in which plugins keep their state for one `Run` or one `Generation`."""
+    """Stores the state of plugins for one run or one generation. Each plugin defines a class for its state."""
 
     def __init__(self) -> None:
         self._objects: dict[type, object] = {}
 
     def get(self, cls: type[_T]) -> _T:
-        """Return the object of this class. The first call creates the object, without arguments."""
+        """Return the stored instance of `cls`. The first call creates the instance by calling `cls()`."""
         if cls not in self._objects:
             self._objects[cls] = cls()
         return cast("_T", self._objects[cls])

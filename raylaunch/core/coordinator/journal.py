@@ -1,11 +1,16 @@
-"""The journal of a run: a header, and then one JSON line per event, and one per decision.
+"""Writes, reads and replays the journal, the file that records the coordinator's events and decisions.
+
+The driver writes the journal, and subcommands such as `raylaunch report` read it. Each line is a JSON object. The first
+line is a header. The other lines contain an event, a decision or a note. A decision has the same sequence number as
+its event, and empty decisions are omitted:
 
     {"header": {"run": "a1b2", "time": 1766000000.0, "clock": 1.5, "host": "node7", ...}}
     {"seq": 7, "run": "a1b2", "event": "WorkerReady", "at": 3.2, ...}
     {"seq": 7, "before": "rendezvous", "after": "forming", "generation": 1, "reason": "...", "commands": [...]}
 
-The coordinator is pure, so its events reproduce all of its decisions: `raylaunch replay JOURNAL` does that on any
-machine. Values are encoded by their dataclass fields and decoded by their annotations.
+The coordinator is a pure state machine, so the events are enough to reproduce all of its decisions. `raylaunch replay`
+does that on any machine. A dataclass is written as a JSON object of its fields, and is read back with the help of its
+type annotations.
 """
 
 from __future__ import annotations
@@ -37,9 +42,9 @@ from raylaunch.errors import InternalError
 
 logger = logging.getLogger("raylaunch")
 
-#: The maximum number of batches in the write queue: enough for several minutes of failures in a large run.
+#: The maximum number of batches in the write queue. This is enough for several minutes of failures in a large run.
 MAX_QUEUE_SIZE = 20_000
-#: The timeout for flushing the queue at the end of a run.
+#: How many seconds `Journal.close` waits for the queue to be written.
 CLOSE_TIMEOUT = 5.0
 
 
@@ -48,29 +53,38 @@ class Header:
     """The first line of a journal: when and where the run or launcher began."""
 
     run: str
-    #: The start time in seconds since the epoch, and on the clock of `Event.at`.
+    #: The start time in seconds since the epoch.
     time: float
+    #: The start time on the driver's monotonic clock, which `Event.at` uses too.
     clock: float
     host: str
     user: str
-    #: The program that the ranks run, or else the driver's, without its arguments: they may contain secrets.
+    #: The script that the ranks run, or else the driver's script. Arguments are omitted, as they may contain secrets.
     program: str
 
     @classmethod
-    def here(cls, run_id: str, program: str) -> Header:
-        """Return the header of a run that starts now. `program`: what its ranks run; "": functions of this process."""
-        return cls(run_id, time.time(), time.monotonic(), socket.gethostname(), user_name(), program or sys.argv[0])
+    def for_new_run(cls, run_id: str, program: str) -> Header:
+        """Return the header of a run that starts now. If `program` is empty, this process's script is recorded."""
+        return cls(
+            run=run_id,
+            time=time.time(),
+            clock=time.monotonic(),
+            host=socket.gethostname(),
+            user=user_name(),
+            program=program or sys.argv[0],
+        )
 
 
 def user_name() -> str:
     """Return the name of this process's user."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container's user may have no name
+    except (KeyError, OSError):  # In a container, the user may have no name.
         return str(os.geteuid())
 
 
-Items = list[tuple[int, Event | Decision | Header | str]]
+#: The contents of some lines, each with its sequence number. Headers and notes have no number.
+_Batch = list[tuple[int | None, Event | Decision | Header | str]]
 
 
 class Journal:
@@ -79,45 +93,45 @@ class Journal:
     If the file can't be written, one warning is logged and the run continues.
     """
 
-    def __init__(self, folder: str, run_id: str, program: str = "") -> None:
-        self.path = os.path.join(folder, "journal.jsonl")
+    def __init__(self, directory: str, run_id: str, program: str = "") -> None:
+        self.path = os.path.join(directory, "journal.jsonl")
         self._run_id = run_id
         self._file: BinaryIO | None = None
         self._disabled = False
-        #: Items to write, with their sequence numbers. None stops the thread.
-        self._queue: queue.Queue[Items | None] = queue.Queue(MAX_QUEUE_SIZE)
+        #: The batches that the writer thread has yet to write. None tells the thread to exit.
+        self._queue: queue.Queue[_Batch | None] = queue.Queue(MAX_QUEUE_SIZE)
         try:
-            make_log_folder(folder)
-            self._open(folder)
+            make_log_folder(directory)
+            self._open(directory)
         except OSError as error:
             self._disable(error)
-        self.header = Header.here(run_id, program)
-        self._put([(0, self.header)])
+        self.header = Header.for_new_run(run_id, program)
+        self._put([(None, self.header)])
         self._thread = threading.Thread(target=self._write_all, name="raylaunch-journal", daemon=True)
         self._thread.start()
 
-    def _open(self, folder: str) -> None:
+    def _open(self, directory: str) -> None:
         """Open a new file. Journals of earlier runs with the same id are not overwritten."""
         for number in itertools.count(1):
-            self.path = os.path.join(folder, f"journal-{number}.jsonl" if number > 1 else "journal.jsonl")
+            self.path = os.path.join(directory, f"journal-{number}.jsonl" if number > 1 else "journal.jsonl")
             with contextlib.suppress(FileExistsError):
                 self._file = open(self.path, "xb", buffering=0, opener=opener)  # noqa: SIM115 - closed by close()
                 return
 
     def record(self, first: int, items: Sequence[Event | Decision | None]) -> None:
-        """Record events, or the decisions about them, which are numbered from `first`. None: an empty decision."""
+        """Record events or decisions, numbered consecutively from `first`. None stands for an empty decision."""
         self._put([(seq, item) for seq, item in enumerate(items, first) if item is not None])
 
     def note(self, text: str) -> None:
         """Record a free-form note. `read` skips it."""
-        self._put([(0, text)])
+        self._put([(None, text)])
 
     def close(self) -> None:
-        """Write the remaining lines and close the file. Waits at most `CLOSE_TIMEOUT`."""
+        """Write the remaining lines and close the file, waiting at most `CLOSE_TIMEOUT` seconds."""
         self._put(None)
         self._thread.join(CLOSE_TIMEOUT)
 
-    def _put(self, items: Items | None) -> None:
+    def _put(self, items: _Batch | None) -> None:
         try:
             self._queue.put_nowait(items)
         except queue.Full:
@@ -125,11 +139,12 @@ class Journal:
 
     def _write_all(self) -> None:
         while (items := self._queue.get()) is not None:
-            self._write("".join([f"{self._line(seq, item)}\n" for seq, item in items]).encode())
+            lines = [f"{self._format_line(seq, item)}\n" for seq, item in items]
+            self._write("".join(lines).encode())
         if self._file is not None:
             self._file.close()
 
-    def _line(self, seq: int, item: Event | Decision | Header | str) -> str:
+    def _format_line(self, seq: int | None, item: Event | Decision | Header | str) -> str:
         if isinstance(item, str):
             return encode({"note": item})
         if isinstance(item, Header):
@@ -143,7 +158,8 @@ class Journal:
             return
         try:
             while data:
-                data = data[self._file.write(data) :]
+                bytes_written = self._file.write(data)
+                data = data[bytes_written:]
         except OSError as error:
             self._disable(error)
 
@@ -159,7 +175,7 @@ def encode(value: Any) -> str:
 
 
 def encoded_decision(decision: Decision) -> dict[str, Any]:
-    """Return a decision for `encode`, with the names of its commands."""
+    """Return a decision as a dictionary for `encode`, in which each command is tagged with the name of its class."""
     return {
         "before": decision.before,
         "after": decision.after,
@@ -169,7 +185,7 @@ def encoded_decision(decision: Decision) -> dict[str, Any]:
     }
 
 
-#: Shared, because `json.dumps` would create an encoder for each value.
+#: The encoder is shared, because `json.dumps` would create a new encoder for each value.
 _ENCODER = json.JSONEncoder(separators=(",", ":"), default=vars, check_circular=False)
 
 
@@ -180,17 +196,19 @@ def decode(hint: Any, data: Any) -> Any:
 
 @functools.cache
 def _decoder(hint: Any) -> Callable[[Any], Any]:
-    """Return the decoder for a type. Cached, because a journal may have millions of values."""
-    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
-    if origin in (typing.Union, types.UnionType):
-        inner = _decoder(next(argument for argument in arguments if argument is not type(None)))
-        return lambda data: None if data is None else inner(data)
+    """Return a function that decodes values of one type. It is cached, as a journal may contain millions of values."""
+    origin = typing.get_origin(hint)
+    arguments = typing.get_args(hint)
+    if origin in (typing.Union, types.UnionType):  # Only unions of the form `X | None` are supported.
+        value_type = next(argument for argument in arguments if argument is not type(None))
+        decode_value = _decoder(value_type)
+        return lambda data: None if data is None else decode_value(data)
     if origin in (tuple, Sequence):
-        inner = _decoder(arguments[0])
-        return lambda data: tuple([inner(item) for item in data])
+        decode_item = _decoder(arguments[0])
+        return lambda data: tuple([decode_item(item) for item in data])
     if origin is dict:
-        inner = _decoder(arguments[1])
-        return lambda data: {key: inner(item) for key, item in data.items()}
+        decode_item = _decoder(arguments[1])
+        return lambda data: {key: decode_item(item) for key, item in data.items()}
     if dataclasses.is_dataclass(hint) and isinstance(hint, type):
         return _dataclass_decoder(hint)
     if isinstance(hint, type) and issubclass(hint, enum.Enum):
@@ -199,17 +217,21 @@ def _decoder(hint: Any) -> Callable[[Any], Any]:
 
 
 def _dataclass_decoder(cls: type) -> Callable[[Any], Any]:
+    """Return a function that decodes a dataclass. Unknown keys are ignored, and missing fields take their defaults."""
     hints = typing.get_type_hints(cls)
-    decoders = {item.name: _decoder(hints[item.name]) for item in dataclasses.fields(cls)}
-    plain = [name for name, decoder in decoders.items() if decoder is _identity]
-    others = [(name, decoder) for name, decoder in decoders.items() if decoder is not _identity]
+    decoders = {field.name: _decoder(hints[field.name]) for field in dataclasses.fields(cls)}
+    # Most fields need no conversion, and copying them directly saves a call for each.
+    plain_fields = [name for name, decoder in decoders.items() if decoder is _identity]
+    converted_fields = [(name, decoder) for name, decoder in decoders.items() if decoder is not _identity]
 
-    def decoded(data: dict[str, Any]) -> Any:
-        values = {name: data[name] for name in plain if name in data}
-        values.update({name: decoder(data[name]) for name, decoder in others if name in data})
+    def decode_instance(data: dict[str, Any]) -> Any:
+        values = {name: data[name] for name in plain_fields if name in data}
+        for name, decoder in converted_fields:
+            if name in data:
+                values[name] = decoder(data[name])
         return cls(**values)
 
-    return decoded
+    return decode_instance
 
 
 def _identity(data: Any) -> Any:
@@ -218,27 +240,36 @@ def _identity(data: Any) -> Any:
 
 @dataclasses.dataclass(frozen=True)
 class JournalEntry:
-    """One line of a journal: an event (with `decision` None), or the decision recorded for it."""
+    """One line of a journal. Exactly one of `event` and `decision` is set."""
 
     seq: int
     event: Event | None
     decision: dict[str, Any] | None
 
 
-def sessions() -> str:
+def ray_session_prefix() -> str:
     """Return the path prefix of Ray's session directories on this machine."""
-    folder = os.environ.get("RAY_TMPDIR", os.environ.get("TMPDIR", "/tmp"))  # noqa: S108 - as Ray 2.60 chooses it
-    return os.path.join(folder, "ray", "session_")
+    directory = os.environ.get("RAY_TMPDIR", os.environ.get("TMPDIR", "/tmp"))  # noqa: S108 - as Ray 2.60 chooses it
+    return os.path.join(directory, "ray", "session_")
 
 
 def short_name(path: str) -> str:
-    """Return the argument by which `raylaunch report` finds a journal without a cluster: the run's id, or the path."""
-    folder, run = os.path.split(os.path.dirname(path))
-    return run if folder.startswith(sessions()) and folder.endswith("/logs/raylaunch") else path
+    """Return the shortest argument with which `raylaunch report` finds the journal at `path` without a cluster.
+
+    This is the run's id if the journal is in its default location in Ray's session directory, and otherwise the path.
+    """
+    directory, run_id = os.path.split(os.path.dirname(path))
+    is_default_location = directory.startswith(ray_session_prefix()) and directory.endswith("/logs/raylaunch")
+    return run_id if is_default_location else path
 
 
 def read_header(path: str) -> Header | None:
-    """Return a journal's header, or None if it isn't written yet. Raises OSError, ValueError."""
+    """Return a journal's header, or None if the header hasn't been written yet.
+
+    Raises:
+        OSError: The file can't be read.
+        ValueError: The first line isn't a valid header.
+    """
     with open(path, "rb") as file:
         line = file.readline()
     if not line.endswith(b"\n"):
@@ -258,7 +289,12 @@ def _event_types(plugins: Sequence[str]) -> dict[str, type[Event]]:
 
 
 def read(path: str) -> Iterator[JournalEntry]:
-    """Iterate over a journal's entries, without an incomplete last line. Raises ValueError for invalid lines."""
+    """Iterate over the events and decisions in a journal. An incomplete last line is skipped.
+
+    Raises:
+        OSError: The file can't be read.
+        ValueError: A line is invalid.
+    """
     event_types = _event_types(plugins=())
     with open(path, "rb") as file:
         for number, line in enumerate(file, 1):
@@ -273,9 +309,9 @@ def read(path: str) -> Iterator[JournalEntry]:
                     event = decode(event_types[data.pop("event")], data)
                     if isinstance(event, (HoldRequested, RunRequested)):
                         event_types = _event_types(plugins=event.spec.plugins)
-                    yield JournalEntry(seq, event, None)
+                    yield JournalEntry(seq=seq, event=event, decision=None)
                 else:
-                    yield JournalEntry(seq, None, data)
+                    yield JournalEntry(seq=seq, event=None, decision=data)
             except (KeyError, TypeError, ValueError, AttributeError, ImportError) as error:
                 raise ValueError(
                     f"{path}, line {number}: not a journal of this version of raylaunch: {error}"
@@ -283,27 +319,32 @@ def read(path: str) -> Iterator[JournalEntry]:
 
 
 @dataclasses.dataclass(frozen=True)
-class Step:
-    """One replayed event. `same` is whether its decision matches the journal, or None if none was recorded."""
+class ReplayedEvent:
+    """An event from a journal, with the decision that the replay has produced for it."""
 
     seq: int
     event: Event
     decision: Decision
+    #: Whether the decision equals the recorded decision, or None if the journal lacks a decision to compare with.
     same: bool | None
 
 
-def replay(path: str) -> Iterator[Step]:
-    """Replay a journal's events with a new coordinator, and compare its decisions with the recorded ones."""
-    recorded = {entry.seq: entry.decision for entry in read(path) if entry.decision is not None}
+def replay(path: str) -> Iterator[ReplayedEvent]:
+    """Replay a journal's events with a new coordinator, and compare its decisions with the recorded decisions."""
+    recorded_decisions = {entry.seq: entry.decision for entry in read(path) if entry.decision is not None}
     coordinator = Coordinator()
     for entry in read(path):
-        if entry.event is not None:
-            try:
-                decision = coordinator.handle(entry.event)
-            except InternalError as error:
-                decision = coordinator.refuse(error)
-            if entry.seq in recorded:
-                same = recorded[entry.seq] == json.loads(encode(encoded_decision(decision)))
-            else:  # empty decisions aren't recorded
-                same = True if decision.is_empty() else None
-            yield Step(entry.seq, entry.event, decision, same)
+        if entry.event is None:
+            continue
+        try:
+            decision = coordinator.handle(entry.event)
+        except InternalError as error:
+            decision = coordinator.refuse(error)
+
+        matches: bool | None = None
+        if entry.seq in recorded_decisions:
+            decision_as_json = json.loads(encode(encoded_decision(decision)))
+            matches = decision_as_json == recorded_decisions[entry.seq]
+        elif decision.is_empty():  # Empty decisions aren't recorded.
+            matches = True
+        yield ReplayedEvent(seq=entry.seq, event=entry.event, decision=decision, same=matches)

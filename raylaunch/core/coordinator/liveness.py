@@ -1,11 +1,14 @@
-"""Detects silent workers and unreachable nodes. This state lives in the coordinator's actor and isn't journaled.
+"""Detects workers that have stopped sending heartbeats, and nodes that are unreachable.
 
-A worker sends its heartbeat to its node's agent (`rank/worker_process.py`). The agent sends one heartbeat for
-all of its workers (`node/rank_requests.py`).
+The coordinator's actor uses these classes. They depend on the clock and the network, so they aren't part of the state
+machine, and their state isn't journaled.
 
-Nodes are probed with TCP connections to their raylet's port, which Ray requires to be open to all nodes.
-An overdue heartbeat isn't enough evidence: it uses Ray's existing connections, on which TCP backs off exponentially.
-After a network outage of 8 s, data arrived 12.6 s after the outage began.
+Each worker sends heartbeats to its node's agent (`rank/worker_process.py`). The agent combines them into one heartbeat
+for the coordinator (`node/rank_requests.py`).
+
+An overdue heartbeat doesn't prove that a node is still unreachable. Heartbeats travel over Ray's existing connections,
+on which TCP backs off exponentially. In one measurement, an outage of 8 s delayed the data by 12.6 s. So the node is
+probed with a new TCP connection to the port of its raylet, which Ray requires to be open to all nodes.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 import ray
 
@@ -33,70 +37,90 @@ MIN_INTERVAL = 1.0
 _WITHOUT_HEARTBEATS = frozenset({WorkerState.STARTING, WorkerState.DYING})
 
 
+class SilentWorker(NamedTuple):
+    """A worker that has sent no heartbeat for `seconds`."""
+
+    worker: int
+    seconds: float
+
+
+class UnreachableNode(NamedTuple):
+    """A node to which connections have failed for `seconds`."""
+
+    node: str
+    seconds: float
+    #: Whether the host refuses the connection, which means that the raylet has exited.
+    refused: bool
+
+
 class HeartbeatMonitor:
     """Records heartbeats and detects timeouts. Times are from the coordinator's monotonic clock."""
 
     def __init__(self, timeouts: Timeouts) -> None:
-        self._timeouts = timeouts
-        self._thresholds = sorted((timeouts.lease, timeouts.unresponsive))
+        self._thresholds = (timeouts.lease, timeouts.unresponsive)
+        self._shortest_timeout = min(self._thresholds)
         self._last_seen: dict[int, float] = {}
         self._polled_at = math.inf
-        self._reported: dict[int, int] = {}  # worker -> the number of thresholds already reported
+        #: For each silent worker, the number of thresholds that it has been reported to exceed.
+        self._reported_thresholds: dict[int, int] = {}
 
     def record(self, workers: list[int], now: float) -> None:
         """Record a heartbeat of these workers."""
         for worker in workers:
             self._last_seen[worker] = now
-            self._reported.pop(worker, None)
+            self._reported_thresholds.pop(worker, None)
 
     def interval(self, nodes: int) -> float:
-        """Return the heartbeat interval of a run on this many nodes, in seconds: at most a quarter of the lease."""
-        return min(
-            max(MIN_INTERVAL, nodes * SECONDS_PER_NODE), self._timeouts.lease / 4, self._timeouts.unresponsive / 4
-        )
+        """Return the heartbeat interval in seconds for a run with the given number of nodes."""
+        preferred_interval = max(MIN_INTERVAL, nodes * SECONDS_PER_NODE)
+        return min(preferred_interval, self._shortest_timeout / 4)
 
     def poll_interval(self, nodes: int) -> float:
-        """Return the interval between two calls of `silent`, in seconds."""
-        return min(max(0.5, self.interval(nodes) / 2), self._thresholds[0] / 4)
+        """Return the interval in seconds between two calls of `poll_silent_workers`."""
+        preferred_interval = max(0.5, self.interval(nodes) / 2)
+        return min(preferred_interval, self._shortest_timeout / 4)
 
-    def silent(self, workers: Mapping[int, Worker], now: float) -> list[tuple[int, float]]:
-        """Return `(worker, seconds)` for workers whose silence has newly exceeded `lease` or `unresponsive`.
-
-        If this process was suspended, by `docker pause` for example, the nodes may have been too. All timeouts then
-        restart.
-        """
-        if now - self._polled_at > self._thresholds[0] / 2:
+    def poll_silent_workers(self, workers: Mapping[int, Worker], now: float) -> list[SilentWorker]:
+        """Return the workers whose silence has newly exceeded `timeouts.lease` or `timeouts.unresponsive`."""
+        # If this process was suspended, for example by `docker pause`, the workers may have been suspended too.
+        was_suspended = now - self._polled_at > self._shortest_timeout / 2
+        if was_suspended:
             self.record(list(self._last_seen), now)
         self._polled_at = now
+
+        # Start tracking new workers, and stop tracking workers that were killed.
         self._last_seen = {
-            worker: self._last_seen.get(worker, now)
-            for worker, record in workers.items()
-            if record.state not in _WITHOUT_HEARTBEATS
+            worker_id: self._last_seen.get(worker_id, now)
+            for worker_id, worker in workers.items()
+            if worker.state not in _WITHOUT_HEARTBEATS
         }
-        found = []
-        for worker in [worker for worker, at in self._last_seen.items() if now - at >= self._thresholds[0]]:
-            seconds = now - self._last_seen[worker]
-            passed = sum(seconds >= threshold for threshold in self._thresholds)
-            if passed > self._reported.get(worker, 0):
-                self._reported[worker] = passed
-                found.append((worker, seconds))
-        return found
+
+        silent_workers = []
+        for worker_id, seen_at in self._last_seen.items():
+            seconds = now - seen_at
+            if seconds < self._shortest_timeout:
+                continue
+            exceeded_count = sum(1 for threshold in self._thresholds if seconds >= threshold)
+            if exceeded_count > self._reported_thresholds.get(worker_id, 0):
+                self._reported_thresholds[worker_id] = exceeded_count
+                silent_workers.append(SilentWorker(worker_id, seconds))
+        return silent_workers
 
     def last_seen_by_node(self, workers: Mapping[int, Worker]) -> dict[str, float]:
         """Return the time of the last heartbeat from each node that has workers."""
         last_seen: dict[str, float] = {}
-        for worker, at in self._last_seen.items():
-            record = workers.get(worker)
-            if record is not None and record.state not in _WITHOUT_HEARTBEATS and at >= last_seen.get(record.node, at):
-                last_seen[record.node] = at
-        last_seen.pop("", None)  # a worker's node isn't known before its process has started
+        for worker_id, seen_at in self._last_seen.items():
+            worker = workers.get(worker_id)
+            if worker is not None and worker.state not in _WITHOUT_HEARTBEATS:
+                last_seen[worker.node] = max(seen_at, last_seen.get(worker.node, seen_at))
+        last_seen.pop("", None)  # A worker's node id is empty until its process has started.
         return last_seen
 
 
 #: The connect timeout in seconds. A node's kernel accepts connections even if all its processes are busy.
 CONNECT_TIMEOUT = 0.5
 
-#: The number of attempts at a first connection to a node. The network may be down during the first ones.
+#: How often to try the first connection to a node. One attempt isn't enough, because the network may be down briefly.
 CONNECT_ATTEMPTS = 10
 
 #: A raylet's host and port.
@@ -109,26 +133,32 @@ def raylet_addresses() -> dict[str, Address]:
 
 
 def connect(addresses: Sequence[Address]) -> list[int]:
-    """Connect to all addresses concurrently. Return 0 or an errno for each."""
+    """Try a TCP connection to each address, concurrently. Return an errno for each address, which is 0 on success."""
     errors = [errno.ETIMEDOUT] * len(addresses)
-    until = time.monotonic() + CONNECT_TIMEOUT
-    with contextlib.ExitStack() as opened:
-        poller, waiting = select.poll(), {}
+    deadline = time.monotonic() + CONNECT_TIMEOUT
+    with contextlib.ExitStack() as stack:
+        poller = select.poll()
+        pending_by_fd = {}
         for index, address in enumerate(addresses):
             family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
-            connection = opened.enter_context(socket.socket(family))
+            connection = stack.enter_context(socket.socket(family))
             connection.setblocking(False)
             error = connection.connect_ex(address)
             if error == errno.EINPROGRESS:
                 poller.register(connection, select.POLLOUT)
-                waiting[connection.fileno()] = index, connection
+                pending_by_fd[connection.fileno()] = (index, connection)
             else:
                 errors[index] = error
-        # Poll once more after the deadline: a connection may have completed while this process wasn't scheduled.
-        while waiting and (ready := poller.poll(max(0.0, until - time.monotonic()) * 1000)):
-            for number, _ in ready:
-                poller.unregister(number)
-                index, connection = waiting.pop(number)
+
+        while pending_by_fd:
+            # Poll even after the deadline, because a connection may have completed while this process wasn't running.
+            seconds_left = max(0.0, deadline - time.monotonic())
+            poll_events = poller.poll(seconds_left * 1000)
+            if not poll_events:
+                break
+            for fd, _ in poll_events:
+                poller.unregister(fd)
+                index, connection = pending_by_fd.pop(fd)
                 errors[index] = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     return errors
 
@@ -137,37 +167,44 @@ class Reachability:
     """Tracks which of a run's nodes are unreachable, and for how long."""
 
     def __init__(self) -> None:
-        #: Addresses of the nodes that have accepted a connection before. Only these are probed: a firewall may block
-        #: the others.
+        #: The addresses of the nodes that have accepted a connection before. Only these nodes can be reported as
+        #: unreachable, because a firewall may block all probes of the other nodes.
         self._addresses: dict[str, Address] = {}
         #: The number of attempts at a first connection to each node.
         self._attempts: Counter[str] = Counter()
         #: When a node first failed to accept a connection, in seconds of the monotonic clock.
         self._failed_at: dict[str, float] = {}
 
-    def check(self, nodes: Collection[str], late: Collection[str]) -> list[tuple[str, float, bool]]:
-        """Probe new nodes, and the `late` ones, whose heartbeat is overdue.
+    def check(self, nodes: Collection[str], suspects: Collection[str]) -> list[UnreachableNode]:
+        """Probe the suspect nodes, and return those that are unreachable.
 
-        Returns `(node, seconds, refused)` for each late node that is unreachable. Blocks for at most twice
-        `CONNECT_TIMEOUT`.
+        This also makes a first connection to any of `nodes` that is new. It blocks for at most twice `CONNECT_TIMEOUT`.
         """
-        new = [
-            node
-            for node in nodes
-            if node not in self._addresses and node not in late and self._attempts[node] < CONNECT_ATTEMPTS
-        ]
-        if new:
-            self._connect_first(new)
-        late = [node for node in late if node in self._addresses]
-        started = time.monotonic()
-        errors = dict(zip(late, connect([self._addresses[node] for node in late]), strict=True))
-        self._failed_at = {node: self._failed_at.get(node, started) for node in late if errors[node]}
-        now = time.monotonic()
-        return [(node, now - at, errors[node] == errno.ECONNREFUSED) for node, at in self._failed_at.items()]
+        new_nodes = [node for node in nodes if node not in suspects and self._needs_first_connection(node)]
+        if new_nodes:
+            self._make_first_connections(new_nodes)
 
-    def _connect_first(self, nodes: Collection[str]) -> None:
+        probed_nodes = [node for node in suspects if node in self._addresses]
+        started_at = time.monotonic()
+        errors = connect([self._addresses[node] for node in probed_nodes])
+        error_by_node = dict(zip(probed_nodes, errors, strict=True))
+        self._failed_at = {node: self._failed_at.get(node, started_at) for node in probed_nodes if error_by_node[node]}
+
+        now = time.monotonic()
+        return [
+            UnreachableNode(node=node, seconds=now - failed_at, refused=error_by_node[node] == errno.ECONNREFUSED)
+            for node, failed_at in self._failed_at.items()
+        ]
+
+    def _needs_first_connection(self, node: str) -> bool:
+        return node not in self._addresses and self._attempts[node] < CONNECT_ATTEMPTS
+
+    def _make_first_connections(self, nodes: Collection[str]) -> None:
+        """Try to connect to new nodes, and remember the addresses of the nodes that accept the connection."""
         addresses = raylet_addresses()
-        new = [node for node in nodes if node in addresses]
-        errors = connect([addresses[node] for node in new])
-        self._addresses.update({node: addresses[node] for node, error in zip(new, errors, strict=True) if not error})
+        listed_nodes = [node for node in nodes if node in addresses]
+        errors = connect([addresses[node] for node in listed_nodes])
+        for node, error in zip(listed_nodes, errors, strict=True):
+            if not error:
+                self._addresses[node] = addresses[node]
         self._attempts.update(nodes)

@@ -1,21 +1,49 @@
-"""The coordinator: a pure state machine with events as input and commands as output.
+"""The coordinator's state machine, which receives events and returns commands.
 
-It controls one run or, for a launcher, several runs that follow one another on the same placement groups.
+The coordinator's actor (`actor.py`) calls `Coordinator.handle` for every event that the driver sends. One `Coordinator`
+controls either a single run, or the consecutive runs of a launcher.
 
-`TABLE` at the end of this file has a row for each phase, with the function that decides in this phase and the phases
-that may follow. It has no column for events, because an event is a fact, and facts can occur in every phase. The only
-exceptions are the two requests that begin a launcher or a run. `Coordinator.handle` processes an event in three steps:
+Purity
+------
 
-1. If the event is impossible, raise `InternalError` and change nothing.
-2. Call the event's function in `handlers.py` or in a plugin (`hooks.py`), which records the event in the state.
-3. Unless the event was late, call the phase's function in `transitions.py`, which may change the phase. Repeat until
-   the phase is stable.
+In a cluster, anything can fail at any moment, and the reports arrive in any order. Most of these orders are too rare
+to be tested on real machines. The state machine is therefore pure: its decisions depend only on the events that it has
+received. It must not use Ray, torch, clocks, random numbers, environment variables, threads or async code. As a
+result, the tests can simulate ten thousand failure schedules in a minute, a user's run can be replayed from its
+journal, and a restarted coordinator can rebuild its state from the events.
 
-The state machine must not use ray, torch, clocks, random numbers, environment variables, threads or async code. So
-tests can simulate ten thousand failure schedules in a minute, and a user's run can be replayed from its journal.
+Even time is an input. Every event carries a timestamp, which becomes `state.now`. Code that waits for a deadline calls
+`state.output.wake_at`, and the driver sends a `Tick` event at that time. The driver keeps only one timer, so the code
+repeats this call each time it finds that its deadline hasn't passed yet.
 
-To add a kind of failure, add an `EndKind` and its strength in `root_cause.py`. If it needs a new event, add the
-event's handler to `HANDLERS`.
+Phases
+------
+
+A run without failures passes through these phases:
+
+    NEW -> RENDEZVOUS -> FORMING -> RUNNING -> DONE
+
+A failure or a change of size leads back to RENDEZVOUS, by way of PINGING if a whole node may have been lost. A run
+that can't be restarted passes through SETTLING, and a run whose ranks the user stops passes through STOPPING. A
+launcher waits in HELD before and after each of its runs. `TABLE`, at the end of this file, lists all transitions.
+
+Processing an event
+-------------------
+
+A textbook state machine has a rule for each pair of a phase and an event. Here, most of those rules would be copies of
+each other, because an event such as the loss of a node can occur in any phase. So recording an event is separate from
+deciding what to do next, and `Coordinator.handle` works in three steps:
+
+1. Validate the event. An impossible event raises `InternalError`, and leaves the state unchanged.
+2. Call the event's *handler*, in `handlers.py` or in a plugin. The handler records the event in the state.
+3. Call the *transition function* of the current phase, in `transitions.py`. This function sees only the state, not the
+   event, and may enter another phase. Repeat this step until the phase no longer changes.
+
+An event is *late* if it concerns something that is already over, such as a worker of an earlier generation. Late
+events are normal. The handler calls `state.output.ignore` for them, which skips step 3.
+
+To add an event, add its handler to `HANDLERS`. To add a kind of failure, add an `EndKind`, and give it a priority in
+`root_cause.py`.
 """
 
 from __future__ import annotations
@@ -28,7 +56,7 @@ from itertools import pairwise
 from raylaunch.core.coordinator import handlers, recovery, transitions
 from raylaunch.core.coordinator.hooks import Handler
 from raylaunch.core.coordinator.state import CoordinatorState, Output, Phase
-from raylaunch.core.protocol import events as e
+from raylaunch.core.protocol import events
 from raylaunch.core.protocol.commands import Command, WakeAt
 from raylaunch.errors import InternalError
 
@@ -38,11 +66,14 @@ class Decision:
     """The coordinator's output for one event."""
 
     commands: tuple[Command, ...]
+    #: An explanation of the decision, for the journal.
     reason: str
+    #: The phases before and after the event.
     before: Phase
     after: Phase
+    #: The number of the latest generation after the event.
     generation: int
-    #: The event was invalid and has changed nothing. This is a bug in raylaunch.
+    #: Whether the event was rejected as invalid, which indicates a bug in raylaunch.
     refused: bool = False
 
     def is_empty(self) -> bool:
@@ -51,40 +82,72 @@ class Decision:
 
 
 class Coordinator(CoordinatorState):
-    """Controls a run, or the runs of a launcher. The module's docstring describes how."""
+    """The state machine that controls a single run, or the runs of a launcher."""
 
-    #: The time of the last `WakeAt`.
+    #: The time to which the latest `WakeAt` command has set the driver's timer.
     _timer = -math.inf
 
-    def handle(self, event: e.Event) -> Decision:
-        """Process one event. An invalid event raises `InternalError` and changes nothing."""
-        handler = self._handler_of(event)
-        self._check(event)
-        before = self.phase
+    def handle(self, event: events.Event) -> Decision:
+        """Process one event, and return the resulting decision.
+
+        Raises:
+            InternalError: The event is invalid. The state is unchanged.
+        """
+        handler = self._find_handler(event)
+        self._validate(event)
+
+        initial_phase = self.phase
         self.now = event.at
-        self.output = output = Output()
-        if before is Phase.DONE:
-            output.ignore("the run is over")
+        self.output = Output()
+        if initial_phase is Phase.DONE:
+            self.output.ignore("the run is over")
         else:
             handler(self, event)
-        for _ in range(0 if output.skips_transitions else len(Phase)):  # one event leads to each phase at most once
-            phase = self.phase
-            TABLE[phase].decide(self)
-            if self.phase is phase:
-                break
-        for phase, following in pairwise((before, *output.phases)):
-            assert following in TABLE[phase].leads_to, f"phase {following.value!r} can't follow {phase.value!r}"
-        if self.phase is not Phase.DONE and output.timer is not None and not self.now < self._timer <= output.timer:
-            self._timer = output.timer
-            output.add(WakeAt(at=output.timer))
-        return Decision(tuple(output.commands), "; ".join(output.reasons), before, self.phase, self.generation.number)
+
+        if not self.output.skips_transitions:
+            self._run_transitions()
+        for phase, next_phase in pairwise((initial_phase, *self.output.phases)):
+            assert next_phase in TABLE[phase].leads_to, f"phase {next_phase.value!r} can't follow {phase.value!r}"
+
+        self._update_timer()
+        return Decision(
+            commands=tuple(self.output.commands),
+            reason="; ".join(self.output.reasons),
+            before=initial_phase,
+            after=self.phase,
+            generation=self.generation.number,
+        )
 
     def refuse(self, error: InternalError) -> Decision:
-        """Return the decision to journal for an event that `handle` has rejected. It has a reason and no commands."""
-        reason = f"InternalError, please report it: {error}"
-        return Decision((), reason, self.phase, self.phase, self.generation.number, refused=True)
+        """Return a decision without commands that records why `handle` has rejected an event."""
+        return Decision(
+            commands=(),
+            reason=f"InternalError, please report it: {error}",
+            before=self.phase,
+            after=self.phase,
+            generation=self.generation.number,
+            refused=True,
+        )
 
-    def _handler_of(self, event: e.Event) -> Handler[CoordinatorState]:
+    def _run_transitions(self) -> None:
+        """Call the transition function of the current phase until the phase no longer changes."""
+        for _ in range(len(Phase)):  # One event enters each phase at most once.
+            phase = self.phase
+            TABLE[phase].transition(self)
+            if self.phase is phase:
+                break
+
+    def _update_timer(self) -> None:
+        """Add a `WakeAt` command if a `Tick` is needed, unless the driver's timer will already fire early enough."""
+        wake_at = self.output.timer
+        if self.phase is Phase.DONE or wake_at is None:
+            return
+        fires_in_time = self.now < self._timer <= wake_at
+        if not fires_in_time:
+            self._timer = wake_at
+            self.output.add(WakeAt(at=wake_at))
+
+    def _find_handler(self, event: events.Event) -> Handler[CoordinatorState]:
         event_type = type(event)
         if event_type in HANDLERS:
             return HANDLERS[event_type]
@@ -93,87 +156,94 @@ class Coordinator(CoordinatorState):
                 return hooks.handlers[event_type]
         raise InternalError(f"{event_type.__name__} has no handler in the core or in the run's plugins")
 
-    def _accepts(self, event: e.Event) -> bool:
+    def _accepts(self, event: events.Event) -> bool:
         """Return whether the event can happen in the current phase."""
-        if isinstance(event, e.HoldRequested):
+        if isinstance(event, events.HoldRequested):
             return self.phase is Phase.NEW
-        if isinstance(event, e.RunRequested):
+        if isinstance(event, events.RunRequested):
             return self.phase in (Phase.NEW, Phase.HELD)
         return self.phase is not Phase.NEW
 
-    def _check(self, event: e.Event) -> None:
+    def _validate(self, event: events.Event) -> None:
+        """Raise `InternalError` if the event contradicts the state."""
         if not self._accepts(event):
             raise InternalError(f"{type(event).__name__} can't happen in phase {self.phase.value!r}")
         if event.at < self.now:
             raise InternalError(f"time runs backwards: {event.at} after {self.now}")
-        if isinstance(event, e.RunRequested) and self.phase is Phase.HELD:
-            own = replace(event.spec, run_id=self.spec.run_id, max_restarts=self.spec.max_restarts)
-            if own != self.spec:
+
+        if isinstance(event, events.RunRequested) and self.phase is Phase.HELD:
+            # Only these two fields may differ between the runs of a launcher.
+            comparable_spec = replace(event.spec, run_id=self.spec.run_id, max_restarts=self.spec.max_restarts)
+            if comparable_spec != self.spec:
                 raise InternalError("a launcher's run must have the launcher's spec")
-        worker, group = getattr(event, "worker", None), getattr(event, "group", None)
-        if worker is not None and not 1 <= worker <= self.cluster.last_worker:
-            raise InternalError(f"{type(event).__name__}: no worker {worker} was ever started")
-        if group is not None and not 1 <= group <= self.cluster.last_group:
-            raise InternalError(f"{type(event).__name__}: no group {group} was ever requested")
-        if isinstance(event, e.BundlesPlaced):
-            known = self.cluster.groups.get(event.group)
-            if known is not None and len(event.nodes) != len(known.bundles):
-                raise InternalError(f"group {event.group} has {len(known.bundles)} bundles, not {len(event.nodes)}")
+
+        worker_id = getattr(event, "worker", None)
+        if worker_id is not None and not 1 <= worker_id <= self.cluster.last_worker:
+            raise InternalError(f"{type(event).__name__}: no worker {worker_id} was ever started")
+        group_id = getattr(event, "group", None)
+        if group_id is not None and not 1 <= group_id <= self.cluster.last_group:
+            raise InternalError(f"{type(event).__name__}: no group {group_id} was ever requested")
+
+        if isinstance(event, events.BundlesPlaced):
+            group = self.cluster.groups.get(event.group)
+            if group is not None and len(event.nodes) != len(group.bundles):
+                raise InternalError(f"group {event.group} has {len(group.bundles)} bundles, not {len(event.nodes)}")
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
-    """A phase's function in `transitions.py`, and the phases that may follow the phase."""
+class PhaseRule:
+    """The transition function of a phase, and the phases that may come next."""
 
-    decide: Callable[[CoordinatorState], None]
+    transition: Callable[[CoordinatorState], None]
     leads_to: frozenset[Phase]
 
 
-#: The handler of each of the core's events. In `Phase.DONE` none is called: every event is late.
-HANDLERS: dict[type[e.Event], Handler[CoordinatorState]] = {
-    e.HoldRequested: handlers.hold_requested,
-    e.RunRequested: handlers.run_requested,
-    e.BundlesPlaced: handlers.bundles_placed,
-    e.BundlesLost: handlers.bundles_lost,
-    e.WorkerStarted: handlers.worker_started,
-    e.WorkerReady: handlers.worker_ready,
-    e.WorkerAnswered: handlers.worker_answered,
-    e.WorkerJoined: handlers.worker_joined,
-    e.WorkerReturned: handlers.worker_returned,
-    e.ResultCollected: handlers.result_collected,
-    e.WorkerFailed: handlers.worker_failed,
-    e.WorkerLost: handlers.worker_lost,
-    e.DomainsFound: handlers.domains_found,
-    e.NodeLost: handlers.node_lost,
-    e.NodeUnreachable: handlers.node_unreachable,
-    e.NodeDraining: handlers.node_draining,
-    e.PreemptionAnnounced: handlers.preemption_announced,
-    e.NoticeIgnored: handlers.notice_ignored,
-    e.OthersWaiting: handlers.others_waiting,
-    e.ClusterMeasured: handlers.cluster_measured,
-    e.HeartbeatMissed: handlers.heartbeat_missed,
-    e.FirstStep: handlers.first_step,
-    e.EarlierRanksRemain: recovery.earlier_ranks_remain,
-    e.StepReached: handlers.step_reached,
-    e.StopRequested: handlers.stop_requested,
-    e.ReleaseRequested: handlers.release_requested,
-    e.Tick: handlers.tick,
+#: The handler for each event of the core. No handler is called in `Phase.DONE`, where every event is late.
+HANDLERS: dict[type[events.Event], Handler[CoordinatorState]] = {
+    events.HoldRequested: handlers.hold_requested,
+    events.RunRequested: handlers.run_requested,
+    events.BundlesPlaced: handlers.bundles_placed,
+    events.BundlesLost: handlers.bundles_lost,
+    events.WorkerStarted: handlers.worker_started,
+    events.WorkerReady: handlers.worker_ready,
+    events.WorkerAnswered: handlers.worker_answered,
+    events.WorkerJoined: handlers.worker_joined,
+    events.WorkerReturned: handlers.worker_returned,
+    events.ResultCollected: handlers.result_collected,
+    events.WorkerFailed: handlers.worker_failed,
+    events.WorkerLost: handlers.worker_lost,
+    events.DomainsFound: handlers.domains_found,
+    events.NodeLost: handlers.node_lost,
+    events.NodeUnreachable: handlers.node_unreachable,
+    events.NodeDraining: handlers.node_draining,
+    events.PreemptionAnnounced: handlers.preemption_announced,
+    events.NoticeIgnored: handlers.notice_ignored,
+    events.OthersWaiting: handlers.others_waiting,
+    events.ClusterMeasured: handlers.cluster_measured,
+    events.HeartbeatMissed: handlers.heartbeat_missed,
+    events.FirstStep: handlers.first_step,
+    events.EarlierRanksRemain: recovery.earlier_ranks_remain,
+    events.StepReached: handlers.step_reached,
+    events.StopRequested: handlers.stop_requested,
+    events.ReleaseRequested: handlers.release_requested,
+    events.Tick: handlers.tick,
 }
 
 
-_ENDS = frozenset({Phase.SETTLING, Phase.HELD, Phase.DONE})
+#: The phases that an active run enters when it fails or finishes.
+_END_PHASES = frozenset({Phase.SETTLING, Phase.HELD, Phase.DONE})
 
-TABLE: dict[Phase, Row] = {
-    Phase.NEW: Row(transitions.nothing, frozenset({Phase.HELD, Phase.RENDEZVOUS})),
-    Phase.HELD: Row(transitions.held, frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.DONE})),
-    Phase.RENDEZVOUS: Row(transitions.rendezvous, _ENDS | {Phase.FORMING}),
-    Phase.PINGING: Row(transitions.pinging, _ENDS | {Phase.RENDEZVOUS}),
-    Phase.FORMING: Row(
+TABLE: dict[Phase, PhaseRule] = {
+    Phase.NEW: PhaseRule(transitions.stay, frozenset({Phase.HELD, Phase.RENDEZVOUS})),
+    Phase.HELD: PhaseRule(transitions.held, frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.DONE})),
+    Phase.RENDEZVOUS: PhaseRule(transitions.rendezvous, _END_PHASES | {Phase.FORMING}),
+    Phase.PINGING: PhaseRule(transitions.pinging, _END_PHASES | {Phase.RENDEZVOUS}),
+    Phase.FORMING: PhaseRule(
         transitions.forming,
-        _ENDS | {Phase.RUNNING, Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING},
+        _END_PHASES | {Phase.RUNNING, Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING},
     ),
-    Phase.RUNNING: Row(transitions.running, _ENDS | {Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING}),
-    Phase.SETTLING: Row(transitions.settling, frozenset({Phase.HELD, Phase.DONE})),
-    Phase.STOPPING: Row(transitions.stopping, frozenset({Phase.HELD, Phase.DONE})),
-    Phase.DONE: Row(transitions.nothing, frozenset()),
+    Phase.RUNNING: PhaseRule(transitions.running, _END_PHASES | {Phase.PINGING, Phase.RENDEZVOUS, Phase.STOPPING}),
+    Phase.SETTLING: PhaseRule(transitions.settling, frozenset({Phase.HELD, Phase.DONE})),
+    Phase.STOPPING: PhaseRule(transitions.stopping, frozenset({Phase.HELD, Phase.DONE})),
+    Phase.DONE: PhaseRule(transitions.stay, frozenset()),
 }

@@ -1,6 +1,11 @@
 """Selects the bundles of a generation, and assigns ranks to their slots.
 
-The ranks of a node are contiguous and in GPU order. Nodes may have different numbers of slots. The order of nodes:
+`formation.py` uses this module in three steps: `select_bundles` chooses the bundles, `RankOrder.order` sorts them, and
+`build_promotions` creates the commands for their spares. Ranks should change as little as possible across restarts,
+because a node may store checkpoints or snapshots for its ranks, and spares may be pinned to a rank (see `spares.py`).
+
+The ranks of a node are contiguous and in GPU order. Nodes may have different numbers of slots. These rules determine
+the order of the nodes:
 
 - At the same world size, slots keep their ranks. A new node takes the ranks of a departed node with as many slots. New
   nodes of other sizes fill the remaining gaps as far as they fit.
@@ -12,13 +17,13 @@ With `topology_label`, the nodes of one domain, such as a rack, are contiguous t
 joins its domain, even if that shifts the ranks of others. Surviving nodes still keep their relative order, and rank 0
 stays. Nodes without the label form one domain.
 
-With `world_sizes`, more bundles may be usable than the world size needs. `select` then chooses the bundles of the
-generation. These are its goals, in the order of their priority:
+With `world_sizes`, more bundles may be usable than the world size needs. `select_bundles` then pursues these goals, in
+the order of their priority:
 
 1. At the same world size, the surviving bundles stay, so that their slots keep their ranks.
 2. The snapshot of `State` stays complete. A generation reads only the memory of its own nodes, and each node's parts
-   are mirrored to the next node of a ring (`state/candidates.py`). So one of any two neighbours must stay. If node 0 of
-   four nodes is lost and two nodes are needed, these are the nodes 1 and 3.
+   are mirrored to the next node of a ring (`state/candidates.py`). So one of any two neighbours must stay. For example,
+   if node 0 of four nodes is lost and two nodes are needed, the nodes 1 and 3 are selected.
 3. All nodes have the same number of ranks, which some frameworks require.
 4. Bundles of the last generation are preferred, beginning with rank 0. Then follow the bundles of the minimum group,
    which can't be released separately, and then large domains of `topology_label` and large nodes.
@@ -40,19 +45,21 @@ class RankOrder:
     """Orders nodes and bundles, and remembers the order for later generations."""
 
     def __init__(self) -> None:
-        self._last: Layout = {}
-        self._next: Layout = {}
+        #: The layout of the latest generation.
+        self._last_layout: Layout = {}
+        #: The layout that the latest call of `order` has proposed.
+        self._proposed_layout: Layout = {}
         #: The newest of the layouts with the most bundles.
-        self._largest: Layout = {}
+        self._largest_layout: Layout = {}
         #: Each bundle's position in the live generation, or its predicted position in the next one.
         self._positions: dict[tuple[str, BundleKey], int] = {}
         #: Each node's value of `topology_label`. Empty without that option.
         self._domains: dict[str, str] = {}
 
     @property
-    def last(self) -> Layout:
+    def last_layout(self) -> Layout:
         """The layout of the newest generation that has formed."""
-        return self._last
+        return self._last_layout
 
     @property
     def domains(self) -> Mapping[str, str]:
@@ -66,192 +73,292 @@ class RankOrder:
     def order(self, bundles: Sequence[Bundle], nodes: dict[str, Node]) -> list[list[Bundle]]:
         """Return the bundles of a possible generation, grouped by node and in rank order.
 
-        `rank_of` answers from this order afterwards. Later generations depend on it only after `commit`.
+        `rank_and_world_size` uses the new order immediately. The order affects later generations only after `commit`.
         """
         by_node: dict[str, list[Bundle]] = defaultdict(list)
         for bundle in sorted(bundles, key=lambda bundle: (nodes[bundle.node].order, bundle.key)):
             by_node[bundle.node].append(bundle)
-        order = self._group_by_domain(self._order_nodes({node: len(local) for node, local in by_node.items()}))
-        self._next = {node: _order_bundles(by_node[node], self._last.get(node, [])) for node in order}
-        places = [(node, key) for node, keys in self._next.items() for key in keys]
-        self._positions = {place: position for position, place in enumerate(places)}
-        return [[nodes[node].bundles[key] for key in keys] for node, keys in self._next.items()]
+        sizes = {node: len(node_bundles) for node, node_bundles in by_node.items()}
+        node_order = self._group_by_domain(self._order_nodes(sizes))
+
+        self._proposed_layout = {
+            node: _order_bundles(by_node[node], self._last_layout.get(node, [])) for node in node_order
+        }
+        self._positions = _bundle_positions(self._proposed_layout)
+        return [[nodes[node].bundles[key] for key in keys] for node, keys in self._proposed_layout.items()]
 
     def commit(self) -> None:
-        """Record that a generation has formed in the last `order`."""
-        self._last = self._next
-        if _size(self._last) >= _size(self._largest):
-            self._largest = self._last
+        """Record that a generation uses the layout from the latest call of `order`."""
+        self._last_layout = self._proposed_layout
+        if _bundle_count(self._last_layout) >= _bundle_count(self._largest_layout):
+            self._largest_layout = self._last_layout
 
-    def rank_of(self, slot: Slot) -> tuple[int | None, int]:
+    def rank_and_world_size(self, slot: Slot) -> tuple[int | None, int]:
         """Return a slot's assigned or predicted rank and the world size, or `(None, 0)` if they are unknown."""
-        position, unit = self._positions.get((slot.bundle.node, slot.bundle.key)), len(slot.bundle.slots)
-        return (None, 0) if position is None else (position * unit + slot.index, len(self._positions) * unit)
+        position = self._positions.get((slot.bundle.node, slot.bundle.key))
+        if position is None:
+            return None, 0
+        slots_per_bundle = len(slot.bundle.slots)
+        rank = position * slots_per_bundle + slot.index
+        world_size = len(self._positions) * slots_per_bundle
+        return rank, world_size
 
     def _order_nodes(self, sizes: dict[str, int]) -> list[str]:
-        """Return the nodes in rank order. `sizes` has each node's number of bundles, in the order of first use."""
-        size = sum(sizes.values())
-        if size == _size(self._last):
-            return _fill_gaps(self._last, sizes, self._domains)
-        survivors = [node for node in self._last if node in sizes]
-        if size == _size(self._largest):
-            restored, first = _fill_gaps(self._largest, sizes, self._domains), next(iter(self._last))
-            moves_rank_0 = first in sizes and restored[0] != first
-            if not moves_rank_0 and [node for node in restored if node in self._last] == survivors:
-                return restored
-        return survivors + [node for node in sizes if node not in self._last]
+        """Return the nodes in rank order. `sizes` maps each node to its bundle count, in the order of first use."""
+        bundle_count = sum(sizes.values())
+        if bundle_count == _bundle_count(self._last_layout):
+            return _fill_gaps(self._last_layout, sizes, self._domains)
 
-    def _group_by_domain(self, order: list[str]) -> list[str]:
-        """Make each domain contiguous, at the position of its first surviving node, or else of its first node."""
-        positions: dict[str | None, int] = {}
-        for position, node in sorted(enumerate(order), key=lambda pair: pair[1] not in self._last):
-            positions.setdefault(self._domains.get(node), position)
-        return sorted(order, key=lambda node: positions[self._domains.get(node)])
+        survivors = [node for node in self._last_layout if node in sizes]
+        if bundle_count == _bundle_count(self._largest_layout):
+            restored_order = _fill_gaps(self._largest_layout, sizes, self._domains)
+            rank_0_node = next(iter(self._last_layout))
+            moves_rank_0 = rank_0_node in sizes and restored_order[0] != rank_0_node
+            reorders_survivors = [node for node in restored_order if node in self._last_layout] != survivors
+            if not moves_rank_0 and not reorders_survivors:
+                return restored_order
+
+        new_nodes = [node for node in sizes if node not in self._last_layout]
+        return survivors + new_nodes
+
+    def _group_by_domain(self, node_order: list[str]) -> list[str]:
+        """Reorder the nodes so that each domain is contiguous.
+
+        A domain takes the position of its first surviving node, or of its first node if all of its nodes are new.
+        """
+        domain_positions: dict[str | None, int] = {}
+        for position, node in enumerate(node_order):
+            if node in self._last_layout:
+                domain_positions.setdefault(self._domains.get(node), position)
+        for position, node in enumerate(node_order):
+            domain_positions.setdefault(self._domains.get(node), position)
+        return sorted(node_order, key=lambda node: domain_positions[self._domains.get(node)])
 
 
-def _size(layout: Layout) -> int:
+def _bundle_count(layout: Layout) -> int:
     return sum(len(keys) for keys in layout.values())
 
 
-def _replace_departed(layout: Layout, sizes: dict[str, int], domains: Mapping[str, str]) -> Layout:
-    """Return the layout with each departed node replaced by a new one of its size and domain, if there is one."""
-    new: dict[tuple[str | None, int], deque[str]] = defaultdict(deque)
+def _bundle_positions(layout: Layout) -> dict[tuple[str, BundleKey], int]:
+    """Number the bundles of a layout in rank order. The keys include the node, because Ray may move a lost bundle."""
+    locations = [(node, key) for node, keys in layout.items() for key in keys]
+    return {location: position for position, location in enumerate(locations)}
+
+
+def _replace_departed_nodes(layout: Layout, sizes: dict[str, int], domains: Mapping[str, str]) -> Layout:
+    """Return a copy of the layout in which new nodes replace departed nodes of the same size and domain."""
+    new_nodes: dict[tuple[str | None, int], deque[str]] = defaultdict(deque)
     for node, size in sizes.items():
         if node not in layout:
-            new[domains.get(node), size].append(node)
-    replaced = {}
+            new_nodes[domains.get(node), size].append(node)
+
+    new_layout = {}
     for node, keys in layout.items():
-        candidates = new[domains.get(node), len(keys)]
-        replaced[candidates.popleft() if candidates and node not in sizes else node] = keys
-    return replaced
+        candidates = new_nodes[domains.get(node), len(keys)]
+        has_departed = node not in sizes
+        if has_departed and candidates:
+            new_layout[candidates.popleft()] = keys
+        else:
+            new_layout[node] = keys
+    return new_layout
 
 
 def _fill_gaps(layout: Layout, sizes: dict[str, int], domains: Mapping[str, str]) -> list[str]:
-    """Order the nodes in `sizes` so that those in `layout` keep their positions, as far as the new ones fit between."""
-    layout = _replace_departed(layout, sizes, domains)
-    layout = _replace_departed(layout, sizes, {})  # the rest, from any domain
-    new: dict[int, deque[str]] = defaultdict(deque)
+    """Order the nodes in `sizes` so that the survivors from `layout` keep their ranks wherever possible.
+
+    Departed nodes leave gaps in the layout. New nodes of the same size fill these gaps first, preferably within the
+    same domain. The other new nodes fill the remaining gaps, largest first, or else go to the end.
+    """
+    layout = _replace_departed_nodes(layout, sizes, domains)
+    layout = _replace_departed_nodes(layout, sizes, domains={})
+    new_nodes_by_size: dict[int, deque[str]] = defaultdict(deque)
     for node, size in sizes.items():
         if node not in layout:
-            new[size].append(node)
-    order, gap = [], 0
+            new_nodes_by_size[size].append(node)
+    descending_sizes = sorted(new_nodes_by_size, reverse=True)
+
+    node_order = []
+    gap = 0  # The number of bundles that must be inserted for the next survivor to keep its ranks.
     for node, keys in layout.items():
         if node in sizes:
-            while fitting := max((other for other in new if other <= gap and new[other]), default=0):
-                order.append(new[fitting].popleft())
-                gap -= fitting
-            order.append(node)
+            for size in descending_sizes:
+                while size <= gap and new_nodes_by_size[size]:
+                    node_order.append(new_nodes_by_size[size].popleft())
+                    gap -= size
+            node_order.append(node)
             gap -= sizes[node]
         gap += len(keys)
-    return order + [node for rest in new.values() for node in rest]
+
+    for remaining_nodes in new_nodes_by_size.values():
+        node_order.extend(remaining_nodes)
+    return node_order
 
 
-def _order_bundles(bundles: list[Bundle], before: list[BundleKey]) -> list[BundleKey]:
-    """Order a node's bundles by GPU. On ties, known bundles keep their positions and new ones fill the gaps."""
-    devices, known = {bundle.key: sorted(map(bundle.device_key, bundle.devices)) for bundle in bundles}, set(before)
-    new = deque(key for key in devices if key not in known)
-    keys = [key if key in devices else new.popleft() for key in before if key in devices or new] + list(new)
-    if all(devices.values()):  # a bundle's devices are unknown until its first worker has started
-        keys.sort(key=lambda key: devices[key])
+def _order_bundles(bundles: list[Bundle], previous_order: list[BundleKey]) -> list[BundleKey]:
+    """Order a node's bundles by their GPUs.
+
+    Where the GPUs don't decide, surviving bundles keep their positions, and new bundles fill the gaps.
+    """
+    devices_by_key = {bundle.key: sorted(map(bundle.device_key, bundle.devices)) for bundle in bundles}
+    previous_keys = set(previous_order)
+    new_keys = deque(key for key in devices_by_key if key not in previous_keys)
+
+    keys = []
+    for key in previous_order:
+        if key in devices_by_key:
+            keys.append(key)
+        elif new_keys:
+            keys.append(new_keys.popleft())
+    keys.extend(new_keys)
+
+    if all(devices_by_key.values()):  # A bundle's devices are unknown until its first worker has started.
+        keys.sort(key=lambda key: devices_by_key[key])
     return keys
 
 
-def promotions(
-    nodes: list[list[Bundle]], *, generation: int, restart_count: int, gpus_per_worker: float
+def build_promotions(
+    bundles_by_node: list[list[Bundle]], *, generation: int, restart_count: int, gpus_per_worker: float
 ) -> list[Promote]:
-    """Return one `Promote` per node for the spares of these bundles, which `RankOrder.order` has ordered."""
-    spares_by_node = [[spare for bundle in bundles for spare in _spares(bundle)] for bundles in nodes]
-    master, world_size = spares_by_node[0][0], sum(len(spares) for spares in spares_by_node)
-    commands, rank = [], 0
-    for node_rank, (bundles, spares) in enumerate(zip(nodes, spares_by_node, strict=True)):
-        devices = tuple(sorted({device for bundle in bundles for device in bundle.devices}, key=bundles[0].device_key))
-        first = Assignment(
+    """Return one `Promote` command per node, for the spares in the bundles that `RankOrder.order` has returned."""
+    spares_by_node = [_ordered_spares(bundles) for bundles in bundles_by_node]
+    master = spares_by_node[0][0]
+    world_size = sum(len(spares) for spares in spares_by_node)
+
+    commands = []
+    first_rank = 0
+    for node_rank, bundles in enumerate(bundles_by_node):
+        spares = spares_by_node[node_rank]
+        device_set = {device for bundle in bundles for device in bundle.devices}
+        devices = tuple(sorted(device_set, key=bundles[0].device_key))
+        device_indices = []
+        for spare in spares:
+            spare_devices = spare.own_devices or _slot_devices(spare.slot, gpus_per_worker)
+            device_indices.append(tuple(sorted(map(devices.index, spare_devices))))
+
+        first_assignment = Assignment(
             generation=generation,
-            rank=rank,
+            rank=first_rank,
             local_rank=0,
             node_rank=node_rank,
             world_size=world_size,
             local_world_size=len(spares),
-            num_nodes=len(nodes),
+            num_nodes=len(bundles_by_node),
             master_addr=master.host,
             master_port=master.port,
             restart_count=restart_count,
             devices=devices,
         )
-        own = [spare.own_devices or _share(spare.slot, gpus_per_worker) for spare in spares]
         commands.append(
             Promote(
                 workers=tuple([spare.id for spare in spares]),
-                first=first,
-                own_devices=tuple([tuple(sorted(map(devices.index, some))) for some in own]),
+                first=first_assignment,
+                own_devices=tuple(device_indices),
                 predecessors=tuple([_predecessors(spare) for spare in spares]),
             )
         )
-        rank += len(spares)
+        first_rank += len(spares)
     return commands
 
 
-def _spares(bundle: Bundle) -> list[Worker]:
-    """Return a bundle's spares in GPU order if Ray has chosen their GPUs, otherwise in slot order."""
-    spares = [slot.spare for slot in bundle.slots if slot.spare is not None]
-    return sorted(spares, key=lambda spare: sorted(map(bundle.device_key, spare.own_devices)))
+def _ordered_spares(bundles: list[Bundle]) -> list[Worker]:
+    """Return the spares of one node's bundles in the order of their local ranks.
+
+    Within a bundle, the spares are in GPU order if Ray has chosen their GPUs, and otherwise in slot order.
+    """
+    spares = []
+    for bundle in bundles:
+        bundle_spares = [slot.spare for slot in bundle.slots if slot.spare is not None]
+        spares += sorted(bundle_spares, key=_gpu_sort_key)
+    return spares
 
 
-def _share(slot: Slot, gpus_per_worker: float) -> tuple[str, ...]:
-    """Return the slot's share of its bundle's devices, or the one device that it shares with other slots."""
-    devices = tuple(sorted(slot.bundle.devices, key=slot.bundle.device_key))  # Ray 2.60 returns them in any order
+def _gpu_sort_key(spare: Worker) -> list[tuple[int, str]]:
+    return sorted(map(spare.slot.bundle.device_key, spare.own_devices))
+
+
+def _slot_devices(slot: Slot, gpus_per_worker: float) -> tuple[str, ...]:
+    """Return the devices of a bundle that belong to one slot. With fractional GPUs, several slots share a device."""
+    devices = tuple(sorted(slot.bundle.devices, key=slot.bundle.device_key))  # Ray 2.60 returns them in any order.
     if gpus_per_worker < 1:
-        first = int(slot.index * gpus_per_worker)
-        return devices[first : first + 1]
-    share = int(gpus_per_worker)
-    return devices[slot.index * share : (slot.index + 1) * share]
+        start = int(slot.index * gpus_per_worker)
+        return devices[start : start + 1]
+    count = int(gpus_per_worker)
+    start = slot.index * count
+    return devices[start : start + count]
 
 
 def _predecessors(spare: Worker) -> tuple[Process, ...]:
-    """Return earlier processes that may still use a spare's GPUs. If Ray chose those, any slot may have had them."""
+    """Return the processes of earlier workers that may still use a spare's GPUs."""
     bundle = spare.slot.bundle
-    earlier = [old for slot in (bundle.slots if spare.own_devices else [spare.slot]) for old in slot.predecessors]
-    return tuple([old.process for old in earlier if old.process and old.node == bundle.node])
+    # If Ray chooses the GPUs for each worker, any slot of the bundle may have used these GPUs before.
+    slots = bundle.slots if spare.own_devices else [spare.slot]
+    workers = [worker for slot in slots for worker in slot.predecessors]
+    return tuple([worker.process for worker in workers if worker.process and worker.node == bundle.node])
 
 
-def select(bundles: Sequence[Bundle], count: int, *, last: Layout, domains: Mapping[str, str]) -> list[Bundle]:
-    """Return `count` of these bundles.
+def select_bundles(
+    bundles: Sequence[Bundle], count: int, *, last_layout: Layout, domains: Mapping[str, str]
+) -> list[Bundle]:
+    """Choose the bundles of a generation, according to the four goals in the module's docstring.
 
     Args:
         bundles: The candidates.
         count: The number of bundles that the generation needs.
-        last: The layout of the last generation. It is empty before the first generation.
+        last_layout: The layout of the previous generation. It is empty before the first generation.
         domains: Each node's value of `topology_label`.
     """
     if count == len(bundles):
         return list(bundles)
-    last_positions = [(node, key) for node, keys in last.items() for key in keys]
-    positions = {place: position for position, place in enumerate(last_positions)}
+    positions = _bundle_positions(last_layout)
     survivors = {bundle for bundle in bundles if (bundle.node, bundle.key) in positions}
+    candidates = _sort_by_preference(bundles, positions, domains)
+    by_node: dict[str, list[Bundle]] = defaultdict(list)
+    for bundle in candidates:
+        by_node[bundle.node].append(bundle)
+
+    # Goal 1: at the same world size, keep all survivors.
+    required_bundles = set(survivors) if count == len(positions) else set()
+
+    # Goal 2: keep a bundle on each node that the snapshot needs, if they all fit.
+    holders = snapshot_holders(list(last_layout), available=by_node.keys())
+    holder_bundles = {by_node[node][0] for node in holders}
+    if len(required_bundles | holder_bundles) <= count:
+        required_bundles |= holder_bundles
+
+    def score(selection: list[Bundle]) -> tuple[int, int]:
+        survivor_count = len(survivors.intersection(selection))
+        minimum_group_count = sum(1 for bundle in selection if bundle.group.minimum)
+        return survivor_count, minimum_group_count
+
+    # Goal 3: use the same number of bundles on every node.
+    even_selections = _even_selections(by_node, count, required_bundles)
+    if even_selections:
+        return max(even_selections, key=score)
+
+    # Goal 4: take the required bundles first, and then the others in the order of preference.
+    candidates.sort(key=lambda bundle: bundle not in required_bundles)
+    return candidates[:count]
+
+
+def _sort_by_preference(
+    bundles: Sequence[Bundle], last_positions: Mapping[tuple[str, BundleKey], int], domains: Mapping[str, str]
+) -> list[Bundle]:
+    """Sort bundles according to goal 4 in the module's docstring, with the most preferred bundle first."""
     node_sizes = Counter(bundle.node for bundle in bundles)
     domain_sizes = Counter(domains.get(bundle.node, "") for bundle in bundles)
 
-    def preference(bundle: Bundle) -> tuple[int, bool, int, str, int, str]:
-        position = positions.get((bundle.node, bundle.key), len(positions))
+    def sort_key(bundle: Bundle) -> tuple[int, bool, int, str, int, str]:
         domain = domains.get(bundle.node, "")
-        return position, not bundle.group.minimum, -domain_sizes[domain], domain, -node_sizes[bundle.node], bundle.node
+        return (
+            last_positions.get((bundle.node, bundle.key), len(last_positions)),  # Survivors come first,
+            not bundle.group.minimum,  # then the minimum group,
+            -domain_sizes[domain],  # then large domains,
+            domain,
+            -node_sizes[bundle.node],  # and then large nodes.
+            bundle.node,
+        )
 
-    preferred = sorted(bundles, key=preference)
-    by_node: dict[str, list[Bundle]] = defaultdict(list)
-    for bundle in preferred:
-        by_node[bundle.node].append(bundle)
-
-    required = set(survivors) if count == len(positions) else set()
-    with_holders = required | {by_node[node][0] for node in snapshot_holders(list(last), available=by_node.keys())}
-    if len(with_holders) <= count:
-        required = with_holders
-
-    def merit(selection: list[Bundle]) -> tuple[int, int]:
-        return len(survivors.intersection(selection)), sum(bundle.group.minimum for bundle in selection)
-
-    if even_selections := _even_selections(by_node, count, required):
-        return max(even_selections, key=merit)
-    return sorted(preferred, key=lambda bundle: bundle not in required)[:count]
+    return sorted(bundles, key=sort_key)
 
 
 def snapshot_holders(ring: Sequence[str], *, available: Collection[str]) -> list[str]:
@@ -267,8 +374,10 @@ def snapshot_holders(ring: Sequence[str], *, available: Collection[str]) -> list
     holders = []
     previous_stays = False
     for index, node in enumerate(nodes):
-        has_mirror = nodes[(index + 1) % len(nodes)] in available
-        stays: bool = node in available and not (previous_stays and has_mirror)
+        successor = nodes[(index + 1) % len(nodes)]
+        # A node isn't needed if its predecessor keeps its own parts, and its successor can supply this node's parts.
+        is_redundant: bool = previous_stays and successor in available
+        stays = node in available and not is_redundant
         if stays:
             holders.append(node)
         previous_stays = stays
@@ -276,7 +385,10 @@ def snapshot_holders(ring: Sequence[str], *, available: Collection[str]) -> list
 
 
 def _even_selections(by_node: Mapping[str, list[Bundle]], count: int, required: set[Bundle]) -> list[list[Bundle]]:
-    """Return the selections that have the required bundles and equally many on each node, the fewest nodes first."""
+    """Return selections of `count` bundles that include the required bundles and use equally many on each node.
+
+    There is at most one selection for each number of nodes. Selections with fewer nodes come first.
+    """
     required_nodes = {bundle.node for bundle in required}
     nodes = sorted(by_node, key=lambda node: node not in required_nodes)
     selections = []
@@ -284,8 +396,8 @@ def _even_selections(by_node: Mapping[str, list[Bundle]], count: int, required: 
         per_node, remainder = divmod(count, node_count)
         if remainder:
             continue
-        large_enough = [node for node in nodes if len(by_node[node]) >= per_node]
-        selection = [bundle for node in large_enough[:node_count] for bundle in by_node[node][:per_node]]
+        eligible_nodes = [node for node in nodes if len(by_node[node]) >= per_node]
+        selection = [bundle for node in eligible_nodes[:node_count] for bundle in by_node[node][:per_node]]
         if len(selection) == count and required.issubset(selection):
             selections.append(selection)
     return selections

@@ -1,31 +1,52 @@
-"""Follows a recovery from the new group to its first step, and tells the user what it has cost. Decides nothing."""
+"""Keeps the user informed between a restart and the first step after it.
+
+A recovery isn't over when the new process group has formed, because the program still has to build its model and load
+its checkpoint. The handlers and transition functions call this module to log how long that takes, and to warn if the
+program hasn't resumed from a checkpoint. Nothing here affects the coordinator's decisions.
+"""
 
 from __future__ import annotations
 
-from itertools import takewhile
-
+from raylaunch.core.coordinator.root_cause import RecoveryRecord
 from raylaunch.core.coordinator.state import CoordinatorState
-from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Level, Log
 from raylaunch.core.protocol.costs import describe_parts, duration
+from raylaunch.core.protocol.events import EarlierRanksRemain, StepReached, StepSource
+from raylaunch.text import plural
 
 
-def end_at_step(state: CoordinatorState, generation: int, at: float) -> None:
-    """End the recovery that has waited for this generation's first step, if there is one."""
+def record_first_step(state: CoordinatorState, generation: int, at: float) -> None:
+    """Record a generation's first step. If the step completes a recovery, log how long the recovery took."""
     state.run.progress.record_first_step()
-    recovered = state.run.incidents.record_first_step(generation, at)
-    if recovered is not None and generation == state.generation.number:
-        one = state.run.recovery(recovered, state.now)
-        parts = describe_parts(one.reforming_seconds, one.setup_seconds)
-        text = f"training again {duration(one.seconds)} after the failure ({parts})"
-        before = [other for other in state.run.incidents.recoveries if other.failed_at < recovered.failed_at]
-        if chain := list(takewhile(lambda other: not other.stepped_in, reversed(before))):
-            text += f", and {duration(at - chain[-1].failed_at)} after the first of {len(chain) + 1} failures in a row"
-        _warn(state, text)
+    record = state.run.incidents.record_first_step(generation, at)
+    if record is None or generation != state.generation.number:
+        return
+
+    recovery = state.run.recovery(record, state.now)
+    breakdown = describe_parts(recovery.reforming_seconds, recovery.setup_seconds)
+    message = f"training again {duration(recovery.seconds)} after the failure ({breakdown})"
+    interrupted_records = _interrupted_recoveries_before(state, record)
+    if interrupted_records:
+        total_seconds = at - interrupted_records[-1].failed_at
+        failure_count = len(interrupted_records) + 1
+        message += f", and {duration(total_seconds)} after the first of {failure_count} failures in a row"
+    _log_without_status(state, message)
+
+
+def _interrupted_recoveries_before(state: CoordinatorState, latest_record: RecoveryRecord) -> list[RecoveryRecord]:
+    """Return the recoveries that directly precede the given recovery and never reached a step, newest first."""
+    records = []
+    for record in reversed(state.run.incidents.recoveries):
+        if record.failed_at >= latest_record.failed_at:
+            continue
+        if record.first_step_generation is not None:
+            break
+        records.append(record)
+    return records
 
 
 def is_setting_up(state: CoordinatorState) -> bool:
-    """Return whether the live generation is still before its first step, in a program that is known to make steps."""
+    """Return whether an earlier generation has made steps, but the latest generation hasn't made a step yet."""
     return state.run.progress.makes_steps and state.generation.first_step_at is None
 
 
@@ -35,57 +56,71 @@ def log_setup(state: CoordinatorState) -> None:
     if not is_setting_up(state) or generation.formed_at is None:
         return
     if generation.reminder.fire(state.now):
-        seconds = duration(state.now - generation.formed_at)
-        _warn(state, f"waiting for the first step of generation {generation.number}: the program started {seconds} ago")
+        elapsed = duration(state.now - generation.formed_at)
+        message = f"waiting for the first step of generation {generation.number}: the program started {elapsed} ago"
+        _log_without_status(state, message)
     state.output.wake_at(generation.reminder.due_at)
 
 
-def earlier_ranks_remain(state: CoordinatorState, event: e.EarlierRanksRemain) -> None:
-    """Log, once for each generation, that it waits for ranks that outlive SIGTERM."""
+def earlier_ranks_remain(state: CoordinatorState, event: EarlierRanksRemain) -> None:
+    """Log, once per generation, that the new ranks are waiting for earlier ranks that have survived SIGTERM."""
     if not state.is_current(event.generation) or not state.generation.first_warning("earlier ranks"):
-        return state.output.ignore("another node has reported it, or the generation has ended")
-    return state.log(
-        f"generation {event.generation} waits for earlier ranks that haven't ended after SIGTERM (on {event.host}: pid"
-        f" {', '.join(map(str, event.pids))}); they get SIGKILL in {duration(event.seconds)}. To wait less, set"
-        " --shutdown-timeout",
-        Level.WARNING,
-    )
-
-
-def warn_if_begun_again(state: CoordinatorState) -> None:
-    """Warn if a restarted program has begun at step 0.
-
-    A program without `State` may never resume, so it gets one warning in a run. With `State`, each loss is reported.
-    """
-    steps = state.run.progress.steps
-    report, lost = steps.report, steps.highest_before
-    if report is None or report.loaded is None or report.loaded > 0 or lost <= 0 or not steps.known:
+        state.output.ignore("another node has reported the wait, or the generation has ended")
         return
-    if report.saved is not None and lost == 1:  # State may have loaded its snapshot of step 0
-        return
-    # Some programs make one step to create the optimizer's state, and then load it.
-    if report.step < 2:
-        return
-    warned_in = state.run.progress.begun_again_in
-    if warned_in == report.generation or (warned_in and report.saved is None):
-        return
-    state.run.progress.record_begun_again(report.generation)
-    who = "its optimizer" if report.source is e.StepSource.OPTIMIZER else "it"
-    advice = (
-        "To resume, save checkpoints with the optimizer's state, and load the newest at the start. If a script"
-        " takes it as an argument, pass for example '--resume={latest:out/checkpoint-*}'"
-        if report.saved is None
-        else "Its State found no snapshot and no checkpoint: give it a path, and a save_every that is shorter than the"
-        " time between failures"
-    )
+    pids = ", ".join(map(str, event.pids))
     state.log(
-        f"{lost} step{'s were' if lost > 1 else ' was'} lost: in generation {report.generation}, {who} began at step 0"
-        f" again. {advice}",
+        f"generation {event.generation} waits for earlier ranks to exit after SIGTERM (on {event.host}: pid {pids});"
+        f" SIGKILL in {duration(event.seconds)}. To wait less, set --shutdown-timeout",
         Level.WARNING,
     )
 
 
-def _warn(state: CoordinatorState, text: str) -> None:
-    """Log a message that the run's status doesn't need: it has the state and the costs."""
+def warn_if_started_over(state: CoordinatorState) -> None:
+    """Warn if a restarted program has begun at step 0 instead of resuming.
+
+    A program without `State` may not be written to resume at all, so it gets only one warning per run. A program with
+    `State` gets a warning for every generation that starts over.
+    """
+    progress = state.run.progress
+    report = progress.steps.report
+    lost_steps = progress.steps.earlier_highest
+    if report is None or not progress.steps.known or not _has_started_over(report, lost_steps):
+        return
+
+    uses_state = report.saved is not None
+    if progress.started_over_in == report.generation:
+        return
+    if progress.started_over_in is not None and not uses_state:
+        return
+    progress.record_start_over(report.generation)
+
+    if uses_state:
+        advice = (
+            "Its State found no snapshot and no checkpoint: give it a path, and a save_every that is shorter than the"
+            " time between failures"
+        )
+    else:
+        advice = (
+            "To resume, save checkpoints with the optimizer's state, and load the newest at the start. If a script"
+            " takes it as an argument, pass for example '--resume={latest:out/checkpoint-*}'"
+        )
+    loss = f"{plural(lost_steps, 'step was', 'steps were')} lost"
+    subject = "the program's optimizer" if report.source is StepSource.OPTIMIZER else "the program"
+    state.log(f"{loss}: in generation {report.generation}, {subject} began at step 0 again. {advice}", Level.WARNING)
+
+
+def _has_started_over(report: StepReached, earlier_steps: int) -> bool:
+    """Return whether a report shows that its generation has discarded the steps of the earlier generations."""
+    began_at_zero = report.loaded is not None and report.loaded <= 0
+    if not began_at_zero or earlier_steps <= 0:
+        return False
+    if report.saved is not None and earlier_steps == 1:  # State may have loaded its snapshot of step 0.
+        return False
+    # Some programs make one step to create the optimizer's state, and only then load their checkpoint.
+    return report.step >= 2
+
+
+def _log_without_status(state: CoordinatorState, text: str) -> None:
+    """Log a warning without adding it to the run's status, which shows the same information in its own fields."""
     state.output.explain(text)
     state.output.add(Log(text=text, level=Level.WARNING))

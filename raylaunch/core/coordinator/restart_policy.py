@@ -10,7 +10,8 @@ never reported a step, a generation that has run for `PROGRESS_SECONDS` counts a
 3. After several consecutive failures without progress, the next generation is delayed. A file system or a network that
    the ranks need may be overloaded or restarting.
 
-`failures.py` decides which failures are charged at all: a drain is free, and a fatal error ends the run immediately.
+`failures.py` calls `RestartPolicy.charge` for each incident that counts against these limits. The loss of a draining
+node doesn't count, and a fatal error ends the run regardless of the limits.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ BACKOFF_SECONDS = (0.0, 0.0, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0)
 
 @dataclass(frozen=True, kw_only=True)
 class Refusal:
-    """Why no restart follows a failure, and how the run ends."""
+    """The decision not to restart after a failure, with the run's outcome and an explanation for the user."""
 
     outcome: Outcome
     reason: str
@@ -46,15 +47,15 @@ class RestartPolicy:
         self._no_progress = no_progress
         #: The number of restarts in the whole run.
         self.total = 0
-        #: `total` at the start of the generation that has reached the highest step.
+        #: The number of restarts before the generation that reached the highest step. These restarts are forgiven.
         self.before_progress = 0
         #: The number of consecutive generations that have failed without progress.
         self.failures_without_progress = 0
         #: The time of the last progress.
         self.progress_at = -math.inf
-        #: The report of the highest step. None: the program has reported no step.
-        self._highest: StepReached | None = None
-        #: `total` at the start of each of the last three generations, because a step may be reported late.
+        #: The report of the highest step, or None if the program hasn't reported a step.
+        self._highest_report: StepReached | None = None
+        #: The value of `total` when each recent generation began. Three are kept, because steps may be reported late.
         self._total_at_start: dict[int, int] = {}
 
     @property
@@ -69,13 +70,13 @@ class RestartPolicy:
 
     def record_highest_step(self, report: StepReached) -> None:
         """Record a new highest step. The restarts before its generation no longer count against `max_restarts`."""
-        self._highest = report
+        self._highest_report = report
         self.before_progress = self._total_at_start.get(report.generation, self.before_progress)
         self._record_progress(report.at)
 
     def record_running_time(self, *, formed_at: float, now: float) -> bool:
         """Record the end of a generation that has run since `formed_at`. Return whether that counts as progress."""
-        is_progress = self._highest is None and now >= formed_at + PROGRESS_SECONDS
+        is_progress = self._highest_report is None and now >= formed_at + PROGRESS_SECONDS
         if is_progress:
             self._record_progress(now)
         return is_progress
@@ -86,10 +87,11 @@ class RestartPolicy:
         Args:
             promoted_at: When the ranks of the failing generation were promoted. None if workers have failed to start.
         """
-        if self._highest is not None and self._no_progress is not None:
-            failures = self._failures_including(promoted_at)
+        if self._highest_report is not None and self._no_progress is not None:
+            failures = self._next_failure_count(promoted_at)
             if failures >= self._no_progress:
-                reason = f"no_progress={self._no_progress} is used up: no step beyond {self._highest.step} was reached"
+                step = self._highest_report.step
+                reason = f"no_progress={self._no_progress} is used up: no step beyond {step} was reached"
                 return Refusal(outcome=Outcome.NO_PROGRESS, reason=reason)
         is_limited = self._max_restarts >= 0
         if is_limited and self.used >= self._max_restarts:
@@ -97,9 +99,9 @@ class RestartPolicy:
         return None
 
     def charge(self, *, promoted_at: float | None) -> Refusal | None:
-        """Count a failure, and return its `refusal`. If there is none, also count the restart that follows."""
+        """Count a failure. Return a `Refusal` if the run must end, and otherwise count the restart and return None."""
         refusal = self.refusal(promoted_at=promoted_at)
-        self.failures_without_progress = self._failures_including(promoted_at)
+        self.failures_without_progress = self._next_failure_count(promoted_at)
         if refusal is None:
             self.total += 1
         return refusal
@@ -112,31 +114,36 @@ class RestartPolicy:
             now: The current time.
             seed: Determines the jitter, which keeps several runs from restarting at the same moment.
         """
-        may_have_trained = self._highest is None and now >= promoted_at + SHORT_GENERATION_SECONDS
+        may_have_trained = self._highest_report is None and now >= promoted_at + SHORT_GENERATION_SECONDS
         if not self.failures_without_progress or may_have_trained:
             return 0.0
-        longest = BACKOFF_SECONDS[min(self.failures_without_progress, len(BACKOFF_SECONDS)) - 1]
-        return longest * (0.5 + jitter(seed) / 2)
+        failures = min(self.failures_without_progress, len(BACKOFF_SECONDS))
+        max_delay = BACKOFF_SECONDS[failures - 1]
+        return max_delay * (0.5 + jitter(seed) / 2)
 
     def _record_progress(self, at: float) -> None:
         self.progress_at = at
         self.failures_without_progress = 0
 
-    def _failures_including(self, promoted_at: float | None) -> int:
-        """Return `failures_without_progress` after the failure of the generation that was promoted at this time."""
+    def _next_failure_count(self, promoted_at: float | None) -> int:
+        """Return the value that `failures_without_progress` takes if the generation promoted at this time fails."""
         if promoted_at is not None and self.progress_at <= promoted_at:
             return self.failures_without_progress + 1
         return self.failures_without_progress
 
     def _describe_used_restarts(self) -> str:
-        allowed = self._max_restarts
-        if allowed == 0:
+        if self._max_restarts == 0:
             return "max_restarts=0 allows no restart"
-        used = f"all {allowed} restarts are used up" if allowed > 1 else "the one restart is used up"
-        if self._highest is None:
-            return used
-        total = f" of {self._highest.total}" if self._highest.total else ""
-        return f"{used} without progress beyond step {self._highest.step}{total}"
+        if self._max_restarts == 1:
+            text = "the only restart is used up"
+        else:
+            text = f"all {self._max_restarts} restarts are used up"
+
+        if self._highest_report is not None:
+            text += f" without progress beyond step {self._highest_report.step}"
+            if self._highest_report.total:
+                text += f"/{self._highest_report.total}"
+        return text
 
 
 def jitter(seed: str) -> float:

@@ -1,215 +1,311 @@
-"""Root cause analysis: the failures within one time window form an incident, and one of them is its root cause.
+"""Finds the failure that caused the other failures of a generation.
 
-When a process dies, its peers fail too, and these collateral failures may be reported first. So failures are ranked by
-kind, then by arrival: a primary failure, such as a signal, a user's exception or a lost node, outranks "connection
-closed by peer". The next generation forms without waiting for the result.
+When one rank dies, the other ranks fail in their next collective, with errors such as "connection closed by peer".
+These are *collateral* failures. The user needs to see the *primary* failure, such as an exception in the training
+code, a segmentation fault or a lost node. The order of the reports doesn't identify it. For example, Ray reports a lost
+node more than a second after the other ranks have noticed that their connections are broken.
 
-If a collective has timed out and there is no primary failure, the cause is the rank that was in no collective.
+So the first failure opens an `Incident`, which collects further failures for a short time window. Each failure has a
+`_Priority`, which depends on how the worker terminated. The *root cause* is the failure with the best priority, and
+the order of arrival only breaks ties. The window lasts up to `LONGEST_WINDOW` while all known failures could be
+collateral, and closes soon after a primary failure has arrived. The incident is then *settled*.
+
+Three further rules apply:
+
+- If a node is lost, all of its ranks have failed with it, even though they couldn't report that.
+- If a collective has timed out and there is no primary failure, the ranks that report the timeout are only victims.
+  The root cause is the *absent* rank, which hadn't entered any collective. The `hangs` plugin reports absent ranks.
+- The run normally restarts without waiting for the incident to be settled, so the next generation can fail within the
+  same window. Such a failure is treated as collateral, unless it is fatal or reveals a lost node.
+
+`failures.py` opens and settles the incidents. This module also records the recovery from each incident, from which
+`run.py` computes what the failures have cost.
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
+from typing import NamedTuple
 
 from raylaunch.core.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.errors import SIGABRT, Ending, EndKind, Failure
 
-#: How long to wait for a stronger cause after a primary failure, in seconds. Ray reports an out-of-memory kill 10 to
-#: 30 ms after the process has died.
-WINDOW = 0.3
-#: The window while all known failures may be collateral. Ray 2.60 takes 1.3 to 1.9 s to report a lost node.
+#: How many seconds an incident stays open after a primary failure. A better explanation may still follow, because Ray
+#: reports an out-of-memory kill 10 to 30 ms after the process has died.
+SHORT_WINDOW = 0.3
+#: How many seconds an incident stays open without a primary failure. Ray 2.60 takes 1.3 to 1.9 s to report a lost node.
 LONGEST_WINDOW = 3.0
+#: The maximum number of ranges that `format_ranks` lists.
+MAX_LISTED_RANGES = 8
 
-#: What NCCL and gloo say when a collective has timed out (torch 2.9 to 2.16).
+#: Fragments of the messages with which NCCL and gloo report that a collective has timed out (torch 2.9 to 2.16).
 _NCCL_TIMED_OUT = ("Watchdog caught collective operation timeout", "operation timed out", "detected operation timeout")
 _TIMED_OUT = ("Timed out waiting", *_NCCL_TIMED_OUT)
 
-_STRENGTH = {
-    EndKind.CANNOT_WORK: 0,
-    EndKind.NODE_LOST: 1,
-    EndKind.OUT_OF_MEMORY: 1,
-    EndKind.SIGNALED: 2,
-    EndKind.RAISED: 2,
-    EndKind.EXITED: 2,
-    EndKind.UNRESPONSIVE: 2,
-    EndKind.HUNG: 2,
-    EndKind.KILLED: 3,
-    EndKind.LEFT: 3,
-    EndKind.TIMED_OUT: 5,
-    EndKind.RETURNED: 6,
+
+class _Priority(enum.IntEnum):
+    """How well a failure explains an incident. Lower values are better, and the first three are primary failures."""
+
+    SETUP_ERROR = 0
+    RESOURCE_LOSS = 1
+    RANK_ERROR = 2
+    #: The process is gone, but that may be the consequence of another failure.
+    TERMINATED = 3
+    #: A communication error that may have originated on this rank. See `Ending.ambiguous`.
+    AMBIGUOUS = 4
+    COLLATERAL = 5
+    NO_ERROR = 6
+
+    @property
+    def is_primary(self) -> bool:
+        return self <= _Priority.RANK_ERROR
+
+
+_PRIORITY_BY_KIND = {
+    EndKind.CANNOT_WORK: _Priority.SETUP_ERROR,
+    EndKind.NODE_LOST: _Priority.RESOURCE_LOSS,
+    EndKind.OUT_OF_MEMORY: _Priority.RESOURCE_LOSS,
+    EndKind.SIGNALED: _Priority.RANK_ERROR,
+    EndKind.RAISED: _Priority.RANK_ERROR,
+    EndKind.EXITED: _Priority.RANK_ERROR,
+    EndKind.UNRESPONSIVE: _Priority.RANK_ERROR,
+    EndKind.HUNG: _Priority.RANK_ERROR,
+    EndKind.KILLED: _Priority.TERMINATED,
+    EndKind.LEFT: _Priority.TERMINATED,
+    EndKind.TIMED_OUT: _Priority.COLLATERAL,
+    EndKind.RETURNED: _Priority.NO_ERROR,
 }
-_COLLATERAL = 5
-#: An `Ending.ambiguous` is the cause only if no process has died and no rank has an error of its own.
-_AMBIGUOUS = 4
-#: SIGABRT may be a primary failure, but torch's NCCL watchdog (2.13) also aborts ranks that have lost a peer.
-_ABORTED = 3
-#: A failure of at most this strength is primary: it can't be the consequence of another.
-_CAUSE = 2
 
 
-def strength(ending: Ending) -> int:
-    """Return an ending's strength as a root cause. Lower numbers are stronger."""
+def _priority(ending: Ending) -> _Priority:
     if ending.collateral:
-        return _AMBIGUOUS if ending.ambiguous else _COLLATERAL
-    return _ABORTED if _aborted(ending) else _STRENGTH[ending.kind]
+        return _Priority.AMBIGUOUS if ending.ambiguous else _Priority.COLLATERAL
+    if ending.signal == SIGABRT:
+        # SIGABRT may be a primary failure, but torch's NCCL watchdog (2.13) also aborts ranks that have lost a peer.
+        return _Priority.TERMINATED
+    return _PRIORITY_BY_KIND[ending.kind]
 
 
-@dataclass(slots=True)
-class EndedRank:
-    """A rank as it was when its generation ended."""
+def is_primary(ending: Ending) -> bool:
+    """Return whether a worker terminated in a way that can't be the consequence of another worker's failure."""
+    return _priority(ending).is_primary
+
+
+def may_be_lost_node(ending: Ending) -> bool:
+    """Return whether the loss of a node could explain the way in which a worker terminated."""
+    stopped_answering = ending.kind in (EndKind.NODE_LOST, EndKind.UNRESPONSIVE)
+    may_have_lost_peer = ending.collateral or ending.signal == SIGABRT
+    return stopped_answering or may_have_lost_peer or _is_unexplained_kill(ending)
+
+
+def _is_unexplained_kill(ending: Ending) -> bool:
+    """Return whether a process was killed for a reason that the agent hasn't reported yet."""
+    return ending.kind is EndKind.KILLED and not ending.message
+
+
+@dataclass(slots=True, kw_only=True)
+class FormerRank:
+    """A rank of a failed generation, with the state that it was in when the generation ended."""
 
     worker: Worker
     node: str
     state: WorkerState
-    at: float
+    ended_at: float
+
+    def failure(self, ending: Ending) -> Failure:
+        """Return a failure of this rank, dated to the end of its generation."""
+        return self.worker.failure(ending, self.state, self.ended_at)
+
+
+class RootCause(NamedTuple):
+    """The failure that best explains an incident, and the worker that it belongs to."""
+
+    worker_id: int
+    failure: Failure
 
 
 @dataclass(slots=True)
 class Incident:
-    """Related failures, from the first one until the cause is settled. `failures.py` sets `charged` and `logged`."""
+    """The failures that share one root cause. `failures.py` sets the fields `charged` and `logged_cause`."""
 
     opened_at: float
-    generation: int  # the generation that it ended; 0: there was none yet
+    #: The generation that the incident ended, or 0 if the incident began with a worker that failed to start.
+    generation: int
+    #: When the time window closes.
     settle_at: float
-    #: When training stopped. Before `opened_at` if that took time to notice, as a hang does.
+    #: When training stopped. This is earlier than `opened_at` if the failure took time to detect, as a hang does.
     failed_at: float
-    #: Whether it has been counted as a restart.
+    #: Whether a restart has been counted for the incident.
     charged: bool = False
-    #: Failures by worker id, in the order of arrival.
+    #: The failures by worker id, in the order of their arrival.
     failures: dict[int, Failure] = field(default_factory=dict)
-    #: The ranks of the generations that ended, by worker id.
-    members: dict[int, EndedRank] = field(default_factory=dict)
+    #: All ranks of the generations that the incident has ended, by worker id.
+    members: dict[int, FormerRank] = field(default_factory=dict)
     lost_nodes: set[str] = field(default_factory=set)
-    #: The ranks that were in no collective when the generation ended, by worker id.
-    absent: dict[int, Failure] = field(default_factory=dict)
-    #: Ranks that had returned before the first failure.
-    returned: tuple[int, ...] = ()
-    #: Other ranks that had not joined the group before it.
-    not_joined: tuple[int, ...] = ()
+    #: A failure for each rank that wasn't in a collective when the generation ended, by worker id.
+    absences: dict[int, Failure] = field(default_factory=dict)
+    #: The ranks that had already returned at the time of the first failure.
+    returned_ranks: tuple[int, ...] = ()
+    #: The ranks that were still joining the process group at that time, apart from the failed rank.
+    joining_ranks: tuple[int, ...] = ()
     settled: bool = False
-    #: The description of the cause that was logged when the generation ended.
-    logged: str = ""
+    #: The preliminary root cause that was logged when the generation ended, if any.
+    logged_cause: str | None = None
 
-    def add(self, worker: int, failure: Failure, now: float) -> None:
-        """Add a failure, or replace the worker's known failure if this one is more informative."""
-        known = self.failures.get(worker)
-        if known is not None:
-            if not _unexplained(known.ending) and strength(failure.ending) >= strength(known.ending):
+    def add(self, worker_id: int, failure: Failure, now: float) -> None:
+        """Add a worker's failure. If the worker has already failed, keep the more informative of the two reports."""
+        earlier_failure = self.failures.get(worker_id)
+        if earlier_failure is not None:
+            has_better_priority = _priority(failure.ending) < _priority(earlier_failure.ending)
+            if not has_better_priority and not _is_unexplained_kill(earlier_failure.ending):
                 return
-            failure = replace(known, ending=failure.ending, pid=failure.pid)
-        self.failures[worker] = failure
-        if self._strength(failure) <= _CAUSE:
-            self.settle_at = min(self.settle_at, now + WINDOW)
+            failure = replace(earlier_failure, ending=failure.ending, pid=failure.pid)
 
-    def lose_node(self, node: str, now: float) -> None:
-        """Record that a node is lost. All of its ranks failed with it, even without a report."""
-        lost = [rank for rank in self.members.values() if rank.node == node]
-        ending = Ending(EndKind.NODE_LOST)
-        for rank in lost:
-            self.failures.setdefault(rank.worker.id, rank.worker.failure(ending, rank.state, rank.at))
+        self.failures[worker_id] = failure
+        if self._effective_priority(failure).is_primary:
+            self._shorten_window(now)
+
+    def record_lost_node(self, node: str, now: float) -> None:
+        """Record that a node is lost, and add a failure for each of its ranks that hasn't reported one."""
         self.lost_nodes.add(node)
-        if lost:
-            self.settle_at = min(self.settle_at, now + WINDOW)
+        ending = Ending(EndKind.NODE_LOST)
+        lost_members = [member for member in self.members.values() if member.node == node]
+        for member in lost_members:
+            self.failures.setdefault(member.worker.id, member.failure(ending))
+        if lost_members:
+            self._shorten_window(now)
 
-    def record_ended(self, members: list[Worker], failed: Worker, now: float) -> None:
-        """Record the ranks of a generation that ends because of `failed`."""
-        if not self.failures and self.generation == failed.generation:
-            self.returned = _ranks_in(members, WorkerState.RETURNED, WorkerState.COLLECTED)
-            self.not_joined = tuple(rank for rank in _ranks_in(members, WorkerState.JOINING) if rank != failed.rank)
+    def record_members(self, members: list[Worker], *, failed_worker: Worker, now: float) -> None:
+        """Record the ranks of a generation that is about to end because of `failed_worker`."""
+        if not self.failures and self.generation == failed_worker.generation:
+            self.returned_ranks = _ranks_in(members, WorkerState.RETURNED, WorkerState.COLLECTED)
+            joining_ranks = _ranks_in(members, WorkerState.JOINING)
+            self.joining_ranks = tuple(rank for rank in joining_ranks if rank != failed_worker.rank)
         for member in members:
-            self.members[member.id] = EndedRank(member, member.node, member.state, now)
+            self.members[member.id] = FormerRank(worker=member, node=member.node, state=member.state, ended_at=now)
 
     def record_absent(self, worker: int, ending: Ending) -> None:
-        """Record that a rank was in no collective."""
-        rank = self.members[worker]
-        self.absent[worker] = rank.worker.failure(ending, rank.state, rank.at)
+        """Record that a rank wasn't in a collective when the generation ended."""
+        self.absences[worker] = self.members[worker].failure(ending)
 
     def close_window(self, now: float) -> None:
         """Let the incident settle now, without waiting for further failures."""
         self.settle_at = now
 
-    def suspects(self) -> set[str]:
-        """Return the nodes that may be lost: all nodes of the generation, until a cause is known."""
-        if self.settled or is_cause(self.cause()[1].ending):
-            return set()
+    def _shorten_window(self, now: float) -> None:
+        self.settle_at = min(self.settle_at, now + SHORT_WINDOW)
+
+    def member_nodes(self) -> set[str]:
+        """Return the ids of the nodes on which the incident's ranks ran."""
         return {member.node for member in self.members.values()}
 
-    def cause(self) -> tuple[int, Failure]:
-        """Return `(worker id, failure)` of the root cause so far. Ties go to the first to arrive."""
-        found = self.failures
+    def suspect_nodes(self) -> set[str]:
+        """Return the nodes whose loss could explain the incident. Without a primary failure, any of its nodes could."""
+        if self.settled or is_primary(self.cause().failure.ending):
+            return set()
+        return self.member_nodes()
+
+    def cause(self) -> RootCause:
+        """Return the root cause according to the failures that have arrived so far."""
+        failures = self.failures
         if self.lost_nodes:
-            found = {worker: _with_node_loss(failure, self.lost_nodes) for worker, failure in found.items()}
-        strongest = min(found.items(), key=lambda candidate: self._strength(candidate[1]))
-        if self.absent and self._strength(strongest[1]) > _CAUSE and self._has_timed_out():
-            return min(self.absent.items(), key=lambda candidate: candidate[1].rank or 0)
-        return strongest
+            failures = {worker_id: self._explain_by_node_loss(failure) for worker_id, failure in failures.items()}
+        best_id = min(failures, key=lambda worker_id: self._effective_priority(failures[worker_id]))
 
-    def _has_timed_out(self) -> bool:
-        return any(words in failure.ending.message for failure in self.failures.values() for words in _TIMED_OUT)
+        has_primary_failure = self._effective_priority(failures[best_id]).is_primary
+        if self.absences and not has_primary_failure and self._has_collective_timeout():
+            absent_id = min(self.absences, key=lambda worker_id: self.absences[worker_id].rank or 0)
+            return RootCause(absent_id, self.absences[absent_id])
+        return RootCause(best_id, failures[best_id])
 
-    def blamed_node(self) -> str:
-        """Return the root cause's node, or "" if it is unknown or several nodes have primary failures."""
-        worker, cause = self.cause()
-        if cause.ending.ambiguous:  # on several nodes, or after a rank has returned, it says nothing about one node
-            elsewhere = any(one.ending.ambiguous and one.node != cause.node for one in self.failures.values())
-            return "" if elsewhere or self.returned else cause.node
-        nodes = {failure.node for failure in self.failures.values() if is_cause(failure.ending)} | {cause.node}
-        if cause is self.absent.get(worker):
-            nodes |= {failure.node for failure in self.absent.values()}
-        return cause.node if len(nodes) == 1 and strength(cause.ending) < _COLLATERAL else ""
+    def _explain_by_node_loss(self, failure: Failure) -> Failure:
+        """Turn a failure on a lost node into a NODE_LOST failure, unless it has an explanation of its own."""
+        if failure.node not in self.lost_nodes or failure.ending.fatal or is_primary(failure.ending):
+            return failure
+        return replace(failure, ending=Ending(EndKind.NODE_LOST))
 
-    def _strength(self, failure: Failure) -> int:
-        """Return a failure's strength. In a later generation, only a lost node or a fatal failure can be the cause."""
-        found = strength(failure.ending)
-        if 0 < self.generation < failure.generation and failure.ending.kind is not EndKind.NODE_LOST:
-            return found if failure.ending.fatal else max(found, _COLLATERAL)
-        return found
+    def _has_collective_timeout(self) -> bool:
+        messages = (failure.ending.message for failure in self.failures.values())
+        return any(fragment in message for message in messages for fragment in _TIMED_OUT)
+
+    def _effective_priority(self, failure: Failure) -> _Priority:
+        """Return a failure's priority within this incident, where most failures of later generations are collateral."""
+        priority = _priority(failure.ending)
+        is_from_later_generation = 0 < self.generation < failure.generation
+        if is_from_later_generation and failure.ending.kind is not EndKind.NODE_LOST and not failure.ending.fatal:
+            return max(priority, _Priority.COLLATERAL)
+        return priority
+
+    def blamed_node(self) -> str | None:
+        """Return the id of the node that caused the incident, or None if the failures don't point to a single node."""
+        worker_id, cause = self.cause()
+        nodes = {cause.node}
+        if cause.ending.ambiguous:
+            if self.returned_ranks:  # A rank that has left the process group explains the error just as well.
+                return None
+            nodes.update(failure.node for failure in self.failures.values() if failure.ending.ambiguous)
+        else:
+            if _priority(cause.ending) >= _Priority.COLLATERAL:
+                return None
+            nodes.update(failure.node for failure in self.failures.values() if is_primary(failure.ending))
+            if cause is self.absences.get(worker_id):
+                nodes.update(failure.node for failure in self.absences.values())
+        return cause.node if len(nodes) == 1 else None
 
     def describe(self) -> str:
         """Describe the root cause for the user."""
-        _, failure = self.cause()
-        text = failure.describe()
-        if failure.ending.kind is EndKind.NODE_LOST:
-            ranks = sorted(f.rank for f in self.failures.values() if f.node == failure.node and f.rank is not None)
+        cause = self.cause().failure
+        text = cause.describe()
+        if cause.ending.kind is EndKind.NODE_LOST:
+            node_failures = [failure for failure in self.failures.values() if failure.node == cause.node]
+            ranks = [failure.rank for failure in node_failures if failure.rank is not None]
             if ranks:
-                text = text.replace(" lost", f" lost with {ranges(ranks)}", 1)
-        elif strength(failure.ending) < _AMBIGUOUS:
-            pass
-        elif self.not_joined:
-            text += f"; {ranges(self.not_joined)} had not joined by then"
-        elif self.returned:
-            text += f"; {ranges(self.returned)} had already returned and left the group"
+                text = text.replace(" lost", f" lost with {format_ranks(ranks)}", 1)
+        elif _priority(cause.ending) >= _Priority.AMBIGUOUS:
+            # The failure explains little by itself, so mention the ranks that were missing from the process group.
+            if self.joining_ranks:
+                text += f"; {format_ranks(self.joining_ranks)} had not joined by then"
+            elif self.returned_ranks:
+                text += f"; {format_ranks(self.returned_ranks)} had already returned and left the group"
         return text
 
 
-@dataclass(slots=True, eq=False)
-class Recovered:
-    """A recovery from an incident. It ends at the next step, or at the next failure, so recoveries don't overlap."""
+@dataclass(slots=True, eq=False, kw_only=True)
+class RecoveryRecord:
+    """The timeline of the recovery from one incident.
 
-    #: None once the cause is settled, which frees memory: an incident has a record for every rank.
+    A recovery begins with the failure, and lasts until the next step. If another failure comes first, that failure
+    ends the recovery, so recoveries never overlap.
+    """
+
+    #: The incident, until it is settled. It is then dropped to free memory, because it has a record for every rank.
     incident: Incident | None
+    #: The number and the size of the generation that formed after the incident. Both are 0 if none has formed yet.
     generation: int
     world_size: int
     #: The generation that the incident ended.
-    ended: int
+    failed_generation: int
     failed_at: float
     formed_at: float
-    #: When it ended; None: it is going on, or the run has ended first.
+    #: When the recovery ended, or None if neither a step nor another failure has followed.
     until: float | None = None
-    #: The generation whose first step ended it; 0: none did.
-    stepped_in: int = 0
+    #: The generation whose first step ended the recovery, if any.
+    first_step_generation: int | None = None
     repeated_steps: int | None = None
+    #: The description of the root cause, once the incident is settled.
     cause: str = ""
 
     def describe(self) -> str:
-        """Describe the root cause, which may not be settled yet."""
+        """Describe the root cause, which may not be final yet."""
         return self.cause if self.incident is None else self.incident.describe()
 
     def settle(self) -> None:
         """Replace the incident with the description of its root cause."""
-        self.cause, self.incident = self.describe(), None
+        self.cause = self.describe()
+        self.incident = None
 
 
 @dataclass(slots=True, eq=False)
@@ -217,121 +313,129 @@ class Incidents:
     """The incidents of one run, and the recoveries from them."""
 
     newest: Incident | None = None
-    #: The unsettled incidents, oldest first.
+    #: The incidents that aren't settled yet, oldest first.
     open: list[Incident] = field(default_factory=list)
-    #: The incidents that have ended a generation since one last formed.
+    #: The incidents that have caused a restart, after which no generation has formed yet.
     recovering: list[Incident] = field(default_factory=list)
-    recoveries: list[Recovered] = field(default_factory=list)
+    #: The recoveries for which a new generation has formed.
+    recoveries: list[RecoveryRecord] = field(default_factory=list)
     run_has_ended: bool = False
 
     def begin(self, now: float, generation: int) -> Incident:
-        """Open an incident. It stays open for `LONGEST_WINDOW`, unless a primary failure shortens that."""
+        """Open a new incident, and return it."""
         self.newest = Incident(opened_at=now, generation=generation, settle_at=now + LONGEST_WINDOW, failed_at=now)
         self.open.append(self.newest)
         return self.newest
 
+    def find_open(self, worker_id: int) -> Incident | None:
+        """Return the oldest open incident that involves the given worker, if there is one."""
+        for incident in self.open:
+            if worker_id in incident.failures or worker_id in incident.members:
+                return incident
+        return None
+
     def settle(self, incident: Incident) -> None:
-        """Close an incident: its cause is final."""
+        """Close an incident, which makes its root cause final."""
         incident.settled = True
         self.open.remove(incident)
-        for recovered in self.recoveries:
-            if recovered.incident is incident:
-                recovered.settle()
+        for recovery in self.recoveries:
+            if recovery.incident is incident:
+                recovery.settle()
 
     def begin_recovery(self, incident: Incident) -> None:
         """Record that the run restarts because of an incident."""
         if incident not in self.recovering:
             self.recovering.append(incident)
 
-    def end_recovery(self, generation: int, world_size: int, now: float) -> float:
-        """Record that a generation has formed. Return the seconds since the first failure before it."""
-        self.recoveries += self.unformed(now, generation, world_size)
-        first, self.recovering = self.recovering[0], []
-        return now - first.failed_at
+    def record_formed(self, generation: int, world_size: int, now: float) -> None:
+        """Record that a new generation has formed after the incidents in `recovering`."""
+        self.recoveries += self.pending_recoveries(now, generation, world_size)
+        self.recovering = []
 
-    def unformed(self, now: float, generation: int = 0, world_size: int = 0) -> list[Recovered]:
-        """Return the recoveries that wait for a generation, as if it formed now."""
-        found = []
-        for incident, following in zip_longest(self.recovering, self.recovering[1:]):
-            until = None if following is None else following.failed_at
-            formed_at = now if until is None else until
-            found.append(
-                Recovered(incident, generation, world_size, incident.generation, incident.failed_at, formed_at, until)
+    def pending_recoveries(self, now: float, generation: int = 0, world_size: int = 0) -> list[RecoveryRecord]:
+        """Return a record for each incident in `recovering`, as if the given generation had formed just now."""
+        recoveries = []
+        for incident, next_incident in zip_longest(self.recovering, self.recovering[1:]):
+            interrupted_at = None if next_incident is None else next_incident.failed_at
+            recovery = RecoveryRecord(
+                incident=incident,
+                generation=generation,
+                world_size=world_size,
+                failed_generation=incident.generation,
+                failed_at=incident.failed_at,
+                formed_at=now if interrupted_at is None else interrupted_at,
+                until=interrupted_at,
             )
             if incident.settled:
-                found[-1].settle()
-        return found
+                recovery.settle()
+            recoveries.append(recovery)
+        return recoveries
 
-    def record_failure(self, incident: Incident, at: float) -> None:
-        """Record when a generation has failed. That ends a recovery which has not reached a step."""
+    def record_failure_time(self, incident: Incident, at: float) -> None:
+        """Record when a generation failed. If the previous recovery hasn't reached a step, it ends at that time."""
         if incident not in self.recovering:
             incident.failed_at = at
         if self.recoveries and self.recoveries[-1].until is None:
             self.recoveries[-1].until = at
 
-    def record_first_step(self, generation: int, at: float) -> Recovered | None:
-        """End the recovery that has waited for this step, and return it. The report may come after the next failure."""
-        last = next((one for one in reversed(self.recoveries) if one.generation <= generation), None)
-        if last is None or last.stepped_in or (last.until is not None and last.generation != generation):
+    def record_first_step(self, generation: int, at: float) -> RecoveryRecord | None:
+        """Record a generation's first step, and return the recovery that this step completes, if there is one."""
+        recovery = self._latest_recovery_up_to(generation)
+        if recovery is None or recovery.first_step_generation is not None:
             return None
-        last.until = max(last.formed_at, at if last.until is None else min(at, last.until))
-        last.stepped_in = generation
-        return last
 
-    def record_repeated(self, generation: int, steps: int | None) -> None:
-        """Record how many steps a generation has repeated, if it is the first with steps after a failure."""
-        last = next((one for one in reversed(self.recoveries) if one.generation <= generation), None)
-        if last is not None and generation in (last.generation, last.stepped_in):
-            last.repeated_steps = steps
+        ended_at = at
+        if recovery.until is not None:
+            # Another failure has already ended the recovery. A delayed report from before that failure still counts.
+            if recovery.generation != generation:
+                return None
+            ended_at = min(at, recovery.until)
+        recovery.until = max(recovery.formed_at, ended_at)
+        recovery.first_step_generation = generation
+        return recovery
+
+    def record_repeated_steps(self, generation: int, steps: int | None) -> None:
+        """Record how many steps a generation has repeated, if that generation resumed training after a failure."""
+        recovery = self._latest_recovery_up_to(generation)
+        if recovery is not None and generation in (recovery.generation, recovery.first_step_generation):
+            recovery.repeated_steps = steps
+
+    def _latest_recovery_up_to(self, generation: int) -> RecoveryRecord | None:
+        """Return the latest recovery that formed the given generation or an earlier generation."""
+        for recovery in reversed(self.recoveries):
+            if recovery.generation <= generation:
+                return recovery
+        return None
 
     def end_run(self) -> None:
-        """Record that no further step will come."""
+        """Record that the run is over, so that no step will complete the last recovery."""
         self.run_has_ended = True
 
-    def suspects(self) -> set[str]:
-        """Return the nodes whose loss may have ended a generation. The actor checks whether they are reachable."""
-        return {node for incident in self.open for node in incident.suspects()}
+    def suspect_nodes(self) -> set[str]:
+        """Return the nodes whose loss could explain an open incident. The coordinator's actor probes these nodes."""
+        return {node for incident in self.open for node in incident.suspect_nodes()}
 
 
 def _ranks_in(members: list[Worker], *states: WorkerState) -> tuple[int, ...]:
     return tuple(worker.rank for worker in members if worker.state in states and worker.rank is not None)
 
 
-def _with_node_loss(failure: Failure, lost: set[str]) -> Failure:
-    """Return the failure, with the ending NODE_LOST if its node is lost and nothing else explains it."""
-    if failure.node not in lost or failure.ending.fatal or is_cause(failure.ending):
-        return failure
-    return replace(failure, ending=Ending(EndKind.NODE_LOST))
-
-
-def is_cause(ending: Ending) -> bool:
-    """Return whether an ending is a primary failure."""
-    return strength(ending) <= _CAUSE
-
-
-def may_be_lost_node(ending: Ending) -> bool:
-    """Return whether a first failure with this ending may mean that a node is lost."""
-    silent = ending.kind in (EndKind.NODE_LOST, EndKind.UNRESPONSIVE)
-    return silent or ending.collateral or _aborted(ending) or _unexplained(ending)
-
-
-def _aborted(ending: Ending) -> bool:
-    return ending.signal == SIGABRT
-
-
-def _unexplained(ending: Ending) -> bool:
-    """Return whether a process was killed for a reason that the agent hasn't reported yet."""
-    return ending.kind is EndKind.KILLED and not ending.message
-
-
-def ranges(ranks: Iterable[int]) -> str:
-    """Return ranks as text, such as `rank 3` or `ranks 0-6, 8`. Only the first eight ranges are named."""
-    ranks = sorted(ranks)
-    parts: list[list[int]] = []
-    for rank in ranks:
-        if parts and parts[-1][-1] == rank - 1:
-            parts[-1] = [parts[-1][0], rank]
+def format_ranks(ranks: Iterable[int]) -> str:
+    """Return ranks as text, such as "rank 3" or "ranks 0-6, 8". A long list is truncated."""
+    sorted_ranks = sorted(ranks)
+    spans: list[range] = []
+    for rank in sorted_ranks:
+        if spans and spans[-1].stop == rank:
+            spans[-1] = range(spans[-1].start, rank + 1)
         else:
-            parts.append([rank])
-    shown = ", ".join(["-".join(map(str, part)) for part in parts[:8]]) + (", ..." if len(parts) > 8 else "")
-    return f"rank{'s'[: len(ranks) != 1]} {shown}"
+            spans.append(range(rank, rank + 1))
+
+    parts = [_format_span(span) for span in spans[:MAX_LISTED_RANGES]]
+    if len(spans) > MAX_LISTED_RANGES:
+        parts.append("...")
+    noun = "rank" if len(sorted_ranks) == 1 else "ranks"
+    return f"{noun} {', '.join(parts)}"
+
+
+def _format_span(span: range) -> str:
+    return str(span[0]) if len(span) == 1 else f"{span[0]}-{span[-1]}"

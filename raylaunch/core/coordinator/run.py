@@ -1,150 +1,187 @@
-"""State that lasts for one run. A launcher creates a new `Run` for each of its runs."""
+"""The part of the coordinator's state that lasts for one run. A launcher creates a new `Run` for each of its runs.
+
+Much of this module tracks training steps, which the agents report in `StepReached` events. A step number either comes
+from the program itself, or raylaunch infers it by observing the optimizer (see `StepSource`). Inferred numbers can be
+misleading, so there are two records:
+
+- `Progress.highest_step` counts only the steps that the program has reported. Decisions about restarts rely on it.
+- `StepStatistics` uses all sources, to show the user how much work the failures have cost.
+"""
 
 from __future__ import annotations
 
 import math
 from collections import deque
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from raylaunch.core.coordinator.hooks import PluginState
 from raylaunch.core.coordinator.restart_policy import RestartPolicy
-from raylaunch.core.coordinator.root_cause import Incidents, Recovered
+from raylaunch.core.coordinator.root_cause import Incidents, RecoveryRecord
 from raylaunch.core.protocol.commands import Outcome
 from raylaunch.core.protocol.costs import Costs, Recovery, Saved
 from raylaunch.core.protocol.events import StepReached, StepSource
 from raylaunch.errors import SIGTERM
 
-#: A generation that fails within this long of a save request may not have saved, so the next one gets the request too.
+#: For this long after a save request was first delivered, every new generation receives the request too. The earlier
+#: generation may have failed before it could save.
 SAVE_SECONDS = 600.0
+#: The highest step of a run that hasn't made any step. It compares lower than every real step.
+NO_STEP = -1
 
 
-class StepCount:
-    """Tells the steps that were repeated from the new ones."""
+class StepTotals(NamedTuple):
+    """How the training time divides into steps that were repeated after a restart, and new steps."""
+
+    repeated_steps: int = 0
+    repeated_seconds: float = 0.0
+    new_seconds: float = 0.0
+
+
+class StepStatistics:
+    """Measures how much work was repeated. A step is repeated if an earlier generation had already reached it."""
 
     def __init__(self) -> None:
-        #: The furthest report of the newest generation that has sent one.
+        #: The most advanced report of the latest generation that has sent a report.
         self.report: StepReached | None = None
-        #: The highest step of the generations before that one; -1: they made none.
-        self.highest_before = -1
-        #: Whether all generations number their steps alike. Not so if one of several only counts its own.
-        self.comparable = True
-        self._repeated, self._repeated_seconds, self._new_seconds = 0, 0.0, 0.0
-        #: The sums of the earlier generations' `StateReport`s.
-        self._blocked, self._loop_seconds = 0.0, 0.0
+        #: The highest step of the generations before the generation of `report`.
+        self.earlier_highest = NO_STEP
+        #: Whether the step numbers of those generations are absolute. `StepSource.COUNT` starts at 0 on every restart.
+        self._earlier_are_absolute = True
+        self._earlier_totals = StepTotals()
+        #: The sums of `StateReport.blocked` and `StateReport.seconds` over those generations.
+        self._earlier_blocked_seconds = 0.0
+        self._earlier_loop_seconds = 0.0
 
     def record(self, report: StepReached) -> bool:
-        """Record a report, and return whether it is news. Several nodes report the same steps."""
-        last = self.report
-        if last is not None:
-            if last.source is StepSource.PROGRAM and report.source is not StepSource.PROGRAM:
-                return False  # a program may count in other units than its optimizer
-            if not report.is_beyond(last):
+        """Record a report, and return whether it contained anything new. Several nodes report the same steps."""
+        previous_report = self.report
+        if previous_report is not None:
+            if previous_report.source is StepSource.PROGRAM and report.source is not StepSource.PROGRAM:
+                return False  # The program may count in other units than its optimizer does.
+            if not report.is_beyond(previous_report):
                 return False
-            if report.generation > last.generation:
-                self._repeated, self._repeated_seconds, self._new_seconds = self.totals()
-                self.highest_before = self.highest
-                self.comparable &= last.source is not StepSource.COUNT
-                if last.saved is not None:
-                    self._blocked += last.saved.blocked
-                    self._loop_seconds += last.saved.seconds
+            if report.generation > previous_report.generation:
+                self._close_generation(previous_report)
         self.report = report
         return True
 
+    def _close_generation(self, final_report: StepReached) -> None:
+        """Add the final report of a generation to the figures of the earlier generations."""
+        self._earlier_totals = self.totals()
+        self.earlier_highest = self.highest
+        if final_report.source is StepSource.COUNT:
+            self._earlier_are_absolute = False
+        if final_report.saved is not None:
+            self._earlier_blocked_seconds += final_report.saved.blocked
+            self._earlier_loop_seconds += final_report.saved.seconds
+
     @property
     def highest(self) -> int:
-        """The highest step so far; -1: none."""
-        return max(self.highest_before, -1 if self.report is None else self.report.step)
+        """The highest step so far, or `NO_STEP`."""
+        if self.report is None:
+            return self.earlier_highest
+        return max(self.earlier_highest, self.report.step)
 
     @property
     def is_relative(self) -> bool:
-        """Whether the newest report counts from a restart, at a step that isn't known."""
-        return self.report is not None and self.report.source is StepSource.COUNT and self.highest_before >= 0
+        """Whether the latest report counts only the steps since a restart, so that the absolute step is unknown."""
+        return self.report is not None and self.report.source is StepSource.COUNT and self.earlier_highest != NO_STEP
 
     @property
     def known(self) -> bool:
-        """Whether there are steps, and it is known which of them were repeated."""
-        return self.report is not None and self.comparable and not self.is_relative
+        """Whether steps have been reported, and their numbers show which steps were repeated."""
+        return self.report is not None and self._earlier_are_absolute and not self.is_relative
 
     @property
-    def repeated_last(self) -> int:
-        """The number of steps that the newest generation has repeated."""
+    def repeated_in_latest_generation(self) -> int:
+        """The number of steps that the generation of `report` has repeated."""
         report = self.report
-        if report is None or self.highest_before < 0:
+        if report is None or self.earlier_highest == NO_STEP:
             return 0
-        return max(
-            0, min(report.step, self.highest_before) - (report.first if report.loaded is None else report.loaded)
-        )
+        initial_step = report.first if report.loaded is None else report.loaded
+        last_repeated_step = min(report.step, self.earlier_highest)
+        return max(0, last_repeated_step - initial_step)
 
     def saved(self) -> Saved | None:
-        """Return what the program's `State` has saved, or None if it has none."""
-        if self.report is None or (last := self.report.saved) is None:
+        """Return a summary of the program's snapshots and checkpoints, or None if the program doesn't use `State`."""
+        if self.report is None or self.report.saved is None:
             return None
-        step, seconds = self.report.step, self._loop_seconds + last.seconds
+        state_report = self.report.saved
+        checkpoint_step = max(0, state_report.checkpoint)
+        last_saved_step = max(checkpoint_step, state_report.snapshot)
+        blocked_seconds = self._earlier_blocked_seconds + state_report.blocked
+        loop_seconds = self._earlier_loop_seconds + state_report.seconds
         return Saved(
-            snapshot_step=None if last.snapshot < 0 else last.snapshot,
-            checkpoint_step=None if last.checkpoint < 0 else last.checkpoint,
-            # A step may be saved just before it is reported.
-            steps_at_risk=max(0, step - max(0, last.snapshot, last.checkpoint)),
-            steps_since_checkpoint=max(0, step - max(0, last.checkpoint)),
-            overhead=(self._blocked + last.blocked) / seconds if seconds else None,
+            snapshot_step=None if state_report.snapshot < 0 else state_report.snapshot,
+            checkpoint_step=None if state_report.checkpoint < 0 else state_report.checkpoint,
+            # These differences can be negative, because a step may be saved just before it is reported.
+            steps_at_risk=max(0, self.report.step - last_saved_step),
+            steps_since_checkpoint=max(0, self.report.step - checkpoint_step),
+            overhead=blocked_seconds / loop_seconds if loop_seconds else None,
         )
 
-    def totals(self) -> tuple[int, float, float]:
-        """Return the number of repeated steps, the seconds spent on them, and the seconds spent on new ones."""
-        report, again, new = self.report, 0.0, 0.0
+    def totals(self) -> StepTotals:
+        """Return the totals of all generations, assuming that the steps within a generation take equally long."""
+        repeated_steps, repeated_seconds, new_seconds = self._earlier_totals
+        repeated_steps += self.repeated_in_latest_generation
+        report = self.report
         if report is not None and report.step > report.first:
-            share = max(0, min(report.step, self.highest_before) - report.first) / (report.step - report.first)
-            again, new = report.seconds * share, report.seconds * (1 - share)
-        return self._repeated + self.repeated_last, self._repeated_seconds + again, self._new_seconds + new
+            last_repeated_step = min(report.step, self.earlier_highest)
+            repeated_fraction = max(0, last_repeated_step - report.first) / (report.step - report.first)
+            repeated_seconds += report.seconds * repeated_fraction
+            new_seconds += report.seconds * (1 - repeated_fraction)
+        return StepTotals(repeated_steps, repeated_seconds, new_seconds)
 
 
 @dataclass(slots=True, eq=False)
 class Progress:
-    """The training's progress, and the nodes that have failed since it last advanced."""
+    """How far training has come, and which nodes have caused failures since it last advanced."""
 
-    #: -1: the program has reported no step.
-    highest_step: int = -1
+    #: The highest step that the program itself has reported.
+    highest_step: int = NO_STEP
+    #: The number of steps that the program plans to make, or 0 if it hasn't reported that number.
     total_steps: int = 0
-    #: The program's newest report. After a restart its step may be lower than `highest_step`.
+    #: The program's latest report. After a restart, its step may be lower than `highest_step`.
     last_report: StepReached | None = None
-    #: For the costs. It also has the steps that were only counted, on which no decision may rest.
-    steps: StepCount = field(default_factory=StepCount)
-    #: Whether a generation has made a step, and whether one has begun at step 0 again.
+    steps: StepStatistics = field(default_factory=StepStatistics)
+    #: Whether raylaunch has observed a step in any generation.
     makes_steps: bool = False
-    #: The last generation that has begun at step 0 after a restart; 0: none.
-    begun_again_in: int = 0
-    #: The node of each root cause since the last progress.
+    #: The latest generation about which the user was warned that it began at step 0 again, if any.
+    started_over_in: int | None = None
+    #: The node that caused each incident since the last progress. A node appears once per incident.
     blamed_nodes: list[str] = field(default_factory=list)
 
-    def record(self, report: StepReached, *, current: bool) -> bool:
-        """Record a report, and return whether it has a new highest step. `current`: the newest generation sent it."""
-        if current:
+    def record(self, report: StepReached, *, from_latest_generation: bool) -> bool:
+        """Record a step that the program has reported, and return whether it is a new highest step."""
+        if from_latest_generation:
             self.last_report = report
         if report.step <= self.highest_step:
             return False
-        self.highest_step, self.total_steps = report.step, report.total
+        self.highest_step = report.step
+        self.total_steps = report.total
         return True
 
     def record_first_step(self) -> None:
-        """Record that the program's steps can be seen."""
+        """Record that raylaunch can observe the program's steps."""
         self.makes_steps = True
 
-    def record_begun_again(self, generation: int) -> None:
+    def record_start_over(self, generation: int) -> None:
         """Record that a generation has begun at step 0 after a restart."""
-        self.begun_again_in = generation
-
-    def clear_all_blame(self) -> None:
-        """Reset the counts of all nodes."""
-        self.blamed_nodes = []
+        self.started_over_in = generation
 
     def blame(self, node: str) -> int:
-        """Count a root cause against a node, and return its count."""
+        """Count an incident against a node, and return the number of its incidents since the last progress."""
         self.blamed_nodes.append(node)
         return self.blamed_nodes.count(node)
 
     def clear_blame(self, node: str) -> None:
-        """Reset a node's count."""
-        self.blamed_nodes = [other for other in self.blamed_nodes if other != node]
+        """Forget the incidents that a node has caused."""
+        self.blamed_nodes = [node_id for node_id in self.blamed_nodes if node_id != node]
+
+    def clear_all_blame(self) -> None:
+        """Forget the incidents that any node has caused."""
+        self.blamed_nodes = []
 
 
 @dataclass(slots=True, eq=False)
@@ -154,18 +191,17 @@ class SaveRequest:
     reason: str
     expires_at: float = math.inf
 
-    def deliver(self, now: float) -> bool:
-        """Return whether to send the request to the live generation. It expires `SAVE_SECONDS` after the first send."""
+    def record_delivery(self, now: float) -> None:
+        """Record that the request was sent to the ranks. It expires `SAVE_SECONDS` after the first delivery."""
         self.expires_at = min(self.expires_at, now + SAVE_SECONDS)
-        return now < self.expires_at
 
 
 @dataclass(slots=True, eq=False)
 class Run:
-    """One run, from its request to `Finish`."""
+    """The state of one run, from the `RunRequested` event to the `Finish` command."""
 
     requested_at: float = 0.0
-    #: The number of its first generation. In a launcher, the numbers continue from run to run.
+    #: The number of the run's first generation. In a launcher, the numbers continue from run to run.
     first_generation: int = 1
     progress: Progress = field(default_factory=Progress)
     restarts: RestartPolicy = field(default_factory=RestartPolicy)
@@ -179,23 +215,27 @@ class Run:
     outcome: Outcome = Outcome.FAILED
     #: When the ranks of a stopped run are killed.
     stop_deadline: float = 0.0
-    #: The signal for ranks that have to leave and ignore notices.
+    #: The signal that the ranks receive if they ignore a request to exit.
     stop_signal: int = SIGTERM
-    #: The topics of the warnings that appear only once in a run, and have appeared.
-    _warned: set[str] = field(default_factory=set)
+    _warned_topics: set[str] = field(default_factory=set)
 
     def first_warning(self, topic: str) -> bool:
-        """Record a warning on this topic, and return whether it is the run's first."""
-        is_first = topic not in self._warned
-        self._warned.add(topic)
+        """Record a warning on the given topic, and return whether it is the first such warning in this run."""
+        is_first = topic not in self._warned_topics
+        self._warned_topics.add(topic)
         return is_first
 
-    def record_step(self, report: StepReached, *, current: bool) -> bool:
-        """Record a reported step, and return whether it is the highest. `current`: the newest generation sent it."""
+    def record_step(self, report: StepReached, *, from_latest_generation: bool) -> bool:
+        """Record a step from any source, and return whether the program itself has reported a new highest step."""
         steps = self.progress.steps
-        if steps.record(report):
-            self.incidents.record_repeated(report.generation, steps.repeated_last if steps.known else None)
-        is_highest = report.source is StepSource.PROGRAM and self.progress.record(report, current=current)
+        is_new = steps.record(report)
+        if is_new:
+            repeated_steps = steps.repeated_in_latest_generation if steps.known else None
+            self.incidents.record_repeated_steps(report.generation, repeated_steps)
+
+        if report.source is not StepSource.PROGRAM:
+            return False
+        is_highest = self.progress.record(report, from_latest_generation=from_latest_generation)
         if is_highest:
             self.restarts.record_highest_step(report)
             self._record_progress()
@@ -208,7 +248,8 @@ class Run:
 
     def _record_progress(self) -> None:
         self.progress.clear_all_blame()
-        self.outcome = Outcome.FAILED  # a late report refutes NO_PROGRESS, although the run still fails
+        # If the run is already failing with NO_PROGRESS, a late report proves that outcome wrong. The run still fails.
+        self.outcome = Outcome.FAILED
 
     def request_save(self, reason: str) -> None:
         """Record that the ranks should save a checkpoint."""
@@ -216,33 +257,65 @@ class Run:
 
     def stop(self, reason: str, deadline: float, signal: int) -> None:
         """Record that the run is being stopped."""
-        self.end_reason, self.stop_deadline, self.stop_signal = reason, deadline, signal
+        self.end_reason = reason
+        self.stop_deadline = deadline
+        self.stop_signal = signal
 
     def fail(self, reason: str, outcome: Outcome) -> None:
-        """Record that the run fails, and why no restart follows."""
-        self.end_reason, self.outcome = reason, outcome
+        """Record that the run fails. `reason` explains why it isn't restarted."""
+        self.end_reason = reason
+        self.outcome = outcome
 
-    def recovery(self, one: Recovered, now: float) -> Recovery:
-        """Return what a recovery has cost so far."""
-        reforming, setup = one.formed_at - one.failed_at, self._setup_seconds(one, now)
-        parts = reforming, setup if one.stepped_in else None, one.repeated_steps
-        return Recovery(one.generation, one.describe(), reforming + (setup or 0.0), one.world_size, *parts)
+    def recovery(self, record: RecoveryRecord, now: float) -> Recovery:
+        """Return the user-facing summary of a recovery, with its costs up to now."""
+        reforming_seconds = record.formed_at - record.failed_at
+        setup_seconds = self._setup_seconds(record, now)
+        reached_step = record.first_step_generation is not None
+        return Recovery(
+            generation=record.generation,
+            cause=record.describe(),
+            seconds=reforming_seconds + (setup_seconds or 0.0),
+            world_size=record.world_size,
+            reforming_seconds=reforming_seconds,
+            setup_seconds=setup_seconds if reached_step else None,
+            repeated_steps=record.repeated_steps,
+        )
 
-    def _setup_seconds(self, one: Recovered, now: float) -> float | None:
-        """Return the time between a recovery's new group and its end. None: the program may have worked meanwhile."""
-        if not self.progress.makes_steps or (one.until is None and self.incidents.run_has_ended):
+    def _setup_seconds(self, record: RecoveryRecord, now: float) -> float | None:
+        """Return the seconds from the formation of the new process group to the end of the recovery.
+
+        Return None if the program may have done useful work in that time. That is the case if raylaunch can't observe
+        the program's steps, or if the run has ended without another step.
+        """
+        if not self.progress.makes_steps:
             return None
-        return (now if one.until is None else one.until) - one.formed_at
+        if record.until is not None:
+            return record.until - record.formed_at
+        if self.incidents.run_has_ended:
+            return None
+        return now - record.formed_at
 
     def costs(self, now: float) -> Costs:
-        """Return what the run has cost so far."""
-        seconds, steps = now - self.requested_at, self.progress.steps
-        recoveries = [*self.incidents.recoveries, *self.incidents.unformed(now)]
-        reforming = sum([one.formed_at - one.failed_at for one in recoveries], 0.0)
-        setups = [self._setup_seconds(one, now) for one in recoveries]
-        setup = sum(filter(None, setups), 0.0)
-        costs = Costs(seconds, len(recoveries), reforming + setup, reforming, None if None in setups else setup)
-        if not steps.known or not seconds:
+        """Return the run's duration so far, and the time that it has lost to failures."""
+        run_seconds = now - self.requested_at
+        records = [*self.incidents.recoveries, *self.incidents.pending_recoveries(now)]
+        reforming_seconds = sum((record.formed_at - record.failed_at for record in records), 0.0)
+        setup_times = [self._setup_seconds(record, now) for record in records]
+        known_setup_seconds = sum((seconds for seconds in setup_times if seconds is not None), 0.0)
+        costs = Costs(
+            seconds=run_seconds,
+            recoveries=len(records),
+            recovery_seconds=reforming_seconds + known_setup_seconds,
+            reforming_seconds=reforming_seconds,
+            setup_seconds=None if None in setup_times else known_setup_seconds,
+        )
+        if not self.progress.steps.known or not run_seconds:
             return costs
-        repeated, again, new = steps.totals()
-        return replace(costs, repeated_steps=repeated, repeated_seconds=again, goodput=min(1.0, new / seconds))
+
+        totals = self.progress.steps.totals()
+        return replace(
+            costs,
+            repeated_steps=totals.repeated_steps,
+            repeated_seconds=totals.repeated_seconds,
+            goodput=min(1.0, totals.new_seconds / run_seconds),
+        )

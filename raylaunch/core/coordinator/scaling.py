@@ -1,330 +1,446 @@
-"""Planned changes of a running group: requesting growth, using it, and leaving draining nodes.
+"""Grows a run when resources become available, and moves it off nodes that are being drained.
 
-A planned change starts a spare in every slot that will stay (unless `spares=0`), and ends the generation once the
-spares are ready and the ranks have left (`graceful_exit.py`). So it takes no longer than a recovery, and isn't
-charged to `max_restarts`. `grow=False` and `timeouts.min_generation_age` limit how often that happens.
+Requesting resources
+--------------------
 
-With `world_sizes`, bundles that don't yet add up to the next size stay reserved and unused. Growth is requested a few
-bundles at a time, so the run could otherwise never collect enough of them, and an autoscaler would remove their nodes.
+The run doesn't search for free nodes. While it is below its maximum size, it keeps a few growth groups pending, which
+are placement groups of one bundle each. Ray places them when resources become free, and an autoscaler sees them as
+demand. The transition functions call `update_placement_groups` to keep these requests up to date.
+
+In Ray 2.60, all pending placement groups compete for freed resources. Growth could therefore starve another job, or
+the run's own minimum group. So the run withdraws its growth requests while any such placement group is pending.
+
+With `world_sizes`, new bundles stay reserved but unused until they add up to the next listed size. If the run released
+them, it could never collect enough bundles, and an autoscaler would remove their nodes.
+
+Planned changes
+---------------
+
+A process group can't be resized, so adding or removing nodes takes a restart. Unlike a restart after a failure, such a
+*planned change* can be prepared while the ranks keep training. `transitions.running` drives these steps:
+
+1. `advance_planned_change` notices that new bundles are ready, or that ranks run on a draining node. It starts a spare
+   in every slot that will remain in use, unless the user has set `spares=0`.
+2. When the spares are ready, it asks the ranks to save a checkpoint and exit (see `graceful_exit.py`).
+3. When the ranks have exited, `restart` begins a rendezvous, which promotes the spares.
+
+A planned change doesn't count against `max_restarts`. Users can make growth less frequent with
+`timeouts.min_generation_age`, or disable it with `grow=False`.
+
+If the run would fall below its minimum size without a draining node, it keeps training there for as long as it can,
+and only asks the ranks to save checkpoints.
 """
 
 from __future__ import annotations
 
 from raylaunch.core.coordinator import exclusion, failures, formation, graceful_exit, spares
-from raylaunch.core.coordinator.cluster_state import Bundle, BundleState, WorkerState
+from raylaunch.core.coordinator.cluster_state import PREPARING_STATES, BundleState, Node, Worker
 from raylaunch.core.coordinator.generation import PlannedChange
 from raylaunch.core.coordinator.state import CoordinatorState, NodeConstraints, Phase
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import short_id
 
-#: The batching window: how long a ready new node waits for others that are starting, so that one restart adds all.
+#: How long a planned change waits for further new bundles that are starting, so that one restart can add them all.
 BATCH_SECONDS = 2.0
-#: The maximum number of pending growth bundles: enough for a new node, without overloading Ray.
+#: The maximum number of pending growth groups. This is enough to fill a new node, and doesn't overload Ray.
 MAX_PENDING_GROWTH = 16
-#: `Notice.reason` before the group grows.
+#: The maximum number of placement groups that a message lists.
+MAX_LISTED_GROUPS = 8
+#: The `Notice.reason` that the ranks receive before the run grows.
 GROWTH_REASON = "new resources are available"
 
 
-# -- growth ----------------------------------------------------------------------------------------------------------
+# -- requesting resources --------------------------------------------------------------------------------------------
 
 
-def request_growth(state: CoordinatorState) -> None:
-    """Request the minimum again if its group is gone; otherwise request bundles above the minimum, or withdraw them.
-
-    Pending bundles compete for freed resources with other jobs' groups and with the run's own minimum (Ray 2.60), so
-    growth requests are withdrawn while any of those are pending.
-    """
-    _release_colocated(state)
-    if _is_complete(state):
+def update_placement_groups(state: CoordinatorState) -> None:
+    """Release the placement groups that the run can't use, and request the placement groups that it lacks."""
+    _release_colocated_bundles(state)
+    if _is_fully_placed(state):
         return
-    exclusion.review(state)
-    _release_unused(state)
-    _release_surplus(state)
-    cluster, bounds, placement = state.cluster, state.spec.bounds, state.placement
-    if placement.retry_at is not None and state.now >= placement.retry_at:
-        placement.schedule_retry(None)
-        needed = {node.id for node in exclusion.excluded(state)}  # the minimum may not fit without them
-        state.request_group(
-            bounds.min_units, minimum=True, avoid=tuple(n for n in _nodes_to_avoid(state) if n not in needed)
-        )
-    if placement.retry_at is not None:
-        state.output.wake_at(placement.retry_at)
-    nodes = _nodes_for_growth(state) if cluster.nodes_changed else placement.growth_nodes
-    wanted = state.phase in (Phase.RENDEZVOUS, Phase.HELD) or state.spec.grow
-    blocked = cluster.minimum_pending or placement.retry_at is not None or placement.others_waiting or not wanted
-    pending = cluster.requested - cluster.reserved - cluster.minimum_pending
-    if pending and (blocked or nodes != placement.growth_nodes):  # Ray can't change the allowed nodes of a group
-        state.release_groups([g for g in cluster.groups.values() if not g.minimum and not g.bundles[0].placed])
-        pending = 0
-    placement.constrain_growth(nodes)
+    exclusion.review_exclusions(state)
+    exclusion.release_surplus_replacements(state)
+    _release_bundles_on_bad_nodes(state)
+    _release_leftover_bundles(state)
+    _retry_minimum_group(state)
+    _update_growth_requests(state)
+
+
+def _is_fully_placed(state: CoordinatorState) -> bool:
+    """Return whether the run has reserved its maximum size on healthy nodes, so that there is nothing to update."""
+    cluster = state.cluster
+    if cluster.nodes_changed or cluster.draining_nodes or cluster.unhealthy_nodes:
+        return False
+    if state.placement.retry_at is not None:
+        return False
+    return cluster.reserved == cluster.requested == state.spec.bounds.max_units
+
+
+def _retry_minimum_group(state: CoordinatorState) -> None:
+    """Request the minimum group again if a retry is due."""
+    retry_at = state.placement.retry_at
+    if retry_at is None:
+        return
+    if state.now < retry_at:
+        state.output.wake_at(retry_at)
+        return
+
+    state.placement.schedule_retry(None)
+    # Temporarily excluded nodes are allowed, because the minimum group may not fit without them.
+    excluded_ids = {node.id for node in exclusion.excluded_nodes(state)}
+    avoided_ids = _nodes_to_avoid(state) - excluded_ids
+    state.request_group(state.spec.bounds.min_units, minimum=True, avoid=tuple(sorted(avoided_ids)))
+
+
+def _update_growth_requests(state: CoordinatorState) -> None:
+    """Withdraw pending growth groups that are unwanted or outdated, and request new ones up to the maximum size."""
+    cluster = state.cluster
+    placement = state.placement
+    may_request = _may_request_growth(state)
+    constraints = _growth_constraints(state) if cluster.nodes_changed else placement.growth_constraints
+
+    # Ray can't change the constraints of a placement group, so outdated requests have to be replaced.
+    are_outdated = constraints != placement.growth_constraints
+    if cluster.growth_pending and (are_outdated or not may_request):
+        state.release_groups([bundle.group for bundle in cluster.growth_bundles() if not bundle.placed])
+    placement.constrain_growth(constraints)
     cluster.clear_nodes_changed()
+    if not may_request:
+        return
+
+    # STRICT_SPREAD applies only within a placement group, so two pending groups could land on the same node.
     max_pending = 1 if state.spec.placement_strategy == "STRICT_SPREAD" else MAX_PENDING_GROWTH
-    room = min(bounds.max_units - cluster.requested + exclusion.replaceable(state), max_pending - pending)
-    avoid, only = nodes
-    if not blocked and room > 0:
-        for _ in range(room):
-            state.request_group(1, minimum=False, avoid=avoid, only=only)
+    missing_count = state.spec.bounds.max_units - cluster.requested + exclusion.count_bundles_to_replace(state)
+    request_count = min(missing_count, max_pending - cluster.growth_pending)
+    if request_count > 0:
+        for _ in range(request_count):
+            state.request_group(bundles=1, minimum=False, avoid=constraints.avoid, only=constraints.only)
         state.rendezvous.record_growth_request(state.now)
 
 
-def _is_complete(state: CoordinatorState) -> bool:
-    """Return whether the run holds its maximum on healthy nodes. This is the fast path."""
-    cluster = state.cluster
-    changing = cluster.nodes_changed or cluster.draining or cluster.unhealthy or state.placement.retry_at is not None
-    return not changing and cluster.reserved == cluster.requested == state.spec.bounds.max_units
+def _may_request_growth(state: CoordinatorState) -> bool:
+    """Return whether the run may have pending growth groups now."""
+    minimum_is_missing = state.cluster.minimum_pending or state.placement.retry_at is not None
+    if minimum_is_missing or state.placement.others_waiting:
+        return False
+    # Even with `grow=False`, a new generation starts as large as it can.
+    return state.spec.grow or state.phase in (Phase.RENDEZVOUS, Phase.HELD)
 
 
 def log_blocked_growth(state: CoordinatorState) -> None:
-    """Log that other jobs' pending placement groups block growth, if they do."""
-    if (
-        state.placement.others_waiting
-        and state.spec.grow
-        and state.generation.world_size < state.spec.bounds.max_workers
-    ):
-        others = ", ".join(state.placement.other_groups[:8])
-        state.log(f"the run doesn't grow while other placement groups wait for resources: {others}")
+    """Tell the user if the run would grow, but is giving way to the placement groups of other jobs."""
+    wants_to_grow = state.spec.grow and state.generation.world_size < state.spec.bounds.max_workers
+    if wants_to_grow and state.placement.others_waiting:
+        names = ", ".join(state.placement.other_groups[:MAX_LISTED_GROUPS])
+        state.log(f"the run doesn't grow while other placement groups wait for resources: {names}")
 
 
-def _nodes_for_growth(state: CoordinatorState) -> NodeConstraints:
-    """Return the nodes that new bundles must avoid, and the only nodes that they may use (empty: any)."""
-    used = [node.id for node in state.cluster.nodes.values() if node.bundles and not node.lost]
-    one_per_node = state.spec.placement_strategy == "STRICT_SPREAD"
-    avoid = tuple(sorted({*_nodes_to_avoid(state), *(used if one_per_node else ())}))
-    return avoid, tuple(sorted(used)) if state.spec.placement_strategy == "STRICT_PACK" else ()
+def _growth_constraints(state: CoordinatorState) -> NodeConstraints:
+    """Return the constraints that keep growth groups on healthy nodes, and extend the placement strategy to them."""
+    used_ids = {node.id for node in state.cluster.nodes.values() if node.bundles and not node.lost}
+    avoided_ids = _nodes_to_avoid(state)
+    if state.spec.placement_strategy == "STRICT_SPREAD":
+        avoided_ids |= used_ids
+    required_ids = used_ids if state.spec.placement_strategy == "STRICT_PACK" else set()
+    return NodeConstraints(avoid=tuple(sorted(avoided_ids)), only=tuple(sorted(required_ids)))
 
 
-def _release_unused(state: CoordinatorState) -> None:
-    """Release unused growth bundles on unhealthy and draining nodes. The latter can then terminate sooner."""
-    if not state.cluster.draining and not state.cluster.unhealthy:
+def _nodes_to_avoid(state: CoordinatorState) -> set[str]:
+    """Return the ids of the nodes that are alive, but draining or unhealthy."""
+    return {node.id for node in state.cluster.nodes.values() if not node.lost and not node.accepts_ranks}
+
+
+def _release_bundles_on_bad_nodes(state: CoordinatorState) -> None:
+    """Release unused growth groups on unhealthy or draining nodes. A draining node can then terminate sooner."""
+    cluster = state.cluster
+    groups = []
+    for node_id in sorted(cluster.draining_nodes | cluster.unhealthy_nodes):
+        bundles = cluster.nodes[node_id].bundles.values()
+        groups += [bundle.group for bundle in bundles if not bundle.group.minimum and not bundle.occupied]
+    state.release_groups(groups)
+
+
+def _release_leftover_bundles(state: CoordinatorState) -> None:
+    """Release unused growth groups that don't add up to the next of `world_sizes`, unless more bundles may follow."""
+    more_may_follow = state.spec.grow and not state.placement.others_waiting
+    if not state.spec.world_sizes or more_may_follow or state.phase is not Phase.RUNNING:
         return
-    nodes = [state.cluster.nodes[node] for node in sorted(state.cluster.draining | state.cluster.unhealthy)]
-    bundles = [bundle for node in nodes for bundle in node.bundles.values()]
-    state.release_groups([bundle.group for bundle in bundles if not bundle.group.minimum and not bundle.occupied])
 
-
-def _release_surplus(state: CoordinatorState) -> None:
-    """Release the growth bundles that no listed world size can use, while the run doesn't request further bundles."""
-    is_collecting = state.spec.grow and not state.placement.others_waiting
-    if not state.spec.world_sizes or is_collecting or state.phase is not Phase.RUNNING:
+    unused_count = _unused_bundle_count(state)
+    will_grow = state.spec.grow and _allows_larger_size(state, unused_count)
+    # Unused bundles may be about to replace the bundles of a draining node.
+    is_changing = state.cluster.draining_nodes or state.generation.exit_request is not None
+    if not unused_count or will_grow or is_changing:
         return
-    available = _available_bundles(state)
-    will_grow = state.spec.grow and _allows_larger_size(state, available)
-    # Unused bundles may be about to replace those of a draining node.
-    is_changing = state.cluster.draining or state.generation.leaving is not None
-    if not available or will_grow or is_changing:
-        return
-    growth = [group for group in state.cluster.groups.values() if not group.minimum]
-    state.release_groups([group for group in growth if group.bundles[0].placed and not group.bundles[0].occupied])
+    bundles = state.cluster.growth_bundles()
+    state.release_groups([bundle.group for bundle in bundles if bundle.placed and not bundle.occupied])
 
 
-def _release_colocated(state: CoordinatorState) -> None:
-    """With STRICT_SPREAD, release unused growth bundles on nodes that have another bundle.
+def _release_colocated_bundles(state: CoordinatorState) -> None:
+    """With STRICT_SPREAD, release unused growth groups that share their node with another bundle.
 
-    Ray may place a lost bundle of the minimum again on a node that already has a growth bundle.
+    This happens when Ray places a lost bundle of the minimum group on a node that already has a growth group.
     """
     if state.spec.placement_strategy != "STRICT_SPREAD":
         return
-    growth = [group for group in state.cluster.groups.values() if not group.minimum and group.bundles[0].placed]
-    state.release_groups(
-        [
-            group
-            for group in growth
-            if len(state.cluster.nodes[group.bundles[0].node].bundles) > 1 and not group.bundles[0].occupied
-        ]
-    )
-
-
-def _nodes_to_avoid(state: CoordinatorState) -> tuple[str, ...]:
-    """Return the nodes that must not be used, because they are draining or unhealthy."""
-    return tuple(sorted(n.id for n in state.cluster.nodes.values() if not n.lost and (n.unhealthy or n.draining)))
+    groups = []
+    for bundle in state.cluster.growth_bundles():
+        shares_node = bundle.placed and len(state.cluster.nodes[bundle.node].bundles) > 1
+        if shares_node and not bundle.occupied:
+            groups.append(bundle.group)
+    state.release_groups(groups)
 
 
 # -- planned changes -------------------------------------------------------------------------------------------------
 
 
-def decide(state: CoordinatorState) -> None:
-    """Plan a change of the running group, wait for its spares, or ask the ranks to leave."""
-    generation, plan = state.generation, state.generation.plan
-    if generation.collected:  # ranks that have finished aren't started again
-        generation.plan_change(None)
-        return _save_before_losses(state)
+def advance_planned_change(state: CoordinatorState) -> None:
+    """Plan a change if one is needed, and ask the ranks to exit once its spares are ready."""
+    generation = state.generation
+    if generation.collected:  # Some ranks have finished training, and must not be started again.
+        _continue_unchanged(state)
+        return
+
+    drain_reason = _reason_to_vacate_nodes(state)
+    is_drain = drain_reason is not None
+    plan = generation.plan
     if plan is None:
-        draining = _reason_to_leave(state)
-        reason = draining or _reason_to_grow(state)
-        if not reason:
-            _log_unused(state)
-            return _save_before_losses(state)
-        state.output.explain(reason)
-        if state.spec.spares:
-            spares.prepare_all(state)
-        left = _until_drained(state) if draining else None
-        timeout = state.spec.timeouts.start if left is None else min(left / 2, state.spec.timeouts.start)
-        plan = PlannedChange(
-            reason, _starting_spares(state), batch_until=state.now + BATCH_SECONDS, deadline=state.now + timeout
-        )
-        generation.plan_change(plan)
-    draining = _reason_to_leave(state)
-    if not draining and not _allows_larger_size(state, _available_bundles(state)):
-        generation.plan_change(None)  # its reason no longer applies
-        return _save_before_losses(state)
-    late = state.now >= plan.deadline
-    if (late or _batch_is_complete(state, plan)) and (_spares_ready(state, plan) or (late and draining)):
-        graceful_exit.begin(state, plan.reason, graceful=bool(draining), seconds=_until_drained(state))
-    elif late:  # spares hang: without them the group would not grow
-        state.kill([state.cluster.workers[worker] for worker in sorted(plan.awaited & _starting_spares(state))])
-        generation.plan_change(None)
-        decide(state)
-    else:
-        state.output.wake_at(plan.deadline)
-    return None
+        if not is_drain and not _poll_growth(state):
+            _log_unused_workers(state)
+            _continue_unchanged(state)
+            return
+        plan = _plan_change(state, drain_reason or GROWTH_REASON, is_drain=is_drain)
+
+    if is_drain or _allows_larger_size(state, _unused_bundle_count(state)):
+        _request_exit_when_ready(state, plan, is_drain=is_drain)
+    else:  # The reason for the change no longer applies.
+        _continue_unchanged(state)
 
 
-def _until_drained(state: CoordinatorState) -> float | None:
-    """Return the seconds until the first draining node with ranks terminates, or None if that is unknown."""
-    nodes = [state.cluster.nodes[node] for node in state.cluster.draining]
-    ends = [node.ends_at for node in nodes if any(bundle.occupied for bundle in node.bundles.values())]
-    known = [at for at in ends if at is not None]
-    return max(0.0, min(known) - state.now) if known else None
+def _continue_unchanged(state: CoordinatorState) -> None:
+    """Keep the live generation, even if some of its nodes are draining."""
+    state.generation.drop_plan()
+    _save_before_termination(state)
 
 
-def _available_bundles(state: CoordinatorState) -> int:
-    """Return the number of unused bundles whose workers are ready or starting."""
+def _plan_change(state: CoordinatorState, reason: str, *, is_drain: bool) -> PlannedChange:
+    """Start the spares for a planned change, and record and return the plan."""
+    state.output.explain(reason)
+    if state.spec.spares:
+        spares.prepare_all(state)
+
+    timeout = state.spec.timeouts.start
+    seconds_left = _seconds_until_termination(state) if is_drain else None
+    if seconds_left is not None:
+        timeout = min(seconds_left / 2, timeout)  # The ranks need the other half to save a checkpoint.
+
+    plan = PlannedChange(
+        reason=reason,
+        awaited_spares=_starting_spares(state),
+        batch_until=state.now + BATCH_SECONDS,
+        deadline=state.now + timeout,
+    )
+    state.generation.plan_change(plan)
+    return plan
+
+
+def _request_exit_when_ready(state: CoordinatorState, plan: PlannedChange, *, is_drain: bool) -> None:
+    """Ask the ranks to exit if the planned change is prepared, or if a drain can't wait any longer."""
+    if state.now < plan.deadline:
+        is_prepared = _poll_new_bundles(state, plan) and _poll_spares(state, plan)
+        if not is_prepared:
+            state.output.wake_at(plan.deadline)
+            return
+    elif not _poll_spares(state, plan) and not is_drain:
+        # Some spares hang, and a restart without them wouldn't grow the run. Replace them, and plan again.
+        hung_ids = sorted(plan.awaited_spares & _starting_spares(state))
+        state.kill([state.cluster.workers[worker_id] for worker_id in hung_ids])
+        state.generation.drop_plan()
+        advance_planned_change(state)
+        return
+    graceful_exit.request_exit(state, plan.reason, signal_first=is_drain, seconds=_seconds_until_termination(state))
+
+
+def _poll_new_bundles(state: CoordinatorState, plan: PlannedChange) -> bool:
+    """Return whether all new bundles are ready or `BATCH_SECONDS` have passed. Otherwise, also request a `Tick`."""
+    if state.cluster.unoccupied[BundleState.STARTING] and state.now < plan.batch_until:
+        state.output.wake_at(plan.batch_until)
+        return False
+    return True
+
+
+def _poll_spares(state: CoordinatorState, plan: PlannedChange) -> bool:
+    """Return whether the wait for the plan's spares is over.
+
+    Spares that no longer need to be awaited are removed from the plan, so that later calls don't examine them again.
+    """
+    while plan.awaited_spares:
+        spare = state.cluster.workers.get(next(iter(plan.awaited_spares)))
+        if spare is not None and _is_worth_waiting_for(state, spare):
+            return False
+        plan.awaited_spares.pop()
+    return True
+
+
+def _is_worth_waiting_for(state: CoordinatorState, spare: Worker) -> bool:
+    """Return whether a spare is still starting, on a node that the next generation can use."""
+    bundle = spare.slot.bundle
+    return spare.state in PREPARING_STATES and bundle.placed and state.cluster.nodes[bundle.node].accepts_ranks
+
+
+def _starting_spares(state: CoordinatorState) -> set[int]:
+    """Return the ids of the spares that are starting in the slots of running ranks."""
+    workers = state.cluster.workers.values()
+    return {worker.id for worker in workers if worker.state in PREPARING_STATES and worker.slot.member is not None}
+
+
+def restart(state: CoordinatorState) -> None:
+    """Complete a planned change after the ranks have exited, by ending the generation and beginning a rendezvous."""
+    assert state.generation.exit_request is not None
+    expected_bundles = _next_bundle_count(state)
+    message = _describe_restart(state, state.generation.exit_request.reason, expected_bundles)
+    failures.end_generation(state)
+    state.log(message, Level.WARNING)
+    formation.begin_rendezvous(state, expected_bundles=expected_bundles)
+
+
+def _describe_restart(state: CoordinatorState, reason: str, expected_bundles: int) -> str:
+    old_size = state.generation.world_size
+    new_size = expected_bundles * state.spec.bounds.unit
+    # Below the minimum size, the rendezvous waits for further bundles, so the new size isn't known yet.
+    if new_size == old_size or new_size < state.spec.bounds.min_workers:
+        return f"restarting because {reason}"
+    verb = "grow" if new_size > old_size else "shrink"
+    message = f"restarting to {verb} from {old_size} to {new_size} ranks"
+    return message if reason == GROWTH_REASON else f"{message}: {reason}"
+
+
+# -- growth ----------------------------------------------------------------------------------------------------------
+
+
+def _poll_growth(state: CoordinatorState) -> bool:
+    """Return whether the run should grow now. If the generation is merely too young, also request a `Tick`."""
+    if not state.spec.grow or not _allows_larger_size(state, state.cluster.unoccupied[BundleState.USABLE]):
+        return False
+    if _next_bundle_count(state) <= _current_bundle_count(state):
+        return False
+
+    progress = state.run.progress
+    program_reports_steps = progress.highest_step >= 0
+    has_resumed = progress.last_report is not None and progress.last_report.generation == state.generation.number
+    if program_reports_steps and not has_resumed:
+        return False  # The ranks are still loading their checkpoint, and wouldn't see a notice.
+
+    assert state.generation.formed_at is not None, "only a running generation grows"
+    earliest_time = state.generation.formed_at + state.spec.timeouts.min_generation_age
+    if state.now < earliest_time:
+        state.output.wake_at(earliest_time)
+        return False
+    return True
+
+
+def _current_bundle_count(state: CoordinatorState) -> int:
+    return state.generation.world_size // state.spec.bounds.unit
+
+
+def _unused_bundle_count(state: CoordinatorState) -> int:
+    """Return the number of bundles that contain no rank, and whose spares are ready or starting."""
     return state.cluster.unoccupied[BundleState.USABLE] + state.cluster.unoccupied[BundleState.STARTING]
 
 
-def _allows_larger_size(state: CoordinatorState, added: int) -> bool:
-    """Return whether the running generation and this many further bundles would reach a larger allowed size."""
-    if not added:  # the usual case, after most events
+def _next_bundle_count(state: CoordinatorState) -> int:
+    """Return how many bundles the next generation would have if the run restarted now."""
+    count = state.cluster.unoccupied[BundleState.USABLE]
+    for bundle in state.cluster.bundles():
+        if not bundle.occupied:
+            continue
+        node = state.cluster.nodes[bundle.node]
+        # On a node that may be lost, only bundles whose spares are ready can be relied on.
+        is_reliable = bundle.state is BundleState.USABLE or not node.suspect
+        if node.accepts_ranks and is_reliable:
+            count += 1
+    return state.spec.bounds.fitting_units(count)
+
+
+def _allows_larger_size(state: CoordinatorState, added_bundles: int) -> bool:
+    """Return whether adding this many bundles to the live generation would reach a larger allowed world size."""
+    if not added_bundles:  # This is the usual case.
         return False
-    bounds = state.spec.bounds
-    current = state.generation.world_size // bounds.unit
-    return bounds.fitting_units(current + added) > current
+    current_count = _current_bundle_count(state)
+    return state.spec.bounds.fitting_units(current_count + added_bundles) > current_count
 
 
-def _log_unused(state: CoordinatorState) -> None:
-    """Explain, once for each world size, why the run doesn't use workers that are ready."""
-    ready = state.cluster.unoccupied[BundleState.USABLE]
-    if not ready or not state.spec.world_sizes or _allows_larger_size(state, _available_bundles(state)):
+def _log_unused_workers(state: CoordinatorState) -> None:
+    """Tell the user, once for each world size, if `world_sizes` keeps the run from using ready workers."""
+    ready_bundles = state.cluster.unoccupied[BundleState.USABLE]
+    if not ready_bundles or not state.spec.world_sizes:
         return
-    size = state.generation.world_size
-    next_size = next((listed for listed in state.spec.world_sizes if listed > size), None)
-    is_settled = not state.cluster.unoccupied[BundleState.STARTING]
-    if next_size and is_settled and state.run.first_warning(f"unused workers at size {size}"):
-        reserved = size + ready * state.spec.bounds.unit
+    if state.cluster.unoccupied[BundleState.STARTING] or _allows_larger_size(state, ready_bundles):
+        return
+
+    world_size = state.generation.world_size
+    larger_sizes = [size for size in state.spec.world_sizes if size > world_size]
+    if larger_sizes and state.run.first_warning(f"unused workers at size {world_size}"):
+        reserved_workers = world_size + ready_bundles * state.spec.bounds.unit
         state.log(
-            f"the run uses {size} of its {reserved} reserved workers: the next of its world_sizes is {next_size}",
+            f"the run uses {world_size}/{reserved_workers} reserved workers: the next size in world_sizes is"
+            f" {larger_sizes[0]}",
             Level.WARNING,
         )
 
 
-def _reason_to_grow(state: CoordinatorState) -> str:
-    if not state.spec.grow or not _allows_larger_size(state, state.cluster.unoccupied[BundleState.USABLE]):
-        return ""
-    if _next_size(state) <= state.generation.world_size // state.spec.bounds.unit:
-        return ""
-    report = state.run.progress.last_report
-    if state.run.progress.highest_step >= 0 and (report is None or report.generation != state.generation.number):
-        return ""  # the ranks are still loading their checkpoint, and wouldn't see a notice
-    assert state.generation.formed_at is not None, "only a running generation grows"
-    old_enough = state.generation.formed_at + state.spec.timeouts.min_generation_age
-    if state.now < old_enough:
-        state.output.wake_at(old_enough)
-        return ""
-    return GROWTH_REASON
+# -- drains ----------------------------------------------------------------------------------------------------------
 
 
-def _reason_to_leave(state: CoordinatorState) -> str:
-    """Return which draining nodes to leave, or ''. The run leaves them only if the minimum remains."""
-    if not state.cluster.draining:
-        return ""
-    nodes = [state.cluster.nodes[node] for node in sorted(state.cluster.draining)]
-    draining = [node for node in nodes if any(bundle.occupied for bundle in node.bundles.values())]
-    if not draining:
-        return ""
-    leaving = sum(bundle.occupied for node in draining for bundle in node.bundles.values())
-    staying = state.generation.world_size // state.spec.bounds.unit - leaving
-    if staying + state.cluster.unoccupied[BundleState.USABLE] < state.spec.bounds.min_units:
-        return ""
-    return f"node {', '.join(short_id(node.id) for node in draining)} is being drained"
+def _draining_nodes_with_ranks(state: CoordinatorState) -> list[Node]:
+    if not state.cluster.draining_nodes:  # This is the usual case.
+        return []
+    nodes = [state.cluster.nodes[node_id] for node_id in sorted(state.cluster.draining_nodes)]
+    return [node for node in nodes if node.occupied]
 
 
-def _stays(state: CoordinatorState, bundle: Bundle) -> bool:
-    node = state.cluster.nodes[bundle.node]
-    return not (node.draining or node.lost or node.unhealthy)
+def _seconds_until_termination(state: CoordinatorState) -> float | None:
+    """Return the seconds until the first draining node with ranks terminates, or None if no such time is known."""
+    times = [node.terminates_at for node in _draining_nodes_with_ranks(state) if node.terminates_at is not None]
+    if not times:
+        return None
+    return max(0.0, min(times) - state.now)
 
 
-def _next_size(state: CoordinatorState) -> int:
-    """Return how many bundles the next generation would have. On suspect nodes, only those with ready spares count."""
-    staying = sum(
-        bundle.occupied
-        and _stays(state, bundle)
-        and (bundle.state is BundleState.USABLE or not state.cluster.nodes[bundle.node].suspect)
-        for bundle in state.cluster.bundles()
-    )
-    available = staying + state.cluster.unoccupied[BundleState.USABLE]
-    return state.spec.bounds.fitting_units(available)
+def _reason_to_vacate_nodes(state: CoordinatorState) -> str | None:
+    """Return the reason for moving the run off its draining nodes.
 
-
-def _batch_is_complete(state: CoordinatorState, plan: PlannedChange) -> bool:
-    """Return whether all new bundles are ready, or have had `BATCH_SECONDS` to get ready."""
-    if not state.cluster.unoccupied[BundleState.STARTING]:
-        return True
-    if state.now < plan.batch_until:
-        state.output.wake_at(plan.batch_until)
-    return state.now >= plan.batch_until
-
-
-def _starting_spares(state: CoordinatorState) -> set[int]:
-    """Return the ids of spares that are starting in occupied slots."""
-    starting = (WorkerState.STARTING, WorkerState.WARMING)
-    return {w.id for w in state.cluster.workers.values() if w.state in starting and w.slot.member is not None}
-
-
-def _spares_ready(state: CoordinatorState, plan: PlannedChange) -> bool:
-    """Return whether none of the spares that the plan waits for is still starting."""
-    while plan.awaited:
-        worker = state.cluster.workers.get(next(iter(plan.awaited)))
-        starting = worker is not None and worker.state in (WorkerState.STARTING, WorkerState.WARMING)
-        if worker is not None and starting and worker.slot.bundle.placed and _stays(state, worker.slot.bundle):
-            return False
-        plan.awaited.pop()
-    return True
-
-
-def _save_before_losses(state: CoordinatorState) -> None:
-    """Request checkpoints if a node is draining and the run can't leave it.
-
-    The ranks save immediately, and again `timeouts.stop` before the node terminates. At that point, programs that
-    ignore notices get SIGTERM.
+    Return None if no rank runs on a draining node, or if the run would fall below its minimum size without these nodes.
     """
-    for node in [state.cluster.nodes[node] for node in sorted(state.cluster.draining)]:
-        if not any(bundle.occupied for bundle in node.bundles.values()):
-            continue
-        saves, reason = 1, f"node {short_id(node.id)} is being drained"
-        if node.ends_at is not None and state.now < (last := node.ends_at - state.spec.timeouts.stop):
-            state.output.wake_at(last)
-        elif node.ends_at is not None:
-            if state.generation.ignores_notices and not state.generation.collected:
-                return graceful_exit.begin(state, reason, graceful=True, seconds=_until_drained(state))
-            saves = 2
-        if node.saves < saves:
-            node.saves = saves
-            graceful_exit.announce(state, reason, leaves=False, seconds=_until_drained(state))
-    return None
+    nodes = _draining_nodes_with_ranks(state)
+    if not nodes:
+        return None
+    draining_bundles = [bundle for node in nodes for bundle in node.bundles.values() if bundle.occupied]
+    remaining_count = _current_bundle_count(state) - len(draining_bundles)
+    if remaining_count + state.cluster.unoccupied[BundleState.USABLE] < state.spec.bounds.min_units:
+        return None
+    return f"node {', '.join(short_id(node.id) for node in nodes)} is being drained"
 
 
-def restart(state: CoordinatorState) -> None:
-    """End the generation, whose ranks have left, and form the next one."""
-    assert state.generation.leaving is not None
-    before, reason, expected = state.generation.world_size, state.generation.leaving.reason, _next_size(state)
-    failures.end_generation(state)
-    state.log(_restart_message(state, before, expected * state.spec.bounds.unit, reason), Level.WARNING)
-    formation.begin(state, expected=expected)
+def _save_before_termination(state: CoordinatorState) -> None:
+    """Request checkpoints from a generation that has to stay on a draining node.
 
+    The ranks are asked to save twice: immediately, and `timeouts.stop` before the node terminates. A program that
+    ignores notices receives SIGTERM instead of the second request.
+    """
+    for node in _draining_nodes_with_ranks(state):
+        reason = f"node {short_id(node.id)} is being drained"
+        due_saves = 1
+        if node.terminates_at is not None:
+            final_save_at = node.terminates_at - state.spec.timeouts.stop
+            if state.now < final_save_at:
+                state.output.wake_at(final_save_at)
+            elif state.generation.ignores_notices and not state.generation.collected:
+                graceful_exit.request_exit(state, reason, signal_first=True, seconds=_seconds_until_termination(state))
+                return
+            else:
+                due_saves = 2
 
-def _restart_message(state: CoordinatorState, before: int, after: int, reason: str) -> str:
-    """Return the log message for a planned change from `before` to an expected `after` ranks."""
-    if after == before or after < state.spec.bounds.min_workers:  # below the minimum, the next size is unknown
-        return f"restarting because {reason}"
-    resize = f"restarting to {'grow' if after > before else 'shrink'} from {before} to {after} ranks"
-    return resize if reason == GROWTH_REASON else f"{resize}: {reason}"
+        if node.requested_saves < due_saves:
+            node.requested_saves = due_saves
+            graceful_exit.send_notice(state, reason, then_exit=False, seconds=_seconds_until_termination(state))

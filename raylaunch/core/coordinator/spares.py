@@ -5,11 +5,13 @@ set up and make their first steps. So spares are prepared only when the ranks ha
 prepares only as many spares at a time as it has idle CPUs, but at least one spare. If a rank fails before the spares
 are ready, the recovery waits for one import, as a restart under torchrun does.
 
-A planned change needs its spares now, so `prepare_all` has neither the delay nor the limit.
+`transitions.running` calls `prepare_gradually` to apply these rules. A planned change needs its spares immediately, so
+`scaling.py` calls `prepare_all`, which has neither the delay nor the limit.
 
-After a generation's first step, each spare repeats the imports of the rank in its slot, with that rank's variables
-(ADR 28). If a library has read one of these variables, the spare is pinned to its value. Usually the slot keeps its
-rank. If not, the spare is replaced before the generation forms.
+After a generation's first step, each spare also performs *early imports*: it imports the libraries that the rank in its
+slot has imported, with that rank's environment variables (ADR 28). Some libraries read a variable such as RANK or
+WORLD_SIZE when they are imported. The spare is then *pinned*, which means that it can only be promoted with the same
+value. A slot usually keeps its rank across a restart. If the value does change, `formation.py` replaces the spare.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from raylaunch.core.coordinator.cluster_state import Node, Slot, Worker, WorkerState
+from raylaunch.core.coordinator.cluster_state import PREPARING_STATES, Node, Slot, Worker, WorkerState
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Assignment, ImportEarly, Level, Promote
 from raylaunch.errors import Ending, EndKind
@@ -25,16 +27,14 @@ from raylaunch.errors import Ending, EndKind
 #: Spares are prepared this many seconds after a generation's first step.
 SECONDS_AFTER_FIRST_STEP = 5.0
 #: Some programs take long to set up, or make no steps that raylaunch can see. Without a first step, spares start this
-#: many seconds after the group has formed.
+#: many seconds after the process group has formed.
 SECONDS_WITHOUT_STEPS = 15.0
 #: While spares wait for an idle CPU, their nodes are checked at this interval, in seconds.
 CHECK_SECONDS = 0.5
 
-_PREPARING = (WorkerState.STARTING, WorkerState.WARMING)
-
 
 def request(state: CoordinatorState) -> None:
-    """Have the missing spares prepared as soon as they don't slow down the ranks."""
+    """Mark spares as missing, so that `prepare_gradually` prepares them when that won't slow down the ranks."""
     if state.spec.spares:
         state.generation.schedule_spares(state.now)
 
@@ -44,7 +44,7 @@ def prepare_gradually(state: CoordinatorState) -> None:
     generation = state.generation
     if generation.spares_due_at is None:
         return
-    due_at = max(generation.spares_due_at, _end_of_delay(state))
+    due_at = max(generation.spares_due_at, _earliest_preparation_time(state))
     if state.now < due_at:
         state.output.wake_at(due_at)
         return
@@ -68,7 +68,7 @@ def prepare_all(state: CoordinatorState) -> None:
         _prepare(state, _unprepared_slots(state, node))
 
 
-def _end_of_delay(state: CoordinatorState) -> float:
+def _earliest_preparation_time(state: CoordinatorState) -> float:
     """Return the time from which spares may be prepared."""
     generation = state.generation
     if generation.first_step_at is not None:
@@ -79,28 +79,32 @@ def _end_of_delay(state: CoordinatorState) -> float:
 
 def _unprepared_slots(state: CoordinatorState, node: Node) -> list[Slot]:
     """Return the slots of a node's ranks whose spares have yet to start, or to import the program's libraries."""
-    if node.draining or node.lost or node.unhealthy:
+    if not node.accepts_ranks:
         return []
-    slots = _slots_of(node)
-    not_imported = [slot for slot in slots if import_is_due(state, slot.spare)]
-    # A slot whose spare has failed has its own retries, with a backoff (`startup_failures.py`).
-    empty = [slot for slot in slots if slot.spare is None and not slot.failed_starts]
-    not_started = [slot for slot in empty if slot.member is not None]
-    limit = state.spec.spares if state.spec.spares >= 0 else len(slots)
-    allowed = max(0, limit - (len(slots) - len(empty)))
-    return not_imported + not_started[:allowed]
+    slots = node.slots()
+    slots_to_import = [slot for slot in slots if import_is_due(state, slot.spare)]
+
+    # `startup_failures.py` retries the slots whose spares have failed, so those slots don't count as empty.
+    empty_slots = [slot for slot in slots if slot.spare is None and not slot.failed_starts]
+    slots_to_start = [slot for slot in empty_slots if slot.member is not None]
+    # The option `spares` limits the number of spares per node. A negative value allows a spare in every slot.
+    max_spares = state.spec.spares if state.spec.spares >= 0 else len(slots)
+    spare_count = len(slots) - len(empty_slots)
+    allowed_starts = max(0, max_spares - spare_count)
+    return slots_to_import + slots_to_start[:allowed_starts]
 
 
 def _free_capacity(state: CoordinatorState, node: Node) -> int:
     """Return how many more spares a node may prepare now."""
-    slots = _slots_of(node)
+    slots = node.slots()
     if node.cpus is None:
         return len(slots)
-    ranks = sum(slot.member is not None for slot in slots)
+    rank_count = sum(1 for slot in slots if slot.member is not None)
     cpus_per_rank = max(1.0, state.spec.resources_per_worker.get("CPU", 0.0))
-    idle_cpus = math.floor(node.cpus - ranks * cpus_per_rank)
-    preparing = sum(slot.spare is not None and slot.spare.state in _PREPARING for slot in slots)
-    return max(0, max(1, idle_cpus) - preparing)
+    idle_cpus = math.floor(node.cpus - rank_count * cpus_per_rank)
+    max_preparing = max(1, idle_cpus)
+    preparing_count = sum(1 for slot in slots if slot.spare is not None and slot.spare.state in PREPARING_STATES)
+    return max(0, max_preparing - preparing_count)
 
 
 def _prepare(state: CoordinatorState, slots: list[Slot]) -> None:
@@ -111,17 +115,20 @@ def _prepare(state: CoordinatorState, slots: list[Slot]) -> None:
             begin_import(state, slot.spare)
 
 
-def _slots_of(node: Node) -> list[Slot]:
-    return [slot for bundle in node.bundles.values() for slot in bundle.slots]
+def import_timeout(state: CoordinatorState) -> float:
+    """Return the timeout of a spare's early imports, in seconds.
+
+    If the imports hang, a rendezvous still has the other half of `timeouts.start` to start a new worker.
+    """
+    return state.spec.timeouts.start / 2
 
 
 def import_is_due(state: CoordinatorState, spare: Worker | None) -> bool:
-    """Return whether a spare could import the libraries of the rank in its slot now, and hasn't imported them yet.
-
-    The rank's import record is incomplete until the first step.
-    """
+    """Return whether a spare should begin its early imports now."""
     generation = state.generation
-    if generation.first_step_at is None or state.phase not in (Phase.FORMING, Phase.RUNNING) or generation.leaving:
+    if generation.first_step_at is None:  # The record of the rank's imports is incomplete until the first step.
+        return False
+    if state.phase not in (Phase.FORMING, Phase.RUNNING) or generation.exit_request is not None:
         return False
     if spare is None or spare.state is not WorkerState.READY or spare.imported_as is not None:
         return False
@@ -131,16 +138,17 @@ def import_is_due(state: CoordinatorState, spare: Worker | None) -> bool:
 def begin_import(state: CoordinatorState, spare: Worker) -> None:
     """Tell a spare to import the libraries that the rank in its slot has imported. Requires `import_is_due`."""
     member = spare.slot.member
-    assert member is not None and member.promotion is not None and member.local_rank is not None  # noqa: PT018
+    assert member is not None
+    assert member.promotion is not None
+    assert member.local_rank is not None
     spare.imported_as = member.promotion.assignment(member.local_rank)
     state.cluster.set_state(spare, WorkerState.WARMING)
-    # If the import hangs, a rendezvous has the other half of its timeout for a new worker.
-    state.cluster.set_due(spare.slot, state.now + state.spec.timeouts.start / 2)
+    state.cluster.set_due(spare.slot, state.now + import_timeout(state))
     state.output.add(ImportEarly(worker=spare.id, rank=spare.imported_as.rank, generation=state.generation.number))
 
 
 def record_failed_import(state: CoordinatorState, spare: Worker, ending: Ending) -> None:
-    """If a spare has failed while it imported, its successor in this generation doesn't try again."""
+    """If a spare has failed during its early imports, disable them in its slot for the rest of the generation."""
     if spare.imported_as is None or spare.state is not WorkerState.WARMING or ending.kind is EndKind.NODE_LOST:
         return
     spare.slot.import_failed_in = spare.imported_as.generation
@@ -153,36 +161,42 @@ def record_failed_import(state: CoordinatorState, spare: Worker, ending: Ending)
         )
 
 
-def replace_mismatched(state: CoordinatorState, promotions: Iterable[Promote]) -> bool:
-    """Replace the spares that are pinned to other values than these. Returns whether there were any."""
-    mismatched = [
-        spare
-        for command in promotions
-        for local_rank, spare in enumerate(map(state.cluster.workers.__getitem__, command.workers))
-        if spare.pinned and not _matches(state, spare, command.assignment(local_rank))
-    ]
-    state.kill(mismatched)
-    for spare in mismatched:
+def find_mismatched(state: CoordinatorState, promotions: Iterable[Promote]) -> list[Worker]:
+    """Return the spares that are pinned to values that differ from their assignments in these promotions."""
+    mismatched_spares = []
+    for command in promotions:
+        for local_rank, worker_id in enumerate(command.workers):
+            spare = state.cluster.workers[worker_id]
+            if spare.pinned and not _can_take_assignment(state, spare, command.assignment(local_rank)):
+                mismatched_spares.append(spare)
+    return mismatched_spares
+
+
+def replace_mismatched(state: CoordinatorState, mismatched_spares: list[Worker]) -> None:
+    """Replace the spares that `find_mismatched` has returned, and tell the user why the restart takes longer."""
+    state.kill(mismatched_spares)
+    for spare in mismatched_spares:
         state.start_worker(spare.slot)
-    has_new_rank = any(not _is_of_earlier_run(state, spare) for spare in mismatched)
+
+    has_new_rank = any(not _imported_in_earlier_run(state, spare) for spare in mismatched_spares)
     if has_new_rank and state.run.first_warning("pinned spares"):
         state.log(
             "this restart waits for new workers: a library reads the rank or the world size when it is imported, and"
             " these have changed since the spares imported it. To avoid the wait, use a fixed number of nodes",
             Level.WARNING,
         )
-    if mismatched:
-        state.output.explain(f"replacing {len(mismatched)} spares that have imported for another rank or run")
-    return bool(mismatched)
+    state.output.explain(f"replacing {len(mismatched_spares)} spares that are pinned to another rank or run")
 
 
-def _is_of_earlier_run(state: CoordinatorState, spare: Worker) -> bool:
+def _imported_in_earlier_run(state: CoordinatorState, spare: Worker) -> bool:
     return spare.imported_as is not None and spare.imported_as.generation < state.run.first_generation
 
 
-def _matches(state: CoordinatorState, spare: Worker, assignment: Assignment) -> bool:
-    before = spare.imported_as
-    assert before is not None, "only its imports pin a spare"
-    if "run" in spare.pinned and _is_of_earlier_run(state, spare):
+def _can_take_assignment(state: CoordinatorState, spare: Worker, assignment: Assignment) -> bool:
+    """Return whether an assignment has all the values to which a spare is pinned."""
+    assert spare.imported_as is not None, "only early imports pin a spare"
+    # Besides field names of `Assignment`, `pinned` may contain "run", which ties the spare to one run of a launcher.
+    if "run" in spare.pinned and _imported_in_earlier_run(state, spare):
         return False
-    return all(getattr(before, name) == getattr(assignment, name) for name in spare.pinned if name != "run")
+    field_names = [name for name in spare.pinned if name != "run"]
+    return all(getattr(spare.imported_as, name) == getattr(assignment, name) for name in field_names)

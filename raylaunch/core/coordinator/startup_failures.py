@@ -1,11 +1,13 @@
-"""Handles workers that fail or hang while starting.
+"""Handles workers that fail or hang before they are promoted.
 
-A failed start is retried with backoff and costs no restart. But a rendezvous waits for at most `timeouts.start`, and
-then counts one failure. A node with several consecutive failed starts is excluded if others can replace it. Before the
-first generation, repeated failures end the run instead, so that the user can fix the cause.
+The failure of a spare doesn't interrupt training, so it doesn't count against `max_restarts`. The spare is replaced
+after a backoff. Two rules prevent endless retries:
 
-While ranks train, a spare that isn't ready after `timeouts.start` is replaced (`transitions.py`), also without a
-restart.
+- After `MAX_FAILED_STARTS` consecutive failures in one slot, the node is excluded, provided that another node could
+  replace it. Before the first generation, the run fails instead, so that the user can fix the cause.
+- A rendezvous waits at most `timeouts.start` for its workers. Each such timeout does count as one restart.
+
+The handlers call this module when a spare fails, and `transitions.py` calls it when a timeout expires.
 """
 
 from __future__ import annotations
@@ -16,80 +18,114 @@ from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, Failure, short_id
 
-#: The backoff after 1, 2, 3, ... consecutive failed starts.
+#: The backoff in seconds after 1, 2, 3, ... consecutive failed starts.
 RETRY_SECONDS = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0)
 
 
-def starts_timed_out(state: CoordinatorState, reason: str) -> None:
-    """Replace all workers whose start has timed out. Together with the failed starts, they count as one failure."""
-    slots = [
-        slot for bundle in state.cluster.bundles() if bundle.state is BundleState.STARTING for slot in bundle.slots
+def handle_start_timeout(state: CoordinatorState, reason: str) -> None:
+    """Replace the workers that a rendezvous has waited for in vain, and count one restart for all of them."""
+    slots = [slot for slot in state.cluster.slots() if slot.bundle.state is BundleState.STARTING]
+    late_workers = [
+        slot.spare for slot in slots if slot.spare is not None and slot.spare.state is not WorkerState.READY
     ]
-    late = [slot.spare for slot in slots if slot.spare is not None and slot.spare.state is not WorkerState.READY]
     ending = Ending(EndKind.TIMED_OUT, message=reason)
-    failed = {worker.slot: (worker, failures.failure_of(state, worker, ending)) for worker in late}
-    failed |= {slot: slot.failed for slot in slots if slot.failed is not None}  # more informative than a timeout
+    failed_starts = {worker.slot: (worker, failures.make_failure(state, worker, ending)) for worker in late_workers}
+    for slot in slots:
+        if slot.last_failed_start is not None:  # An actual error is more informative than the timeout.
+            failed_starts[slot] = slot.last_failed_start
+
     state.output.wake_at(state.now + state.spec.timeouts.start)
-    if not failed:
+    if not failed_starts:
         return
     state.output.explain(reason)
-    if state.run.incidents.newest is not None and not state.run.incidents.newest.settled:
-        failures.settle(state, state.run.incidents.newest)  # each timeout is a separate failure
-    first = next(iter(failed.values()))[0]
-    incident = failures.incident_for(state, first, ending)
-    for worker, failure in failed.values():
+
+    # Each timeout is an incident of its own, so that it counts as a restart.
+    previous_incident = state.run.incidents.newest
+    if previous_incident is not None and not previous_incident.settled:
+        failures.settle(state, previous_incident)
+    first_worker, _ = next(iter(failed_starts.values()))
+    incident = failures.find_or_open_incident(state, first_worker, ending)
+    for worker, failure in failed_starts.values():
         incident.add(worker.id, failure, state.now)
-        worker.slot.failed = None
-    if not failures.charge(state, incident, first):
+        worker.slot.last_failed_start = None
+    may_restart = failures.charge_restart(state, incident, first_worker)
+    if not may_restart:
         return
+
     state.log(f"{incident.describe()}; starting new workers", Level.WARNING)
-    nodes = {slot.bundle.node for slot in failed}
-    if len(nodes) == 1:
-        exclusion.exclude(state, state.cluster.node(*nodes), "has not started its workers within timeouts.start")
-    state.kill(late)
-    for worker in late:
+    node_ids = {slot.bundle.node for slot in failed_starts}
+    if len(node_ids) == 1:
+        node = state.cluster.node(node_ids.pop())
+        exclusion.exclude(state, node, reason="has not started its workers within timeouts.start")
+    state.kill(late_workers)
+    for worker in late_workers:
         state.start_worker(worker.slot)
 
 
-def spare_failed(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
-    """Kill a failed spare, and schedule its replacement with backoff."""
-    slot, failure = worker.slot, failures.failure_of(state, worker, ending)
+def handle_spare_failure(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
+    """Kill a failed spare. Depending on the failure, fail the run, give up the node, or schedule a replacement."""
+    failure = failures.make_failure(state, worker, ending)
     spares.record_failed_import(state, worker, ending)
     state.kill([worker])
-    awaited = state.phase in (Phase.RENDEZVOUS, Phase.PINGING)
-    if ending.fatal and not state.generation.number:
-        if not awaited:  # no run is waiting; the first run will fail with the same error
-            slot.failed_starts = MAX_FAILED_STARTS
-            return state.log(failure.describe(), Level.WARNING)
-        return _cannot_start(state, worker, failure, failures.fatal_reason(ending))
-    if ending.error_type == UNHEALTHY and failure.node:  # a rescheduled bundle's node may be unknown
+
+    if ending.fatal and state.generation.number == 0:
+        if _is_waiting_for_workers(state):
+            _fail_before_first_generation(state, worker, failure, failures.fatal_reason(ending))
+        else:  # An idle launcher has no run that could fail. Its first run will encounter the same error.
+            worker.slot.failed_starts = MAX_FAILED_STARTS
+            state.log(failure.describe(), Level.WARNING)
+    elif ending.error_type == UNHEALTHY and failure.node:  # The node may be unknown if Ray has moved the bundle.
         state.cluster.set_unhealthy(state.cluster.node(failure.node), ending.describe())
-        return state.log(f"{ending.describe()}; the run continues without that node", Level.WARNING)
+        state.log(f"{ending.describe()}; the run continues without that node", Level.WARNING)
+    else:
+        _retry_start(state, worker, failure)
+
+
+def _is_waiting_for_workers(state: CoordinatorState) -> bool:
+    return state.phase in (Phase.RENDEZVOUS, Phase.PINGING)
+
+
+def _retry_start(state: CoordinatorState, worker: Worker, failure: Failure) -> None:
+    """Count a failed start, enforce `MAX_FAILED_STARTS`, and schedule the next attempt."""
+    slot = worker.slot
     slot.failed_starts += 1
-    if ending.kind is not EndKind.NODE_LOST:
-        slot.failed = worker, failure
-        if awaited and slot.exhausted and not state.generation.number:
-            node = short_id(failure.node)
-            how = f" (exclude_nodes=[{node!r}], --exclude-node {node})" if failure.node else ""
-            why = f"{slot.failed_starts} starts in a row failed there; repair that node or exclude it{how}"
-            return _cannot_start(state, worker, failure, why)
-        if awaited and state.rendezvous.record_start_failure(ending.describe()):  # many may fail for the same reason
-            state.log(f"{failure.describe()}; starting another", Level.WARNING)
+
+    if failure.ending.kind is not EndKind.NODE_LOST:
+        slot.last_failed_start = (worker, failure)
+        if _is_waiting_for_workers(state):
+            if slot.exhausted and state.generation.number == 0:
+                reason = _describe_repeated_failures(slot.failed_starts, failure.node)
+                _fail_before_first_generation(state, worker, failure, reason)
+                return
+            is_new_reason = state.rendezvous.record_start_failure(failure.ending.describe())
+            if is_new_reason:  # Many workers may fail for the same reason.
+                state.log(f"{failure.describe()}; starting another worker", Level.WARNING)
         if slot.failed_starts == MAX_FAILED_STARTS and failure.node and not slot.bundle.occupied:
             _exclude_failing_node(state, state.cluster.node(failure.node))
+
     if slot.bundle.group.id in state.cluster.groups:
-        state.cluster.set_due(slot, state.now + RETRY_SECONDS[min(slot.failed_starts, len(RETRY_SECONDS)) - 1])
-    return None
+        attempt = min(slot.failed_starts, len(RETRY_SECONDS))
+        state.cluster.set_due(slot, state.now + RETRY_SECONDS[attempt - 1])
 
 
-def _cannot_start(state: CoordinatorState, worker: Worker, failure: Failure, reason: str) -> None:
-    """End the run before its first generation, because a worker can't start."""
-    failures.incident_for(state, worker, failure.ending).add(worker.id, failure, state.now)
-    failures.conclude(state, reason)
+def _describe_repeated_failures(failed_starts: int, node_id: str) -> str:
+    text = f"{failed_starts} starts in a row failed there; repair that node or exclude it"
+    if node_id:
+        name = short_id(node_id)
+        text += f" (exclude_nodes=[{name!r}], --exclude-node {name})"
+    return text
+
+
+def _fail_before_first_generation(state: CoordinatorState, worker: Worker, failure: Failure, reason: str) -> None:
+    """Fail the run, with a worker's failed start as the root cause."""
+    incident = failures.find_or_open_incident(state, worker, failure.ending)
+    incident.add(worker.id, failure, state.now)
+    failures.fail_run(state, reason)
 
 
 def _exclude_failing_node(state: CoordinatorState, node: Node) -> None:
-    """Exclude a node on which starts keep failing. All its slots are marked exhausted, so that this happens once."""
-    for slot in [slot for bundle in node.bundles.values() for slot in bundle.slots]:
+    """Exclude a node on which workers keep failing to start."""
+    # Mark all of the node's slots as exhausted, so that they don't each trigger another exclusion.
+    for slot in node.slots():
         slot.failed_starts = max(slot.failed_starts, MAX_FAILED_STARTS)
-    exclusion.exclude(state, node, f"has failed to start a worker {MAX_FAILED_STARTS} times in a row")
+    exclusion.exclude(state, node, reason=f"has failed to start a worker {MAX_FAILED_STARTS} times in a row")

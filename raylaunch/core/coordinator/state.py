@@ -1,23 +1,26 @@
-"""The coordinator's state, split by lifetime.
+"""The state of the coordinator, which the handlers and transition functions receive as their first argument.
 
-    State                 a launcher, or a single run without one
-      cluster             placement groups, bundles, slots, workers, nodes      cluster_state.py
-      rank_order          which slot has which rank                             ranks.py
-      placement, pings    requests to Ray, liveness checks of spares            this module
-      run                 one run: progress, restarts, incidents, outcome       run.py
-      rendezvous          the wait for one generation                           generation.py
-      generation          one process group: members, planned changes           generation.py
-      output              one event: commands, reasons, timer                   this module
+The state is divided into parts according to how long each part lives:
 
-Two rules keep it consistent:
+    part               contents                                     lifetime       defined in
+    cluster            placement groups, slots, workers and nodes   coordinator    cluster_state.py
+    rank_order         the rank of each slot                        coordinator    ranks.py
+    placement, pings   requests to Ray, and pings of spares         coordinator    this module
+    run                progress, restarts, incidents and outcome    a run          run.py
+    rendezvous         the timers of the wait for workers           a rendezvous   generation.py
+    generation         the ranks, and any planned change            a generation   generation.py
+    output             the commands for the driver                  an event       this module
 
-1. Nothing is reset. When a lifetime begins, a new object replaces the old one, so no field can leak into the next run
-   or generation. Hence a reference to `state.generation` is stale after any call that may end the generation.
-2. Anyone may read a field, but only the methods of its class change it, unless the class names another owner.
+Two rules keep the state consistent:
 
-Plugins keep their own state in `run.plugins` and `generation.plugins`, so the first rule applies to them too.
+1. Parts are replaced, never reset. Each new run or generation is a new object, so no value can leak from the previous
+   run or generation. Beware that a saved reference to `state.generation` is stale after any call that may end the
+   generation.
+2. Any module may read a field, but only the methods of its class modify it, unless the class documents an exception.
 
-These objects record facts. The decisions are in `handlers.py`, `transitions.py` and the modules that they call.
+Plugins store their state in `run.plugins` and `generation.plugins`, so the first rule applies to them too.
+
+The state only records facts. Decisions are made in `handlers.py`, `transitions.py` and the modules that they call.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ import enum
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from raylaunch.core.coordinator.cluster_state import ClusterState, Group, Slot, Worker, WorkerState
 from raylaunch.core.coordinator.generation import FIRST_REMINDER_SECONDS, Generation, Reminder, Rendezvous
@@ -39,6 +43,7 @@ from raylaunch.core.protocol.commands import (
     Level,
     Log,
     PingWorkers,
+    Process,
     Promote,
     ReleaseBundles,
     RequestBundles,
@@ -47,26 +52,33 @@ from raylaunch.core.protocol.commands import (
 from raylaunch.core.protocol.events import ClusterMeasured, OthersWaiting
 from raylaunch.options import RunSpec
 
-#: Timeout of a ping in seconds (measured: at most 40 ms), and its increase per node.
+#: The timeout of a ping, in seconds. The slowest measured ping took 40 ms.
 PING_SECONDS = 0.15
+#: The timeout is extended by this many seconds for each node that is pinged.
 PING_SECONDS_PER_NODE = 0.001
 
-#: The nodes that a bundle must avoid, and the only nodes that it may use (empty: any).
-NodeConstraints = tuple[tuple[str, ...], tuple[str, ...]]
+
+class NodeConstraints(NamedTuple):
+    """Restrictions on where Ray may place a bundle."""
+
+    #: The ids of the nodes that the bundle must not use.
+    avoid: tuple[str, ...] = ()
+    #: If this isn't empty, the bundle must use one of these nodes.
+    only: tuple[str, ...] = ()
 
 
 class Phase(str, enum.Enum):
     """The phase of a run, or of a launcher. `machine.TABLE` defines which phase may follow which."""
 
-    NEW = "new"
-    HELD = "held"  # a launcher between two runs: it keeps its groups and a warm spare in every slot
-    RENDEZVOUS = "rendezvous"  # waiting until enough slots are ready
-    PINGING = "pinging"  # checking which spares still answer
-    FORMING = "forming"  # promoted workers load train_fn and join the process group
-    RUNNING = "running"  # every rank is in train_fn or has returned
-    SETTLING = "settling"  # the run has failed, and waits until the root cause is known
-    STOPPING = "stopping"  # a stop was requested; the workers have `timeouts.stop` to end
-    DONE = "done"
+    NEW = "new"  # No event has arrived yet.
+    HELD = "held"  # A launcher is idle. It keeps its placement groups, and a spare in every slot.
+    RENDEZVOUS = "rendezvous"  # The run waits until enough spares are ready.
+    PINGING = "pinging"  # A node may have been lost, so the run checks which spares still answer.
+    FORMING = "forming"  # The promoted workers load train_fn and join the process group.
+    RUNNING = "running"  # Every rank is executing train_fn, or has returned from it.
+    SETTLING = "settling"  # The run has failed, and waits until the root cause is known.
+    STOPPING = "stopping"  # A stop was requested, and the ranks must exit within `timeouts.stop`.
+    DONE = "done"  # All resources are released.
 
 
 #: Phases with a live generation, which may commit checkpoints.
@@ -74,7 +86,7 @@ LIVE_PHASES = frozenset({Phase.FORMING, Phase.RUNNING, Phase.STOPPING})
 
 
 class Output:
-    """The commands, reasons, phase changes and timer that one event produces. They become a `Decision`."""
+    """Collects the effects of the current event, from which `Coordinator.handle` builds a `Decision`."""
 
     __slots__ = ("commands", "phases", "reasons", "skips_transitions", "timer")
 
@@ -85,7 +97,7 @@ class Output:
         self.phases: list[Phase] = []
         #: The earliest time at which a `Tick` is needed, if any.
         self.timer: float | None = None
-        #: Whether the event can't affect the decisions in `transitions.py`.
+        #: Whether to skip the transition function, because the event has changed nothing that it depends on.
         self.skips_transitions = False
 
     def add(self, command: Command) -> None:
@@ -96,9 +108,9 @@ class Output:
         """Add a sentence to the decision's reason, which appears only in the journal."""
         self.reasons.append(reason)
 
-    def ignore(self, why: str) -> None:
-        """Record why the event is late and has no effect."""
-        self.explain(f"late: {why}")
+    def ignore(self, reason: str) -> None:
+        """Mark the event as late, and skip the transition function. The reason appears in the journal."""
+        self.explain(f"late: {reason}")
         self.skip_transitions()
 
     def skip_transitions(self, skip: bool = True) -> None:
@@ -112,29 +124,32 @@ class Output:
 
 
 @dataclass(slots=True, eq=False)
-class Placement:
-    """What the coordinator requests from Ray's scheduler, and what it knows about the rest of the cluster."""
+class PlacementState:
+    """The state of the requests for placement groups, and the latest information about the rest of the cluster."""
 
-    #: When to request the minimum group again. None: no request is scheduled.
+    #: When to request the minimum group again, or None if no request is scheduled.
     retry_at: float | None = None
-    #: The constraints with which the pending growth bundles were requested.
-    growth_nodes: NodeConstraints = ((), ())
-    #: Whether placement groups of other jobs or runs are pending, and their names.
+    #: The constraints with which the pending growth groups were requested.
+    growth_constraints: NodeConstraints = field(default_factory=NodeConstraints)
+    #: Whether placement groups of other jobs or runs are waiting for resources.
     others_waiting: bool = False
+    #: The names of those placement groups.
     other_groups: tuple[str, ...] = ()
+    #: The latest measurement of the cluster's size, or None before the first measurement.
     capacity: ClusterMeasured | None = None
 
     def schedule_retry(self, at: float | None) -> None:
-        """Set when to request the minimum's group again, or cancel that."""
+        """Set when to request the minimum group again. Passing None cancels the retry."""
         self.retry_at = at
 
-    def constrain_growth(self, nodes: NodeConstraints) -> None:
-        """Set the constraints for growth bundles."""
-        self.growth_nodes = nodes
+    def constrain_growth(self, constraints: NodeConstraints) -> None:
+        """Record the constraints with which growth groups are requested."""
+        self.growth_constraints = constraints
 
-    def record_others(self, event: OthersWaiting) -> None:
-        """Record whether other placement groups are pending."""
-        self.others_waiting, self.other_groups = event.waiting, event.groups
+    def record_others_waiting(self, event: OthersWaiting) -> None:
+        """Record whether placement groups of other jobs or runs are pending."""
+        self.others_waiting = event.waiting
+        self.other_groups = event.groups
 
     def record_capacity(self, event: ClusterMeasured) -> None:
         """Record the cluster's size."""
@@ -143,32 +158,35 @@ class Placement:
 
 @dataclass(slots=True, eq=False)
 class Pings:
-    """Checks that spares are alive before a rendezvous relies on them. Ray reports a lost node only after seconds."""
+    """Tracks the pings that check whether spares are alive before a rendezvous relies on them.
+
+    Ray takes seconds to report a lost node. Without a ping, the next generation could include that node's spares.
+    """
 
     #: Whether the next rendezvous needs a ping, because a lost node may have ended the last generation.
     needed: bool = False
-    #: The outstanding pings: one worker id per node.
+    #: The pinged workers that haven't answered yet, as a mapping from node id to worker id.
     unanswered: dict[str, int] = field(default_factory=dict)
     deadline: float = 0.0
-    _count: int = 0
+    _round: int = 0
 
     def require(self, needed: bool) -> None:
         """Set whether the next rendezvous needs a ping."""
         self.needed = needed
 
-    def send(self, spares: Sequence[Worker], now: float) -> PingWorkers:
-        """Return the command that pings the first of these spares on each node."""
-        self._count += 1
-        pinged = {spare.node: spare for spare in reversed(spares)}
-        for spare in pinged.values():
-            spare.ping = self._count
-        self.unanswered = {node: spare.id for node, spare in pinged.items()}
-        self.deadline = now + PING_SECONDS + len(pinged) * PING_SECONDS_PER_NODE
-        return PingWorkers(workers=tuple(self.unanswered.values()), ping=self._count)
+    def start(self, spares: Sequence[Worker], now: float) -> PingWorkers:
+        """Start a round of pings, and return the command for it. Only the first spare on each node is pinged."""
+        self._round += 1
+        spare_by_node = {spare.node: spare for spare in reversed(spares)}
+        for spare in spare_by_node.values():
+            spare.ping = self._round
+        self.unanswered = {node_id: spare.id for node_id, spare in spare_by_node.items()}
+        self.deadline = now + PING_SECONDS + len(spare_by_node) * PING_SECONDS_PER_NODE
+        return PingWorkers(workers=tuple(self.unanswered.values()), ping=self._round)
 
     def record_answer(self, spare: Worker) -> None:
         """Record a spare's answer."""
-        spare.ping = 0
+        spare.ping = None
         self.unanswered.pop(spare.node, None)
 
     def discard(self, workers: Collection[int]) -> None:
@@ -183,24 +201,25 @@ class Pings:
 class CoordinatorState:
     """The state of a launcher or of a single run. The module's docstring describes its parts."""
 
-    #: Set by the first event. A launcher's runs replace the spec, which differs in `run_id` and `max_restarts`.
+    #: The first event sets these two attributes. Each run of a launcher then replaces the spec with its own, which
+    #: may differ only in `run_id` and `max_restarts`.
     spec: RunSpec
     cluster: ClusterState
 
     def __init__(self) -> None:
         self.phase = Phase.NEW
         self.now = -math.inf
-        #: Whether a launcher keeps the placement groups when a run ends.
-        self.held = False
-        #: The hooks of the plugins that the first event names.
+        #: Whether the placement groups stay reserved when a run ends. This is true while a launcher is open.
+        self.keeps_groups = False
+        #: The hooks of the plugins in `spec.plugins`.
         self.hooks: tuple[CoordinatorHooks[CoordinatorState], ...] = ()
         self.rank_order = RankOrder()
-        self.placement = Placement()
+        self.placement = PlacementState()
         self.pings = Pings()
-        self._notices = 0
+        self._notice_count = 0
         self.run = Run()
-        self.rendezvous = Rendezvous(0.0)
-        #: The live generation, or else the last one.
+        self.rendezvous = Rendezvous(began_at=0.0)
+        #: The live generation. Between generations, this is a summary of the previous generation.
         self.generation = Generation()
         self.output = Output()
 
@@ -209,26 +228,27 @@ class CoordinatorState:
         return generation == self.generation.number and bool(self.generation.members) and self.phase in LIVE_PHASES
 
     def members(self) -> list[Worker]:
-        """Return the workers of the live generation whose processes may exist, in rank order."""
+        """Return the ranks of the live generation in rank order, except for those that are known to have exited."""
         workers = self.cluster.workers
         return [workers[worker] for worker in self.generation.members.values() if worker in workers]
 
     # -- lifetimes ---------------------------------------------------------------------------------------------------
 
-    def reserve(self, spec: RunSpec, *, held: bool) -> None:
-        """Request the minimum's group, for a launcher (`held`) or for a single run."""
-        self.spec, self.held = spec, held
+    def reserve(self, spec: RunSpec, *, for_launcher: bool) -> None:
+        """Initialize the state from the spec of the first event, and request the minimum group."""
+        self.spec = spec
+        self.keeps_groups = for_launcher
         self.hooks = load_hooks(spec.plugins)
-        self.cluster = ClusterState(spec.bounds.unit)
-        self.rendezvous = Rendezvous(self.now)
+        self.cluster = ClusterState(slots_per_bundle=spec.bounds.unit)
+        self.rendezvous = Rendezvous(began_at=self.now)
         self.request_group(spec.bounds.min_units, minimum=True)
 
     def close_launcher(self) -> None:
-        """Release the placement groups when the current run ends."""
-        self.held = False
+        """Record that the launcher is closed, so that the end of the current run releases the placement groups."""
+        self.keeps_groups = False
 
     def begin_run(self, spec: RunSpec, *, ray_start_seconds: float) -> None:
-        """Begin a run. Of the last generation, only the number remains."""
+        """Begin a run. In a launcher, the generation numbers continue from the previous run."""
         self.spec = spec
         self.run = Run(
             requested_at=self.now - ray_start_seconds,
@@ -237,24 +257,32 @@ class CoordinatorState:
         )
         self.generation = Generation(self.generation.number)
 
-    def begin_rendezvous(self, *, backoff: float, expected: int) -> None:
-        """Begin a rendezvous that forms no generation for `backoff` seconds. See `Rendezvous.expected`."""
-        self.rendezvous = Rendezvous(self.now + backoff, expected)
+    def begin_rendezvous(self, *, backoff: float, expected_bundles: int) -> None:
+        """Begin a rendezvous that waits at least `backoff` seconds. See also `Rendezvous.expected_bundles`."""
+        self.rendezvous = Rendezvous(began_at=self.now + backoff, expected_bundles=expected_bundles)
         self.enter(Phase.RENDEZVOUS)
 
     def begin_generation(self, promotions: Sequence[Promote]) -> None:
-        """Begin a generation: promote spares to ranks."""
-        number, members = promotions[0].first.generation, {}
+        """Begin a generation by promoting spares to ranks. `promotions` contains one command per node."""
+        number = promotions[0].first.generation
+        members = {}
         for command in promotions:
             self.output.add(command)
             for local_rank, worker_id in enumerate(command.workers):
-                worker, rank = self.cluster.workers[worker_id], command.first.rank + local_rank
-                worker.generation, worker.rank, worker.local_rank = number, rank, local_rank
+                worker = self.cluster.workers[worker_id]
+                worker.generation = number
+                worker.rank = command.first.rank + local_rank
+                worker.local_rank = local_rank
                 worker.promotion = command
-                members[rank] = worker_id
-        reminder = Reminder(self.now + FIRST_REMINDER_SECONDS)
+                members[worker.rank] = worker_id
+
         self.generation = Generation(
-            number, len(members), len(promotions), self.now, members=members, reminder=reminder
+            number=number,
+            world_size=len(members),
+            num_nodes=len(promotions),
+            promoted_at=self.now,
+            members=members,
+            reminder=Reminder(due_at=self.now + FIRST_REMINDER_SECONDS),
         )
         self.cluster.set_states(self.members(), WorkerState.JOINING)
         self.run.restarts.begin_generation(number)
@@ -263,7 +291,7 @@ class CoordinatorState:
     def end_generation(self, *, collect_errors: bool) -> None:
         """Fence the live generation and kill its workers. See `KillWorkers` for `collect_errors`."""
         members = self.members()
-        self.generation = self.generation.ended()
+        self.generation = self.generation.summary()
         self.pings.cancel()
         self.kill(members, collect_errors=collect_errors)
 
@@ -275,27 +303,30 @@ class CoordinatorState:
     # -- commands ----------------------------------------------------------------------------------------------------
 
     def log(self, text: str, level: Level = Level.INFO, *, shortage: bool = False) -> None:
-        """Log a message. It also appears in the run's status and in the decision's reason."""
+        """Log a message for the user, and add it to the run's status and to the decision's reason.
+
+        If `shortage` is true, the driver appends the available and the missing resources to the message.
+        """
         self.output.explain(text)
         self.run.messages.append((self.now, text))
         self.output.add(Log(text=text, level=level, shortage=shortage))
 
-    def next_notice(self) -> int:
-        """Return the number for a new `Notify`."""
-        self._notices += 1
-        return self._notices
+    def next_notice_number(self) -> int:
+        """Allocate the sequence number for a new `Notify` command."""
+        self._notice_count += 1
+        return self._notice_count
 
     def request_group(
         self, bundles: int, *, minimum: bool, avoid: tuple[str, ...] = (), only: tuple[str, ...] = ()
     ) -> None:
-        """Request a placement group."""
+        """Request a placement group with the given number of bundles. See `NodeConstraints` for `avoid` and `only`."""
         group = self.cluster.add_group(bundles, minimum=minimum)
         self.output.add(
             RequestBundles(group=group.id, bundles=bundles, minimum=minimum, avoid_nodes=avoid, only_nodes=only)
         )
 
     def release_groups(self, groups: list[Group]) -> None:
-        """Kill the workers in these groups, and release the groups."""
+        """Kill the workers in the given placement groups, and release the placement groups."""
         if not groups:
             return
         slots = [slot for group in groups for bundle in group.bundles for slot in bundle.slots]
@@ -305,36 +336,44 @@ class CoordinatorState:
         self.output.add(ReleaseBundles(groups=tuple(group.id for group in groups)))
 
     def release_all(self) -> None:
-        """Kill all workers, and release all groups."""
+        """Kill all workers, and release all placement groups."""
         self.release_groups(list(self.cluster.groups.values()))
 
     def start_worker(self, slot: Slot) -> None:
-        """Start a spare in a slot that has none."""
-        worker, bundle = self.cluster.add_worker(slot, until=self.now + self.spec.timeouts.start), slot.bundle
-        node = bundle.node if bundle.placed else ""
-        worker.runs_health_check = slot.needs_health_check and not bundle.occupied  # not on GPUs that ranks use
-        before = [old for other in bundle.slots for old in other.predecessors] if worker.runs_health_check else []
-        earlier = tuple(old.process for old in before if old.process is not None)
-        spare = self.phase not in (Phase.RENDEZVOUS, Phase.PINGING)
-        rank, world_size = self.rank_order.rank_of(slot)
+        """Start a spare in a slot that doesn't have a spare."""
+        bundle = slot.bundle
+        worker = self.cluster.add_worker(slot, deadline=self.now + self.spec.timeouts.start)
+
+        # The health check needs the bundle's GPUs to itself. It can't run beside ranks, and it has to wait until
+        # the bundle's earlier workers have exited.
+        worker.runs_health_check = slot.needs_health_check and not bundle.occupied
+        predecessors: list[Process] = []
+        if worker.runs_health_check:
+            for bundle_slot in bundle.slots:
+                predecessors += [earlier.process for earlier in bundle_slot.predecessors if earlier.process is not None]
+
+        is_needed_now = self.phase in (Phase.RENDEZVOUS, Phase.PINGING)
+        rank, world_size = self.rank_order.rank_and_world_size(slot)
         self.output.add(
             StartWorker(
                 worker=worker.id,
-                group=bundle.key[0],
-                bundle=bundle.key[1],
-                node=node,
+                group=bundle.group.id,
+                bundle=bundle.index,
+                node=bundle.node if bundle.placed else "",
                 check=worker.runs_health_check,
-                predecessors=earlier,
-                spare=spare,
+                predecessors=tuple(predecessors),
+                spare=not is_needed_now,
                 rank=rank,
                 world_size=world_size,
             )
         )
 
     def kill(self, workers: list[Worker], *, collect_errors: bool = False) -> None:
-        """Kill workers. With `collect_errors` they may first report their errors; other events are ignored."""
-        alive = [worker for worker in workers if worker.state not in (WorkerState.DYING, WorkerState.GONE)]
-        if alive:
-            self.cluster.set_states(alive, WorkerState.DYING)
-            self.pings.discard({worker.id for worker in alive})
-            self.output.add(KillWorkers(workers=tuple(worker.id for worker in alive), collect_errors=collect_errors))
+        """Kill the given workers. If `collect_errors` is true, they first get a moment to report their own errors."""
+        live_workers = [worker for worker in workers if worker.state not in (WorkerState.DYING, WorkerState.GONE)]
+        if not live_workers:
+            return
+        worker_ids = tuple(worker.id for worker in live_workers)
+        self.cluster.set_states(live_workers, WorkerState.DYING)
+        self.pings.discard(set(worker_ids))
+        self.output.add(KillWorkers(workers=worker_ids, collect_errors=collect_errors))

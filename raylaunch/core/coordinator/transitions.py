@@ -1,4 +1,9 @@
-"""One function per phase, called after every event. It decides whether to leave the phase. See `machine.TABLE`."""
+"""The transition functions, which decide what the coordinator does next.
+
+Each function is named after its phase. `Coordinator.handle` calls the function of the current phase after a handler has
+recorded an event. The function does any work that has become due, and then either enters another phase or requests a
+`Tick` for its next deadline. It runs after almost every event, so it must be cheap when there is nothing to do.
+"""
 
 from __future__ import annotations
 
@@ -12,175 +17,211 @@ from raylaunch.core.coordinator import (
     spares,
     startup_failures,
 )
-from raylaunch.core.coordinator.cluster_state import BundleState, WorkerState
+from raylaunch.core.coordinator.cluster_state import BUSY_STATES, BundleState, WorkerState
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Level, Outcome
 from raylaunch.errors import Ending, EndKind
+from raylaunch.text import plural
 
 #: A spare that has not answered a ping for this many seconds is replaced.
 SILENT_SECONDS = 5.0
+#: The maximum number of ranks that a message lists.
+MAX_LISTED_RANKS = 10
 
-_BUSY = frozenset({WorkerState.JOINING, WorkerState.RUNNING})
 
-
-def nothing(state: CoordinatorState) -> None:
-    pass
+def stay(state: CoordinatorState) -> None:
+    """Do nothing. This is the transition function of `Phase.NEW` and `Phase.DONE`."""
 
 
 def held(state: CoordinatorState) -> None:
+    """Keep the placement groups and spares of an idle launcher ready for its next run."""
     failures.settle_due_incidents(state)
-    start_due_workers(state)
-    replace_silent(state)
-    if state.cluster.groups or state.placement.retry_at is not None:  # otherwise the next run requests the groups
-        scaling.request_growth(state)
+    _handle_slot_timers(state)
+    _replace_silent_spares(state)
+    # If the previous run has released all placement groups, only the next run requests them again.
+    if state.cluster.groups or state.placement.retry_at is not None:
+        scaling.update_placement_groups(state)
 
 
 def rendezvous(state: CoordinatorState) -> None:
+    """Form a generation if enough spares are ready, and handle the timeouts of the rendezvous."""
     failures.settle_due_incidents(state)
-    start_due_workers(state)
-    replace_silent(state)
-    scaling.request_growth(state)
-    timeout = formation.decide(state)
-    if timeout is not None and timeout.outcome is Outcome.NO_ROOM:
-        failures.finish(
-            state,
-            timeout.outcome,
-            timeout.reason,
-            state.run.incidents.recovering[-1] if state.run.incidents.recovering else None,
-        )
-    elif timeout is not None:
-        startup_failures.starts_timed_out(state, timeout.reason)
+    _handle_slot_timers(state)
+    _replace_silent_spares(state)
+    scaling.update_placement_groups(state)
+
+    try:
+        formation.form_or_wait(state)
+    except formation.CapacityTimeoutError as error:
+        incidents = state.run.incidents.recovering
+        failures.finish_run(state, Outcome.NO_ROOM, str(error), incident=incidents[-1] if incidents else None)
+    except formation.StartTimeoutError as error:
+        startup_failures.handle_start_timeout(state, str(error))
         if state.phase is Phase.RENDEZVOUS:
-            scaling.request_growth(state)  # replaces a node that was just excluded
+            scaling.update_placement_groups(state)  # A node may just have been excluded, and need a replacement.
 
 
 def pinging(state: CoordinatorState) -> None:
+    """Wait for the answers to the pings, and then begin a rendezvous without the nodes that didn't answer."""
     failures.settle_due_incidents(state)
     if state.pings.unanswered and state.now < state.pings.deadline:
-        return state.output.wake_at(state.pings.deadline)
-    gone = state.pings.unanswered.keys() | {node.id for node in state.cluster.nodes.values() if node.suspect}
-    silent = [w for w in state.cluster.workers.values() if w.state is WorkerState.READY and w.node in gone]
-    for worker in silent:
-        worker.silent_since = state.now
-    state.cluster.set_states(silent, WorkerState.SILENT)
-    for node in state.pings.unanswered:
-        state.cluster.suspect(node, suspect=True)
-    state.output.explain(f"{len(gone)} nodes did not answer the ping" if silent else "the ping is over")
+        state.output.wake_at(state.pings.deadline)
+        return
+
+    cluster = state.cluster
+    silent_nodes = {node.id for node in cluster.nodes.values() if node.suspect}
+    silent_nodes.update(state.pings.unanswered)
+    silent_spares = []
+    for worker in cluster.workers.values():
+        if worker.state is WorkerState.READY and worker.node in silent_nodes:
+            worker.silent_since = state.now
+            silent_spares.append(worker)
+    cluster.set_states(silent_spares, WorkerState.SILENT)
+    for node_id in state.pings.unanswered:
+        cluster.set_suspect(node_id, suspect=True)
+
+    if silent_spares:
+        state.output.explain(f"{plural(len(silent_nodes), 'node')} did not answer the ping")
+    else:
+        state.output.explain("the ping is over")
     state.pings.cancel()
-    state.pings.require(False)
-    return formation.begin(state)
+    state.pings.require(needed=False)
+    formation.begin_rendezvous(state)
 
 
 def forming(state: CoordinatorState) -> None:
+    """Wait until all ranks have joined the process group. The generation fails if that takes too long."""
     failures.settle_due_incidents(state)
-    start_due_workers(state)
+    _handle_slot_timers(state)
     if state.generation.joined == state.generation.world_size:
-        return formed(state)
-    limits = state.spec.timeouts
-    # Commands wait up to `timeouts.stop` for the ranks before them.
-    until = state.generation.promoted_at + max(limits.start, limits.stop) + limits.process_group
-    if state.now < until:
+        _enter_running(state)
+        return
+
+    # The ranks of a script first wait up to `timeouts.stop` for the previous generation to exit.
+    timeouts = state.spec.timeouts
+    deadline = state.generation.promoted_at + max(timeouts.start, timeouts.stop) + timeouts.process_group
+    if state.now < deadline:
         formation.log_forming(state)
-        return state.output.wake_at(until)
-    late = [worker for worker in state.members() if worker.state is WorkerState.JOINING]
-    ranks = ", ".join(str(worker.rank) for worker in late[:10])
+        state.output.wake_at(deadline)
+        return
+
+    late_workers = [worker for worker in state.members() if worker.state is WorkerState.JOINING]
+    ranks = ", ".join(str(worker.rank) for worker in late_workers[:MAX_LISTED_RANKS])
     seconds = state.now - state.generation.promoted_at
     message = f"ranks {ranks} had not joined the process group after {seconds:.0f} s"
-    return failures.fail(state, late[0], Ending(EndKind.TIMED_OUT, message=message))
+    failures.fail(state, late_workers[0], Ending(EndKind.TIMED_OUT, message=message))
 
 
-def formed(state: CoordinatorState) -> None:
+def running(state: CoordinatorState) -> None:
+    """Finish the run once all return values are fetched. Until then, prepare spares and carry out planned changes."""
+    failures.settle_due_incidents(state)
+    if state.generation.collected == state.generation.world_size:
+        failures.finish_run(state, Outcome.SUCCEEDED, f"run {state.spec.run_id} finished")
+        return
+
+    recovery.log_setup(state)
+    _handle_slot_timers(state)
+    _replace_silent_spares(state)
+    scaling.update_placement_groups(state)
+    spares.prepare_gradually(state)
+
+    if state.generation.exit_request is None:
+        scaling.advance_planned_change(state)
+    elif graceful_exit.poll_completion(state):
+        scaling.restart(state)
+
+
+def settling(state: CoordinatorState) -> None:
+    """Finish a failed run as soon as its root cause is final."""
+    incident = state.run.incidents.newest
+    assert incident is not None, "a run in SETTLING has an incident"
+    failures.settle_due_incidents(state)
+    if not incident.settled:
+        return
+
+    message = f"run {state.spec.run_id} failed: {incident.describe()}"
+    if state.run.end_reason:
+        message += f"; {state.run.end_reason}"
+    failures.finish_run(state, state.run.outcome, message, incident)
+
+
+def stopping(state: CoordinatorState) -> None:
+    """Finish a stopped run when all ranks have exited, or when `timeouts.stop` has expired."""
+    busy_workers = [worker for worker in state.members() if worker.state in BUSY_STATES]
+    if busy_workers:
+        if state.now < state.run.stop_deadline:
+            state.output.wake_at(state.run.stop_deadline)
+            return
+        ranks = root_cause.format_ranks([worker.rank for worker in busy_workers if worker.rank is not None])
+        state.log(
+            f"{ranks} did not exit within timeouts.stop={state.spec.timeouts.stop:g} s, and will be killed. If saving"
+            " takes longer, increase this timeout (in `raylaunch run`: --shutdown-timeout)",
+            Level.WARNING,
+        )
+    failures.finish_run(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {state.run.end_reason}")
+
+
+def _enter_running(state: CoordinatorState) -> None:
+    """Announce that the generation has formed, and do the work that had to wait until all ranks had joined."""
     generation = state.generation
     generation.record_formed(state.now)
-    state.pings.require(False)
+    state.pings.require(needed=False)
     spares.request(state)
-    nodes = f"{generation.num_nodes} node{'s'[: generation.num_nodes != 1]}"
-    size = f"{generation.world_size}/{state.spec.bounds.max_workers} on {nodes}"
-    if state.run.incidents.recovering:
-        seconds = state.run.incidents.end_recovery(generation.number, generation.world_size, state.now)
+
+    size = f"{generation.world_size}/{state.spec.bounds.max_workers} on {plural(generation.num_nodes, 'node')}"
+    incidents = state.run.incidents
+    if incidents.recovering:
+        seconds = state.now - incidents.recovering[0].failed_at
+        incidents.record_formed(generation.number, generation.world_size, state.now)
         state.log(f"re-formed {size} in {seconds:.2f} s (generation {generation.number})", Level.WARNING)
     else:
         state.log(f"formed {size} (generation {generation.number})")
-    if generation.first_step_at is not None:  # it was reported before another node's ranks had joined
-        recovery.end_at_step(state, generation.number, generation.first_step_at)
+    if generation.first_step_at is not None:  # One node's FirstStep has overtaken another node's WorkerJoined.
+        recovery.record_first_step(state, generation.number, generation.first_step_at)
+
     state.enter(Phase.RUNNING)
     for hooks in state.hooks:
         if hooks.generation_formed is not None:
             hooks.generation_formed(state)
-    failures.collect_returned(state)
+    failures.collect_early_results(state)
     graceful_exit.deliver_save_request(state)
     scaling.log_blocked_growth(state)
 
 
-def running(state: CoordinatorState) -> None:
-    failures.settle_due_incidents(state)
-    if state.generation.collected == state.generation.world_size:
-        return failures.finish(state, Outcome.SUCCEEDED, f"run {state.spec.run_id} finished")
-    recovery.log_setup(state)
-    start_due_workers(state)
-    replace_silent(state)
-    scaling.request_growth(state)
-    spares.prepare_gradually(state)
-    if state.generation.leaving is None:
-        scaling.decide(state)
-    elif graceful_exit.have_left(state):
-        return scaling.restart(state)
-    return None
-
-
-def settling(state: CoordinatorState) -> None:
-    run, incident = state.run, state.run.incidents.newest
-    assert incident is not None, "a run in SETTLING has an incident"
-    failures.settle_due_incidents(state)
-    if incident.settled:
-        text = f"run {state.spec.run_id} failed: {incident.describe()}"
-        failures.finish(state, run.outcome, f"{text}; {run.end_reason}" if run.end_reason else text, incident)
-
-
-def stopping(state: CoordinatorState) -> None:
-    busy = [worker.rank for worker in state.members() if worker.state in _BUSY]
-    if busy and state.now < state.run.stop_deadline:
-        return state.output.wake_at(state.run.stop_deadline)
-    if busy:
-        ranks = root_cause.ranges([rank for rank in busy if rank is not None])
-        state.log(
-            f"{ranks} had not ended after timeouts.stop={state.spec.timeouts.stop:g} s, and will be killed. If saving"
-            " takes longer, set it higher (in `raylaunch run`: --shutdown-timeout)",
-            Level.WARNING,
-        )
-    return failures.finish(state, Outcome.STOPPED, f"run {state.spec.run_id} was stopped: {state.run.end_reason}")
-
-
-def start_due_workers(state: CoordinatorState) -> None:
-    """Retry failed starts whose backoff has expired, and replace workers whose start has timed out."""
-    limit = state.spec.timeouts.start
-    for slot in state.cluster.due_slots(state.now):
+def _handle_slot_timers(state: CoordinatorState) -> None:
+    """Retry failed starts whose backoff has expired, and replace spares whose start or early imports have timed out."""
+    timeout = state.spec.timeouts.start
+    for slot in state.cluster.pop_due_slots(state.now):
         # A rendezvous and a planned change enforce their own timeouts.
-        times_out = state.phase in (Phase.RUNNING, Phase.HELD) and state.generation.plan is None
+        timeout_applies = state.phase in (Phase.RUNNING, Phase.HELD) and state.generation.plan is None
         if slot.spare is None:
             state.start_worker(slot)
         elif slot.spare.imported_as is not None:
-            startup_failures.spare_failed(
-                state, slot.spare, Ending(EndKind.TIMED_OUT, message=f"not done after {limit / 2:.0f} s")
-            )
-        elif times_out and slot.bundle.state is BundleState.STARTING:
-            startup_failures.spare_failed(
-                state, slot.spare, Ending(EndKind.TIMED_OUT, message=f"not ready after {limit:.0f} s")
-            )
+            ending = Ending(EndKind.TIMED_OUT, message=f"not done after {spares.import_timeout(state):.0f} s")
+            startup_failures.handle_spare_failure(state, slot.spare, ending)
+        elif timeout_applies and slot.bundle.state is BundleState.STARTING:
+            ending = Ending(EndKind.TIMED_OUT, message=f"not ready after {timeout:.0f} s")
+            startup_failures.handle_spare_failure(state, slot.spare, ending)
         else:
-            state.cluster.set_due(slot, state.now + limit)
-    due = state.cluster.next_due()
-    if due is not None:
-        state.output.wake_at(due)
+            state.cluster.set_due(slot, state.now + timeout)
+
+    due_at = state.cluster.next_due_time()
+    if due_at is not None:
+        state.output.wake_at(due_at)
 
 
-def replace_silent(state: CoordinatorState) -> None:
-    """Replace spares whose ping has been outstanding for `SILENT_SECONDS`."""
-    if not state.cluster.silent:
-        return None
-    oldest = next(iter(state.cluster.silent.values())).silent_since
-    if state.now < oldest + SILENT_SECONDS:
-        return state.output.wake_at(oldest + SILENT_SECONDS)
-    for worker in [w for w in state.cluster.silent.values() if w.silent_since + SILENT_SECONDS <= state.now]:
-        startup_failures.spare_failed(state, worker, Ending(EndKind.NODE_LOST))  # its whole node may be gone
-    return start_due_workers(state)
+def _replace_silent_spares(state: CoordinatorState) -> None:
+    """Replace the spares whose node hasn't answered a ping for `SILENT_SECONDS`."""
+    silent_spares = state.cluster.silent_spares
+    if not silent_spares:
+        return
+    oldest_spare = next(iter(silent_spares.values()))
+    first_deadline = oldest_spare.silent_since + SILENT_SECONDS
+    if state.now < first_deadline:
+        state.output.wake_at(first_deadline)
+        return
+
+    overdue_spares = [spare for spare in silent_spares.values() if spare.silent_since + SILENT_SECONDS <= state.now]
+    for spare in overdue_spares:
+        startup_failures.handle_spare_failure(state, spare, Ending(EndKind.NODE_LOST))
+    _handle_slot_timers(state)
