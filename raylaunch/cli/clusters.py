@@ -13,7 +13,7 @@ import psutil
 import ray
 
 from raylaunch import ray_private
-from raylaunch.core.coordinator.journal import sessions
+from raylaunch.core.coordinator.journal import ray_session_prefix
 from raylaunch.core.driver import discovery
 from raylaunch.core.driver.connection import admitted, check_listener
 from raylaunch.core.system.linux import stat_fields
@@ -91,7 +91,11 @@ def running_clusters() -> list[FoundCluster]:
 def ended_clusters() -> list[FoundCluster]:
     """Return this user's clusters in Ray's folder on this machine that have ended, and that had runs."""
     running = {os.path.basename(raylet.session) for nodes in discovery.own_clusters().values() for raylet in nodes}
-    ended = [folder for folder in glob.glob(f"{glob.escape(sessions())}2*") if os.path.basename(folder) not in running]
+    ended = [
+        folder
+        for folder in glob.glob(f"{glob.escape(ray_session_prefix())}2*")
+        if os.path.basename(folder) not in running
+    ]
     return [FoundCluster(session=folder) for folder in ended if is_own_folder(folder) and status_files.own(folder)]
 
 

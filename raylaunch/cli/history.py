@@ -188,7 +188,7 @@ class History:
 
     def _replay(self, event: e.Event) -> None:
         state = self._coordinator
-        leaving = state.generation.leaving
+        leaving = state.generation.exit_request
         try:
             decision = state.handle(event)
         except InternalError:  # the driver has reported it, and the run has gone on
@@ -228,7 +228,7 @@ class History:
         self._stage = _STAGES.get(state.phase)
         if self._stage is None:
             return
-        if state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.ROOM:
+        if state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.CAPACITY:
             self._stage = Stage.WAITING
         number = state.generation.number + (state.phase in (Phase.RENDEZVOUS, Phase.PINGING))
         if not self.generations or self.generations[-1].number != number:
@@ -275,21 +275,21 @@ class History:
 
     def _watch_exclusions(self) -> None:
         cluster = self._coordinator.cluster
-        if cluster.unhealthy == self._excluded:
+        if cluster.unhealthy_nodes == self._excluded:
             return
-        self._excluded = set(cluster.unhealthy)
+        self._excluded = set(cluster.unhealthy_nodes)
         active = {one.node: one for one in self.exclusions if one.ended is None}
-        for node in cluster.unhealthy - active.keys():
-            self.exclusions.append(Exclusion(node, self.ended, cluster.nodes[node].unhealthy))
-        for node in active.keys() - cluster.unhealthy:
+        for node in cluster.unhealthy_nodes - active.keys():
+            self.exclusions.append(Exclusion(node, self.ended, cluster.nodes[node].unhealthy_reason or ""))
+        for node in active.keys() - cluster.unhealthy_nodes:
             active[node].ended = self.ended
 
     def _end_run(self) -> None:
         """Take the costs from the coordinator, and tell each generation's set-up from its training."""
         run, now = self._coordinator.run, self._coordinator.now
         self.runs[-1].costs = run.costs(now)
-        for one in (*run.incidents.recoveries, *run.incidents.unformed(now)):
-            self._recoveries.setdefault(one.ended, []).append(run.recovery(one, now))
+        for one in (*run.incidents.recoveries, *run.incidents.pending_recoveries(now)):
+            self._recoveries.setdefault(one.failed_generation, []).append(run.recovery(one, now))
         for generation in self.generations:
             if generation.number >= run.first_generation and generation.formed:
                 trains = generation.trains or (generation.ended if run.progress.makes_steps else 0.0)

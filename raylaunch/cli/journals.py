@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from raylaunch.core.coordinator.journal import read_header, sessions
+from raylaunch.core.coordinator.journal import ray_session_prefix, read_header
 from raylaunch.core.coordinator.journal import replay as replayed_steps
 from raylaunch.core.protocol.commands import Promote
 from raylaunch.core.protocol.events import Event
@@ -128,7 +128,7 @@ def _journals_on_disk(run: str | None) -> list[str]:
     """Return this user's journals of a run or launcher among Ray's logs, the newest last."""
 
     def of(name: str) -> list[str]:
-        paths = glob.glob(f"{glob.escape(sessions())}2*/logs/raylaunch/{name}/journal*.jsonl")
+        paths = glob.glob(f"{glob.escape(ray_session_prefix())}2*/logs/raylaunch/{name}/journal*.jsonl")
         return [path for path in paths if not _why_unreadable(path)]
 
     found = of("*") if run is None else of(glob.escape(run))

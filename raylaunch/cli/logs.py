@@ -23,7 +23,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch.cli.runs import Runs
 from raylaunch.cli.status import last_event
-from raylaunch.core.coordinator.root_cause import ranges
+from raylaunch.core.coordinator.root_cause import format_ranks
 from raylaunch.core.node.rank_output import Followers, Output, Source
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.paths import rank_folder
@@ -113,7 +113,7 @@ def show_logs(
         where = root, status.run, selection.pattern, status.started - MAX_CLOCK_SKEW
         nodes = LogReader(*where) if found.cluster.session else _LogReaders(where, log)
         while True:
-            log(f"run {status.run}, generation {generation}, {ranges(ranks)}:")
+            log(f"run {status.run}, generation {generation}, {format_ranks(ranks)}:")
             missing = set(ranks)
             while True:
                 finished = not follow or status.state in ENDED or status.generation > generation
@@ -137,8 +137,8 @@ def show_logs(
             lines = None  # all of it
         if missing:
             raise ConfigError(
-                f"run {status.run}, generation {generation}: no node has output of {ranges(sorted(missing))}: there was"
-                " no such rank, its node is gone, or its files were removed"
+                f"run {status.run}, generation {generation}: no node has output of {format_ranks(sorted(missing))}:"
+                " there was no such rank, its node is gone, or its files were removed"
             )
 
 

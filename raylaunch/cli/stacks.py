@@ -13,7 +13,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch.cli.runs import Runs
 from raylaunch.core.coordinator.actor import Status
-from raylaunch.core.coordinator.root_cause import ranges
+from raylaunch.core.coordinator.root_cause import format_ranks
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.exit_record import exit_record_path, recorded_sessions
 from raylaunch.core.system.linux import open_files, start_time
@@ -42,7 +42,7 @@ def show_stacks(run: str | None, *, as_json: bool) -> str:
         return json.dumps({"run": found.status.run, "generation": status.generation, "groups": merged})
     lines = [f"run {found.status.run}, generation {status.generation}: {len(status.members)} ranks"]
     for (place, waits, stack), ranks in sorted(groups.items(), key=lambda group: group[0][1]):
-        lines += ["", f"{ranges(ranks)} {'waiting in' if waits else 'in'} {place}", *([stack] if stack else [])]
+        lines += ["", f"{format_ranks(ranks)} {'waiting in' if waits else 'in'} {place}", *([stack] if stack else [])]
     return "\n".join(lines)
 
 

@@ -10,7 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 
-from raylaunch.core.coordinator.root_cause import ranges
+from raylaunch.core.coordinator.root_cause import format_ranks
 from raylaunch.core.protocol.costs import Saved, duration
 from raylaunch.errors import printable, short_id
 from raylaunch.plugins.status.coordinator import ENDED, Activity, NodeRanks, RunStatus
@@ -153,11 +153,11 @@ def _idle(status: RunStatus) -> list[str]:
     """Return a line for each place where ranks are idle, and one for the ranks that still work."""
     order = sorted(status.idle, key=lambda one: (one.waits, len(one.ranks)))
     lines = [
-        f"{ranges(one.ranks)} {'waiting in' if one.waits else 'in'} {one.place} for {duration(one.seconds)}"
+        f"{format_ranks(one.ranks)} {'waiting in' if one.waits else 'in'} {one.place} for {duration(one.seconds)}"
         for one in order[:IDLE_LINES]
     ]
     busy = sorted(set(range(status.ranks)).difference(*[one.ranks for one in status.idle]))
-    return [*lines, f"{ranges(busy)} still work{'s'[: len(busy) == 1]}"] if lines and busy else lines
+    return [*lines, f"{format_ranks(busy)} still work{'s'[: len(busy) == 1]}"] if lines and busy else lines
 
 
 def _nodes(nodes: Sequence[NodeRanks]) -> list[str]:
@@ -175,7 +175,7 @@ def _nodes(nodes: Sequence[NodeRanks]) -> list[str]:
 
 
 def _ranks(nodes: Sequence[NodeRanks]) -> str:
-    return ranges(list(itertools.chain(*[range(one.first, one.first + one.count) for one in nodes])))
+    return format_ranks(list(itertools.chain(*[range(one.first, one.first + one.count) for one in nodes])))
 
 
 def _titled(title: str, lines: Sequence[str]) -> list[tuple[str, str]]:

@@ -153,7 +153,7 @@ def _wait_for_coordinator_exit(run_id: str) -> None:
             coordinator = ray.get_actor(actor_name(run_id), namespace=NAMESPACE)
             # If a signal interrupted `ray.get`, Ray 2.60 would change this process's exit code to 1. Waiting on a
             # future avoids that.
-            coordinator.over.remote().future().result()
+            coordinator.wait_forever.remote().future().result()
         except ValueError:  # No actor has this name anymore.
             return
         except ray.exceptions.RayActorError:

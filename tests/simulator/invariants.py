@@ -23,7 +23,9 @@ def check(coordinator: Coordinator) -> None:
     _check_workers(coordinator)
     _check_members(coordinator)
     # Bundles of the minimum on unhealthy nodes stay reserved, and others are requested in their place.
-    spare = spec.bounds.min_units if any(node.unhealthy or node.exclusions for node in cluster.nodes.values()) else 0
+    spare = (
+        spec.bounds.min_units if any(node.unhealthy_reason or node.exclusions for node in cluster.nodes.values()) else 0
+    )
     allowed = spec.bounds.max_units + spare
     assert cluster.requested <= allowed, f"{cluster.requested} bundles asked for, {allowed} allowed"
     minimum = [group for group in cluster.groups.values() if group.minimum]
@@ -37,9 +39,9 @@ def check(coordinator: Coordinator) -> None:
     if phase is Phase.DONE:
         assert not cluster.groups, f"groups {sorted(cluster.groups)} are held after the end"
     if phase is Phase.HELD:
-        assert coordinator.held, "held without a launcher"
+        assert coordinator.keeps_groups, "held without a launcher"
         _check_held(cluster)
-    if phase is Phase.DONE or (phase is Phase.SETTLING and not coordinator.held):
+    if phase is Phase.DONE or (phase is Phase.SETTLING and not coordinator.keeps_groups):
         assert all(worker.state is WorkerState.DYING for worker in cluster.workers.values()), (
             "a worker outlives the run"
         )
@@ -68,7 +70,9 @@ def _check_bundles(cluster: ClusterState) -> None:
                 _check_slot(cluster, slot)
     assert bundle_states == cluster.bundle_states, f"bundle_states {cluster.bundle_states} should be {bundle_states}"
     assert unoccupied == cluster.unoccupied, f"unoccupied bundles {cluster.unoccupied} should be {unoccupied}"
-    assert usable == set(cluster.usable), f"usable bundles {sorted(cluster.usable)} should be {sorted(usable)}"
+    assert usable == set(cluster.usable_bundles), (
+        f"usable bundles {sorted(cluster.usable_bundles)} should be {sorted(usable)}"
+    )
     assert minimum_pending == cluster.minimum_pending, f"{minimum_pending} bundles of the minimum are pending"
     filed = sum(len(node.bundles) for node in cluster.nodes.values())
     assert filed == sum(bundle.placed for bundle in cluster.bundles()), "a node holds a bundle that is not there"
@@ -88,7 +92,7 @@ def _check_workers(coordinator: Coordinator) -> None:
     cluster = coordinator.cluster
     for number, worker in cluster.workers.items():
         assert worker.state is not WorkerState.GONE, f"worker {number} is gone and still counted"
-        assert (worker.state is WorkerState.SILENT) == (number in cluster.silent), f"worker {number} is misfiled"
+        assert (worker.state is WorkerState.SILENT) == (number in cluster.silent_spares), f"worker {number} is misfiled"
         if worker.state in _SPARE_STATES:
             assert worker.slot.spare is worker, f"worker {number} is {worker.state} without a slot"
             assert worker.rank is None, f"worker {number} is a spare with rank {worker.rank}"
@@ -105,7 +109,7 @@ def _check_workers(coordinator: Coordinator) -> None:
 def _check_held(cluster: ClusterState) -> None:
     """Check that between runs every slot has a spare, or will have one."""
     for bundle in cluster.bundles():
-        fit = bundle.placed and not (cluster.nodes[bundle.node].lost or cluster.nodes[bundle.node].unhealthy)
+        fit = bundle.placed and not (cluster.nodes[bundle.node].lost or cluster.nodes[bundle.node].unhealthy_reason)
         for slot in bundle.slots:
             occupied = slot.spare is not None or slot.due_at is not None or slot.exhausted
             assert occupied or not fit, f"a slot of bundle {bundle.index} of group {bundle.group.id} is empty"

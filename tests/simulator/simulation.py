@@ -286,7 +286,7 @@ class _Run:
         if decision.generation > before:
             self._check_spread(decision)
             self._judge_growth()
-            excluded = self.coordinator.cluster.unhealthy & {w.node for w in self._members()}
+            excluded = self.coordinator.cluster.unhealthy_nodes & {w.node for w in self._members()}
             assert not excluded, f"ranks start on nodes {excluded}, which are excluded"
         self.faults.on_phase(phase.name)
 
@@ -300,7 +300,7 @@ class _Run:
             machine.phase is Phase.RUNNING and spec.grow and machine.generation.world_size < spec.bounds.max_workers
         )
         # Ray brings lost bundles of the minimum back all or none, and growth waits for them.
-        wanting = wanting and not machine.cluster.minimum_pending and not machine.cluster.unhealthy
+        wanting = wanting and not machine.cluster.minimum_pending and not machine.cluster.unhealthy_nodes
         wanting = wanting and not machine.generation.collected  # ranks that have finished aren't started again
         if machine.run.progress.highest_step >= 0:  # ranks that make no steps yet are left alone
             wanting = (
@@ -308,7 +308,7 @@ class _Run:
                 and machine.run.progress.last_report is not None
                 and machine.run.progress.last_report.generation == machine.generation.number
             )
-        if machine.generation.leaving is not None:  # the ranks have notice, but can leave only after their step
+        if machine.generation.exit_request is not None:  # the ranks have notice, but can leave only after their step
             wanting = wanting and not any(worker.hung for worker in self._members())
         placement = self.cluster.placement
         if (
@@ -356,7 +356,7 @@ class _Run:
         if finish.outcome is Outcome.FAILED:
             assert self.faults.harm, "failed, but nothing had happened"
         if finish.outcome is Outcome.NO_ROOM:
-            assert not exclusion.excluded(self.coordinator), "the minimum can't be held, and a node is excluded"
+            assert not exclusion.excluded_nodes(self.coordinator), "the minimum can't be held, and a node is excluded"
         impatient = self.schedule.spec.timeouts.longest_placement < 2 and kinds & _DOUBTS
         blocked = kinds & _BLOCKS or (self.schedule.spec.health_check and "bad_node" in kinds)
         if finish.outcome is Outcome.NO_ROOM and not blocked and not impatient:
@@ -376,7 +376,7 @@ class _Run:
     def _judge_causes(self, finish: Finish, *, knowable: bool) -> None:
         """Check that no consequence is reported where the cause could be known, and never our own kill."""
         # A generation that fails while it forms may belong to the incident of the one before.
-        ended = [(one.ended, one.cause) for one in self.coordinator.run.incidents.recoveries]
+        ended = [(one.failed_generation, one.cause) for one in self.coordinator.run.incidents.recoveries]
         if finish.root_cause is not None:
             ended.append((finish.root_cause.generation, finish.root_cause.describe()))
         for number, told in ended:

@@ -150,7 +150,7 @@ def test_a_run_that_waits_for_room_reports_it(one_node, start, caplog):
     ray.get(other_job.ready())
     try:
         run = start(os.getpid, resources_per_worker={"CPU": 2})
-        run.wait_until(lambda: "waiting for room" in caplog.text, "the warning")
+        run.wait_until(lambda: "waiting for capacity" in caplog.text, "the warning")
     finally:
         remove_placement_group(other_job)
     for fact in ("{CPU: 2}", "1/4 CPU free", "PENDING"):

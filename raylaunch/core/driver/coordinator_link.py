@@ -4,8 +4,8 @@ If the coordinator dies, or is killed because it hangs, Ray restarts it with an 
 deterministic, so the driver can rebuild the state by replaying the events. The workers keep running meanwhile.
 
 To bound its memory use, the driver occasionally fetches a backup of the coordinator's state, and keeps only the events
-that came after the backup. A restarted coordinator replies to the next call with `Behind`. The driver then sends the
-backup and the later events, and repeats the call.
+that came after the backup. A restarted coordinator replies to the next call with `ReplayRequest`. The driver then sends
+the backup and the later events, and repeats the call.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import ray
 import ray.exceptions
 
-from raylaunch.core.coordinator.actor import Behind
+from raylaunch.core.coordinator.actor import ReplayRequest
 from raylaunch.core.coordinator.liveness import connect
 from raylaunch.core.coordinator.machine import Decision
 from raylaunch.core.node.ray_errors import ending_from
@@ -90,7 +90,7 @@ class CoordinatorLink:
             attempt_started_at = time.monotonic()
             try:
                 answer = await self._send_events(first_number, events)
-                if not isinstance(answer, Behind):
+                if not isinstance(answer, ReplayRequest):
                     return answer
                 await self._restore(handled_count=answer.seq, target_count=first_number - 1)
             except asyncio.TimeoutError:
@@ -129,7 +129,7 @@ class CoordinatorLink:
             return
 
         with contextlib.suppress(ray.exceptions.RayError, asyncio.TimeoutError):  # The driver loop will try again.
-            reply = asyncio.wrap_future(self._actor.snapshot.remote().future())
+            reply = asyncio.wrap_future(self._actor.dump_state.remote().future())
             event_count, state = await asyncio.wait_for(reply, ANSWER_SECONDS)
             if event_count < self._backup.event_count:
                 return  # The coordinator has just restarted, and has lost its state.
@@ -150,11 +150,11 @@ class CoordinatorLink:
 
     async def _send_events(
         self, first_number: int, events: list[Event], *, replay: bool = False
-    ) -> list[Decision | None] | Behind:
+    ) -> list[Decision | None] | ReplayRequest:
         """Call the coordinator once, with a timeout. `first_number` is the sequence number of `events[0]`."""
         reference = self._actor.handle.remote(first_number, pickle.dumps(events), replay=replay)
         answer = await asyncio.wait_for(asyncio.wrap_future(reference.future()), ANSWER_SECONDS)
-        decisions: list[Decision | None] | Behind = pickle.loads(answer)  # noqa: S301 - the coordinator is trusted
+        decisions: list[Decision | None] | ReplayRequest = pickle.loads(answer)  # noqa: S301 - the coordinator is trusted
         return decisions
 
     def _check_local_raylet(self) -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import psutil
 
-from raylaunch.core.coordinator.journal import sessions
+from raylaunch.core.coordinator.journal import ray_session_prefix
 from raylaunch.core.system import shared_folders
 
 NO_CLUSTER = "no Ray cluster of yours runs on this machine"
@@ -130,7 +130,7 @@ def cluster_to_join(*, below: str | None) -> str:
 
 def ray_temp_directory() -> str:
     """Return the directory in which Ray keeps its sessions by default, usually /tmp/ray."""
-    return os.path.dirname(sessions())
+    return os.path.dirname(ray_session_prefix())
 
 
 def address_file() -> Path:

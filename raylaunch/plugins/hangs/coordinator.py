@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from raylaunch.core.coordinator import failures
 from raylaunch.core.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.core.coordinator.hooks import CoordinatorHooks
-from raylaunch.core.coordinator.root_cause import ranges
+from raylaunch.core.coordinator.root_cause import format_ranks
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import Ending, EndKind
@@ -217,4 +217,4 @@ def _why_not_ended(state: CoordinatorState, hang: Hang) -> str:
 
 
 def _ranks(workers: list[Worker]) -> str:
-    return ranges([worker.rank for worker in workers if worker.rank is not None])
+    return format_ranks([worker.rank for worker in workers if worker.rank is not None])

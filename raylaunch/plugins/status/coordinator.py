@@ -179,14 +179,14 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
 
 def _activity(state: CoordinatorState) -> Activity:
     if state.phase is Phase.RUNNING:
-        if state.generation.leaving is not None:
+        if state.generation.exit_request is not None:
             return Activity.SAVING
         return Activity.SETTING_UP if is_setting_up(state) else Activity.TRAINING
     if state.phase is Phase.STOPPING:
         return Activity.STOPPING
     if state.phase in (Phase.SETTLING, Phase.HELD, Phase.DONE):
         return Activity.FAILED
-    if state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.ROOM:
+    if state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.CAPACITY:
         return Activity.WAITING
     earlier = state.generation.number - state.run.first_generation + (state.phase is not Phase.FORMING)
     return Activity.RE_FORMING if earlier else Activity.STARTING

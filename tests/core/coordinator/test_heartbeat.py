@@ -19,34 +19,34 @@ class Monitor(HeartbeatMonitor):
 
     looked_at = 0.0
 
-    def silent(self, workers, now):
+    def poll_silent_workers(self, workers, now):
         while self.looked_at + 2 < now:
             self.looked_at += 2
-            assert super().silent(workers, self.looked_at) == []
+            assert super().poll_silent_workers(workers, self.looked_at) == []
         self.looked_at = now
-        return super().silent(workers, now)
+        return super().poll_silent_workers(workers, now)
 
 
 def test_silence_is_reported_at_lease_and_limit():
     heartbeats = Monitor(Timeouts(lease=10, unresponsive=60))
     present = workers(one=WorkerState.RUNNING, other=WorkerState.RUNNING)
     heartbeats.record([1, 2], 0.0)
-    assert heartbeats.silent(present, 9.0) == []
+    assert heartbeats.poll_silent_workers(present, 9.0) == []
     heartbeats.record([2], 9.0)
-    assert heartbeats.silent(present, 11.0) == [(1, 11.0)]
-    assert heartbeats.silent(present, 12.0) == []
+    assert heartbeats.poll_silent_workers(present, 11.0) == [(1, 11.0)]
+    assert heartbeats.poll_silent_workers(present, 12.0) == []
     heartbeats.record([2], 50.0)
-    assert heartbeats.silent(present, 60.0) == [(1, 60.0), (2, 10.0)]
+    assert heartbeats.poll_silent_workers(present, 60.0) == [(1, 60.0), (2, 10.0)]
     heartbeats.record([1, 2], 61.0)
-    assert heartbeats.silent(present, 70.0) == []
-    assert heartbeats.silent(present, 71.0) == [(1, 10.0), (2, 10.0)]
+    assert heartbeats.poll_silent_workers(present, 70.0) == []
+    assert heartbeats.poll_silent_workers(present, 71.0) == [(1, 10.0), (2, 10.0)]
 
 
 def test_a_workers_clock_begins_when_it_has_started():
     heartbeats = Monitor(Timeouts(lease=10, unresponsive=60))
-    assert heartbeats.silent(workers(one=WorkerState.STARTING), 100.0) == []
-    assert heartbeats.silent(workers(one=WorkerState.WARMING), 100.0) == []
-    assert heartbeats.silent(workers(one=WorkerState.WARMING), 110.0) == [(1, 10.0)]
+    assert heartbeats.poll_silent_workers(workers(one=WorkerState.STARTING), 100.0) == []
+    assert heartbeats.poll_silent_workers(workers(one=WorkerState.WARMING), 100.0) == []
+    assert heartbeats.poll_silent_workers(workers(one=WorkerState.WARMING), 110.0) == [(1, 10.0)]
 
 
 def test_a_pause_of_the_whole_run_costs_nothing():
@@ -55,17 +55,17 @@ def test_a_pause_of_the_whole_run_costs_nothing():
     present = workers(one=WorkerState.RUNNING)
     present[1].node = "a"
     heartbeats.record([1], 0.0)
-    assert heartbeats.silent(present, 1.0) == []
+    assert heartbeats.poll_silent_workers(present, 1.0) == []
     heartbeats.looked_at = 1001.0
-    assert heartbeats.silent(present, 1001.0) == []
+    assert heartbeats.poll_silent_workers(present, 1001.0) == []
     assert heartbeats.last_seen_by_node(present) == {"a": 1001.0}
-    assert heartbeats.silent(present, 1011.0) == [(1, 10.0)]
+    assert heartbeats.poll_silent_workers(present, 1011.0) == [(1, 10.0)]
 
 
 def test_workers_that_are_being_ended_are_not_missed():
     heartbeats = HeartbeatMonitor(Timeouts(lease=10, unresponsive=60))
     heartbeats.record([1], 0.0)
-    assert heartbeats.silent(workers(one=WorkerState.DYING), 100.0) == []
+    assert heartbeats.poll_silent_workers(workers(one=WorkerState.DYING), 100.0) == []
 
 
 def test_any_worker_proves_that_its_node_lives():

@@ -34,7 +34,7 @@ def assign(order, bundles, nodes):
 )
 def test_nodes_keep_their_ranks(generations: str):
     """Each word is a generation, and each letter the node of a rank. Bundles are placed in alphabetical order."""
-    cluster, order = ClusterState(unit=1), RankOrder()
+    cluster, order = ClusterState(slots_per_bundle=1), RankOrder()
     for expected in generations.split():
         group = cluster.add_group(len(expected), minimum=True)
         for bundle, node in zip(group.bundles, sorted(expected), strict=True):
@@ -60,7 +60,7 @@ def test_nodes_keep_their_ranks(generations: str):
 )
 def test_the_nodes_of_a_rack_have_neighbouring_ranks(generations: str):
     """Each node is named after its rack, and numbered in the order of first use."""
-    cluster, order = ClusterState(unit=1), RankOrder()
+    cluster, order = ClusterState(slots_per_bundle=1), RankOrder()
     for expected in map(str.split, generations.split(",")):
         order.record_domains({node: node[:-1] for node in expected})
         group = cluster.add_group(len(expected), minimum=True)
@@ -70,7 +70,7 @@ def test_the_nodes_of_a_rack_have_neighbouring_ranks(generations: str):
 
 
 def test_a_new_bundle_takes_the_rank_of_a_released_one_on_its_node():
-    cluster, order = ClusterState(unit=1), RankOrder()
+    cluster, order = ClusterState(slots_per_bundle=1), RankOrder()
     first, released, last, new = bundles = cluster.add_group(4, minimum=True).bundles
     for bundle in bundles:
         cluster.place(bundle, "a")

@@ -406,7 +406,7 @@ class KeptExclusions(Mutant):
         return list(decision.commands)
 
     def handle(self, event: e.Event) -> Decision:
-        with mock.patch.object(exclusion, "REPLACED_SECONDS", 1e9):
+        with mock.patch.object(exclusion, "REPLACEMENT_WAIT_SECONDS", 1e9):
             return super().handle(event)
 
 

@@ -34,7 +34,7 @@ def test_only_a_slow_start_is_reported():
     assert not story.all(c.Log)
     story.wait(2)
     (told,) = story.all(c.Log)
-    assert told.text.startswith("starting 2 processes on 2 nodes")
+    assert told.text.startswith("waiting for workers: 0/2 ready on 2 nodes")
 
 
 @pytest.mark.parametrize("ending", [FULL, NO_MODULE, KILLED])

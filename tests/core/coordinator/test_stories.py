@@ -629,7 +629,7 @@ def test_below_the_minimum_a_run_waits_for_room():
     del story.where[1, 1]
     story.wait(20)
     assert story.phase is Phase.RENDEZVOUS
-    assert "waiting for room" in story.logged()
+    assert "waiting for capacity" in story.logged()
     story.move(1, 1, "c")
     story.start()
     story.join()

@@ -65,13 +65,13 @@ def test_a_restarted_coordinators_snapshot_is_ignored(monkeypatch):
     monkeypatch.setattr(coordinator_link, "MAX_HISTORY_EVENTS", 5)
     states = [(7, b"state"), (0, b"empty")]
 
-    def snapshot():
+    def dump_state():
         taken: Future[tuple[int, bytes]] = Future()
         taken.set_result(states.pop(0))
         return SimpleNamespace(future=lambda: taken)
 
     link = Link(SimpleNamespace(now=0.0), [[], []])
-    link._actor = SimpleNamespace(snapshot=SimpleNamespace(remote=snapshot))
+    link._actor = SimpleNamespace(dump_state=SimpleNamespace(remote=dump_state))
     asyncio.run(link.decide([*range(17)]))
     asyncio.run(link.shorten_history())
     assert link._backup == (7, b"state")
