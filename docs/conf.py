@@ -86,7 +86,7 @@ def _help_of_all_commands() -> str:
 
 
 def _table_of_gauges() -> str:
-    rows = [f"| `ray_{name}` | {about} | {label} |\n" for name, (about, label) in GAUGES.items()]
+    rows = [f"| `ray_{name}` | {about} | {label or ''} |\n" for name, (about, label) in GAUGES.items()]
     return "\n| gauge | value | another label |\n|---|---|---|\n" + "".join(rows)
 
 

@@ -142,7 +142,7 @@ def check_result(directory: Path, result: raylaunch.RunResult) -> None:
     print(f"{lost_to_planned_changes} steps lost to planned changes")
 
     assert lost_to_planned_changes == 0
-    expected_causes = ("nothing has moved", "wrong products")
+    expected_causes = ("all ranks idle", "wrong products")
     for recovery in result.recoveries:
         assert any(cause in recovery.cause for cause in expected_causes)
     # The broken node must have been excluded from the run.

@@ -21,7 +21,7 @@ from raylaunch.core.system.shared_folders import is_own_folder
 from raylaunch.errors import ConfigError
 from raylaunch.plugins.status import driver_files as status_files
 from raylaunch.plugins.status.coordinator import RunStatus
-from raylaunch.plugins.status.driver import current
+from raylaunch.plugins.status.driver import reconcile_statuses
 
 #: Ray hides jobs in a namespace with this prefix from its list of jobs.
 _NAMESPACE = "_ray_internal_raylaunch"
@@ -45,7 +45,7 @@ class FoundCluster:
 
     def runs_on_disk(self) -> list[RunStatus]:
         """Return the status of the runs in its session folder, the newest last."""
-        return current(
+        return reconcile_statuses(
             status_files.read_all(self.session),
             has_driver=lambda one: bool(self.address) and _lives(self.raylet) and _lives(one.driver_pid),
             reread=lambda run: status_files.read(status_files.path_of(self.session, run)),
@@ -72,7 +72,7 @@ def running_clusters() -> list[FoundCluster]:
         raylet = nodes[0]
         # Of a named cluster with several nodes, as in a test, the user expects the answers of each node.
         standalone = (len(nodes) == 1 or address != named) and raylet.is_started_by_ray_init()
-        standalone = standalone and not status_files.refused(raylet.session)
+        standalone = standalone and not status_files.may_be_incomplete(raylet.session)
         cluster = FoundCluster(address, raylet.session, raylet.process.pid) if standalone else FoundCluster(address)
         if address == first or (not named and raylet.has_port_of(first)):
             found.insert(0, cluster)
@@ -96,7 +96,11 @@ def ended_clusters() -> list[FoundCluster]:
         for folder in glob.glob(f"{glob.escape(ray_session_prefix())}2*")
         if os.path.basename(folder) not in running
     ]
-    return [FoundCluster(session=folder) for folder in ended if is_own_folder(folder) and status_files.own(folder)]
+    return [
+        FoundCluster(session=folder)
+        for folder in ended
+        if is_own_folder(folder) and status_files.belongs_to_user(folder)
+    ]
 
 
 @contextlib.contextmanager

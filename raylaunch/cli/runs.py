@@ -20,7 +20,7 @@ from raylaunch.core.coordinator.journal import user_name
 from raylaunch.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
 from raylaunch.errors import ConfigError
 from raylaunch.plugins.status.coordinator import ENDED, Activity, RunStatus
-from raylaunch.plugins.status.driver import published
+from raylaunch.plugins.status.driver import published_statuses
 
 #: Timeout for a call to a coordinator.
 COORDINATOR_TIMEOUT = 30.0
@@ -118,7 +118,7 @@ class Runs(contextlib.ExitStack):
 
     def _ask(self, cluster: FoundCluster) -> list[RunStatus]:
         self.connect(cluster.address)
-        return published()
+        return published_statuses()
 
 
 def choose(known: Sequence[FoundRun], run: str | None, *, ended: bool = False) -> FoundRun:

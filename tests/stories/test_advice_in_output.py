@@ -16,7 +16,7 @@ from harness import LONGEST, eventually, nothing_is_left
 
 from raylaunch import ConfigError
 from raylaunch.cli import runs
-from raylaunch.plugins.status.driver import published
+from raylaunch.plugins.status.driver import published_statuses
 
 SCRIPT = """
 print("rank", RANK, "of restart", os.environ["TORCHELASTIC_RESTART_COUNT"], flush=True)
@@ -90,7 +90,7 @@ def test_the_advised_signal_kills_a_suspended_driver_and_leaves_nothing(
 ):
     line = command("LOGS --rdzv-id suspended --nproc-per-node 2 --shutdown-timeout=600 train.py", DEAF)
     pids = json.loads(line.wait_for("up-0")) + json.loads(line.wait_for("up-1"))
-    eventually(lambda: "suspended" in [status.run for status in published()], "the run is published")
+    eventually(lambda: "suspended" in [status.run for status in published_statuses()], "the run is published")
     shell(suspended(line, "suspended", monkeypatch)["KILL"])
     assert line.exit_code() == -signal.SIGKILL
     nothing_is_left(tmp_path / "runs", LONGEST, pids=pids)

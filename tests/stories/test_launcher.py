@@ -27,7 +27,7 @@ from raylaunch.core.driver.signals import ONE_REQUEST_SECONDS
 from raylaunch.options import Options
 from raylaunch.plugins import PLUGINS
 from raylaunch.plugins.status.coordinator import Activity
-from raylaunch.plugins.status.driver import published
+from raylaunch.plugins.status.driver import published_statuses
 
 
 @pytest.fixture
@@ -52,7 +52,9 @@ def test_two_runs_share_groups_and_journal(one_node, launcher, tmp_path):
         return os.getpid(), raylaunch.get_context(), environment
 
     with launcher(name="twice") as held:
-        eventually(lambda: ("twice", Activity.IDLE) in [(run.run, run.state) for run in published()], "it is listed")
+        eventually(
+            lambda: ("twice", Activity.IDLE) in [(run.run, run.state) for run in published_statuses()], "it is listed"
+        )
         first = held.run(os.getpid)
         reserved = groups(held)
         assert len(reserved) == 1

@@ -11,7 +11,7 @@ from drivers import Driver
 from harness import LONGEST, eventually, nothing_is_left
 
 from raylaunch.plugins.status.coordinator import Activity
-from raylaunch.plugins.status.driver import published
+from raylaunch.plugins.status.driver import published_statuses
 
 #: Every rank ignores SIGTERM, and has children of all kinds: a program and a fork in sessions of their own, and a
 #: DataLoader's worker. It reports its own pid and theirs in a file. The second generation does so before it has formed.
@@ -67,7 +67,7 @@ def pids_of(driver: Driver, *, generation: int, rank: int) -> list[int]:
 
 def kill_and_check(driver: Driver, pids: list[int]) -> None:
     def states() -> list[Activity]:
-        return [status.state for status in published() if status.run == driver.run_id]
+        return [status.state for status in published_statuses() if status.run == driver.run_id]
 
     driver.signal(signal.SIGKILL)
     nothing_is_left(driver.log_dir, LONGEST, pids=pids)

@@ -17,7 +17,7 @@ from harness import cli, eventually, nothing_is_left
 import raylaunch
 from raylaunch.cli.history import History
 from raylaunch.cli.status import details
-from raylaunch.plugins.status.driver import published
+from raylaunch.plugins.status.driver import published_statuses
 
 
 def count(steps: int, ending: str = "return") -> None:
@@ -38,7 +38,7 @@ def forever() -> None:
 
 
 def status_of(run_id: str):
-    return next((one for one in published() if one.run == run_id), None)
+    return next((one for one in published_statuses() if one.run == run_id), None)
 
 
 def test_all_reports_arrive_in_the_callers_thread_although_it_is_slow(one_node, tmp_path):

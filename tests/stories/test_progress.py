@@ -56,7 +56,7 @@ import sys
 if any("default_worker" in word for word in sys.orig_argv):
     from raylaunch.core.node import steps
     from raylaunch.plugins.hangs import agent as hang_watch
-    hang_watch.AUTO_SECONDS = hang_watch.EARLY_SECONDS = 3.0
+    hang_watch.MIN_AUTO_TIMEOUT = hang_watch.MIN_WARMUP_TIMEOUT = 3.0
     steps.POLL_INTERVAL = hang_watch.POLL_INTERVAL = 0.4
 """
 
@@ -94,7 +94,7 @@ def test_hanging_scripts_are_found_and_named(one_node, command):
     options = "--preload=torch._dynamo --num-workers=3 --max-restarts=1 --hang-timeout=3"
     run = command(f"LOGS {options} {PROGRAM} HERE skip")
     assert run.exit_code() == 0, run.stderr
-    causes = [line for line in run.stderr.splitlines() if "nothing has moved" in line]
+    causes = [line for line in run.stderr.splitlines() if "all ranks idle" in line]
     assert len(causes) == 1, run.stderr
     assert "rank 1 " in causes[0]
     assert TROUBLES["skip"] in causes[0]

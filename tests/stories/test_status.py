@@ -28,7 +28,7 @@ from raylaunch import ConfigError, RunStoppedError, Timeouts
 from raylaunch.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch.core.protocol.costs import Costs
 from raylaunch.plugins.status.coordinator import ENDED, Activity, IdleRanks, NodeRanks, RunStatus, StatusMessage
-from raylaunch.plugins.status.driver import KEPT_RUNS, _put, forget, published
+from raylaunch.plugins.status.driver import KEPT_RUNS, _put, forget, published_statuses
 
 
 def train(folder: str) -> None:
@@ -55,7 +55,7 @@ def status(cluster: Any, run: str) -> dict[str, Any]:
 
 def states() -> dict[str, Activity]:
     """Return the states that `raylaunch status` would show, without the cost of a process."""
-    return {known.run: known.state for known in published()}
+    return {known.run: known.state for known in published_statuses()}
 
 
 def test_a_run_is_watched_through_a_failure(two_nodes, start, tmp_path):
@@ -153,7 +153,7 @@ def test_only_a_launchers_newest_run_goes_on(two_nodes):
             )
             _put(status)
         _put(replace(status, run="nightly", state=Activity.IDLE))
-        known = {one.run: one.state for one in published() if one.launcher == "nightly"}
+        known = {one.run: one.state for one in published_statuses() if one.launcher == "nightly"}
         assert known == {"nightly-3": Activity.DIED, "nightly-1": Activity.TRAINING}
         nodes = tuple([NodeRanks(f"{number:08x}", f"10.0.0.{number}", 8 * number, 8) for number in range(64)])
         idle = tuple([IdleRanks((rank,), f"step_{rank} (train.py:{rank})", False, 70.0) for rank in range(500)])
@@ -161,7 +161,7 @@ def test_only_a_launchers_newest_run_goes_on(two_nodes):
         _put(replace(status, ranks=512, max_ranks=512, nodes=nodes, idle=idle, messages=messages))
         assert 10 < len(command(two_nodes, "status", "nightly-1").splitlines()) <= 24
         _put(replace(status, state=Activity.FINISHED))
-        assert "nightly" in [one.run for one in published()]
+        assert "nightly" in [one.run for one in published_statuses()]
     finally:
         ray.kill(coordinator)
         forget("nightly-3")
@@ -178,7 +178,7 @@ def test_a_long_run_is_not_forgotten_at_its_end(two_nodes):
     try:
         for one in runs:
             _put(one)
-        kept = [one.run for one in published() if one.state in ENDED]
+        kept = [one.run for one in published_statuses() if one.state in ENDED]
         assert "long" in kept
         assert len(kept) == KEPT_RUNS
     finally:

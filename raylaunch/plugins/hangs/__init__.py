@@ -1,21 +1,29 @@
-"""Detects a generation that makes no progress, names the rank that causes the hang, and may end it (ADR 25).
+"""Detects a generation that has stopped making progress, and names the rank that causes the hang (ADR 25).
 
-The agent judges whether each of its ranks is idle, and reports that as an event. An idle rank may only be waiting for a
-peer, so the coordinator decides from the reports of all ranks. By default, a hang is only reported. The generation is
-ended if there is proof, or after a timeout. The same inspection serves `raylaunch stacks`, and the search for the root
-cause of a failure.
+In a typical hang, one rank is stuck, for example in a read from a dead file server, and all other ranks wait for it in
+a collective. No process exits, so the core sees no failure. A timeout on training steps would notice the hang, but it
+would also interrupt a long compilation, evaluation or upload. This plugin therefore asks three questions:
 
-    agent.py                              decides whether a rank is idle, and inspects ranks before they are killed
-    agent_activity.py                     measures the CPU time and the I/O of a rank and its children
-    coordinator.py                        decides whether the generation hangs, and whether to end it
-    driver.py                             writes the merged stacks to a file
-    rank.py                               a thread that answers with the rank's stacks
-    rank_flight_recorder.py               reads the collectives for which the rank waits
-    events.py, commands.py, messages.py   the messages between these processes
+1. Is a rank idle? Each node's agent answers this for its own ranks. A rank is *idle* if it takes no step, stays on the
+   same line of code, and neither computes nor transfers data.
+2. Does the generation hang? An idle rank may be waiting for a busy peer, so the generation *hangs* only if all of its
+   running ranks are idle. The coordinator decides this. It blames the ranks that are not inside a collective, because
+   the other ranks are waiting for them.
+3. Should the ranks be killed? A rank that sleeps before it retries a request looks just like a rank that sleeps
+   forever. By default, the coordinator only warns at first. It restarts the generation once it has proof that the
+   ranks cannot continue, or once the process group's timeout has expired.
 
-Channels:
+To *inspect* a rank is to ask it for its stacks and its incomplete collectives. A thread in the rank, the *inspector*,
+answers on a Unix socket. The rank's *place* is a short form of the answer, such as `all_reduce (train.py:40)`.
+`raylaunch stacks` and the search for a failure's root cause use inspections too. The inspector cannot answer while C
+code holds the GIL. Just before such a rank is killed, the agent sends it a signal that makes it dump its stacks.
 
-- The inspector's Unix socket carries a rank's stacks and collectives to the agent and to `raylaunch stacks`. A thread
-  reads the stacks under the GIL, which can't crash the rank.
-- A signal asks a rank that holds the GIL for its stacks, just before the rank is killed.
+    agent.py                  decides whether a rank is idle, and inspects ranks before they are killed
+    agent_activity.py         measures the CPU time and the I/O of a rank and its child processes
+    coordinator.py            decides whether the generation hangs, and whether to kill its ranks
+    driver.py                 writes the stacks of a hung generation to a file
+    rank.py                   runs the inspector thread
+    rank_flight_recorder.py   reads a rank's incomplete collectives from torch's flight recorder
+    messages.py               defines the inspector's answer, and the function that requests it
+    events.py, commands.py    define the coordinator's input and output
 """

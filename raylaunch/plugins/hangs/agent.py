@@ -1,9 +1,17 @@
-"""Monitors the progress of a node's ranks to detect hangs. Runs in the node's agent.
+"""Detects idle ranks and reports them to the coordinator. This module runs in each node's agent.
 
-A rank is idle if, for the whole hang timeout, it makes no step, begins and completes no collective, and stays at one
-line, and if it and its children use no CPU time and do no I/O. A rank with an incomplete collective may use CPU time:
-that is how it waits for its GPU. An idle rank may just be waiting for a peer, so the coordinator decides from the
-reports of all ranks (`plugins/hangs/coordinator.py`).
+At every poll, the agent looks for signs of activity in each rank, starting with the cheapest check:
+
+1. The rank's control page shows a new step. During normal training, no further check is needed.
+2. The rank or its child processes have used CPU time or done I/O (`agent_activity.py`).
+3. An inspection shows that the main thread's stack has changed, or that a collective has started or completed.
+
+There is one exception. The CPU time of a rank with an incomplete collective is not a sign of activity, because CUDA
+waits for the GPU in a busy loop.
+
+If a rank shows none of these signs for the whole hang timeout, the agent emits `RankIdle`. If the rank later continues,
+the agent emits `RankActive`. An idle rank may just be waiting for a peer on another node, so only the coordinator can
+decide whether the generation hangs (`coordinator.py`).
 """
 
 from __future__ import annotations
@@ -25,95 +33,120 @@ from raylaunch.core.protocol.control_page import STACKS_SIGNAL, RankSteps, contr
 from raylaunch.core.protocol.events import Event
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.linux import start_time
-from raylaunch.plugins.hangs.agent_activity import Usage, usage_of
+from raylaunch.plugins.hangs.agent_activity import Usage, measure_usage
 from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 from raylaunch.plugins.hangs.messages import Inspection, inspect_rank
 
 logger = logging.getLogger("raylaunch")
 
-#: With `timeouts.hang="auto"`, the timeout is this multiple of the run's longest step interval on this node.
+#: With `timeouts.hang="auto"`, the hang timeout is this multiple of the longest pause between two steps on this node.
 PAUSE_FACTOR = 5.0
-#: It exceeds that interval by at most this many seconds, so that one long outage doesn't mask later hangs.
+#: The automatic timeout exceeds that pause by at most this margin, so that one long outage doesn't mask later hangs.
 MAX_MARGIN_SECONDS = 1800.0
-#: The minimum timeout with "auto", in seconds.
-AUTO_SECONDS = 60.0
-#: The minimum timeout during a rank's first `AUTO_STEPS` steps, in seconds.
-EARLY_SECONDS, AUTO_STEPS = 600.0, 20
-#: An idle process may use this share of a core, and this many bytes per second: Ray's threads and heartbeats do.
-IDLE_CPU, IDLE_BYTES = 0.05, 5_000
-#: The minimum window over which `IDLE_CPU` and `IDLE_BYTES` are measured, in seconds.
+#: The lower bound of the automatic timeout, in seconds.
+MIN_AUTO_TIMEOUT = 60.0
+#: During a rank's first `WARMUP_STEPS` steps, which may include compilation, this higher bound applies instead.
+MIN_WARMUP_TIMEOUT = 600.0
+WARMUP_STEPS = 20
+#: Usage up to these rates still counts as idle, because Ray's threads and the heartbeats keep running during a hang.
+IDLE_CPU_CORES = 0.05
+IDLE_BYTES_PER_SECOND = 5_000
+#: The shortest time over which these rates are measured.
 MIN_WINDOW_SECONDS = 1.0
-#: Maximum length of the stack in a report, in characters.
-STACK_LIMIT = 2000
-#: How long a rank may take to raise the error of a collective that has failed, or to write its stacks, in seconds.
+#: The maximum length of the stack in an event, in characters.
+MAX_STACK_LENGTH = 2000
+#: The time that a rank is given to raise the error of a failed collective, or to dump its stacks.
 REACTION_SECONDS = 0.1
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
-    """Return the hooks that report idle ranks, and that inspect a rank before it is killed."""
-    hang_watch = HangWatch(agent.config.spec.timeouts.hang, agent.emit)
+    """Return the hooks that report idle ranks and that inspect a rank before it is killed."""
+    monitor = IdleMonitor(agent.config.spec.timeouts.hang, agent.emit)
 
     def watch(rank: JoinedRank) -> None:
         if rank.exit_record is None:
             return
-        watched = Watched(
+        monitored_rank = MonitoredRank(
             generation=rank.assignment.generation,
             pid=rank.worker.rank_pid,
             exit_record=rank.exit_record,
-            log=Path(rank.folder, "stacks.txt"),
+            stacks_path=Path(rank.folder, "stacks.txt"),
             run_id=rank.run_id,
             store_port=rank.assignment.master_port,
             at_prompt=rank.worker.at_prompt,
         )
-        hang_watch.watch(rank.number, watched)
+        monitor.watch(rank.number, monitored_rank)
 
     def inspect(worker: int, peer_failed: bool) -> Awaitable[None] | None:
-        if not hang_watch.needs_inspection(worker, peer_failed=peer_failed):
+        if not monitor.needs_inspection(worker, peer_failed=peer_failed):
             return None
-        return hang_watch.inspect_before_kill(worker, peer_failed=peer_failed)
+        return monitor.inspect_before_kill(worker, peer_failed=peer_failed)
 
-    return AgentHooks(
-        rank_joined=watch, steps_polled=hang_watch.poll, rank_ended=hang_watch.forget, before_kill=inspect
-    )
+    return AgentHooks(rank_joined=watch, steps_polled=monitor.poll, rank_ended=monitor.forget, before_kill=inspect)
 
 
 @dataclass
-class Watched:
-    """The monitoring state of one rank."""
+class MonitoredRank:
+    """A rank that `IdleMonitor` watches, and the results of the latest poll."""
 
     generation: int
-    #: Returns the pid of its process, or 0.
+    #: A function that returns the pid of the rank's process, or 0 if the pid is unknown.
     pid: Callable[[], int]
+    #: The path of the worker's exit record. The control page and the inspector's socket are named after this path.
     exit_record: Path
-    #: Where to write the stacks of an idle rank.
-    log: Path
+    #: The file that receives the rank's stacks when the rank is reported as idle.
+    stacks_path: Path
     run_id: str = ""
-    #: The port of the group's store.
+    #: The port of the process group's `TCPStore`.
     store_port: int = 0
-    #: Returns whether it waits for the user's input, which isn't idleness.
+    #: A function that returns whether the rank is waiting for the user's input. Such a rank doesn't count as idle.
     at_prompt: Callable[[], bool] = lambda: False
-    #: The rank's usage at the last poll. None: it had taken a step since the poll before.
+
+    #: The resource usage at the latest poll, or None if that poll didn't need to measure it.
     usage: Usage | None = None
     polled_at: float = 0.0
-    #: What the last poll has found, and for how many seconds that hasn't changed. None: the rank is active.
+    #: The inspection from the latest poll, or None if the rank was active.
     inspection: Inspection | None = None
+    #: The time since the last sign of activity.
     idle_seconds: float = 0.0
-    #: `idle_seconds` at the last report; 0: it isn't reported as idle.
-    reported: float = 0.0
+    #: The value of `idle_seconds` in the latest `RankIdle` event. It is reset to 0 when the rank becomes active.
+    reported_seconds: float = 0.0
+
+    @property
+    def is_reported_idle(self) -> bool:
+        """Whether the coordinator has been told that the rank is idle."""
+        return self.reported_seconds > 0
+
+    @property
+    def holds_gil(self) -> bool:
+        """Whether the rank seems stuck with the GIL held: it is idle and not stopped, yet its inspector is silent."""
+        inspection = self.inspection
+        if not self.is_reported_idle or inspection is None:
+            return False
+        return not inspection.stack and not inspection.stopped
+
+    def read_steps(self) -> RankSteps:
+        """Read the rank's step counters from its control page."""
+        return read_steps(control_page_path(self.exit_record))
 
 
-class HangWatch:
-    """Reports ranks that are idle, and those that are active again. Runs on the agent's event loop."""
+class IdleMonitor:
+    """Emits an event when a rank of this node becomes idle, and when it becomes active again.
 
-    def __init__(self, limit: float | str | None, emit: Callable[[Event], None]) -> None:
-        self._limit = limit
+    The public methods run on the agent's event loop. `timeout_setting` is the value of `timeouts.hang`.
+    """
+
+    def __init__(self, timeout_setting: float | str | None, emit: Callable[[Event], None]) -> None:
+        self._timeout_setting = timeout_setting
         self._emit = emit
-        self._ranks: dict[int, Watched] = {}
-        #: The run, and the longest pause between two steps of its ranks.
-        self._run_id, self._longest_pause = "", 0.0
+        #: The monitored ranks, by worker id.
+        self._ranks: dict[int, MonitoredRank] = {}
+        self._run_id = ""
+        #: The longest pause between two steps that any rank of the current run has made on this node, in seconds.
+        self._longest_pause = 0.0
 
-    def watch(self, worker: int, rank: Watched) -> None:
-        """Start to monitor a rank."""
+    def watch(self, worker: int, rank: MonitoredRank) -> None:
+        """Start monitoring a rank."""
         self._ranks[worker] = rank
         if rank.run_id != self._run_id:
             self._run_id = rank.run_id
@@ -123,149 +156,219 @@ class HangWatch:
         """Stop monitoring a rank."""
         rank = self._ranks.pop(worker, None)
         if rank is not None:
-            self._record_pause(rank, read_steps(control_page_path(rank.exit_record)))
+            self._record_pause(rank, rank.read_steps())
 
     def needs_inspection(self, worker: int, *, peer_failed: bool) -> bool:
         """Return whether `inspect_before_kill` can learn anything about this worker."""
         rank = self._ranks.get(worker)
-        if rank is None or not (peer_failed or _holds_gil(rank)):
+        if rank is None or not (peer_failed or rank.holds_gil):
             return False
-        with contextlib.suppress(OSError), _watch(rank) as watch:  # no file descriptors are left
-            return not watch.exiting()  # it can't answer, and may take seconds to end
-        return False
+        try:
+            with _open_process(rank) as process:
+                # An exiting process can't answer, and may take seconds to disappear.
+                return not process.exiting()
+        except OSError:  # The agent has run out of file descriptors.
+            return False
 
     async def inspect_before_kill(self, worker: int, *, peer_failed: bool) -> None:
-        """Report a rank whose peers may have timed out waiting for it. Let one that holds the GIL write its stacks."""
+        """Collect the evidence about a hang that would be lost when the rank is killed.
+
+        If a peer has failed, this method checks whether the peer may have timed out while waiting for this rank.
+        If the rank holds the GIL, this method makes it dump its stacks.
+        """
         rank = self._ranks.get(worker)
         if rank is None:
             return
-        dump = _holds_gil(rank)
-        if peer_failed and await self._find_absent(rank):
-            await asyncio.sleep(REACTION_SECONDS)
-            if found := await self._find_absent(rank):
-                self._emit(
-                    RankAbsent(
-                        worker=worker,
-                        generation=rank.generation,
-                        place=found.place,
-                        stack=_cut(found.stack),
-                        pid=rank.pid(),
-                    )
-                )
-        if dump:
-            with _watch(rank) as watch:
-                watch.kill(STACKS_SIGNAL)
+        holds_gil = rank.holds_gil
+        if peer_failed:
+            await self._report_if_absent(worker, rank)
+        if holds_gil:
+            with _open_process(rank) as process:
+                process.kill(STACKS_SIGNAL)
             await asyncio.sleep(REACTION_SECONDS)
 
-    async def _find_absent(self, rank: Watched) -> Inspection | None:
-        found = await asyncio.to_thread(inspect_rank, rank.pid(), rank.exit_record)
-        return found if found is not None and found.absent else None
+    async def _report_if_absent(self, worker: int, rank: MonitoredRank) -> None:
+        """Emit `RankAbsent` if the rank isn't taking part in any collective."""
+        if await _inspect_if_absent(rank) is None:
+            return
 
-    def limit(self, rank: Watched) -> float:
-        """Return this rank's hang timeout, in seconds."""
-        return hang_timeout(self._limit, read_steps(control_page_path(rank.exit_record)).count, self._longest_pause)
+        # A rank whose collective has just failed looks absent until it raises the error, so check a second time.
+        await asyncio.sleep(REACTION_SECONDS)
+        inspection = await _inspect_if_absent(rank)
+        if inspection is not None:
+            event = RankAbsent(
+                worker=worker,
+                generation=rank.generation,
+                place=inspection.place,
+                stack=_truncate(inspection.stack),
+                pid=rank.pid(),
+            )
+            self._emit(event)
+
+    def timeout_for(self, rank: MonitoredRank) -> float:
+        """Return the current hang timeout of a rank, in seconds."""
+        return hang_timeout(self._timeout_setting, rank.read_steps().count, self._longest_pause)
 
     async def poll(self) -> None:
-        """Sample the ranks, and report those that are idle or active again."""
+        """Sample all ranks, and report the ranks that are idle or have become active again."""
         try:
-            await asyncio.get_running_loop().run_in_executor(None, self._poll, dict(self._ranks))
-        except Exception:  # no file descriptors, for example
+            await asyncio.get_running_loop().run_in_executor(None, self._sample_ranks, list(self._ranks.values()))
+        except Exception:  # For example, the agent may have run out of file descriptors.
             logger.exception("can't read the progress of this node's ranks; trying again")
             return
         for worker, rank in self._ranks.items():
-            self._report(worker, rank)
+            self._report_if_due(worker, rank)
 
-    def _record_pause(self, rank: Watched, steps: RankSteps) -> None:
+    def _record_pause(self, rank: MonitoredRank, steps: RankSteps) -> None:
         if rank.run_id == self._run_id:
             self._longest_pause = max(self._longest_pause, steps.longest_pause)
 
-    def _report(self, worker: int, rank: Watched) -> None:
-        """Report an idle rank after each hang timeout, and when the timeout of its process group has passed."""
-        found, seconds = rank.inspection, rank.idle_seconds
-        if found is None or seconds < rank.reported:
-            if rank.reported:
-                rank.reported = 0.0
+    def _report_if_due(self, worker: int, rank: MonitoredRank) -> None:
+        """Emit `RankActive` if an idle rank has continued, or `RankIdle` if a timeout has expired."""
+        inspection = rank.inspection
+        has_moved_since_report = rank.idle_seconds < rank.reported_seconds
+        if inspection is None or has_moved_since_report:
+            if rank.is_reported_idle:
+                rank.reported_seconds = 0.0
                 self._emit(RankActive(worker=worker, generation=rank.generation))
-        elif seconds >= rank.reported + self.limit(rank) or 0 < rank.reported < (found.timeout or 0) <= seconds:
-            rank.reported = seconds
-            steps = read_steps(control_page_path(rank.exit_record))
-            report = RankIdle(
-                worker=worker,
-                generation=rank.generation,
-                seconds=seconds,
-                place=found.place,
-                collectives=found.collectives,
-                stack=_cut(found.stack),
-                step=steps.reached,
-                since=steps.since,
-                trains=bool(steps.count or found.collectives or found.trains),
-                stopped=found.stopped,
-                timeout=found.timeout,
-                pid=rank.pid(),
-            )
-            self._emit(report)
-            # In a thread: the file system of the logs may be what the ranks wait for.
-            threading.Thread(target=_write, args=(rank.log, found.threads or found.place), daemon=True).start()
+            return
 
-    def _poll(self, ranks: dict[int, Watched]) -> None:
-        """Sample the ranks' steps, and the usage and the stacks of those that have made none. Blocks."""
-        for rank in ranks.values():
-            steps, now = read_steps(control_page_path(rank.exit_record)), time.monotonic()
+        # The coordinator reconsiders a hang only when it receives `RankIdle`. So the event is repeated after every hang
+        # timeout, and also as soon as the process group's timeout expires.
+        hang_timeout_expired = rank.idle_seconds >= rank.reported_seconds + self.timeout_for(rank)
+        group_timeout_just_expired = (
+            rank.is_reported_idle
+            and inspection.timeout is not None
+            and rank.reported_seconds < inspection.timeout <= rank.idle_seconds
+        )
+        if hang_timeout_expired or group_timeout_just_expired:
+            self._report_idle(worker, rank, inspection)
+
+    def _report_idle(self, worker: int, rank: MonitoredRank, inspection: Inspection) -> None:
+        """Emit `RankIdle`, and save the rank's stacks next to its logs."""
+        rank.reported_seconds = rank.idle_seconds
+        steps = rank.read_steps()
+        event = RankIdle(
+            worker=worker,
+            generation=rank.generation,
+            seconds=rank.idle_seconds,
+            place=inspection.place,
+            collectives=inspection.collectives,
+            stack=_truncate(inspection.stack),
+            step=steps.reached,
+            since=steps.since,
+            trains=bool(steps.count or inspection.collectives or inspection.in_training_code),
+            stopped=inspection.stopped,
+            timeout=inspection.timeout,
+            pid=rank.pid(),
+        )
+        self._emit(event)
+
+        # Write in a separate thread, because the file system of the logs may be the cause of the hang.
+        stacks = inspection.threads or inspection.place
+        threading.Thread(target=_write_stacks, args=(rank.stacks_path, stacks), daemon=True).start()
+
+    def _sample_ranks(self, ranks: list[MonitoredRank]) -> None:
+        """Update the idle time of each rank. This method blocks, so it runs in an executor thread."""
+        for rank in ranks:
+            steps = rank.read_steps()
+            now = time.monotonic()
             self._record_pause(rank, steps)
-            if steps.last_at >= rank.polled_at or self._limit is None or rank.at_prompt():
-                rank.usage, rank.inspection, rank.idle_seconds, rank.polled_at = None, None, 0.0, now
-                continue
-            before, seconds = rank.usage, now - rank.polled_at
-            if before is not None and seconds < MIN_WINDOW_SECONDS:
-                continue
-            rank.usage, rank.polled_at = usage_of(rank.pid(), rank.store_port), now
-            found = None if before is None else _inspect_if_idle(rank, before, rank.usage, seconds)
-            unchanged = found and rank.inspection and _position(found) == _position(rank.inspection)
-            # A longer gap between polls means that the whole node was suspended.
-            rank.idle_seconds = rank.idle_seconds + min(seconds, 3 * POLL_INTERVAL) if unchanged else 0.0
-            rank.inspection = found
 
-
-def _inspect_if_idle(rank: Watched, before: Usage, after: Usage, seconds: float) -> Inspection | None:
-    """Return where a rank is, or None if it has been active between two samples."""
-    if after.transferred_since(before) > IDLE_BYTES * seconds or after.connected_since(before):
-        return None
-    if after.children_cpu - before.children_cpu > IDLE_CPU * seconds:
-        return None
-    found = inspect_rank(rank.pid(), rank.exit_record)
-    if found is None or found.paused:
-        return None
-    if after.cpu - before.cpu <= IDLE_CPU * seconds:
-        return found
-    # It spins for its GPU, unless a thread computes meanwhile, as autograd's does while the main thread is in backward.
-    return found if found.collectives and (rank.inspection or found).threads == found.threads else None
-
-
-def _cut(stack: str) -> str:
-    return stack if len(stack) <= STACK_LIMIT else stack[:STACK_LIMIT].rpartition("\n")[0] + "\n  ..."
-
-
-def _watch(rank: Watched) -> ProcessHandle:
-    return ProcessHandle(Process(rank.pid(), start_time(rank.pid()) or 0))
-
-
-def _position(found: Inspection) -> tuple[str, str, str]:
-    return found.place, found.stack, found.counters
-
-
-def _holds_gil(rank: Watched) -> bool:
-    """Return whether a rank that is reported as idle doesn't answer, although it isn't stopped."""
-    return bool(rank.reported and rank.inspection and not (rank.inspection.stack or rank.inspection.stopped))
+            has_new_step = steps.last_at >= rank.polled_at
+            detection_is_off = self._timeout_setting is None
+            if has_new_step or detection_is_off or rank.at_prompt():
+                rank.usage = None
+                rank.inspection = None
+                rank.idle_seconds = 0.0
+                rank.polled_at = now
+            else:
+                _update_idle_time(rank, now)
 
 
 def hang_timeout(setting: float | str | None, steps: int, longest_pause: float) -> float:
-    """Return the hang timeout of a rank after `steps` steps, in seconds. `setting`: `timeouts.hang`."""
+    """Return the number of seconds for which a rank must be idle before the agent reports it.
+
+    Args:
+        setting: The value of `timeouts.hang`.
+        steps: The number of steps that the rank has taken.
+        longest_pause: The longest time between two steps so far, in seconds.
+    """
     if isinstance(setting, float):
         return setting
-    pause = min(PAUSE_FACTOR * longest_pause, longest_pause + MAX_MARGIN_SECONDS)
-    return max(EARLY_SECONDS if steps < AUTO_STEPS else AUTO_SECONDS, pause)
+    timeout = min(PAUSE_FACTOR * longest_pause, longest_pause + MAX_MARGIN_SECONDS)
+    lower_bound = MIN_WARMUP_TIMEOUT if steps < WARMUP_STEPS else MIN_AUTO_TIMEOUT
+    return max(lower_bound, timeout)
 
 
-def _write(path: Path, text: str) -> None:
-    with contextlib.suppress(OSError):  # the disk may be full
-        shared_folders.write_text(path, text)
+def _update_idle_time(rank: MonitoredRank, now: float) -> None:
+    """Look for other signs of activity in a rank that has taken no step since the previous poll."""
+    previous_usage = rank.usage
+    elapsed = now - rank.polled_at
+    if previous_usage is not None and elapsed < MIN_WINDOW_SECONDS:
+        return
+    rank.usage = measure_usage(rank.pid(), rank.store_port)
+    rank.polled_at = now
+
+    inspection = None
+    if previous_usage is not None:
+        inspection = _inspect_if_idle(rank, before=previous_usage, after=rank.usage, seconds=elapsed)
+
+    if _is_unchanged(rank.inspection, inspection):
+        # A gap of several poll intervals means that the whole node was suspended, which isn't the rank's fault.
+        rank.idle_seconds += min(elapsed, 3 * POLL_INTERVAL)
+    else:
+        rank.idle_seconds = 0.0
+    rank.inspection = inspection
+
+
+def _inspect_if_idle(rank: MonitoredRank, before: Usage, after: Usage, seconds: float) -> Inspection | None:
+    """Return an inspection of the rank, or None if the rank was active between two samples taken `seconds` apart."""
+    if after.transferred_since(before) > IDLE_BYTES_PER_SECOND * seconds or after.has_connected_since(before):
+        return None
+    if after.children_cpu - before.children_cpu > IDLE_CPU_CORES * seconds:
+        return None
+
+    inspection = inspect_rank(rank.pid(), rank.exit_record)
+    if inspection is None or inspection.waits_on_purpose:
+        return None
+    if after.cpu - before.cpu <= IDLE_CPU_CORES * seconds:
+        return inspection
+
+    # The rank has used CPU time. During a collective, that may just be a busy wait for the GPU. But another thread may
+    # be doing real work, as autograd's thread does while the main thread is in `backward`, so compare all stacks.
+    threads_have_moved = rank.inspection is not None and rank.inspection.threads != inspection.threads
+    if inspection.collectives and not threads_have_moved:
+        return inspection
+    return None
+
+
+async def _inspect_if_absent(rank: MonitoredRank) -> Inspection | None:
+    """Return an inspection of the rank if it isn't taking part in any collective, and None otherwise."""
+    inspection = await asyncio.to_thread(inspect_rank, rank.pid(), rank.exit_record)
+    if inspection is not None and inspection.absent:
+        return inspection
+    return None
+
+
+def _is_unchanged(before: Inspection | None, after: Inspection | None) -> bool:
+    """Return whether two inspections show the main thread and the collectives in the same state."""
+    if before is None or after is None:
+        return False
+    return before.place == after.place and before.stack == after.stack and before.counters == after.counters
+
+
+def _truncate(stack: str) -> str:
+    if len(stack) <= MAX_STACK_LENGTH:
+        return stack
+    complete_lines, _, _ = stack[:MAX_STACK_LENGTH].rpartition("\n")
+    return f"{complete_lines}\n  ..."
+
+
+def _open_process(rank: MonitoredRank) -> ProcessHandle:
+    return ProcessHandle(Process(pid=rank.pid(), started=start_time(rank.pid()) or 0))
+
+
+def _write_stacks(path: Path, stacks: str) -> None:
+    with contextlib.suppress(OSError):  # The disk may be full.
+        shared_folders.write_text(path, stacks)

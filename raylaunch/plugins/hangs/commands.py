@@ -1,4 +1,4 @@
-"""The command by which the coordinator has the driver save the stacks of a hung generation."""
+"""The command that the coordinator sends to the driver when a generation hangs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from raylaunch.core.protocol.commands import Command
 
 @dataclass(frozen=True, kw_only=True)
 class KeepStacks(Command):
-    """Write the stacks of a generation's ranks to its log folder. Precedes any command that kills them."""
+    """Write the ranks' stacks to the generation's log directory.
+
+    The coordinator issues this command before any command that kills the ranks.
+    """
 
     generation: int
     text: str

@@ -1,15 +1,18 @@
-"""Decides whether a generation hangs, which rank is the cause, and whether to end the generation (ADR 25).
+"""Decides whether a generation hangs, which rank is the cause, and whether to kill the ranks (ADR 25).
 
-The node agents report idle ranks periodically (`agent.py`). An idle rank may be waiting for an active rank, so a
-generation hangs only if all ranks that haven't returned are idle.
+This module runs in the coordinator, and handles the events that the agents emit about idle ranks (`agent.py`). An idle
+rank may be waiting for an active rank, so a generation hangs only if all ranks that are still running are idle.
 
-With `timeouts.hang="auto"` that is only a suspicion: a rank in a client's back-off looks like one that sleeps forever.
-The hang is reported. The generation is ended only if a restart is left, and
+If `timeouts.hang` is a number of seconds, the user has asked to treat every hang of that length as a failure.
 
-- there is proof: a rank is stopped, or ranks are in different operations at one sequence number of a group; or
-- the timeout of the process groups has passed, and no generation was ended for that at the same step before.
+With `timeouts.hang="auto"`, a hang is only a suspicion, because a rank that backs off before retrying a request looks
+like a rank that sleeps forever. The coordinator therefore logs a warning. It kills the ranks only if the run is still
+allowed to restart, and one of these conditions holds:
 
-With a number of seconds, the user has asked to end every generation that hangs for that long.
+- There is proof that the ranks cannot continue. Either a signal has stopped a rank, or the ranks of a process group
+  have called mismatched collectives, such as `all_reduce` on one rank and `broadcast` on another.
+- The process group's timeout has expired, and the run has not already been restarted for a hang at the same step.
+  If one restart didn't help, the program is probably waiting on purpose, and further restarts wouldn't help either.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.hangs.commands import KeepStacks
 from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
 
-#: A message names at most this many places. `stacks.txt` has all.
+#: The maximum number of places in a message about a hang. The file `stacks.txt` lists all places.
 MAX_PLACES = 6
 
 
@@ -44,177 +47,262 @@ def hooks() -> CoordinatorHooks[CoordinatorState]:
 class Idleness:
     """The idle ranks of the live generation."""
 
-    #: The newest report of each idle rank, by worker id.
+    #: The latest `RankIdle` event of each idle rank, by worker id.
     reports: dict[int, RankIdle] = field(default_factory=dict)
-    #: Where the ranks are, while a hang is reported; otherwise "".
+    #: The description of the hang that the user has been warned about. It is empty if there is no such hang.
     hang: str = ""
 
 
 @dataclass(slots=True, eq=False)
 class HangHistory:
-    """The steps at which generations were restarted without proof of a hang, since the last progress."""
+    """Remembers where the run was restarted for an unproven hang, so that it isn't restarted there again."""
 
-    #: See `Hang.positions`.
+    #: The `Hang.positions` of all such hangs since the run last made progress.
     positions: set[str] = field(default_factory=set)
     _last_generation: int = 0
 
     def add(self, positions: set[str], generation: int) -> None:
-        """Record that a generation is restarted because it hangs at this position."""
+        """Record that a generation is being restarted because of a hang at these positions."""
         self.positions |= positions
         self._last_generation = generation
 
     def record_progress(self, generation: int) -> None:
-        """Clear the history if a generation after the last hang has reached a new highest step."""
+        """Clear the history if the generation that made progress started after the last hang."""
         if generation > self._last_generation:
             self.positions.clear()
 
 
 def rank_returned(state: CoordinatorState) -> None:
-    """Discard the idle reports, because the ranks may have been waiting for the rank that has returned."""
+    """Forget which ranks are idle, because they may have been waiting for the rank that has just returned."""
     idleness = state.generation.plugins.get(Idleness)
     idleness.reports.clear()
     idleness.hang = ""
 
 
 def new_highest_step(state: CoordinatorState, generation: int) -> None:
-    """Forget the earlier hangs if the run has got past them."""
+    """Forget earlier hangs once the run has advanced past them."""
     state.run.plugins.get(HangHistory).record_progress(generation)
 
 
 def rank_idle(state: CoordinatorState, event: RankIdle) -> None:
-    """Record an idle rank, and report or end the generation if it hangs."""
+    """Record an idle rank. If all running ranks are now idle, handle the hang."""
     worker = state.cluster.workers.get(event.worker)
-    if worker is None or worker.state is not WorkerState.RUNNING or event.generation != state.generation.number:
-        return state.output.ignore("it has already ended")
-    idle = state.generation.plugins.get(Idleness).reports
-    idle[event.worker] = event
+    is_running = worker is not None and worker.state is WorkerState.RUNNING
+    if not is_running or event.generation != state.generation.number:
+        state.output.ignore("the rank is no longer running")
+        return
+    reports = state.generation.plugins.get(Idleness).reports
+    reports[event.worker] = event
+
     if state.phase is not Phase.RUNNING or state.generation.exiting:
-        return None
-    running = [member for member in state.members() if member.state is WorkerState.RUNNING]
-    if all(member.id in idle for member in running):
-        _judge(state, Hang({member: idle[member.id] for member in running}))
-    return None
+        return
+    running_members = [member for member in state.members() if member.state is WorkerState.RUNNING]
+    if all(member.id in reports for member in running_members):
+        hang = Hang({member: reports[member.id] for member in running_members})
+        _handle_hang(state, hang)
 
 
 def rank_active(state: CoordinatorState, event: RankActive) -> None:
     """Record that a rank is no longer idle."""
     idleness = state.generation.plugins.get(Idleness)
     if event.generation != state.generation.number or event.worker not in idleness.reports:
-        return state.output.ignore("it has already ended, or the event is repeated")
+        state.output.ignore("the rank isn't recorded as idle")
+        return
     if idleness.hang:
-        state.log("the ranks are active again: the run doesn't hang")
+        state.log("ranks are active again: the run is not hanging")
     del idleness.reports[event.worker]
     idleness.hang = ""
-    return None
 
 
 def rank_absent(state: CoordinatorState, event: RankAbsent) -> None:
-    """Record a rank that was in no collective when its peers failed. If they timed out, it is the cause."""
-    incident = next((one for one in state.run.incidents.open if event.worker in one.members), None)
+    """Record a rank that was outside any collective when its peers failed.
+
+    If the peers turn out to have failed with a timeout, this rank becomes the root cause of the incident.
+    """
+    incident = next((incident for incident in state.run.incidents.open if event.worker in incident.members), None)
     if incident is None or incident.generation != event.generation:
-        return state.output.ignore("the cause is settled")
-    if event.worker in incident.failures:  # a function's process looks absent once it has reported its error
-        return state.output.ignore("the rank has already failed")
-    message = f"in {event.place}, until torch's timeout ended the ranks that waited for it"
+        state.output.ignore("the root cause is already settled")
+        return
+    # The process that ran a training function also looks absent after it has reported its own exception.
+    if event.worker in incident.failures:
+        state.output.ignore("the rank has already failed")
+        return
+
+    message = f"in {event.place}, until the ranks that waited for it reached torch's timeout"
     incident.record_absent(event.worker, Ending(EndKind.HUNG, message=message, traceback=event.stack, pid=event.pid))
-    return state.output.skip_transitions()
+    state.output.skip_transitions()
+
+
+@dataclass(frozen=True)
+class HangProof:
+    """Evidence that the ranks can never continue, and the ranks that may be at fault."""
+
+    explanation: str
+    suspects: list[Worker]
 
 
 class Hang:
-    """The reports of a generation whose running ranks are all idle."""
+    """The analysis of a generation whose running ranks are all idle."""
 
     def __init__(self, reports: dict[Worker, RankIdle]) -> None:
         self._reports = reports
+        #: The time for which all ranks have been idle.
         self.seconds = min(report.seconds for report in reports.values())
-        #: Whether any rank is known to train. Servers are idle between requests.
-        self.trains = any(report.trains or report.stopped for report in reports.values())
+        #: Whether the program may be a server, for which it is normal to be idle between requests.
+        self.may_be_server = not any(report.trains or report.stopped for report in reports.values())
+        #: The longest timeout of any process group in seconds, or None if no timeout is known.
         self.timeout = max((report.timeout for report in reports.values() if report.timeout), default=None)
-        #: Why the ranks can never continue, or "".
-        self.proof, self.suspects = self._prove()
-        places: dict[tuple[str, bool], list[Worker]] = defaultdict(list)
-        for worker, report in reports.items():
-            places[report.place, report.waits].append(worker)
-        # Ranks that aren't in a collective hold up the others.
-        self.suspects = self.suspects or [one for one, report in reports.items() if not report.waits] or list(reports)
-        suspects = set(self.suspects)
-        # The place with the fewest suspects is named as the cause.
-        self._places = sorted(places.values(), key=lambda workers: (suspects.isdisjoint(workers), len(workers)))
-        self.cause = next(worker for worker in self._places[0] if worker in suspects)
-        #: What identifies the step. A program that reports none counts from 0 again after it has resumed.
-        step, since = max((report.step, report.since) for report in reports.values())
-        self.positions = {f"{step}+{since}"} | ({reports[self.cause].place} if step < 0 else set())
+        self.proof = self._find_stopped_ranks() or self._find_mismatched_collectives()
+        self.suspects = self._find_suspects()
 
-    def _prove(self) -> tuple[str, list[Worker]]:
-        if stopped := [worker for worker, report in self._reports.items() if report.stopped]:
-            return "a stopped rank doesn't continue by itself", stopped
+        suspects = set(self.suspects)
+        self._place_groups = self._group_by_place(suspects)
+        #: The suspect that is reported as the root cause.
+        self.cause = next(worker for worker in self._place_groups[0] if worker in suspects)
+
+    def _find_stopped_ranks(self) -> HangProof | None:
+        """Return a proof if a signal such as SIGSTOP has stopped any rank."""
+        stopped_workers = [worker for worker, report in self._reports.items() if report.stopped]
+        if not stopped_workers:
+            return None
+        return HangProof("a stopped rank doesn't continue by itself", stopped_workers)
+
+    def _find_mismatched_collectives(self) -> HangProof | None:
+        """Return a proof if ranks have called different operations at the same sequence number of a process group."""
+        # For each process group and sequence number, collect the workers that have called each operation.
         calls: dict[tuple[str, int], dict[str, list[Worker]]] = defaultdict(lambda: defaultdict(list))
         for worker, report in self._reports.items():
             for collective in report.collectives:
                 if collective.sequence is not None:
                     calls[collective.group, collective.sequence][collective.operation].append(worker)
-        for (_, sequence), operations in calls.items():
-            if len(operations) > 1:
-                fewest = min(map(len, operations.values()))
-                called = " and ".join(f"{name} on {_ranks(workers)}" for name, workers in operations.items())
-                suspects = [worker for workers in operations.values() if len(workers) == fewest for worker in workers]
-                tie = ", and either may be wrong" if len(suspects) > fewest else ""
-                return f"collective {sequence} of their group is {called}{tie}", suspects
-        return "", []
+
+        for (_, sequence), callers in calls.items():
+            if len(callers) > 1:
+                return _explain_mismatch(sequence, callers)
+        return None
+
+    def _find_suspects(self) -> list[Worker]:
+        """Return the workers that may have caused the hang."""
+        if self.proof is not None:
+            return self.proof.suspects
+        # The ranks inside a collective are waiting for the ranks that haven't reached it.
+        late_workers = [worker for worker, report in self._reports.items() if not report.waits]
+        return late_workers or list(self._reports)
+
+    def _group_by_place(self, suspects: set[Worker]) -> list[list[Worker]]:
+        """Group the workers that are at the same place, and put the likeliest cause first.
+
+        The likeliest cause is the smallest group that contains a suspect.
+        """
+        groups: dict[tuple[str, bool], list[Worker]] = defaultdict(list)
+        for worker, report in self._reports.items():
+            groups[report.place, report.waits].append(worker)
+        return sorted(groups.values(), key=lambda workers: (suspects.isdisjoint(workers), len(workers)))
+
+    @property
+    def positions(self) -> set[str]:
+        """Keys for the point in training at which the hang occurred. Two hangs that share a key count as the same."""
+        reported_step, steps_since_report = max((report.step, report.since) for report in self._reports.values())
+        positions = {f"{reported_step}+{steps_since_report}"}
+        if reported_step < 0:
+            # The program reports no step numbers, so the count restarts at 0 in every generation. The place in the code
+            # identifies the hang even then.
+            positions.add(self._reports[self.cause].place)
+        return positions
 
     def describe(self) -> str:
-        """Return where the ranks are, the cause first."""
-        where = []
-        for workers in self._places[:MAX_PLACES]:
+        """Return a line that tells the user where the ranks are, starting with the cause."""
+        parts = []
+        for workers in self._place_groups[:MAX_PLACES]:
             report = self._reports[workers[0]]
-            where.append(f"{_ranks(workers)} {'waiting in' if report.waits else 'in'} {report.place}")
-        where += ["..."] if len(self._places) > MAX_PLACES else []
-        return f"nothing has moved for {self.seconds:.0f} s: {'; '.join(filter(None, [*where, self.proof]))}"
+            relation = "waiting in" if report.waits else "in"
+            parts.append(f"{_format_ranks(workers)} {relation} {report.place}")
+        if len(self._place_groups) > MAX_PLACES:
+            parts.append("...")
+        if self.proof is not None:
+            parts.append(self.proof.explanation)
+        return f"all ranks idle for {self.seconds:.0f} s: {'; '.join(parts)}"
 
     def ending(self, worker: Worker) -> Ending:
-        """Return the ending of one of the suspects."""
+        """Return the `Ending` that records a suspect as hung."""
         return Ending(EndKind.HUNG, message=self.describe(), traceback=self.stacks(), pid=self._reports[worker].pid)
 
     def stacks(self) -> str:
-        """Return the stack of one rank for each place."""
-        reports = [(workers, self._reports[workers[0]]) for workers in self._places]
-        return "\n\n".join(f"{_ranks(workers)}:\n{report.stack or report.place}" for workers, report in reports)
+        """Return a text with one representative stack for each place."""
+        sections = []
+        for workers in self._place_groups:
+            report = self._reports[workers[0]]
+            sections.append(f"{_format_ranks(workers)}:\n{report.stack or report.place}")
+        return "\n\n".join(sections)
 
 
-def _judge(state: CoordinatorState, hang: Hang) -> None:
-    automatic = state.spec.timeouts.hang == "auto"
-    if automatic and not hang.trains:
-        return
-    if automatic and (why := _why_not_ended(state, hang)):
-        idleness = state.generation.plugins.get(Idleness)
-        if not idleness.hang:
-            state.log(f"the run may hang: {hang.describe()}. {why}", Level.WARNING)
-            state.output.add(KeepStacks(generation=state.generation.number, text=hang.stacks()))
-        idleness.hang = hang.describe()
-        return
-    if not hang.proof:
+def _explain_mismatch(sequence: int, callers: dict[str, list[Worker]]) -> HangProof:
+    """Describe a mismatched collective, and blame the minority. `callers` maps each operation to its callers."""
+    minority_size = min(len(workers) for workers in callers.values())
+    suspects = []
+    for workers in callers.values():
+        if len(workers) == minority_size:
+            suspects.extend(workers)
+
+    operations = " and ".join(f"{name} on {_format_ranks(workers)}" for name, workers in callers.items())
+    explanation = f"collective {sequence} of their process group is {operations}"
+    is_tie = len(suspects) > minority_size
+    if is_tie:
+        explanation += ", and either may be wrong"
+    return HangProof(explanation, suspects)
+
+
+def _handle_hang(state: CoordinatorState, hang: Hang) -> None:
+    """Ignore a hang, warn about it, or fail the generation, by the rules at the top of this module."""
+    if state.spec.timeouts.hang == "auto":
+        if hang.may_be_server:
+            return
+        reason = _reason_to_keep_waiting(state, hang)
+        if reason is not None:
+            _warn_once(state, hang, reason)
+            return
+    _fail_generation(state, hang)
+
+
+def _reason_to_keep_waiting(state: CoordinatorState, hang: Hang) -> str | None:
+    """Return a sentence that explains why the ranks are left running, or None if they should be killed."""
+    if state.run.restarts.refusal(promoted_at=state.generation.promoted_at) is not None:
+        return "The ranks keep running, because no restart is left"
+    if hang.proof is not None:
+        return None
+    if hang.positions & state.run.plugins.get(HangHistory).positions:
+        return "The ranks keep running, because the last restart at this step didn't help"
+
+    advice = "To restart sooner, set Timeouts(hang=SECONDS) or --hang-timeout"
+    if hang.timeout is None:
+        return f"The ranks keep running, because the process group's timeout is unknown. {advice}"
+    if hang.seconds < hang.timeout:
+        return f"The ranks will be restarted after the process group's timeout of {hang.timeout:g} s. {advice}"
+    return None
+
+
+def _warn_once(state: CoordinatorState, hang: Hang, reason: str) -> None:
+    """Log a warning and save the stacks if the hang is new. In any case, update its description for the status."""
+    idleness = state.generation.plugins.get(Idleness)
+    if not idleness.hang:
+        state.log(f"possible hang: {hang.describe()}. {reason}", Level.WARNING)
+        state.output.add(KeepStacks(generation=state.generation.number, text=hang.stacks()))
+    idleness.hang = hang.describe()
+
+
+def _fail_generation(state: CoordinatorState, hang: Hang) -> None:
+    """Save the stacks, and treat the hang as a failure of the rank that caused it."""
+    if hang.proof is None:
         state.run.plugins.get(HangHistory).add(hang.positions, state.generation.number)
     state.output.add(KeepStacks(generation=state.generation.number, text=hang.stacks()))
     failures.fail(state, hang.cause, hang.ending(hang.cause), ago=hang.seconds)
-    # No node is blamed for an incident with primary failures on several nodes.
-    if elsewhere := next((worker for worker in hang.suspects if worker.node != hang.cause.node), None):
-        failures.record_late_failure(state, elsewhere.id, hang.ending(elsewhere))
+
+    # If the suspects are spread over several nodes, no single node should be blamed. Recording a second failure on
+    # another node has that effect.
+    remote_suspect = next((worker for worker in hang.suspects if worker.node != hang.cause.node), None)
+    if remote_suspect is not None:
+        failures.record_late_failure(state, remote_suspect.id, hang.ending(remote_suspect))
 
 
-def _why_not_ended(state: CoordinatorState, hang: Hang) -> str:
-    """Return why a hung generation is only reported, or "" if it is to be ended."""
-    if state.run.restarts.refusal(promoted_at=state.generation.promoted_at) is not None:
-        return "It isn't ended, because no restart is left"
-    if hang.proof:
-        return ""
-    if hang.positions & state.run.plugins.get(HangHistory).positions:
-        return "It isn't ended, because the last restart at this step didn't help"
-    advice = "To end hangs sooner, set Timeouts(hang=SECONDS) or --hang-timeout"
-    if hang.timeout is None:
-        return f"It isn't ended, because no timeout of a process group is known. {advice}"
-    if hang.seconds < hang.timeout:
-        return f"It may only be waiting, so it is restarted after its process group's {hang.timeout:g} s. {advice}"
-    return ""
-
-
-def _ranks(workers: list[Worker]) -> str:
+def _format_ranks(workers: list[Worker]) -> str:
     return format_ranks([worker.rank for worker in workers if worker.rank is not None])

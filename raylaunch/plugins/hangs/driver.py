@@ -1,4 +1,4 @@
-"""Writes the stacks of a generation that hangs to a file, before the agents kill its ranks."""
+"""Carries out the `KeepStacks` command in the driver, by writing the stacks of a hung generation to a file."""
 
 from __future__ import annotations
 
@@ -15,36 +15,39 @@ from raylaunch.plugins.hangs.commands import KeepStacks
 
 logger = logging.getLogger("raylaunch")
 
-#: How long writing the ranks' stacks may delay the end of a generation that hangs, in seconds.
-STACKS_SECONDS = 1.0
+#: How long the driver waits for the file before it continues with the next command, in seconds.
+WRITE_TIMEOUT = 1.0
 
 
 class StackWriter:
-    """Writes stacks to the log folder of the current run. If `log_dir` is "", the logs are in Ray's session folder."""
+    """Writes stacks to the current run's log directory. An empty `log_dir` stands for Ray's session directory."""
 
     def __init__(self, log_dir: str) -> None:
         self._log_dir = log_dir
         self._run_id = ""
 
     def begin_run(self, run: RunHandle) -> None:
-        """Use the folder of this run from now on."""
+        """Use the log directory of this run from now on."""
         self._run_id = run.spec.run_id
 
-    def keep(self, command: KeepStacks) -> None:
-        """Write the ranks' merged stacks next to their logs. Wait only briefly: the file system may hang too."""
-        first = rank_folder(self._log_dir or log_root(), self._run_id, command.generation, 0)
-        path = Path(first).with_name("stacks.txt")
+    def write_stacks(self, command: KeepStacks) -> None:
+        """Write the ranks' stacks next to their logs.
+
+        The file system may be hanging too, so a separate thread writes the file, and this method waits only briefly.
+        """
+        rank_0_directory = rank_folder(self._log_dir or log_root(), self._run_id, command.generation, 0)
+        path = Path(rank_0_directory).with_name("stacks.txt")
 
         def write() -> None:
             with contextlib.suppress(OSError):
                 shared_folders.make_log_folder(path.parent.parent)
                 shared_folders.make_folder(path.parent, mode=0o777)
                 shared_folders.write_text(path, command.text)
-                logger.warning("the stacks of the ranks are in %s", path)
+                logger.warning("rank stacks saved to %s", path)
 
         thread = threading.Thread(target=write, name="raylaunch-stacks", daemon=True)
         thread.start()
-        thread.join(STACKS_SECONDS)
+        thread.join(WRITE_TIMEOUT)
 
 
 def hooks() -> DriverHooks:
@@ -54,4 +57,4 @@ def hooks() -> DriverHooks:
 
 def _open_session(driver: Driver) -> SessionHooks:
     writer = StackWriter(driver.config.log_dir)
-    return SessionHooks(run_began=writer.begin_run, commands={KeepStacks: writer.keep})
+    return SessionHooks(run_began=writer.begin_run, commands={KeepStacks: writer.write_stacks})

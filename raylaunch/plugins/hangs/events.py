@@ -1,4 +1,4 @@
-"""The events by which the agents tell the coordinator where idle ranks are."""
+"""The events with which the agents tell the coordinator about idle ranks. They are recorded in the journal."""
 
 from __future__ import annotations
 
@@ -9,56 +9,60 @@ from raylaunch.core.protocol.events import Event
 
 @dataclass(frozen=True)
 class Collective:
-    """A collective that a rank has enqueued, and that isn't complete."""
+    """A collective that a rank has enqueued and that has not completed."""
 
-    #: The same on all ranks of the process group.
+    #: An identifier of the process group, which is the same on all of its ranks.
     group: str
-    #: Its sequence number in that group. None for send and recv, in which not all ranks take part.
+    #: The sequence number within the process group. It is None for send and recv, which involve only some ranks.
     sequence: int | None
+    #: The name of the operation, such as "all_reduce".
     operation: str
 
 
 @dataclass(kw_only=True)
 class RankIdle(Event):
-    """A rank has shown no activity for `seconds`: no step, no collective, no I/O, and an unchanged stack.
+    """A rank has shown no sign of activity for `seconds`. `agent.py` lists these signs.
 
-    It has used no CPU time either, unless it has an incomplete collective. Reported repeatedly.
+    The agent repeats this event for as long as the rank stays idle.
     """
 
     worker: int
     generation: int
     seconds: float
-    #: Its current function or collective, and its line, such as `load (data.py:12)`.
+    #: The rank's current function or collective and its line of code, such as `load (data.py:12)`.
     place: str
-    #: The first incomplete collective of each of its process groups.
+    #: The first incomplete collective in each of the rank's process groups.
     collectives: tuple[Collective, ...] = ()
-    #: The stack of its main thread.
+    #: The stack of the rank's main thread.
     stack: str = ""
-    #: The last step that its program has reported (-1: none), and how many steps it has made since.
+    #: The last step number that the program reported, or -1 if it has reported no step.
     step: int = -1
+    #: The number of optimizer steps that the rank has taken since it reported `step`.
     since: int = 0
-    #: Whether it is known to train. A rank that has made no step may be a server that waits for requests.
+    #: Whether the program is known to train a model. Otherwise it may be a server that is waiting for requests.
     trains: bool = True
-    #: Whether a signal has stopped it, and no debugger is attached.
+    #: Whether a signal has stopped the process while no debugger is attached.
     stopped: bool = False
-    #: The longest timeout of its process groups, in seconds. None: unknown.
+    #: The longest timeout of the rank's process groups in seconds, or None if no timeout is known.
     timeout: float | None = None
-    #: Its pid. For a script, that isn't the worker's.
+    #: The pid of the rank's process. A script runs in a different process than its worker.
     pid: int = 0
 
     @property
     def waits(self) -> bool:
-        """Whether it waits for other ranks."""
+        """Whether the rank is waiting for other ranks in a collective."""
         return bool(self.collectives)
 
 
 @dataclass(kw_only=True)
 class RankAbsent(Event):
-    """A rank was in no collective, and had seen none fail, when its generation ended for a peer's error."""
+    """When a peer failed, this rank was neither inside a collective nor handling the error of a collective.
+
+    The peer may therefore have timed out while waiting for this rank. The fields mean the same as in `RankIdle`.
+    """
 
     worker: int
     generation: int
-    #: As in `RankIdle`.
     place: str
     stack: str = ""
     pid: int = 0

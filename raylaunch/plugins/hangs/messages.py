@@ -1,7 +1,7 @@
-"""Asks a rank where it is: its stacks, and the collectives that it waits for.
+"""Asks a rank for its stacks and its incomplete collectives.
 
-A thread of the rank answers on a Unix socket (`plugins/hangs/rank.py`). It reads the stacks under the GIL. faulthandler
-doesn't, and can crash a process in which another thread runs Python code.
+The agent and `raylaunch stacks` call `inspect_rank` on the rank's node. Connecting to the rank's Unix socket is the
+whole request. The rank's inspector thread (`rank.py`) answers with an `Inspection`, encoded as one line of JSON.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 import socket
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from raylaunch.core.protocol.control_page import inspector_path
@@ -22,60 +22,78 @@ ANSWER_TIMEOUT = 1.0
 
 @dataclass(frozen=True)
 class Inspection:
-    """What a rank is doing."""
+    """A description of a rank's state at one moment."""
 
-    #: Its line in the user's code, such as `load (data.py:12)`, or why that is unknown.
+    #: The rank's line in the user's code, such as `load (data.py:12)`. If the rank didn't answer, this is the likely
+    #: reason, worded to follow "rank 3 is in".
     place: str
-    #: The stack of its main thread, and those of all threads. "": it didn't answer.
+    #: The stack of the main thread. It is empty if the rank didn't answer.
     stack: str = ""
+    #: The stacks of all threads.
     threads: str = ""
-    #: The first incomplete collective of each of its process groups.
+    #: The first incomplete collective in each of the rank's process groups.
     collectives: tuple[Collective, ...] = ()
-    #: The flight recorder's counters. They change when a collective is enqueued or completed. "": it is off.
+    #: A text that changes whenever a collective is enqueued or completes. It is empty if the flight recorder is off.
     counters: str = ""
-    #: The longest timeout of its process groups, in seconds. None: unknown.
+    #: The longest timeout of the rank's process groups in seconds, or None if no timeout is known.
     timeout: float | None = None
-    #: Whether its main thread is in torch.distributed or in a DataLoader.
-    trains: bool = False
-    #: Whether it waits on purpose: in a debugger, or for the storage of a `State`.
-    paused: bool = False
-    #: Whether a signal has stopped it, and no debugger is attached.
+    #: Whether the main thread is inside torch.distributed or a DataLoader.
+    in_training_code: bool = False
+    #: Whether the rank is paused in a debugger, or is waiting for the storage that `State` uses.
+    waits_on_purpose: bool = False
+    #: Whether a signal has stopped the process while no debugger is attached.
     stopped: bool = False
-    #: Whether it is outside of all communication, as far as that is known, and neither failing nor exiting.
+    #: Whether the rank appears to be neither communicating, failing nor exiting. See `RankAbsent`.
     absent: bool = True
 
 
 def inspect_rank(pid: int, exit_record: Path) -> Inspection | None:
-    """Inspect the rank with this pid, whose worker has this exit record. Blocks for at most `ANSWER_TIMEOUT`.
+    """Inspect a rank on this node. The call blocks for at most `ANSWER_TIMEOUT`.
 
-    Returns None if the process has ended, is exiting, or has no inspector, like a program that isn't Python.
+    Args:
+        pid: The pid of the rank's process.
+        exit_record: The path of the worker's exit record, after which the inspector's socket is named.
+
+    Returns:
+        The inspection, or None if the process is exiting, has exited, or has no inspector thread. For example, a
+        program that isn't written in Python has no inspector.
     """
     fields = stat_fields(pid)
-    if fields and fields[STATE] in (b"T", b"t"):
+    is_stopped = bool(fields) and fields[STATE] in (b"T", b"t")
+    if is_stopped:
         if _is_traced(pid):
-            return Inspection("a native debugger", paused=True)
-        return Inspection("a stopped process (SIGSTOP)", stopped=True)
-    path = inspector_path(exit_record)
+            return Inspection(place="a native debugger", waits_on_purpose=True)
+        return Inspection(place="a stopped process (SIGSTOP)", stopped=True)
+
+    socket_path = inspector_path(exit_record)
     try:
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as reply:
             connection.settimeout(ANSWER_TIMEOUT)
-            with short_path(path) as address:
+            with short_path(socket_path) as address:
                 connection.connect(address)
-            found = Inspection(**(answer := json.loads(reply.readline())))
-    except (TimeoutError, BlockingIOError):  # the latter: unanswered requests fill the socket's backlog
-        fields = stat_fields(pid)
-        if not fields or not path.exists():
-            return None
-        if fields[STATE] == b"D":
-            return Inspection("a system call that doesn't return, as when a file system doesn't answer")
-        return Inspection("a C function that holds the GIL")
+            answer = json.loads(reply.readline())
+    except (TimeoutError, BlockingIOError):  # BlockingIOError means that unanswered requests have filled the backlog.
+        return _explain_silence(pid, socket_path)
     except (OSError, ValueError):
         return None
-    return replace(found, collectives=tuple(Collective(**one) for one in answer["collectives"]))
+
+    answer["collectives"] = tuple(Collective(**collective) for collective in answer["collectives"])
+    return Inspection(**answer)
+
+
+def _explain_silence(pid: int, socket_path: Path) -> Inspection | None:
+    """Infer from /proc why a rank's inspector doesn't answer. Return None if the rank is exiting or has exited."""
+    fields = stat_fields(pid)
+    if not fields or not socket_path.exists():
+        return None
+    if fields[STATE] == b"D":  # The process is in an uninterruptible sleep.
+        return Inspection(place="a system call that doesn't return, as when a file system doesn't answer")
+    return Inspection(place="a C function that holds the GIL")
 
 
 def _is_traced(pid: int) -> bool:
+    """Return whether a debugger such as gdb is attached to a process."""
     try:
         return re.search(r"TracerPid:\s+[1-9]", Path(f"/proc/{pid}/status").read_text()) is not None
-    except OSError:  # it has ended
+    except OSError:  # The process has exited.
         return False

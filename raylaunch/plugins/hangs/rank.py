@@ -1,6 +1,10 @@
-"""The thread that tells the node's agent and `raylaunch stacks` where this rank is (`plugins/hangs/messages.py`).
+"""The inspector thread, which runs in every rank and reports the rank's stacks and collectives on request.
 
-It sleeps in `poll` unless it is asked. It then takes the GIL, and briefly the flight recorder's mutex.
+The agent and `raylaunch stacks` send the requests (`messages.py`). Between requests the thread sleeps in `poll`, so it
+doesn't slow down training. To answer, it takes the GIL and, briefly, the mutex of torch's flight recorder.
+
+faulthandler could dump the stacks without a thread. But it reads them without the GIL, which can crash a process in
+which another thread is running Python code.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 from traceback import walk_stack
+from types import FrameType
 from typing import NamedTuple
 
 from raylaunch.core.protocol.control_page import inspector_path
@@ -32,11 +37,11 @@ from raylaunch.core.system.linux import high_descriptor, short_path
 from raylaunch.plugins.hangs.messages import ANSWER_TIMEOUT, Inspection
 from raylaunch.plugins.hangs.rank_flight_recorder import FlightRecorder, longest_timeout
 
-#: Files that aren't the user's own.
-_LIBRARY = re.compile(rf"/(site|dist)-packages/|/lib/python3|^{re.escape(str(Path(__file__).parents[2]))}/|^<")
-#: The modules in which a thread waits for a debugger: pdb and its relatives, Ray's debugger, debugpy and PyCharm.
-_DEBUGGER = re.compile(r"(bdb|pdb|ray\.util\.rpdb)$|.*pydevd")
-_TRAINING = ("torch.distributed.", "torch.utils.data.")
+#: Matches the file names of installed packages, the standard library, raylaunch and generated code.
+_LIBRARY_FILE = re.compile(rf"/(site|dist)-packages/|/lib/python3|^{re.escape(str(Path(__file__).parents[2]))}/|^<")
+#: Matches the modules of debuggers: pdb and its relatives, Ray's debugger, debugpy and PyCharm.
+_DEBUGGER_MODULE = re.compile(r"(bdb|pdb|ray\.util\.rpdb)$|.*pydevd")
+_TRAINING_MODULES = ("torch.distributed.", "torch.utils.data.")
 
 
 class Frame(NamedTuple):
@@ -54,50 +59,61 @@ def hooks() -> RankHooks:
 
 
 def _try_to_start_inspector(exit_record: Path) -> None:
-    with contextlib.suppress(OSError):  # a rank can train without it, on a full disk for example
+    with contextlib.suppress(OSError):  # The disk may be full, for example. The rank can train anyway.
         start_inspector(inspector_path(exit_record))
 
 
 def start_inspector(path: Path) -> None:
-    """Answer requests on a Unix socket at `path`, until the interpreter shuts down. Raises OSError."""
-    with socket.socket(socket.AF_UNIX) as opened, short_path(path) as address:
-        opened.bind(address)
-        opened.listen()
-        listener = socket.socket(fileno=high_descriptor(opened.detach()))
-    inspecting = threading.Lock()
-    atexit.register(_stop, path, os.getpid(), inspecting)
-    # The thread inherits this mask, so it never takes a signal that the program waits for.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    """Start the inspector thread on a Unix socket at `path`. Raise OSError if the socket can't be created."""
+    with socket.socket(socket.AF_UNIX) as sock, short_path(path) as address:
+        sock.bind(address)
+        sock.listen()
+        listener = socket.socket(fileno=high_descriptor(sock.detach()))
+    inspection_lock = threading.Lock()
+    atexit.register(_stop, path, os.getpid(), inspection_lock)
+
+    # The new thread inherits the blocked signals, so it never receives a signal that the program is waiting for.
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
-        _thread.start_new_thread(_serve, (listener, inspecting))  # not a `Thread`: programs may join all of those
+        # A `threading.Thread` would block programs that join every thread in `threading.enumerate()`.
+        _thread.start_new_thread(_serve, (listener, inspection_lock))
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def _stop(path: Path, pid: int, inspecting: threading.Lock) -> None:
-    """Stop answering before Python shuts down, which aborts the process if this thread is inside torch's C++.
+def _stop(path: Path, pid: int, inspection_lock: threading.Lock) -> None:
+    """Stop answering requests before the interpreter shuts down.
 
-    Without the socket's file, clients know that the rank is exiting, and doesn't hold the GIL.
+    The shutdown would abort the process if the inspector thread were inside torch's C++ code, so this function takes
+    the lock and never releases it. Removing the socket file tells clients that the rank is exiting rather than stuck.
     """
-    if os.getpid() == pid:
+    if os.getpid() == pid:  # Forked children inherit this exit handler.
         with contextlib.suppress(OSError):
             path.unlink()
-        inspecting.acquire(timeout=ANSWER_TIMEOUT)
+        inspection_lock.acquire(timeout=ANSWER_TIMEOUT)
 
 
-def _serve(listener: socket.socket, inspecting: threading.Lock) -> None:
-    recorder, inode = FlightRecorder(), _inode(listener)
-    # Linux reserves the lowest free descriptor while `accept` waits. The program may close all, and reuse the numbers.
-    while _is_readable(listener, None) and _inode(listener) == inode:
+def _serve(listener: socket.socket, inspection_lock: threading.Lock) -> None:
+    """Answer requests until the program closes the listener's file descriptor."""
+    recorder = FlightRecorder()
+    inode = _inode(listener)
+
+    # Wait in `poll`, because a blocked `accept` would reserve the lowest free descriptor. The program may also close
+    # all descriptors and reuse their numbers, so check that the descriptor still refers to the listener.
+    while _is_readable(listener, timeout_ms=None) and _inode(listener) == inode:
         try:
             connection, _ = listener.accept()
-        except OSError:  # no descriptor is left
+        except OSError:  # The process has run out of file descriptors.
             time.sleep(ANSWER_TIMEOUT)
             continue
-        with connection, inspecting, contextlib.suppress(Exception):  # the client gets no answer then
+        # After an error, the client sees the connection close without an answer.
+        with connection, inspection_lock, contextlib.suppress(Exception):
             connection.settimeout(ANSWER_TIMEOUT)
-            if not _is_readable(connection, 0):  # otherwise the client has given up meanwhile
-                connection.sendall(f"{json.dumps(asdict(_inspect(recorder)))}\n".encode(), socket.MSG_NOSIGNAL)
+            # Clients send no data, so a connection becomes readable only when the client closes it.
+            client_has_left = _is_readable(connection, timeout_ms=0)
+            if not client_has_left:
+                answer = json.dumps(asdict(_inspect(recorder)))
+                connection.sendall(f"{answer}\n".encode(), socket.MSG_NOSIGNAL)
     listener.detach()
 
 
@@ -108,69 +124,104 @@ def _inode(listener: socket.socket) -> int | None:
         return None
 
 
-def _is_readable(opened: socket.socket, milliseconds: int | None) -> bool:
+def _is_readable(sock: socket.socket, timeout_ms: int | None) -> bool:
     poll = select.poll()
-    poll.register(opened, select.POLLIN)
-    return bool(poll.poll(milliseconds))
+    poll.register(sock, select.POLLIN)
+    return bool(poll.poll(timeout_ms))
 
 
 def _inspect(recorder: FlightRecorder) -> Inspection:
-    record, main = recorder.read(), threading.main_thread().ident or 0
-    with _no_collection():
-        stacks = {
-            thread: [
-                Frame(one.f_code.co_filename, line or 0, one.f_code.co_name, str(one.f_globals.get("__name__")))
-                for one, line in walk_stack(frame)
-            ]
-            for thread, frame in sys._current_frames().items()  # noqa: SLF001 - documented
-        }
-        handled = sys._current_exceptions().get(main)  # noqa: SLF001 - documented
+    """Describe the current state of this process."""
+    record = recorder.read()
+    main_thread_id = threading.main_thread().ident or 0
+    with _gc_paused():
+        # Both functions of `sys` are documented, despite their underscores.
+        stacks = {thread_id: _copy_stack(frame) for thread_id, frame in sys._current_frames().items()}  # noqa: SLF001
+        exc_info = sys._current_exceptions().get(main_thread_id)  # noqa: SLF001
     del stacks[_thread.get_ident()]
-    error = handled[1] if isinstance(handled, tuple) else handled  # a tuple of three before Python 3.12
-    frames = stacks.pop(main, [])
-    names = {thread.ident: thread.name for thread in threading.enumerate()}
-    stack = _format("MainThread", frames)
-    others = [_format(names.get(thread, f"{thread:#x}"), some) for thread, some in stacks.items()]
-    waiting = wait_until.__module__, wait_until.__name__
-    # The recorder misses gloo's send and recv, and takes a collective that has failed for complete (torch 2.13).
-    communicates = any(frame.module == "torch.distributed.distributed_c10d" for frame in frames[:1])
-    failed = not threading.main_thread().is_alive() or any(
-        one is not None and is_collateral(one) for one in (error, getattr(sys, "last_value", None))
-    )
+    # Before Python 3.12, the value is a tuple of the type, the exception and the traceback.
+    current_error = exc_info[1] if isinstance(exc_info, tuple) else exc_info
+
+    main_frames = stacks.pop(main_thread_id, [])
+    main_stack = _format_stack("MainThread", main_frames)
+    thread_names = {thread.ident: thread.name for thread in threading.enumerate()}
+    all_stacks = [main_stack]
+    for thread_id, frames in stacks.items():
+        name = thread_names.get(thread_id, f"{thread_id:#x}")
+        all_stacks.append(_format_stack(name, frames))
+
+    # The flight recorder misses gloo's send and recv, and records a failed collective as complete (torch 2.13).
+    # The stack and the current exception fill these gaps.
+    is_in_c10d = bool(main_frames) and main_frames[0].module == "torch.distributed.distributed_c10d"
+    is_communicating = bool(record.collectives) or is_in_c10d
+    is_exiting = not threading.main_thread().is_alive() or _has_collateral_error(current_error)
+    recorder_is_on = bool(record.counters)
+
+    operation = record.collectives[0].operation if record.collectives else None
     return Inspection(
-        place=place_of(frames, record.collectives[0].operation if record.collectives else ""),
-        stack=stack,
-        threads="\n\n".join([stack, *others]),
+        place=describe_place(main_frames, operation),
+        stack=main_stack,
+        threads="\n\n".join(all_stacks),
         collectives=record.collectives,
         counters=record.counters,
         timeout=longest_timeout(),
-        trains=any(frame.module.startswith(_TRAINING) for frame in frames),
-        paused=any(_DEBUGGER.match(one.module) or (one.module, one.function) == waiting for one in frames),
-        absent=bool(record.counters) and not (record.collectives or communicates or failed),
+        in_training_code=any(frame.module.startswith(_TRAINING_MODULES) for frame in main_frames),
+        waits_on_purpose=any(_waits_on_purpose(frame) for frame in main_frames),
+        absent=recorder_is_on and not is_communicating and not is_exiting,
     )
 
 
+def _copy_stack(innermost_frame: FrameType) -> list[Frame]:
+    """Return the frames of a thread's stack, from the innermost to the outermost."""
+    return [
+        Frame(
+            file=frame.f_code.co_filename,
+            line=line or 0,
+            function=frame.f_code.co_name,
+            module=str(frame.f_globals.get("__name__")),
+        )
+        for frame, line in walk_stack(innermost_frame)
+    ]
+
+
+def _has_collateral_error(current_error: BaseException | None) -> bool:
+    """Return whether a peer's failure caused the current exception or the last uncaught exception."""
+    uncaught_error = getattr(sys, "last_value", None)
+    return any(error is not None and is_collateral(error) for error in (current_error, uncaught_error))
+
+
+def _waits_on_purpose(frame: Frame) -> bool:
+    """Return whether a frame belongs to a debugger or to `wait_until`."""
+    if _DEBUGGER_MODULE.match(frame.module):
+        return True
+    return frame.module == wait_until.__module__ and frame.function == wait_until.__name__
+
+
 @contextlib.contextmanager
-def _no_collection() -> Iterator[None]:
-    """Pause the garbage collector where it can deadlock `sys._current_frames` (CPython's issue 106883)."""
-    paused = (3, 11) <= sys.version_info < (3, 11, 9) and gc.isenabled()
-    if paused:
+def _gc_paused() -> Iterator[None]:
+    """Pause the garbage collector on versions where it can deadlock `sys._current_frames` (CPython issue 106883)."""
+    must_pause = (3, 11) <= sys.version_info < (3, 11, 9) and gc.isenabled()
+    if must_pause:
         gc.disable()
     try:
         yield
     finally:
-        if paused:
+        if must_pause:
             gc.enable()
 
 
-def _format(thread: str, frames: list[Frame]) -> str:
+def _format_stack(thread: str, frames: list[Frame]) -> str:
     lines = [f'  File "{frame.file}", line {frame.line} in {frame.function}' for frame in frames]
     return "\n".join([f"Thread {thread} (most recent call first):", *lines])
 
 
-def place_of(frames: list[Frame], operation: str) -> str:
-    """Return the innermost line of the user's code, after its function or the collective that the rank waits for."""
+def describe_place(frames: list[Frame], operation: str | None) -> str:
+    """Summarize a stack by its innermost line in the user's code, such as `train (train.py:40)`.
+
+    If the rank is waiting in a collective, the name of that `operation` replaces the name of the function.
+    """
     if not frames:
         return "the end of the program"
-    frame = next((one for one in frames if not _LIBRARY.search(one.file)), frames[0])
+    user_frames = (frame for frame in frames if not _LIBRARY_FILE.search(frame.file))
+    frame = next(user_frames, frames[0])
     return f"{operation or frame.function} ({os.path.basename(frame.file)}:{frame.line})"

@@ -1,6 +1,11 @@
-"""Reads from torch's flight recorder which collectives this rank waits for.
+"""Finds a rank's incomplete collectives in torch's flight recorder. The inspector thread calls this module.
 
-A rank with an incomplete collective waits for its peers, whether it sleeps in gloo or spins for its GPU.
+A rank with an incomplete collective is waiting for its peers. The stack alone doesn't show this, because NCCL's
+collectives are asynchronous: the rank blocks later, on whichever line next waits for the GPU.
+
+The flight recorder offers two kinds of data. Its *counters* are the numbers of the last enqueued and the last completed
+collective of each process group, and are cheap to read. Its *entries* describe each recent collective, and are
+expensive to read. This module reads the entries only while the counters stand still, so training isn't slowed down.
 """
 
 from __future__ import annotations
@@ -16,85 +21,98 @@ from raylaunch import torch_private
 from raylaunch.core.rank.step_loop import AGREEMENT_GROUP
 from raylaunch.plugins.hangs.events import Collective
 
-#: A collective counts as incomplete if it stays so for this many seconds. NCCL's watchdog polls every 0.1 s.
+#: How long the counters must stand still before a collective counts as incomplete. NCCL's watchdog polls every 0.1 s.
 SETTLE_SECONDS = 0.15
 
 
 @dataclass(frozen=True)
-class Record:
-    """See `Inspection` for the fields."""
+class FlightRecord:
+    """The state of the flight recorder. The fields mean the same as in `Inspection`."""
 
     counters: str = ""
     collectives: tuple[Collective, ...] = ()
 
 
 class FlightRecorder:
-    """Reads the recorder's entries only while its counters stand still, so that a rank that trains pays nothing."""
+    """Reads torch's flight recorder, and caches the result until the counters change."""
 
     def __init__(self) -> None:
         self._counters = ""
-        #: The record for these counters, once the entries have been read.
-        self._record: Record | None = None
+        #: The record that belongs to `_counters`, or None if the entries haven't been read yet.
+        self._record: FlightRecord | None = None
 
-    def read(self) -> Record:
-        """Return the recorder's state. It is empty if the recorder is off, or torch's private API has changed."""
+    def read(self) -> FlightRecord:
+        """Return the recorder's state. The record is empty if the recorder is off or its private API has changed."""
         try:
             return self._read()
         except Exception:
-            return Record()
+            return FlightRecord()
 
-    def _read(self) -> Record:
+    def _read(self) -> FlightRecord:
         dumps = torch_private.dump_flight_recorders(entries=False)
-        if (counters := _counters(dumps)) != self._counters:
-            self._counters, self._record = counters, None
-            if not any(_is_behind(status) for dump in dumps for status in dump["pg_status"].values()):
-                return Record(counters)
+        counters = _encode_counters(dumps)
+        if counters != self._counters:
+            self._counters = counters
+            self._record = None
+            group_statuses = (status for dump in dumps for status in dump["pg_status"].values())
+            if not any(_has_pending_work(status) for status in group_statuses):
+                return FlightRecord(counters)
+
             time.sleep(SETTLE_SECONDS)
-            if _counters(torch_private.dump_flight_recorders(entries=False)) != counters:
-                return Record(counters)
+            later_counters = _encode_counters(torch_private.dump_flight_recorders(entries=False))
+            if later_counters != counters:
+                return FlightRecord(counters)
+
         if self._record is None:
-            self._record = _record_of(torch_private.dump_flight_recorders(entries=True))
+            self._record = _parse_dumps(torch_private.dump_flight_recorders(entries=True))
         return self._record
 
 
 def longest_timeout() -> float | None:
-    """Return the longest timeout of the program's process groups, in seconds, or None if there is none."""
-    return max((seconds for name, seconds in torch_private.group_timeouts() if name != AGREEMENT_GROUP), default=None)
+    """Return the longest timeout of the program's own process groups in seconds, or None if it has no group."""
+    timeouts = [seconds for name, seconds in torch_private.group_timeouts() if name != AGREEMENT_GROUP]
+    return max(timeouts, default=None)
 
 
-def _record_of(dumps: list[dict[str, Any]]) -> Record:
-    """Return the record of dumps with entries. The program's own collectives precede that of `between_steps`."""
-    first: dict[str, Collective] = {}
+def _parse_dumps(dumps: list[dict[str, Any]]) -> FlightRecord:
+    """Return a record with the first incomplete collective of each process group."""
+    first_by_group: dict[str, Collective] = {}
     for dump in dumps:
-        for collective in _incomplete(dump):
-            first.setdefault(collective.group, collective)
-    collectives = sorted(first.values(), key=lambda one: one.operation == AGREEMENT_GROUP)
-    return Record(_counters(dumps), tuple(collectives))
+        for collective in _incomplete_collectives(dump):
+            first_by_group.setdefault(collective.group, collective)
+    # Messages name the first collective, so raylaunch's own collective in `Context.between_steps` goes last.
+    collectives = sorted(first_by_group.values(), key=lambda collective: collective.operation == AGREEMENT_GROUP)
+    return FlightRecord(_encode_counters(dumps), tuple(collectives))
 
 
-def _incomplete(dump: dict[str, Any]) -> Iterator[Collective]:
+def _incomplete_collectives(dump: dict[str, Any]) -> Iterator[Collective]:
     for entry in dump.get("entries", ()):
-        # torch 2.16 never retires a collective that has failed, even if the program goes on.
-        if entry["retired"] or not _is_behind(dump["pg_status"][str(entry["pg_id"])]):
+        if entry["retired"]:
             continue
-        name, (backend, _, operation) = entry["process_group"][0], entry["profiling_name"].partition(":")
-        # Groups that were split from one parent may share a name.
-        ranks = zlib.crc32(dump["pg_config"].get(name, {}).get("ranks", "").encode())
-        paired = entry["is_p2p"] or "coalesced" in operation  # as in `batch_isend_irecv`
+        # torch 2.16 never retires a failed collective, even if the program continues, so check the counters too.
+        group_status = dump["pg_status"][str(entry["pg_id"])]
+        if not _has_pending_work(group_status):
+            continue
+
+        group_name = entry["process_group"][0]
+        group_description = entry["process_group"][1]
+        # Process groups that were split from the same parent may share a name. Their ranks tell them apart.
+        ranks = dump["pg_config"].get(group_name, {}).get("ranks", "")
+        ranks_checksum = zlib.crc32(ranks.encode())
+
+        backend, _, operation = entry["profiling_name"].partition(":")
+        # `batch_isend_irecv` is recorded as a coalesced operation.
+        is_point_to_point = entry["is_p2p"] or "coalesced" in operation
         yield Collective(
-            f"{backend} {name} {ranks:x}",
-            None if paired else entry["collective_seq_id"],
-            AGREEMENT_GROUP if _is_agreement(entry) else operation,
+            group=f"{backend} {group_name} {ranks_checksum:x}",
+            sequence=None if is_point_to_point else entry["collective_seq_id"],
+            operation=AGREEMENT_GROUP if group_description == AGREEMENT_GROUP else operation,
         )
 
 
-def _is_agreement(entry: dict[str, Any]) -> bool:
-    return bool(entry["process_group"][1] == AGREEMENT_GROUP)
+def _has_pending_work(group_status: dict[str, str]) -> bool:
+    return group_status["last_enqueued_collective"] != group_status["last_completed_collective"]
 
 
-def _is_behind(status: dict[str, str]) -> bool:
-    return status["last_enqueued_collective"] != status["last_completed_collective"]
-
-
-def _counters(dumps: list[dict[str, Any]]) -> str:
+def _encode_counters(dumps: list[dict[str, Any]]) -> str:
     return json.dumps([dump["pg_status"] for dump in dumps]) if dumps else ""

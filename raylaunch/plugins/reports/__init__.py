@@ -1,16 +1,19 @@
-"""Carries the metrics of `Context.report` to `on_report`, `raylaunch status` and `raylaunch report` (ADR 33).
+"""Delivers the metrics of `Context.report` to `on_report`, `raylaunch status` and the HTML report (ADR 33).
 
-Reports are too frequent for the journal, so they aren't events, and the coordinator never sees them.
+Every rank may report in every step. That is too frequent for the journal, so reports are not events, and the
+coordinator never sees them. A report takes this path instead:
 
-    rank_metrics.py    converts metrics to JSON, and appends them to the node's file
+1. The rank appends the report, as one line of JSON, to a file that all ranks of the node share. The rank doesn't wait
+   for the agent, and the line survives if the rank crashes.
+2. The node's agent reads the new lines, and sends them to the driver over the link that also carries its events.
+3. The driver passes each report to the user's `on_report` callback, and adds it to a summary for the HTML report.
+
+Reporting never waits for a slow consumer. Every queue on this path is bounded, and drops its oldest reports when full.
+
+    rank_metrics.py    converts metrics to JSON, and appends them to the node's report file
     agent.py           reads that file, and sends the lines to the driver
-    driver.py          calls `on_report` in the caller's thread
-    driver_curves.py   keeps a summary of the metrics in a file beside the journal
-    curves.py          the format of that summary, which `raylaunch report` reads
-    messages.py        the format of a report
-
-Channels:
-
-- The node's file of reports connects the ranks with the agent. Appending doesn't wait for the agent, and the file
-  outlives a rank. The agent sends the lines together with its events.
+    driver.py          calls `on_report` in the thread that waits for the run
+    driver_curves.py   maintains the summary in a file next to the journal
+    curves.py          defines the summary and its file format
+    messages.py        defines the format of a report, and the bounded queue
 """

@@ -1,4 +1,4 @@
-"""A summary of bounded size of the metrics from `Context.report`, and its file beside the journal (ADR 33).
+"""Summarizes the metrics from `Context.report` in a bounded amount of memory and disk space (ADR 33).
 
 The driver adds each report to the summary (`driver_curves.py`), and `raylaunch report` draws the summary
 (`cli/charts.py`). Each numeric metric has a curve. A *position* on a curve is the report's step. If the report has no
@@ -31,7 +31,10 @@ MAX_TEXT_LENGTH = 120
 
 @dataclass
 class Point:
-    """The values at the positions from `first` to `last`. `mean`, `low` and `high` describe the finite values."""
+    """Statistics of the values that were reported at the positions from `first` to `last`, inclusive.
+
+    `finite` and `non_finite` count the values. `mean`, `low` and `high` describe only the finite values.
+    """
 
     first: int
     last: int
@@ -42,25 +45,25 @@ class Point:
     high: float = 0.0
 
     @classmethod
-    def of(cls, position: int, value: float) -> Point:
+    def from_value(cls, position: int, value: float) -> Point:
         """Return the point of a single value."""
         if not math.isfinite(value):
             return cls(first=position, last=position, non_finite=1)
         return cls(first=position, last=position, finite=1, mean=value, low=value, high=value)
 
-    def merge(self, other: Point) -> None:
+    def merge(self, point: Point) -> None:
         """Add the values of another point."""
-        self.first = min(self.first, other.first)
-        self.last = max(self.last, other.last)
-        self.non_finite += other.non_finite
-        if not other.finite:
+        self.first = min(self.first, point.first)
+        self.last = max(self.last, point.last)
+        self.non_finite += point.non_finite
+        if not point.finite:
             return
-        self.low = min(self.low, other.low) if self.finite else other.low
-        self.high = max(self.high, other.high) if self.finite else other.high
-        self.finite += other.finite
-        weight = other.finite / self.finite
-        # A sum of the values could overflow. The limits keep rounding errors out of a constant metric.
-        mean = self.mean * (1 - weight) + other.mean * weight
+        self.low = min(self.low, point.low) if self.finite else point.low
+        self.high = max(self.high, point.high) if self.finite else point.high
+        self.finite += point.finite
+        weight = point.finite / self.finite
+        # Use a weighted mean, because a sum could overflow. Clamping keeps rounding errors out of a constant metric.
+        mean = self.mean * (1 - weight) + point.mean * weight
         self.mean = min(max(mean, self.low), self.high)
 
 
@@ -77,26 +80,26 @@ class Curve:
         #: The values at the last position of the newest generation.
         self.latest = Point(first=-1, last=-1)
         self._latest_generation = -1
-        #: For reports without a step: the position at which the newest generation began, and each rank's next position.
+        # Reports without a step are numbered for each rank. In the newest generation, the numbers start here.
         self._first_position = 0
         self._next_positions: dict[int, int] = {}
 
     def add(self, report: Report, value: float) -> None:
         """Add this metric's value in a report."""
-        position = self._count(report) if report.step is None else report.step
+        position = self._assign_position(report) if report.step is None else report.step
 
         if (report.generation, position) > (self._latest_generation, self.latest.last):
             self._latest_generation = report.generation
-            self.latest = Point.of(position, value)
+            self.latest = Point.from_value(position, value)
         elif (report.generation, position) == (self._latest_generation, self.latest.last):
-            self.latest.merge(Point.of(position, value))
+            self.latest.merge(Point.from_value(position, value))
 
         segment = self.segments.setdefault(report.generation, {})
-        if self._insert(segment, Point.of(position, value)):
+        if self._insert(segment, Point.from_value(position, value)):
             self._shrink()
 
-    def _count(self, report: Report) -> int:
-        """Return the position of a report without a step. A new generation continues after the previous one."""
+    def _assign_position(self, report: Report) -> int:
+        """Assign the next position to a report without a step. The numbering continues across generations."""
         if report.generation > self._latest_generation:
             self._first_position = self.latest.last + 1
             self._next_positions.clear()
@@ -118,7 +121,7 @@ class Curve:
     def _shrink(self) -> None:
         """Merge segments and points until the curve is within its limits."""
         if len(self.segments) > MAX_SEGMENTS:
-            # The oldest segment joins its successor, without the steps that the successor has repeated.
+            # Merge the oldest segment into the next segment, except for the steps that were repeated there.
             oldest = self.segments.pop(min(self.segments))
             successor = self.segments[min(self.segments)]
             resumed_at = min(point.first for point in successor.values())
@@ -149,7 +152,7 @@ class RunMetrics:
 
 
 class Summary:
-    """The metrics of the runs in one journal. The oldest runs of a launcher are removed to make room for new ones."""
+    """The metrics of all runs in one journal. When the summary is full, the oldest runs are evicted."""
 
     def __init__(self) -> None:
         self.runs: dict[str, RunMetrics] = {}
@@ -157,19 +160,20 @@ class Summary:
     def add(self, run_id: str, report: Report) -> None:
         """Add the metrics of a report."""
         run = self.runs.setdefault(run_id, RunMetrics())
-        for name, value in _flattened(report.metrics):
+        for name, value in _flatten(report.metrics):
             if len(name) > MAX_NAME_LENGTH:
                 run.lacks_metrics = True
             elif isinstance(value, (int, float)):
                 self._add_number(run, name, report, float(value))
             elif name in run.texts or len(run.texts) < MAX_TEXTS:
-                run.texts[name] = _shortened(value)
+                run.texts[name] = _shorten(value)
             else:
                 run.lacks_metrics = True
         if len(self.runs) > MAX_CURVES:
             self._remove_oldest_run()
 
     def _add_number(self, run: RunMetrics, name: str, report: Report, value: float) -> None:
+        """Add a value to its curve. If a new curve doesn't fit, evict older runs, or else leave the metric out."""
         has_steps = report.step is not None
         if (name, has_steps) not in run.curves:
             while self._is_full() and next(iter(self.runs.values())) is not run:
@@ -187,22 +191,22 @@ class Summary:
         del self.runs[next(iter(self.runs))]
 
 
-def _flattened(metrics: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield the names and values of metrics, except None. `{"train": {"loss": 1}}` has the name "train/loss"."""
+def _flatten(metrics: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the names and values of metrics, except None. Nested keys are joined, as in "train/loss"."""
     for key, value in metrics.items():
         name = prefix + key
         if isinstance(value, dict) and len(name) <= MAX_NAME_LENGTH:
-            yield from _flattened(value, f"{name}/")
+            yield from _flatten(value, f"{name}/")
         elif value is not None:
             yield name, value
 
 
-def _shortened(value: str | list[Any]) -> str:
+def _shorten(value: str | list[Any]) -> str:
     text = value if isinstance(value, str) else json.dumps(value[:MAX_TEXT_LENGTH])
     return text if len(text) <= MAX_TEXT_LENGTH else f"{text[: MAX_TEXT_LENGTH - 1]}…"
 
 
-# -- the file --------------------------------------------------------------------------------------------------------
+# -- file format -----------------------------------------------------------------------------------------------------
 
 
 def summary_path(journal: str) -> str:
@@ -212,10 +216,10 @@ def summary_path(journal: str) -> str:
 
 def encode_summary(summary: Summary, journal_time: float) -> bytes:
     """Return the contents of a summary's file. `journal_time` is the time in the header of its journal."""
-    runs = {
-        run_id: {**vars(run), "curves": [_encode_curve(curve) for curve in run.curves.values()]}
-        for run_id, run in summary.runs.items()
-    }
+    runs = {}
+    for run_id, run in summary.runs.items():
+        curves = [_encode_curve(curve) for curve in run.curves.values()]
+        runs[run_id] = {**vars(run), "curves": curves}
     text = json.dumps({"journal_time": journal_time, "runs": runs}, separators=(",", ":"), ensure_ascii=False)
     return text.encode(errors="replace")  # A string from a rank may contain lone surrogates.
 

@@ -1,4 +1,9 @@
-"""Passes a run's reports from the driver loop to `on_report`, which runs in the caller's thread."""
+"""Passes a run's reports to the user's `on_report` callback. This module runs in the driver.
+
+Two threads are involved. The driver's event loop receives batches from the agents, and queues them. The user's thread,
+which is waiting for the run to finish, takes reports from the queue and calls `on_report`. A slow callback therefore
+never delays the handling of a failure.
+"""
 
 from __future__ import annotations
 
@@ -20,86 +25,94 @@ from raylaunch.result import Report
 
 logger = logging.getLogger("raylaunch")
 
-#: Poll interval of the caller's thread, in seconds. Python delivers asynchronous exceptions only between two waits.
+#: How often the user's thread wakes up, in seconds. Python can't deliver an asynchronous exception during a wait.
 POLL_INTERVAL = 0.05
 
 
 class ReportQueue:
-    """The reports of one run that wait for its callback. Without a callback, none are kept."""
+    """Holds the reports of one run until they are passed to its callback. Without a callback, it discards them."""
 
     def __init__(self, run_id: str, callback: Callable[[Report], object] | None) -> None:
         self._run_id = run_id
-        self._prefix = _prefix_of(run_id)
+        self._prefix = _line_prefix(run_id)
         self._callback = callback
         self._backlog = Backlog()
         self._lock = threading.Lock()
-        self._warned = False
+        self._has_warned = False
 
     def put(self, batch: ReportBatch) -> None:
-        """Add the run's reports. Called by the driver loop; never waits."""
-        lines = [line for line in batch.lines if line.startswith(self._prefix)]  # not of a launcher's previous run
-        if self._callback is not None:
-            with self._lock:
-                dropped = self._backlog.extend(lines) or batch.dropped
-            if dropped and not self._warned:
-                self._warned = True
-                logger.warning(
-                    "run %s: more than %s reports (or %d MiB) wait for on_report, so the oldest are dropped. Report"
-                    " less often, or make on_report faster",
-                    self._run_id,
-                    f"{MAX_WAITING:,}",
-                    MAX_WAITING_BYTES >> 20,
-                )
-
-    def deliver_until(self, future: Future[Any]) -> None:
-        """Call the callback with each report, until the future is done and none is left. Raises what it raises."""
+        """Queue the reports of this run from a batch. The driver's loop calls this method, which never blocks."""
         if self._callback is None:
             return
-        ended = threading.Event()
-        future.add_done_callback(lambda _: ended.set())
+        # The batch may still contain reports from the previous run of the same `Launcher`.
+        lines = [line for line in batch.lines if line.startswith(self._prefix)]
+        with self._lock:
+            has_overflowed = self._backlog.extend(lines)
+
+        if (has_overflowed or batch.dropped) and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "run %s: more than %s reports (or %d MiB) are waiting for on_report, so the oldest are dropped. Report"
+                " less often, or make on_report faster",
+                self._run_id,
+                f"{MAX_WAITING:,}",
+                MAX_WAITING_BYTES >> 20,
+            )
+
+    def deliver_until(self, future: Future[Any]) -> None:
+        """Pass each report to the callback, until the future is done and the queue is empty.
+
+        An exception from the callback propagates to the caller.
+        """
+        if self._callback is None:
+            return
+        run_done = threading.Event()
+        future.add_done_callback(lambda _: run_done.set())
         try:
-            while not ended.is_set() or self._backlog:  # in this order: the last reports come before the end
+            # The order of the checks matters: once the run is done, its last reports are already in the backlog.
+            while not run_done.is_set() or self._backlog:
                 raise_if_cancelled()
                 if not self._backlog:
-                    ended.wait(POLL_INTERVAL)
+                    run_done.wait(POLL_INTERVAL)
                     continue
                 with self._lock:
                     line = self._backlog.pop()
-                if (report := _decode(line)) is not None:
+                report = _decode(line)
+                if report is not None:
                     self._callback(report)
         finally:
-            self._callback = None  # the ranks may go on reporting while the run is stopped
+            self._callback = None  # Discard any reports that arrive while the run is stopping.
 
 
 def last_report(run_id: str, batch: ReportBatch) -> Report | None:
     """Return the last report of a run in a batch, for the run's status."""
-    prefix = _prefix_of(run_id)
+    prefix = _line_prefix(run_id)
     for line in reversed(batch.lines):
         if line.startswith(prefix):
-            return _decode(line, constant=str)  # Strict JSON has no NaN.
+            return _decode(line, parse_constant=str)  # The status is strict JSON, so NaN must become a string.
     return None
 
 
-def _prefix_of(run_id: str) -> bytes:
+def _line_prefix(run_id: str) -> bytes:
     """Return the bytes with which each report of a run begins."""
     return f"[{json.dumps(run_id)},".encode()
 
 
-def _decode(line: bytes, constant: Callable[[str], Any] = float) -> Report | None:
-    """Return a line's report, or None if its write was cut short. `constant` converts NaN and the infinities."""
+def _decode(line: bytes, parse_constant: Callable[[str], Any] = float) -> Report | None:
+    """Parse a report, or return None if the line is truncated. `parse_constant` is passed to `json.loads`."""
     with contextlib.suppress(ValueError):
-        _, rank, generation, step, metrics = json.loads(line, parse_constant=constant)
-        return Report(metrics, rank, generation, step)
+        _, rank, generation, step, metrics = json.loads(line, parse_constant=parse_constant)
+        return Report(metrics=metrics, rank=rank, generation=generation, step=step)
     return None
 
 
-class SessionReports:
-    """Passes the agents' reports to the curves, and to the queue of the current run."""
+class ReportDispatcher:
+    """Passes the agents' reports to the `CurveRecorder` and to the queue of the current run."""
 
     def __init__(self, curves: CurveRecorder) -> None:
         self._curves = curves
         self._queues: weakref.WeakKeyDictionary[RunHandle, ReportQueue] = weakref.WeakKeyDictionary()
-        self._current: ReportQueue | None = None
+        self._current_queue: ReportQueue | None = None
 
     def add_run(self, run: RunHandle, arguments: PluginArguments) -> None:
         """Create the queue of a run."""
@@ -111,17 +124,17 @@ class SessionReports:
 
     def begin_run(self, run: RunHandle) -> None:
         """Queue reports for this run from now on."""
-        self._current = self._queues[run]
+        self._current_queue = self._queues[run]
 
     def end_run(self, _: Finish) -> None:
         """Queue no further reports for the current run."""
-        self._current = None
+        self._current_queue = None
 
     def put(self, batch: ReportBatch) -> None:
-        """Add an agent's reports."""
+        """Distribute a batch of reports from an agent."""
         self._curves.put(batch)
-        if self._current is not None:
-            self._current.put(batch)
+        if self._current_queue is not None:
+            self._current_queue.put(batch)
 
 
 def hooks() -> DriverHooks:
@@ -131,13 +144,13 @@ def hooks() -> DriverHooks:
 
 def _open_session(driver: Driver) -> SessionHooks:
     curves = CurveRecorder(driver.journal.path, driver.journal.header)
-    reports = SessionReports(curves)
+    reports = ReportDispatcher(curves)
     return SessionHooks(
         run_requested=reports.add_run,
         while_waiting=reports.deliver,
         run_began=reports.begin_run,
         messages={ReportBatch: reports.put},
         run_ended=reports.end_run,
-        before_result=curves.flush,  # A notebook shows the report with the result.
+        before_result=curves.flush,  # A notebook displays the result as an HTML report, which needs the curves.
         close=curves.close,
     )

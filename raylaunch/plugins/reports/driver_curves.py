@@ -1,4 +1,7 @@
-"""Keeps the summary of a run's metrics in a file beside the journal, for `raylaunch report`."""
+"""Maintains the summary of a run's metrics (`curves.py`) in a file next to the journal.
+
+This module runs in the driver. `raylaunch report` reads the file to draw its charts.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +19,20 @@ from raylaunch.result import Report
 
 logger = logging.getLogger("raylaunch")
 
-#: How often new reports are added to the summary, and how often the file is rewritten, in seconds.
+#: How often new reports are added to the summary, in seconds.
 POLL_INTERVAL = 0.2
+#: How often the file is rewritten, in seconds.
 SAVE_INTERVAL = 10.0
-#: The largest share of the time that the thread works. It holds the GIL meanwhile, which the driver's loop needs too.
+#: The thread is busy for at most this fraction of the time, because it competes with the driver's loop for the GIL.
 MAX_BUSY_SHARE = 0.25
-#: How long the result of a run waits for the file, in seconds.
+#: How long the driver waits for the file before it returns a run's result, in seconds.
 FLUSH_TIMEOUT = 1.0
 
 
 class CurveRecorder:
-    """Summarizes reports in a separate thread, so that neither many reports nor a slow file system delay decisions.
+    """Summarizes reports in a separate thread, so that the driver's loop never waits for this work or for the disk.
 
-    A run without reports has neither the thread nor the file. If the file can't be written, one warning is logged.
+    The first report starts the thread and creates the file. If the file can't be written, one warning is logged.
     """
 
     def __init__(self, journal: str, header: Header) -> None:
@@ -36,43 +40,45 @@ class CurveRecorder:
         self._journal_time = header.time
         self._summary = Summary()
         self._has_warned = False
-        self._thread = threading.Thread(target=self._work, name="raylaunch-curves", daemon=True)
+        self._thread = threading.Thread(target=self._record_loop, name="raylaunch-curves", daemon=True)
         self._wakeup = threading.Event()
         #: Guards the attributes below.
         self._lock = threading.Lock()
         self._backlog = Backlog()
         self._has_dropped = False
         self._is_closing = False
-        #: The thread sets these events when the file has all reports that were put before them.
+        #: One event for each waiting `flush` call. The thread sets the event after it has saved the queued reports.
         self._flushes: list[threading.Event] = []
 
     def put(self, batch: ReportBatch) -> None:
         """Queue reports. The driver's loop calls this method, which never waits for the file."""
         with self._lock:
             overflowed = self._backlog.extend(batch.lines)
-            self._has_dropped |= overflowed or batch.dropped
+            if overflowed or batch.dropped:
+                self._has_dropped = True
         if self._thread.ident is None:
             self._thread.start()
 
     def flush(self, timeout: float = FLUSH_TIMEOUT) -> None:
-        """Wait until the file has all queued reports, but at most `timeout` seconds."""
+        """Wait until the file includes all queued reports, but at most `timeout` seconds."""
         if not self._thread.is_alive():
             return
-        flushed = threading.Event()
+        flush_done = threading.Event()
         with self._lock:
-            self._flushes.append(flushed)
+            self._flushes.append(flush_done)
         self._wakeup.set()
-        flushed.wait(timeout)
+        flush_done.wait(timeout)
 
     def close(self) -> None:
-        """Write the remaining reports, and end the thread. This method waits at most `CLOSE_TIMEOUT`."""
+        """Write the remaining reports, and stop the thread. This method waits at most `CLOSE_TIMEOUT`."""
         with self._lock:
             self._is_closing = True
         self._wakeup.set()
         if self._thread.is_alive():
             self._thread.join(CLOSE_TIMEOUT)
 
-    def _work(self) -> None:
+    def _record_loop(self) -> None:
+        """Add queued reports to the summary and save it periodically, until the recorder is closed."""
         next_save = 0.0
         has_changed = False
         is_closing = False
@@ -89,20 +95,21 @@ class CurveRecorder:
                 self._has_dropped = False
                 self._flushes = []
 
-            began = time.thread_time()
-            has_changed |= bool(backlog)
+            cpu_time_before = time.thread_time()
+            if backlog:
+                has_changed = True
             while backlog:
                 self._add(backlog.pop(), has_dropped=has_dropped)
-            busy_seconds = time.thread_time() - began
+            busy_seconds = time.thread_time() - cpu_time_before
             pause = max(POLL_INTERVAL, busy_seconds / MAX_BUSY_SHARE - busy_seconds)
 
-            is_due = is_closing or bool(flushes) or time.monotonic() >= next_save
-            if has_changed and is_due:
+            is_save_due = is_closing or bool(flushes) or time.monotonic() >= next_save
+            if has_changed and is_save_due:
                 self._save()
                 has_changed = False
                 next_save = time.monotonic() + SAVE_INTERVAL
-            for flushed in flushes:
-                flushed.set()
+            for flush_done in flushes:
+                flush_done.set()
 
     def _add(self, line: bytes, *, has_dropped: bool) -> None:
         try:
@@ -111,17 +118,18 @@ class CurveRecorder:
             # A full disk has cut the line short, or the metrics are nested too deeply.
             return
         self._summary.add(run_id, Report(metrics=metrics, rank=rank, generation=generation, step=step))
-        self._summary.runs[run_id].lacks_reports |= has_dropped
+        if has_dropped:
+            self._summary.runs[run_id].lacks_reports = True
 
     def _save(self) -> None:
         """Replace the file atomically, because `raylaunch report` may read it at any time."""
         data = encode_summary(self._summary, self._journal_time)
-        folder_path, name = os.path.split(self._path)
+        directory_path, name = os.path.split(self._path)
         try:
             with open(f"{self._path}.new", "wb", opener=shared_folders.opener) as file:
                 file.write(data)
-            with shared_folders.own_folder(folder_path) as folder:
-                os.replace(folder / f"{name}.new", folder / name)
+            with shared_folders.own_folder(directory_path) as directory:
+                os.replace(directory / f"{name}.new", directory / name)
         except OSError as error:
             if not self._has_warned:
                 self._has_warned = True

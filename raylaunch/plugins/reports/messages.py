@@ -1,8 +1,7 @@
-"""What the processes on the path of `Context.report` share (ADR 33).
+"""The format and the size limits of reports, which the ranks, the agents and the driver share (ADR 33).
 
-    rank_metrics.py  ->  the node's file  ->  agent.py  ->  `ReportBatch`  ->  driver.py
-
-A report is one line of JSON: `[run_id, rank, generation, step, metrics]`. Only the driver parses it.
+A report is one line of JSON: `[run_id, rank, generation, step, metrics]`. The agent forwards the lines as bytes, and
+only the driver parses them.
 """
 
 from __future__ import annotations
@@ -11,25 +10,26 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-#: The file to which a node's ranks append their reports, in the folder RAYLAUNCH_AGENT.
+#: The file to which a node's ranks append their reports. It is in the directory that RAYLAUNCH_AGENT names.
 REPORTS_FILE = "reports.jsonl"
-#: The largest report, in bytes. Chosen: enough for a few numbers about each parameter of a large model.
+#: The maximum size of a report. It was chosen to fit a few numbers for each parameter tensor of a large model.
 MAX_REPORT_BYTES = 1 << 20
-#: The most that may wait in an agent or in the driver, in reports and in bytes. Chosen.
-MAX_WAITING, MAX_WAITING_BYTES = 10_000, 64 << 20
+#: The maximum number and total size of the reports in a `Backlog`. Both values were chosen, not measured.
+MAX_WAITING = 10_000
+MAX_WAITING_BYTES = 64 << 20
 
 
 @dataclass(frozen=True)
 class ReportBatch:
-    """Reports of a node's ranks, oldest first. Too frequent for the journal, so not an event."""
+    """The message in which an agent sends reports to the driver, oldest first. It isn't recorded in the journal."""
 
     lines: tuple[bytes, ...]
-    #: Whether the agent has dropped older ones.
+    #: Whether the agent has dropped any reports since the previous batch.
     dropped: bool
 
 
 class Backlog:
-    """A bounded queue of reports, which drops the oldest. Not thread-safe."""
+    """A bounded queue that drops its oldest reports when it is full. It is not thread-safe."""
 
     def __init__(self) -> None:
         self._lines: deque[bytes] = deque()
@@ -39,16 +39,17 @@ class Backlog:
         return len(self._lines)
 
     def extend(self, lines: Sequence[bytes]) -> bool:
-        """Add reports. Return whether any were dropped."""
-        total, newest = len(self) + len(lines), lines[-MAX_WAITING:]
-        self._lines.extend(newest)
-        self._bytes += sum(map(len, newest))
+        """Append reports, and return whether the queue overflowed and had to drop reports."""
+        count_without_drops = len(self) + len(lines)
+        newest_lines = lines[-MAX_WAITING:]
+        self._lines.extend(newest_lines)
+        self._bytes += sum(map(len, newest_lines))
         while len(self) > MAX_WAITING or self._bytes > MAX_WAITING_BYTES:
             self.pop()
-        return len(self) < total
+        return len(self) < count_without_drops
 
     def pop(self) -> bytes:
-        """Remove and return the oldest report. Raises IndexError."""
+        """Remove and return the oldest report. Raise IndexError if the queue is empty."""
         line = self._lines.popleft()
         self._bytes -= len(line)
         return line

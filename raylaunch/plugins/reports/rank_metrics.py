@@ -1,4 +1,4 @@
-"""Implements `Context.report`: converts metrics to JSON, and appends them to the node's file of reports."""
+"""Converts metrics to JSON, and appends them to the node's report file. `Context.report` calls this in the rank."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from raylaunch.plugins.reports.messages import MAX_REPORT_BYTES, REPORTS_FILE
 
 logger = logging.getLogger("raylaunch")
 
-#: Integers are limited to the range of a float. Python refuses to write or read those with thousands of digits.
-_LARGEST = sys.float_info.max
+#: Integers are limited to the range of a float. Python refuses to write or read integers with thousands of digits.
+_MAX_FLOAT = sys.float_info.max
 
 
 def encode_report(run_id: str, rank: int, generation: int, step: int | None, metrics: Mapping[str, Any]) -> bytes:
-    """Return a report's line. Raises `ConfigError` for invalid metrics."""
+    """Encode a report as one line of JSON. Raise `ConfigError` if the metrics are invalid or too large."""
     if not isinstance(metrics, Mapping):
         raise ConfigError(f"metrics={reprlib.repr(metrics)}: must map names to values, as {{'loss': 0.3}}")
     try:
-        line = json.dumps([run_id, rank, generation, step, _plain("metrics", metrics)]).encode()
+        line = json.dumps([run_id, rank, generation, step, _to_json_types("metrics", metrics)]).encode()
     except RecursionError:
         raise ConfigError("metrics: must not contain themselves") from None
     if len(line) > MAX_REPORT_BYTES:
@@ -40,30 +40,34 @@ def encode_report(run_id: str, rank: int, generation: int, step: int | None, met
     return line
 
 
-def _plain(name: str, value: Any) -> Any:
-    """Return a value in JSON's types, so that the driver needs neither the user's classes nor a GPU."""
-    if isinstance(value, (int, Fraction)) and not -_LARGEST <= value <= _LARGEST:  # its repr may fail too
-        raise ConfigError(f"{name}: is too large; must be between {-_LARGEST:.1e} and {_LARGEST:.1e}")
+def _to_json_types(name: str, value: Any) -> Any:
+    """Convert a value to JSON's types, so that the driver needs neither the user's classes nor a GPU to read it.
+
+    `name` identifies the value in error messages, for example `metrics['loss']`.
+    """
+    if isinstance(value, (int, Fraction)) and not -_MAX_FLOAT <= value <= _MAX_FLOAT:
+        # The message omits the value, because `repr` may fail on it too.
+        raise ConfigError(f"{name}: is too large; must be between {-_MAX_FLOAT:.1e} and {_MAX_FLOAT:.1e}")
     if value is None or isinstance(value, (str, int, float)):
         return value
     if isinstance(value, Mapping):
-        items = {
-            key if isinstance(key, str) else str(_plain(f"a key of {name}", key)): item for key, item in value.items()
-        }
-        if len(items) < len(value):
-            raise ConfigError(f"{name}: has keys that are the same as strings, such as 1 and '1'")
-        return {key: _plain(f"{name}[{key!r}]", item) for key, item in items.items()}
+        return _convert_mapping(name, value)
     if isinstance(value, os.PathLike):
         return os.fsdecode(value)
     if isinstance(value, (list, tuple)):
-        return [_plain(f"{name}[{index}]", item) for index, item in enumerate(value)]
-    if hasattr(value, "shape") and hasattr(value, "item"):  # a tensor, an array or a scalar of numpy
-        if getattr(value, "is_meta", False):  # other errors of `item` may be the GPU's, and are the rank's failure
+        return [_to_json_types(f"{name}[{index}]", item) for index, item in enumerate(value)]
+
+    is_tensor_or_numpy = hasattr(value, "shape") and hasattr(value, "item")
+    if is_tensor_or_numpy:
+        # Check this in advance instead of catching errors from `item`. Those may be GPU errors, which must propagate.
+        if getattr(value, "is_meta", False):
             raise ConfigError(f"{name}: is on the meta device, so it has no value")
-        if math.prod(value.shape) > MAX_REPORT_BYTES:
+        element_count = math.prod(value.shape)
+        if element_count > MAX_REPORT_BYTES:
             raise ConfigError(f"{name}: has the shape {tuple(value.shape)}; write it to a file, and report its path")
-        if math.prod(value.shape) != 1:
-            return _plain(name, (value.to_dense() if hasattr(value, "to_dense") else value).tolist())
+        if element_count != 1:
+            elements = value.to_dense().tolist() if hasattr(value, "to_dense") else value.tolist()
+            return _to_json_types(name, elements)
         value = value.item()
         if isinstance(value, (str, int)):
             return value
@@ -75,18 +79,30 @@ def _plain(name: str, value: Any) -> Any:
     )
 
 
-def append_report(directory: Path, line: bytes) -> None:
-    """Append a report to the file in the agent's folder. An error costs the report, not the training.
+def _convert_mapping(name: str, mapping: Mapping[Any, Any]) -> dict[str, Any]:
+    """Convert a mapping's keys to strings, and its values to JSON's types."""
+    items = {}
+    for key, item in mapping.items():
+        string_key = key if isinstance(key, str) else str(_to_json_types(f"a key of {name}", key))
+        items[string_key] = item
+    if len(items) < len(mapping):
+        raise ConfigError(f"{name}: has keys that are the same as strings, such as 1 and '1'")
+    return {key: _to_json_types(f"{name}[{key!r}]", item) for key, item in items.items()}
 
-    One write with O_APPEND is atomic, so threads and processes need no lock. The file isn't kept open: programs may
-    close all descriptors.
+
+def append_report(directory: Path, line: bytes) -> None:
+    """Append a report to the file in the agent's directory. If that fails, the report is lost, but training continues.
+
+    A single write with O_APPEND is atomic, so threads and processes need no lock. The file is reopened for each report,
+    because the program may close all file descriptors.
     """
     try:
-        opened = os.open(directory / REPORTS_FILE, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        descriptor = os.open(directory / REPORTS_FILE, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         try:
-            os.write(opened, b"\n%b\n" % line)  # the first newline ends a line that a full disk has cut short
+            # The leading newline terminates the previous line, in case a full disk has truncated it.
+            os.write(descriptor, b"\n%b\n" % line)
         finally:
-            os.close(opened)
+            os.close(descriptor)
     except OSError as error:
         _warn_once(directory, error.strerror)
 

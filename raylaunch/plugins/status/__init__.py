@@ -1,15 +1,21 @@
-"""Publishes the status of each run, for `raylaunch status` and the other commands, and for Prometheus.
+"""Publishes the status of each run, for subcommands such as `raylaunch status` and for Prometheus.
 
-The coordinator computes the status from its state whenever the driver asks for it. The console's line on the run's
-activity comes from the same status. It includes the findings of the plugins `hangs` and `reports`.
+A `RunStatus` describes a run at one moment: its activity, ranks, step, restarts and latest messages. It also includes
+the idle ranks from the `hangs` plugin and the latest metrics from the `reports` plugin.
 
-    coordinator.py      the fields of a status, and their computation
-    driver.py           publishes the status, and reads those of other runs
-    driver_files.py     the copies on the disk
-    driver_metrics.py   the gauges for Prometheus
+Users need the status most when a run has failed, and by then the coordinator may be gone. So readers never ask the
+coordinator. Instead, the driver fetches the status after changes, at most about once per second, and copies it to:
 
-Channels:
+- Ray's key-value store, which every node can read, even after the driver has died;
+- a file in Ray's session directory, which outlives the cluster;
+- Prometheus gauges;
+- the last line of the user's terminal, while the run is waiting or re-forming.
 
-- Ray's key-value store has each run's status and outcome. Every node can read them, also after the driver's death.
-- A status file in Ray's session folder has a copy, which outlives the cluster.
+A driver that is killed cannot publish its own death. Readers therefore check whether the driver of an unfinished run
+still exists, and show the run as "died" if it doesn't.
+
+    coordinator.py      defines `RunStatus`, and computes it from the coordinator's state
+    driver.py           publishes the status, and reads published statuses
+    driver_files.py     writes and reads the status files
+    driver_metrics.py   sets the Prometheus gauges
 """

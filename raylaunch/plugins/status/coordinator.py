@@ -1,7 +1,7 @@
-"""A run's externally visible status, which the driver publishes (`plugins/status/driver.py`).
+"""Defines the status of a run, and computes it in the coordinator whenever the driver asks (`driver.py`).
 
-`raylaunch status --json` prints its fields, so their names and meanings are stable. All times are in seconds since the
-epoch.
+`raylaunch status --json` prints the fields of these classes, so their names and meanings must stay stable. All points
+in time are in seconds since the epoch.
 """
 
 from __future__ import annotations
@@ -18,22 +18,26 @@ from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.costs import Costs, Saved
 from raylaunch.plugins.hangs.coordinator import Idleness
 
+#: The values that stand for a missing step and a missing rank in the published JSON.
+NO_STEP = -1
+NO_RANK = -1
+
 
 class Activity(str, enum.Enum):
-    """What a run is doing, as users see it."""
+    """The state of a run as it is shown to users."""
 
-    IDLE = "idle"  # a launcher without a run
-    WAITING = "waiting"  # for resources
+    IDLE = "idle"  # A `Launcher` has no run at the moment.
+    WAITING = "waiting"  # The run is waiting for resources.
     STARTING = "starting"
-    SETTING_UP = "setting-up"  # the program has started again, and has made no step yet
+    SETTING_UP = "setting-up"  # The program has been restarted, and hasn't taken a step yet.
     TRAINING = "training"
-    SAVING = "saving"  # the ranks save a checkpoint and leave, because the group changes
+    SAVING = "saving"  # The ranks are saving their state and exiting for a planned change.
     RE_FORMING = "re-forming"
     STOPPING = "stopping"
     FINISHED = "finished"
     FAILED = "failed"
     STOPPED = "stopped"
-    DIED = "died"  # its driver has died
+    DIED = "died"  # The driver died before it could publish an outcome.
 
 
 #: A run in one of these states has ended.
@@ -42,7 +46,7 @@ ENDED = frozenset({Activity.FINISHED, Activity.FAILED, Activity.STOPPED, Activit
 
 @dataclass(frozen=True)
 class NodeRanks:
-    """The ranks of one node: `count` ranks from `first` on."""
+    """The ranks of one node, which are `range(first, first + count)`."""
 
     node: str
     host: str
@@ -56,9 +60,9 @@ class IdleRanks:
 
     ranks: tuple[int, ...]
     place: str
-    #: Whether they wait for a collective.
+    #: Whether these ranks are waiting in a collective.
     waits: bool
-    #: The longest idle time among them.
+    #: The longest idle time of any of these ranks.
     seconds: float
 
 
@@ -85,53 +89,58 @@ class RunStatus:
 
     run: str
     state: Activity
-    #: The world size of the live generation, or after the run of the last one; and its bounds.
+    #: The world size of the current generation. After the run has ended, this is the last world size.
     ranks: int
     min_ranks: int
     max_ranks: int
-    #: The number of the newest generation, and when all of its ranks had joined; 0: not yet.
+    #: The number of the latest generation, or 0 before the first generation.
     generation: int
+    #: The time at which all ranks of that generation had joined, or 0 if they haven't joined yet.
     formed: float
-    #: The failure that preceded this generation, or "".
+    #: A description of the failure that led to this generation. It is empty if there was no such failure.
     cause: str
-    #: The rank that caused the last failure; None: none has failed.
+    #: The rank that caused the latest failure, or None if no rank did.
     failed: FailedRank | None
-    #: The total number of restarts, the number since the last progress, and the limit for the latter.
+    #: The total number of restarts.
     restarts: int
+    #: The number of restarts since the run last made progress. Only these restarts count against `max_restarts`.
     restarts_used: int
     max_restarts: int
-    #: The last step that was reported or counted, and when; -1 and 0: none.
+    #: The latest step that the program reported or that raylaunch counted, or `NO_STEP`.
     step: int
+    #: The time of that step, or 0 if there is no step.
     step_time: float
-    #: 0: not known.
+    #: The number of steps that the program plans to take, or 0 if the number is unknown.
     total_steps: int
-    #: The average throughput of the newest generation; 0: unknown.
+    #: The average throughput of the latest generation, or 0 if the throughput is unknown.
     steps_per_second: float
     costs: Costs
-    #: Ranks that have been idle for a minute or more.
+    #: The ranks that have been idle for at least the hang timeout.
     idle: tuple[IdleRanks, ...]
-    #: The newest messages for the user, oldest first.
+    #: The latest messages for the user, oldest first.
     messages: tuple[StatusMessage, ...]
     nodes: tuple[NodeRanks, ...]
-    #: When the run was requested.
+    #: The time at which the run was requested.
     started: float
-    #: Where the ranks are if all are idle, so that the run may hang; otherwise "".
+    #: A description of the suspected hang. It is empty unless all ranks are idle.
     hang: str = ""
-    #: Whether `step` counts from the last restart, because it isn't known which step the program has loaded.
+    #: Whether `step` counts from the last restart, because the step at which the program resumed is unknown.
     step_is_relative: bool = False
-    #: What the program's `State` has saved; None: it has none.
+    #: The latest snapshot and checkpoint of the program's `State`, or None if the program uses no `State`.
     saved: Saved | None = None
-    # The driver fills in the rest.
-    #: The metrics of the last `Context.report`, with NaN and the infinities as strings, and its rank; -1: none.
+
+    # The driver fills in the remaining fields.
+
+    #: The metrics of the latest `Context.report`. NaN and the infinities are converted to strings.
     metrics: dict[str, Any] = field(default_factory=dict)
-    metrics_rank: int = -1
-    #: When this status was written.
+    #: The rank that reported these metrics.
+    metrics_rank: int = NO_RANK
+    #: The time at which this status was published.
     written: float = 0.0
-    #: The name of the launcher that the run belongs to. Otherwise the run's id.
+    #: The name of the run's `Launcher`, or the run's id if the run has no `Launcher`.
     launcher: str = ""
-    #: The journal's path, on the driver's node. Its folder has the same path as those of the ranks' output.
+    #: The journal's path on the driver's node. The ranks' logs are under the same log directory on their own nodes.
     journal: str = ""
-    #: The driver's node, host, process and user.
     driver_node: str = ""
     driver_host: str = ""
     driver_pid: int = 0
@@ -144,32 +153,41 @@ def hooks() -> CoordinatorHooks[CoordinatorState]:
 
 
 def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
-    """Return a run's status. `epoch` is the offset from event times to seconds since the epoch."""
+    """Return a run's status. Adding `epoch` to the time of an event converts it to seconds since the epoch."""
     recoveries = state.run.incidents.recoveries
-    recovery = recoveries[-1] if recoveries and recoveries[-1].generation == state.generation.number else None
-    bounds, steps = state.spec.bounds, state.run.progress.steps.report
-    begun = state.generation.number >= state.run.first_generation  # otherwise it belongs to the launcher's previous run
+    cause = ""
+    if recoveries and recoveries[-1].generation == state.generation.number:
+        cause = recoveries[-1].describe()
+
+    steps = state.run.progress.steps.report
+    steps_per_second = 0.0
+    if steps is not None and steps.seconds:
+        steps_per_second = (steps.step - steps.first) / steps.seconds
+
+    # Until the run's first generation starts, `state.generation` belongs to the launcher's previous run.
+    has_generation = state.generation.number >= state.run.first_generation
+    bounds = state.spec.bounds
     return RunStatus(
         run=state.spec.run_id,
         state=_activity(state),
         ranks=len(state.generation.members),
         min_ranks=bounds.min_workers,
         max_ranks=bounds.max_workers,
-        generation=state.generation.number if begun else 0,
+        generation=state.generation.number if has_generation else 0,
         formed=0.0 if state.generation.formed_at is None else state.generation.formed_at + epoch,
-        cause="" if recovery is None else recovery.describe(),
-        failed=_failed(state),
+        cause=cause,
+        failed=_failed_rank(state),
         restarts=state.run.restarts.total,
         restarts_used=state.run.restarts.used,
         max_restarts=state.spec.max_restarts,
-        step=-1 if steps is None else steps.step,
+        step=NO_STEP if steps is None else steps.step,
         step_time=0.0 if steps is None else steps.at + epoch,
         total_steps=state.run.progress.total_steps,
-        steps_per_second=(steps.step - steps.first) / steps.seconds if steps is not None and steps.seconds else 0.0,
+        steps_per_second=steps_per_second,
         costs=state.run.costs(state.now),
-        idle=_idle(state),
-        messages=tuple([StatusMessage(at + epoch, text) for at, text in state.run.messages]),
-        nodes=_nodes(state),
+        idle=_idle_ranks(state),
+        messages=tuple(StatusMessage(time=at + epoch, text=text) for at, text in state.run.messages),
+        nodes=_node_ranks(state),
         started=state.run.requested_at + epoch,
         hang=state.generation.plugins.get(Idleness).hang,
         step_is_relative=state.run.progress.steps.is_relative,
@@ -178,6 +196,7 @@ def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
 
 
 def _activity(state: CoordinatorState) -> Activity:
+    """Translate the coordinator's phase into the state that users see. The driver sets the final state of a run."""
     if state.phase is Phase.RUNNING:
         if state.generation.exit_request is not None:
             return Activity.SAVING
@@ -188,34 +207,48 @@ def _activity(state: CoordinatorState) -> Activity:
         return Activity.FAILED
     if state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.CAPACITY:
         return Activity.WAITING
-    earlier = state.generation.number - state.run.first_generation + (state.phase is not Phase.FORMING)
-    return Activity.RE_FORMING if earlier else Activity.STARTING
+
+    earlier_generations = state.generation.number - state.run.first_generation
+    if state.phase is not Phase.FORMING:
+        earlier_generations += 1  # The upcoming generation hasn't been numbered yet.
+    return Activity.RE_FORMING if earlier_generations else Activity.STARTING
 
 
-def _failed(state: CoordinatorState) -> FailedRank | None:
+def _failed_rank(state: CoordinatorState) -> FailedRank | None:
+    """Return the rank that caused the latest incident, or None if no rank did."""
     if state.run.incidents.newest is None or not state.run.incidents.newest.failures:
         return None
     _, cause = state.run.incidents.newest.cause()
-    return None if cause.rank is None else FailedRank(cause.generation, cause.rank, cause.node)
+    if cause.rank is None:
+        return None
+    return FailedRank(generation=cause.generation, rank=cause.rank, node=cause.node)
 
 
-def _idle(state: CoordinatorState) -> tuple[IdleRanks, ...]:
+def _idle_ranks(state: CoordinatorState) -> tuple[IdleRanks, ...]:
+    """Return the idle ranks, grouped by their place in the code."""
     ranks: dict[tuple[str, bool], list[int]] = defaultdict(list)
     seconds: dict[tuple[str, bool], float] = defaultdict(float)
     reports = state.generation.plugins.get(Idleness).reports
-    for rank, number in state.generation.members.items():
-        if (report := reports.get(number)) is not None:
-            place = report.place, report.waits
-            ranks[place].append(rank)
-            seconds[place] = max(seconds[place], report.seconds + state.now - report.at)
-    return tuple([IdleRanks(tuple(ranks[place]), *place, seconds[place]) for place in ranks])
+    for rank, worker_id in state.generation.members.items():
+        report = reports.get(worker_id)
+        if report is not None:
+            key = (report.place, report.waits)
+            ranks[key].append(rank)
+            seconds[key] = max(seconds[key], report.seconds + state.now - report.at)
+    return tuple(
+        IdleRanks(ranks=tuple(ranks[place, waits]), place=place, waits=waits, seconds=seconds[place, waits])
+        for place, waits in ranks
+    )
 
 
-def _nodes(state: CoordinatorState) -> tuple[NodeRanks, ...]:
+def _node_ranks(state: CoordinatorState) -> tuple[NodeRanks, ...]:
     """Return the nodes of the live generation. The ranks of a node are contiguous."""
     ranks: dict[tuple[str, str], list[int]] = defaultdict(list)
-    for rank, number in state.generation.members.items():
-        worker = state.cluster.workers.get(number)
+    for rank, worker_id in state.generation.members.items():
+        worker = state.cluster.workers.get(worker_id)
         if worker is not None:
             ranks[worker.node, worker.host].append(rank)
-    return tuple([NodeRanks(*where, some[0], len(some)) for where, some in ranks.items()])
+    return tuple(
+        NodeRanks(node=node, host=host, first=node_ranks[0], count=len(node_ranks))
+        for (node, host), node_ranks in ranks.items()
+    )

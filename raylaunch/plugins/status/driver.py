@@ -1,7 +1,7 @@
-"""The status of all runs, in Ray's key-value store: every node can read it, also after the driver's death.
+"""Writes the status of runs to Ray's key-value store, and reads it back.
 
-Each driver publishes the status of its run. The commands in `raylaunch/cli` read it. A copy on the disk
-outlives the cluster (`driver_files.py`).
+`StatusPublisher` runs in each driver, and publishes the status of that driver's run. The subcommands in `raylaunch/cli`
+call `published_statuses` to read the statuses of all runs, which works on any node of the cluster.
 """
 
 from __future__ import annotations
@@ -34,22 +34,23 @@ from raylaunch.plugins.status.coordinator import ENDED, Activity, RunStatus, sta
 from raylaunch.plugins.status.driver_metrics import set_gauges
 from raylaunch.result import Report
 
-#: The shortest time between two publications, in seconds. It is longer for runs on many nodes.
-PERIOD_SECONDS = 1.0
+#: The shortest time between two status updates, in seconds.
+MIN_PUBLISH_INTERVAL = 1.0
+#: A status grows with the number of nodes, so a large run waits one second between updates for this many nodes.
 NODES_PER_SECOND = 200
-#: A change is published after this many seconds, so that the publication doesn't slow down a group that is forming.
-DELAY_SECONDS = 0.1
-#: How long the coordinator may take to answer, in seconds. It may be restarting.
-ANSWER_SECONDS = 5.0
-#: How many ended runs stay in the store.
+#: The delay between a change and its update, in seconds. It keeps the update from slowing down a rendezvous.
+PUBLISH_DELAY = 0.1
+#: How long to wait for the coordinator's answer, in seconds. The coordinator may be restarting.
+COORDINATOR_TIMEOUT = 5.0
+#: The number of ended runs that are kept in the key-value store.
 KEPT_RUNS = 100
 
-_PREFIX = b"status:"
-_ENDS = {Outcome.SUCCEEDED: Activity.FINISHED, Outcome.STOPPED: Activity.STOPPED}
+_KEY_PREFIX = b"status:"
+_FINAL_STATES = {Outcome.SUCCEEDED: Activity.FINISHED, Outcome.STOPPED: Activity.STOPPED}
 
 
 class ActivityLine:
-    """While the run waits or re-forms, shows this in the last line of a terminal."""
+    """Shows a line such as "raylaunch: waiting since 12:00:00" in the terminal while the run waits or re-forms."""
 
     def __init__(self, show_line: Callable[[str], None]) -> None:
         self._show_line = show_line
@@ -61,18 +62,22 @@ class ActivityLine:
         if status.state is not self._activity:
             self._activity = status.state
             self._since = time.strftime("%H:%M:%S")
-        # Every run waits at first. A healthy one starts before it has logged any message.
-        waits = status.state in (Activity.WAITING, Activity.RE_FORMING) and bool(status.messages)
-        self._show_line(f"raylaunch: {status.state.value} since {self._since}" if waits else "")
+
+        # Every run waits briefly at first. A healthy run starts before it has logged a message, and needs no line.
+        is_waiting = status.state in (Activity.WAITING, Activity.RE_FORMING)
+        if is_waiting and status.messages:
+            self._show_line(f"raylaunch: {status.state.value} since {self._since}")
+        else:
+            self._show_line("")
 
 
 class StatusPublisher:
-    """Publishes the status of the driver's current run. Runs on the driver's event loop, and never delays the run."""
+    """Publishes the status of the current run from background tasks on the driver's event loop."""
 
     def __init__(self, coordinator: Any, launcher: str, journal: str, show: Callable[[RunStatus], None]) -> None:
         self._show = show
         self._coordinator = coordinator
-        self._about = {
+        self._driver_fields = {
             "launcher": launcher,
             "journal": journal,
             "driver_node": ray.get_runtime_context().get_node_id(),
@@ -80,140 +85,183 @@ class StatusPublisher:
             "driver_pid": os.getpid(),
             "driver_user": user_name(),
         }
-        self._session = session_folder()
-        status_files.prepare(self._session)
-        self._run = ""  # the current run's id; "": there is none
-        self._last: RunStatus | None = None
-        self._report: Report | None = None  # the current run's last one
-        self._changed = asyncio.Event()
-        self._storing = asyncio.Lock()
+        self._session_directory = session_folder()
+        status_files.prepare(self._session_directory)
+        #: The id of the current run, or None between runs.
+        self._run_id: str | None = None
+        self._last_status: RunStatus | None = None
+        self._last_report: Report | None = None
+        self._update_needed = asyncio.Event()
+        self._store_lock = asyncio.Lock()
 
-    async def show_launcher(self, spec: RunSpec) -> None:
-        """Publish that the driver has a launcher, which is shown while it has no run."""
-        launcher = Coordinator()
-        launcher.handle(HoldRequested(at=time.monotonic(), spec=spec))
+    async def publish_launcher(self, spec: RunSpec) -> None:
+        """Publish an "idle" status for the driver's `Launcher`. Readers show this status between runs."""
+        # A temporary state machine provides the initial values of all fields.
+        state = Coordinator()
+        state.handle(HoldRequested(at=time.monotonic(), spec=spec))
         now = time.time()
-        status = replace(status_of(launcher, 0.0), state=Activity.IDLE, started=now, written=now, **self._about)
+        status = replace(
+            status_of(state, epoch=0.0), state=Activity.IDLE, started=now, written=now, **self._driver_fields
+        )
         await self._change_store(self._write, status)
 
     async def remove_launcher(self) -> None:
-        """Remove what `show_launcher` has published."""
-        await self._change_store(self._remove, self._about["launcher"])
+        """Remove the status that `publish_launcher` published."""
+        await self._change_store(self._remove, self._driver_fields["launcher"])
 
     def _write(self, status: RunStatus) -> None:
-        status_files.write(self._session, status)
+        status_files.write(self._session_directory, status)
         _put(status)
 
     def _remove(self, run: str) -> None:
-        status_files.remove(self._session, run)
+        status_files.remove(self._session_directory, run)
         forget(run)
 
-    async def _change_store(self, change: Callable[[Any], None], what: Any) -> None:
-        async with self._storing:
-            with contextlib.suppress(Exception):  # Ray's GCS is being restarted, or the session has ended
-                await asyncio.get_running_loop().run_in_executor(None, change, what)
+    async def _change_store(self, change: Callable[[Any], None], argument: Any) -> None:
+        """Call the blocking function `change` in a thread, after all earlier changes have finished."""
+        async with self._store_lock:
+            with contextlib.suppress(Exception):  # Ray's GCS may be restarting, or Ray may have shut down.
+                await asyncio.get_running_loop().run_in_executor(None, change, argument)
 
-    def begin(self, run: str) -> None:
+    def begin_run(self, run: str) -> None:
         """Publish the status of this run from now on."""
-        self._run, self._report = run, None
+        self._run_id = run
+        self._last_report = None
 
-    def reported(self, batch: ReportBatch) -> None:
-        """Publish the current run's status with its last metrics in this batch soon."""
-        if self._run and (report := last_report(self._run, batch)) is not None:
-            self._report = report
-            self.changed()
+    def record_metrics(self, batch: ReportBatch) -> None:
+        """Take the current run's latest metrics from a batch of reports, and schedule an update."""
+        if self._run_id is None:
+            return
+        report = last_report(self._run_id, batch)
+        if report is not None:
+            self._last_report = report
+            self.schedule_update()
 
-    def changed(self) -> None:
-        """Publish the current run's status soon."""
-        self._changed.set()
+    def schedule_update(self) -> None:
+        """Schedule an update of the published status."""
+        self._update_needed.set()
 
     async def publish_changes(self) -> None:
-        """Publish the status after each change."""
+        """Publish the scheduled updates at a limited rate, until Ray shuts down."""
         while ray.is_initialized():
-            await self._changed.wait()
-            if self._last is not None:
-                await asyncio.sleep(DELAY_SECONDS)
-            self._changed.clear()
-            if self._run and ray.is_initialized():  # otherwise the call would start a new Ray session (2.60)
+            await self._update_needed.wait()
+            if self._last_status is not None:
+                await asyncio.sleep(PUBLISH_DELAY)
+            self._update_needed.clear()
+            # After a shutdown, calling the coordinator would start a new Ray session (Ray 2.60).
+            if self._run_id is not None and ray.is_initialized():
                 await self._publish()
-            nodes = 0 if self._last is None else len(self._last.nodes)
-            await asyncio.sleep(max(PERIOD_SECONDS, nodes / NODES_PER_SECOND))
+            nodes = 0 if self._last_status is None else len(self._last_status.nodes)
+            await asyncio.sleep(max(MIN_PUBLISH_INTERVAL, nodes / NODES_PER_SECOND))
 
-    def end(self, finish: Finish) -> Coroutine[Any, Any, None]:
-        """Return a coroutine that publishes how the current run has ended."""
-        publishing = self._publish(finish)
-        self._run = ""
-        return publishing
+    def end_run(self, finish: Finish) -> Coroutine[Any, Any, None]:
+        """Return a coroutine that publishes the final status of the current run."""
+        coroutine = self._publish(finish)
+        self._run_id = None
+        return coroutine
 
     def _publish(self, finish: Finish | None = None) -> Coroutine[Any, Any, None]:
-        # Ask the coordinator now, not in the coroutine: the launcher's next run may begin before that.
+        """Request the status from the coordinator, and return a coroutine that publishes the answer."""
+        # Send the request now, because the launcher's next run may begin before the coroutine is scheduled.
         answer = self._coordinator.run_status.remote(time.time() - time.monotonic())
-        return self._store(answer, self._run, finish, self._report)
+        return self._store(answer, self._run_id, finish, self._last_report)
 
-    async def _store(self, answer: Any, run: str, finish: Finish | None, report: Report | None) -> None:
-        async with self._storing:
+    async def _store(self, answer: Any, run: str | None, finish: Finish | None, report: Report | None) -> None:
+        """Wait for the coordinator's answer, add the fields that only the driver knows, and publish the status."""
+        async with self._store_lock:
             try:
-                status = await asyncio.wait_for(asyncio.wrap_future(answer.future()), ANSWER_SECONDS)
+                status = await asyncio.wait_for(asyncio.wrap_future(answer.future()), COORDINATOR_TIMEOUT)
             except (ray.exceptions.RayActorError, asyncio.TimeoutError):
-                status = self._last
-            if status is None or status.run != run or (finish is None and run != self._run):
+                status = self._last_status
+            if status is None or status.run != run:
                 return
-            status = replace(status, written=time.time(), **self._about)
+            is_outdated = finish is None and run != self._run_id
+            if is_outdated:
+                return
+
+            status = replace(status, written=time.time(), **self._driver_fields)
             if report is not None:
                 status = replace(status, metrics=report.metrics, metrics_rank=report.rank)
             if finish is not None:
-                state = _ENDS.get(finish.outcome, Activity.FAILED)
+                state = _FINAL_STATES.get(finish.outcome, Activity.FAILED)
                 status = replace(status, state=state, ranks=finish.world_size, costs=finish.costs)
-            self._last = status
+
+            self._last_status = status
             self._show(status)
-            with contextlib.suppress(Exception):  # Ray's GCS is being restarted, or the session has ended
+            with contextlib.suppress(Exception):  # Ray's GCS may be restarting, or Ray may have shut down.
                 set_gauges(status)
                 await asyncio.get_running_loop().run_in_executor(None, self._write, status)
 
 
 def _put(status: RunStatus) -> None:
-    """Store a status. After the end of a run, remove those that have ended first."""
-    ray_private.put(_key(status.run), encode(status).encode(), NAMESPACE)
-    if status.state in ENDED and len(ray_private.keys(_PREFIX, NAMESPACE)) > KEPT_RUNS:
-        ended = sorted([one for one in published() if one.state in ENDED], key=lambda one: one.written)
-        for old in ended[:-KEPT_RUNS]:
-            forget(old.run)
+    """Write a status to the key-value store. If too many ended runs have accumulated, remove the oldest."""
+    ray_private.put(_status_key(status.run), encode(status).encode(), NAMESPACE)
+    if status.state in ENDED and len(ray_private.keys(_KEY_PREFIX, NAMESPACE)) > KEPT_RUNS:
+        _remove_oldest_runs()
+
+
+def _remove_oldest_runs() -> None:
+    ended_runs = [status for status in published_statuses() if status.state in ENDED]
+    ended_runs.sort(key=lambda status: status.written)
+    for status in ended_runs[:-KEPT_RUNS]:
+        forget(status.run)
 
 
 def forget(run: str) -> None:
-    """Remove what is stored about a run that has ended."""
-    for key in (_key(run), end_key(run), outcome_key(run)):
+    """Remove all entries about a run from the key-value store."""
+    for key in (_status_key(run), end_key(run), outcome_key(run)):
         ray_private.delete(key, NAMESPACE)
 
 
-def published() -> list[RunStatus]:
-    """Return the status of the current runs and of the last ones that have ended. The newest is last.
+def published_statuses() -> list[RunStatus]:
+    """Return the statuses of the cluster's active runs, recently ended runs and idle launchers, oldest first."""
+    entries = [_read_status(key) for key in ray_private.keys(_KEY_PREFIX, NAMESPACE)]
+    actor_names = {actor["name"] for actor in ray.util.list_named_actors(all_namespaces=True)}
+    return reconcile_statuses(
+        [status for status in entries if status is not None],
+        # A coordinator actor dies with its driver.
+        has_driver=lambda status: actor_name(status.launcher) in actor_names,
+        reread=lambda run: _read_status(_status_key(run)),
+    )
 
-    A launcher is in the list while it has no run.
-    """
-    found = [status for key in ray_private.keys(_PREFIX, NAMESPACE) if (status := _get(key)) is not None]
-    coordinators = {actor["name"] for actor in ray.util.list_named_actors(all_namespaces=True)}
-    return current(found, lambda one: actor_name(one.launcher) in coordinators, lambda run: _get(_key(run)))
 
-
-def current(
-    stored: Sequence[RunStatus], has_driver: Callable[[RunStatus], bool], reread: Callable[[str], RunStatus | None]
+def reconcile_statuses(
+    statuses: Sequence[RunStatus], has_driver: Callable[[RunStatus], bool], reread: Callable[[str], RunStatus | None]
 ) -> list[RunStatus]:
-    """Return what holds now of a cluster's stored statuses, the newest last: their drivers may have died."""
-    found = sorted(stored, key=lambda one: one.started)
-    idle = [one for one in found if one.state is Activity.IDLE and has_driver(one)]
-    found = [one for one in found if one.state is not Activity.IDLE]
-    newest = {one.launcher: one.run for one in found}  # only this run of a launcher can be going on
-    for number, one in enumerate(found):
-        if one.state not in ENDED and not (newest[one.launcher] == one.run and has_driver(one)):
-            # Either it has ended meanwhile, which is published before its coordinator ends, or its driver has died.
-            now = reread(one.run) or one
-            found[number] = now if now.state in ENDED else replace(now, state=Activity.DIED)
-    busy = {one.launcher for one in found if one.state not in ENDED}
-    return sorted([*found, *[one for one in idle if one.launcher not in busy]], key=lambda one: one.started)
+    """Correct stored statuses that are out of date, and return them oldest first.
+
+    An unfinished run whose driver is gone is marked as `DIED`. The "idle" status of a launcher is dropped if its driver
+    is gone or if the launcher has an active run.
+
+    Args:
+        statuses: The stored statuses of one cluster.
+        has_driver: A function that returns whether the driver of a run is still alive.
+        reread: A function that reads the stored status again, given a run's id.
+    """
+    statuses = sorted(statuses, key=lambda status: status.started)
+    launchers = [status for status in statuses if status.state is Activity.IDLE and has_driver(status)]
+    runs = [status for status in statuses if status.state is not Activity.IDLE]
+
+    # Only the latest run of each launcher can still be active.
+    latest_runs = {status.launcher: status.run for status in runs}
+    for index, status in enumerate(runs):
+        if status.state in ENDED:
+            continue
+        if latest_runs[status.launcher] == status.run and has_driver(status):
+            continue
+        # The run may have ended normally since its status was read. In that case the final status is stored by now,
+        # because the driver publishes it before the coordinator exits.
+        final_status = reread(status.run) or status
+        if final_status.state not in ENDED:
+            final_status = replace(final_status, state=Activity.DIED)
+        runs[index] = final_status
+
+    busy_launchers = {status.launcher for status in runs if status.state not in ENDED}
+    idle_launchers = [status for status in launchers if status.launcher not in busy_launchers]
+    return sorted(runs + idle_launchers, key=lambda status: status.started)
 
 
-def _get(key: bytes) -> RunStatus | None:
+def _read_status(key: bytes) -> RunStatus | None:
     """Return a stored status, or None if it was removed, or is from another version of raylaunch."""
     data = ray_private.get(key, NAMESPACE)
     with contextlib.suppress(TypeError, ValueError):
@@ -221,17 +269,17 @@ def _get(key: bytes) -> RunStatus | None:
     return None
 
 
-def _key(run: str) -> bytes:
-    return _PREFIX + run.encode()
+def _status_key(run: str) -> bytes:
+    return _KEY_PREFIX + run.encode()
 
 
 def end_key(run: str) -> bytes:
-    """Return the key of a run's `End`. See `torchrun/attach.py`."""
+    """Return the key under which `torchrun/attach.py` records that a run has ended."""
     return f"raylaunch:{run}:end".encode()
 
 
 def outcome_key(run: str) -> bytes:
-    """Return the key of a run's result or error. See `torchrun/attach.py`."""
+    """Return the key under which `torchrun/attach.py` stores a run's result or error."""
     return f"raylaunch:{run}:outcome".encode()
 
 
@@ -243,23 +291,25 @@ def hooks() -> DriverHooks:
 def _open_session(driver: Driver) -> SessionHooks:
     spec = driver.config.spec
     line = ActivityLine(driver.console.show_last_line)
-    publisher = StatusPublisher(driver.config.coordinator, spec.run_id, driver.journal.path, line.show)
+    publisher = StatusPublisher(
+        driver.config.coordinator, launcher=spec.run_id, journal=driver.journal.path, show=line.show
+    )
 
-    def show_launcher() -> None:
-        driver.start_task(publisher.show_launcher(spec))
+    def publish_launcher() -> None:
+        driver.start_task(publisher.publish_launcher(spec))
 
     def publish_end(finish: Finish) -> None:
-        driver.start_task(publisher.end(finish))
+        driver.start_task(publisher.end_run(finish))
 
     def remove_launcher() -> None:
         driver.start_task(publisher.remove_launcher())
 
     return SessionHooks(
-        loop_started=show_launcher if driver.held else None,
+        loop_started=publish_launcher if driver.held else None,
         background=publisher.publish_changes,
-        run_began=lambda run: publisher.begin(run.spec.run_id),
-        messages={ReportBatch: publisher.reported},
-        after_decisions=publisher.changed,
+        run_began=lambda run: publisher.begin_run(run.spec.run_id),
+        messages={ReportBatch: publisher.record_metrics},
+        after_decisions=publisher.schedule_update,
         run_ended=publish_end,
         coordinator_done=remove_launcher if driver.held else None,
     )

@@ -1,7 +1,10 @@
-"""The status of runs as files in Ray's session folder on the driver's node. Unlike Ray's store, they outlive a cluster.
+"""Stores the status of each run in a file, which outlives the cluster, unlike Ray's key-value store.
 
-`driver.py` writes them, and `cli/clusters.py` reads them. They are there also if a run has a `log_dir`, and
-name its journal. They aren't pruned: a run's journal is larger, and stays too.
+The driver writes the files (`driver.py`), and the subcommands read them (`cli/clusters.py`). The files are always in
+Ray's session directory on the driver's node, even if the run has its own `log_dir`, so that readers know where to look.
+The `session` argument of each function is the path of that directory.
+
+Old status files are never pruned. They are smaller than the journals, which are kept too.
 """
 
 from __future__ import annotations
@@ -20,8 +23,11 @@ from raylaunch.plugins.status.coordinator import RunStatus
 logger = logging.getLogger("raylaunch")
 
 
-def folder_of(session: str) -> Path:
-    """Return the folder of a session's status files. On another user's Ray, each user but root has a separate one."""
+def directory_of(session: str) -> Path:
+    """Return the directory that contains this user's status files.
+
+    The user who started Ray shares a directory with root. Every other user has a separate directory.
+    """
     with contextlib.suppress(OSError):
         if os.geteuid() not in (0, os.stat(session).st_uid):
             return Path(session, f"raylaunch-status-{os.geteuid()}")
@@ -29,44 +35,44 @@ def folder_of(session: str) -> Path:
 
 
 def path_of(session: str, run: str) -> Path:
-    """Return the path of a run's status."""
-    return folder_of(session) / f"{run}.json"
+    """Return the path of a run's status file."""
+    return directory_of(session) / f"{run}.json"
 
 
 def prepare(session: str) -> None:
-    """Create the folder of the status files. Warn if another user has taken its name."""
-    folder = folder_of(session)
-    if not os.path.lexists(folder):
-        make_as_rays_user(session, str(folder), private=True)
+    """Create the status directory. Log a warning if another user already controls that path."""
+    directory = directory_of(session)
+    if not os.path.lexists(directory):
+        make_as_rays_user(session, str(directory), private=True)
     try:
-        shared_folders.make_folder(folder)
+        shared_folders.make_folder(directory)
     except shared_folders.UntrustedPathError as error:
         logger.warning(
             "%s; the run continues, but `raylaunch status` will know it only while its cluster runs. Remove or rename"
-            " that entry, or set RAY_TMPDIR to a folder of your own before you start Ray",
+            " that entry, or set RAY_TMPDIR to a directory of your own before you start Ray",
             error,
         )
-    except OSError:  # see `refused`
+    except OSError:  # Readers then ask the cluster instead. See `may_be_incomplete`.
         pass
 
 
 def write(session: str, status: RunStatus) -> None:
-    """Replace a run's status atomically. If the disk refuses, remove it, so that commands ask the cluster."""
+    """Replace a run's status file atomically. If that fails, remove the stale file, so that readers ask the cluster."""
     try:
-        with shared_folders.own_folder(folder_of(session), create=shared_folders.PRIVATE) as folder:
-            partial = folder / f"{status.run}.part"
-            partial.unlink(missing_ok=True)
-            with partial.open("x", encoding="utf-8") as file:
+        with shared_folders.own_folder(directory_of(session), create=shared_folders.PRIVATE) as directory:
+            temporary_path = directory / f"{status.run}.part"
+            temporary_path.unlink(missing_ok=True)
+            with temporary_path.open("x", encoding="utf-8") as file:
                 file.write(encode(status))
-            partial.replace(folder / f"{status.run}.json")
+            temporary_path.replace(directory / f"{status.run}.json")
     except OSError:
         remove(session, status.run)
 
 
 def remove(session: str, run: str) -> None:
-    """Remove a run's status, if there is one."""
-    with contextlib.suppress(OSError), shared_folders.own_folder(folder_of(session)) as folder:
-        (folder / f"{run}.json").unlink()
+    """Remove a run's status file if it exists."""
+    with contextlib.suppress(OSError), shared_folders.own_folder(directory_of(session)) as directory:
+        (directory / f"{run}.json").unlink()
 
 
 def read(path: Path) -> RunStatus | None:
@@ -78,23 +84,24 @@ def read(path: Path) -> RunStatus | None:
 
 
 def read_all(session: str) -> list[RunStatus]:
-    """Return the status of all runs of a session."""
-    return [status for path in _paths(session) if (status := read(path)) is not None]
+    """Return the statuses of all runs of a Ray session."""
+    statuses = [read(path) for path in _list_files(session)]
+    return [status for status in statuses if status is not None]
 
 
-def refused(session: str) -> bool:
-    """Return whether the status files may be missing: their folder exists, but is empty or another user's."""
-    return os.path.lexists(folder_of(session)) and not _paths(session)
+def may_be_incomplete(session: str) -> bool:
+    """Return whether writing seems to have failed, because the status directory is empty or belongs to another user."""
+    return os.path.lexists(directory_of(session)) and not _list_files(session)
 
 
-def own(session: str) -> bool:
-    """Return whether a session has status files of this user. All users share Ray's folder."""
+def belongs_to_user(session: str) -> bool:
+    """Return whether the status directory belongs to this user. Ray keeps the sessions of all users side by side."""
     with contextlib.suppress(OSError):
-        return folder_of(session).lstat().st_uid == os.geteuid()
+        return directory_of(session).lstat().st_uid == os.geteuid()
     return False
 
 
-def _paths(session: str) -> list[Path]:
-    with contextlib.suppress(OSError), shared_folders.own_folder(folder_of(session)) as folder:
-        return [path_of(session, path.stem) for path in folder.glob("*.json")]
+def _list_files(session: str) -> list[Path]:
+    with contextlib.suppress(OSError), shared_folders.own_folder(directory_of(session)) as directory:
+        return [path_of(session, path.stem) for path in directory.glob("*.json")]
     return []

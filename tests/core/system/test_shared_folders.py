@@ -216,13 +216,13 @@ def test_a_planted_status_folder_causes_only_a_warning(session, thesis, plant, c
     status_files.prepare(str(session))
     status_files.write(str(session), make_status("job"))
     assert "another user" in caplog.text
-    assert status_files.refused(str(session))  # commands ask the cluster instead
+    assert status_files.may_be_incomplete(str(session))  # commands ask the cluster instead
 
 
 def test_a_status_is_not_written_through_a_link(session, thesis):
-    status_files.folder_of(str(session)).mkdir()
+    status_files.directory_of(str(session)).mkdir()
     for name in ("job.part", "job.json"):
-        (status_files.folder_of(str(session)) / name).symlink_to(thesis)
+        (status_files.directory_of(str(session)) / name).symlink_to(thesis)
     status_files.write(str(session), make_status("job"))
     assert [status.run for status in status_files.read_all(str(session))] == ["job"]
 
@@ -232,7 +232,7 @@ def test_commands_ignore_planted_statuses_journals_and_logs(session, shared, the
     logs = session / "logs" / "raylaunch"
     mine = make_status("mine", Activity.FINISHED, journal=str(logs / "mine" / "journal.jsonl"))
     status_files.write(str(session), mine)
-    status_files.folder_of(str(session)).chmod(0o777)
+    status_files.directory_of(str(session)).chmod(0o777)
     (shared / "forged.json").write_text(encode(make_status("forged", Activity.FINISHED)))
     script = f"""
         cp {shared}/forged.json raylaunch-status

@@ -19,16 +19,16 @@ from raylaunch.context import step_loop
 from raylaunch.core.node.steps import StepMonitor
 from raylaunch.core.protocol.control_page import control_page_path
 from raylaunch.core.protocol.events import Event
-from raylaunch.plugins.hangs.agent import HangWatch, Watched, hang_timeout
-from raylaunch.plugins.hangs.agent_activity import Usage, usage_of
+from raylaunch.plugins.hangs.agent import IdleMonitor, MonitoredRank, hang_timeout
+from raylaunch.plugins.hangs.agent_activity import Usage, measure_usage
 from raylaunch.plugins.hangs.events import RankIdle
 from raylaunch.plugins.hangs.messages import inspect_rank
-from raylaunch.plugins.hangs.rank import Frame, place_of
+from raylaunch.plugins.hangs.rank import Frame, describe_place
 
 
-def polled_watch(limit: float, emit: Callable[[Event], None], folder: Path) -> HangWatch:
-    """Return a `HangWatch` that is polled as in the agent, where the polls begin with the first rank."""
-    watch = HangWatch(limit, emit)
+def polled_watch(limit: float, emit: Callable[[Event], None], folder: Path) -> IdleMonitor:
+    """Return a `IdleMonitor` that is polled as in the agent, where the polls begin with the first rank."""
+    watch = IdleMonitor(limit, emit)
     StepMonitor(limit, lambda _: None, [watch.poll]).watch(0, folder / "first.txt", generation=0)
     return watch
 
@@ -45,11 +45,13 @@ def test_the_limit_follows_the_steps(steps, pause, limit):
 
 def test_a_launchers_next_run_has_new_limits(tmp_path: Path):
     async def train() -> list[float]:
-        watch, limits = HangWatch("auto", lambda _: None), []
+        watch, limits = IdleMonitor("auto", lambda _: None), []
         for generation, run_id in enumerate(("first", "first", "second"), 1):
-            rank = Watched(generation, lambda: 0, tmp_path / f"{generation}.txt", tmp_path / "stacks", run_id=run_id)
+            rank = MonitoredRank(
+                generation, lambda: 0, tmp_path / f"{generation}.txt", tmp_path / "stacks", run_id=run_id
+            )
             watch.watch(generation, rank)
-            limits.append(watch.limit(rank))
+            limits.append(watch.timeout_for(rank))
             step_loop(control_page_path(rank.exit_record)).page.longest_pause = 300
             watch.forget(generation)
         return limits
@@ -105,7 +107,7 @@ def test_ranks_that_compute_send_or_receive_are_not_idle(tmp_path: Path, stack: 
             for number, program in enumerate(programs):
                 path = tmp_path / f"{number}.txt"
                 pid = rank(stack, program, path, listener.getsockname()[1]).pid
-                watch.watch(number, Watched(1, lambda pid=pid: pid, path, tmp_path / "log"))
+                watch.watch(number, MonitoredRank(1, lambda pid=pid: pid, path, tmp_path / "log"))
             reports: Counter[str] = Counter()
             while any(reports[program] < 2 for program, idle in PROGRAMS.items() if idle):
                 event = await events.get()
@@ -126,7 +128,7 @@ def test_polls_of_the_store_are_no_activity():
             client.sendall(bytes(size))
             while size:
                 size -= int(server.stdout.readline())
-            return [usage_of(server.pid, port) for port in (store.getsockname()[1], 0)]
+            return [measure_usage(server.pid, port) for port in (store.getsockname()[1], 0)]
 
         with server:
             pairs = list(zip(poll(1), poll(50_000), strict=True))
@@ -189,7 +191,7 @@ def test_a_rank_that_holds_the_gil_writes_its_stacks_before_it_is_killed(tmp_pat
     async def hang() -> RankIdle:
         events: asyncio.Queue[RankIdle] = asyncio.Queue()
         watch = polled_watch(0.1, events.put_nowait, tmp_path)
-        watch.watch(1, Watched(1, lambda: process.pid, tmp_path / "1.txt", tmp_path / "log"))
+        watch.watch(1, MonitoredRank(1, lambda: process.pid, tmp_path / "1.txt", tmp_path / "log"))
         report = await events.get()
         await watch.inspect_before_kill(1, peer_failed=False)
         return report
@@ -204,7 +206,10 @@ def test_a_place_is_in_the_users_code():
         Frame("/home/me/raylaunch/train.py", 40, "train", "train"),
         Frame("/home/me/main.py", 3, "<module>", "__main__"),
     ]
-    assert [place_of(frames, one) for one in ("", "all_reduce")] == ["train (train.py:40)", "all_reduce (train.py:40)"]
+    assert [describe_place(frames, one) for one in ("", "all_reduce")] == [
+        "train (train.py:40)",
+        "all_reduce (train.py:40)",
+    ]
 
 
 def test_a_stopped_process_needs_no_handler(python, tmp_path):

@@ -175,7 +175,7 @@ def test_a_run_gets_no_reports_of_the_launchers_other_runs():
 
 
 def test_an_agent_whose_driver_hangs_bounds_memory_and_disk(context, tmp_path, monkeypatch):
-    monkeypatch.setattr(relay_module, "FREE_BYTES", 1)
+    monkeypatch.setattr(relay_module, "MIN_HOLE_BYTES", 1)
     path = tmp_path / REPORTS_FILE
 
     async def story() -> ReportBatch:
