@@ -1,11 +1,12 @@
-"""Pickles the deferred annotations of functions and classes under Python 3.14. See `definitions.py`.
+"""Helps the picklers in `definitions.py` with the deferred annotations of Python 3.14.
 
-Python 3.14 evaluates annotations only when they are read, by calling an *annotate function*. They may therefore use
-names that don't exist, such as imports under `TYPE_CHECKING`. cloudpickle 3.1 fails on a function with such an
-annotation, and silently drops the annotations of a class. Here they are evaluated by the sender, as earlier releases of
-Python do. If that fails, they are sent as strings, as with `from __future__ import annotations`.
+Python 3.14 evaluates annotations only when they are read, by calling an *annotate function*. Annotations may therefore
+use names that don't exist at run time, such as imports under `TYPE_CHECKING`. cloudpickle 3.1 fails on a function with
+such an annotation, and silently drops the annotations of a class.
 
-On earlier releases, these functions change nothing.
+This module evaluates the annotations in the sending process, which gives the same result as earlier Python releases. If
+the evaluation fails, the annotations are sent as strings, as with `from __future__ import annotations`. Before Python
+3.14, the module has no effect.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ if sys.version_info >= (3, 14):
     import annotationlib
 
     def evaluate(annotate: Any) -> dict[str, Any]:
-        """Return the annotations of an annotate function: their values if possible, and otherwise their text."""
+        """Call an annotate function, and return the annotations as values if possible, and otherwise as strings."""
         with contextlib.suppress(Exception):  # An annotation is an arbitrary expression.
             return dict(annotate(annotationlib.Format.VALUE))
         return dict(annotationlib.call_annotate_function(annotate, annotationlib.Format.STRING))
@@ -32,22 +33,24 @@ if sys.version_info >= (3, 14):
 else:
 
     def evaluate(annotate: Any) -> dict[str, Any]:
-        """Never called, because there are no annotate functions."""
+        """Raise an error. This is never called, because annotate functions don't exist before Python 3.14."""
         raise NotImplementedError
 
 
 def reduce_annotation_object(value: Any) -> Any:
-    """Reduce an annotate function or a forward reference. Return None for any other object.
+    """Return the reduce tuple for an annotate function or a forward reference, or None for any other object.
 
-    Both hold their whole scope, which often can't be pickled. `functools.wraps` copies annotate functions, and the
-    fields of a dataclass have forward references.
+    Both kinds of object refer to their whole enclosing scope, which often can't be pickled, so they are sent without
+    it. The pickler encounters them because `functools.wraps` copies annotate functions, and because the fields of a
+    dataclass contain forward references.
     """
     if not DEFERRED:
         return None
     if is_annotate_function(value):
-        return functools.partial, (_evaluated, evaluate(value))
+        return functools.partial, (_return_annotations, evaluate(value))
     if type(value) is typing.ForwardRef:
-        return functools.partial(typing.ForwardRef, module=value.__forward_module__), (value.__forward_arg__,)
+        constructor = functools.partial(typing.ForwardRef, module=value.__forward_module__)
+        return constructor, (value.__forward_arg__,)
     return None
 
 
@@ -57,7 +60,10 @@ def is_annotate_function(value: Any) -> bool:
 
 
 def with_readable_annotations(value: Any) -> Any:
-    """Return the object itself, or a copy if it is a function whose annotations raise an error when they are read."""
+    """If reading a function's annotations raises an error, return a copy with string annotations.
+
+    Any other value is returned unchanged.
+    """
     if not DEFERRED or type(value) is not FunctionType:
         return value
     with contextlib.suppress(Exception):  # An annotation is an arbitrary expression.
@@ -75,10 +81,11 @@ def add_class_annotations(definition: type, attributes: dict[str, Any]) -> None:
     annotate = vars(definition).get("__annotate_func__") if DEFERRED else None
     if annotate is None or "__annotations__" in attributes:
         return
-    # The cache also has what the program has added to the annotations.
-    cached = attributes.pop("__annotations_cache__", None)
-    attributes["__annotations__"] = evaluate(annotate) if cached is None else cached
+    # Prefer the cache, because it includes annotations that the program has added at run time.
+    cached_annotations = attributes.pop("__annotations_cache__", None)
+    attributes["__annotations__"] = evaluate(annotate) if cached_annotations is None else cached_annotations
 
 
-def _evaluated(annotations: dict[str, Any], _format: int) -> dict[str, Any]:
+def _return_annotations(annotations: dict[str, Any], _format: int) -> dict[str, Any]:
+    """Act as an annotate function in the receiving process, by returning the annotations that the sender evaluated."""
     return dict(annotations)

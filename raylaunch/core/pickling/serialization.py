@@ -1,4 +1,9 @@
-"""Pickles train_fn and its arguments for Ray's object store."""
+"""Pickles train_fn and its arguments in the driver, for Ray's object store.
+
+Two kinds of object are kept outside the pickle. ObjectRefs and actor handles must remain visible to Ray's reference
+counting. Large arrays become out-of-band buffers (pickle protocol 5), so that all ranks on a node can map a single copy
+from the object store.
+"""
 
 from __future__ import annotations
 
@@ -13,72 +18,87 @@ import ray.actor
 import ray.cloudpickle
 import ray.util
 
-from raylaunch.core.pickling.definitions import Collecting
+from raylaunch.core.pickling.definitions import ManifestMixin
 from raylaunch.core.pickling.main_module import dump_with_script
 from raylaunch.core.pickling.pickled_call import PickledCall, dump
 from raylaunch.errors import ConfigError
 from raylaunch.options import RunOptions
 
-#: Arrays of at least this many bytes are shared by the actors of a node, and so are read-only. Others are copied.
+#: Arrays of at least this many bytes are shared by the ranks of a node, which makes them read-only.
 SHARED_BYTES = 2**20
-#: Smaller arrays of at least `SMALL_BYTES` are shared too if they have `SMALL_TOTAL` bytes together. Chosen values.
+#: Smaller arrays are normally copied into each rank. But arrays of at least `SMALL_BYTES` are shared too if they add up
+#: to `SMALL_TOTAL_BYTES` or more. These values were chosen, not measured.
 SMALL_BYTES = 2**10
-SMALL_TOTAL = 2**24
+SMALL_TOTAL_BYTES = 2**24
 
 
 def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> PickledCall:
-    """Pickle a call. This needs no connection to Ray, so bad arguments are refused before anything starts.
+    """Pickle a call. This needs no connection to Ray, so bad arguments are rejected before anything starts.
 
-    Actors get a pickle of Ray's cloudpickle, which has the serializers that the user has registered with Ray. Forks
-    would have to import Ray to load that. Large arrays aren't copied until the result is put into the object store.
+    For actors, this uses Ray's copy of cloudpickle, which knows the serializers that the user has registered with Ray.
+    For forked ranks, it uses the plain cloudpickle, so that they don't have to import Ray. Large arrays aren't copied
+    until the result is put into the object store.
 
     Raises:
-        ConfigError: the call can't be pickled, or it has a reference of Ray or `datasets` and the ranks aren't actors.
+        ConfigError: the call can't be pickled, or it needs Ray (for an ObjectRef, an actor handle or `datasets`)
+            although the ranks aren't actors.
     """
-    actors = isolation == "actor"
-    if call.datasets and not actors:
+    uses_actors = isolation == "actor"
+    if call.datasets and not uses_actors:
         raise ConfigError(
             "datasets: the ranks read them through Ray, which isn't available with isolation='process'; use"
             " isolation='actor', the default"
         )
+
+    pickler_class = _ActorPickler if uses_actors else _ForkPickler
+    pickle_module = ray.cloudpickle if uses_actors else cloudpickle
     references: list[Any] = []
     buffers: list[memoryview] = []
     definitions: dict[str, Any] = {}
-    if actors and "RAY_ENABLE_ZERO_COPY_TORCH_TENSORS" in os.environ:
-        ray.util.deregister_serializer(_ActorPickler)  # Ray 2.60 applies that option at the first use of serializers
+    if uses_actors and "RAY_ENABLE_ZERO_COPY_TORCH_TENSORS" in os.environ:
+        # Ray 2.60 applies this variable when its serializers are first used. Trigger that with a harmless call.
+        ray.util.deregister_serializer(_ActorPickler)
 
     def in_band(buffer: pickle.PickleBuffer) -> bool:
-        if not (actors and share_arrays) or buffer.raw().nbytes < SMALL_BYTES:
+        """Return True to keep a buffer inside the pickle. Otherwise, add it to `buffers`."""
+        if not (uses_actors and share_arrays) or buffer.raw().nbytes < SMALL_BYTES:
             return True
         buffers.append(buffer.raw())
         return False
 
     def dumps(value: Any) -> bytes:
         file = io.BytesIO()
-        pickler = (_ActorPickler if actors else _ForkPickler)(file, protocol=5, buffer_callback=in_band)
+        pickler = pickler_class(file, protocol=5, buffer_callback=in_band)
         pickler.references = references
-        definitions.update(dump_with_script(pickler, ray.cloudpickle if actors else cloudpickle, value))
+        definitions.update(dump_with_script(pickler, pickle_module, value))
         return file.getvalue()
 
     data = dump(call.train_fn, call.args, call.kwargs, dumps, tuple(call.no_retry))
-    if references and not actors:
+    if references and not uses_actors:
         raise ConfigError(
             f"train_fn, args, kwargs: contain an {type(references[0]).__name__}, but Ray isn't available with"
             " isolation='process': pass values, or use isolation='actor'"
         )
-    return PickledCall(data, tuple(references), _shared_or_copied(buffers), definitions)
+    return PickledCall(data=data, references=tuple(references), buffers=_wrap_buffers(buffers), definitions=definitions)
 
 
-def _shared_or_copied(buffers: list[memoryview]) -> tuple[Any, ...]:
-    """Return the buffers for `PickledCall`. Ray shares a `PickleBuffer`, and gives each rank a copy of a bytearray."""
-    many = sum(one.nbytes for one in buffers if one.nbytes < SHARED_BYTES) >= SMALL_TOTAL
-    return tuple(pickle.PickleBuffer(one) if many or one.nbytes >= SHARED_BYTES else bytearray(one) for one in buffers)
+def _wrap_buffers(buffers: list[memoryview]) -> tuple[Any, ...]:
+    """Wrap each buffer in a `PickleBuffer`, which Ray shares between ranks, or a bytearray, which Ray copies."""
+    small_bytes = sum(buffer.nbytes for buffer in buffers if buffer.nbytes < SHARED_BYTES)
+    share_all = small_bytes >= SMALL_TOTAL_BYTES
+    wrappers: list[Any] = []
+    for buffer in buffers:
+        if share_all or buffer.nbytes >= SHARED_BYTES:
+            wrappers.append(pickle.PickleBuffer(buffer))
+        else:
+            wrappers.append(bytearray(buffer))
+    return tuple(wrappers)
 
 
-class _Collecting(Collecting):
-    """Makes a cloudpickler collect Ray's references and the definitions of `__main__`.
+class _RayReferenceMixin(ManifestMixin):
+    """A pickler mixin that moves ObjectRefs and actor handles into `references`, and pickles only their indices.
 
-    Ray never releases a reference that was pickled by anything but its own serialization.
+    If such a reference is pickled outside of Ray's own serialization, Ray never releases it.
     """
 
     references: list[Any]
@@ -90,9 +110,9 @@ class _Collecting(Collecting):
         return len(self.references) - 1
 
 
-class _ActorPickler(_Collecting, ray.cloudpickle.CloudPickler):  # type: ignore[misc]
-    pass
+class _ActorPickler(_RayReferenceMixin, ray.cloudpickle.CloudPickler):  # type: ignore[misc]
+    """The pickler for ranks that are Ray actors."""
 
 
-class _ForkPickler(_Collecting, cloudpickle.CloudPickler):  # type: ignore[misc]
-    pass
+class _ForkPickler(_RayReferenceMixin, cloudpickle.CloudPickler):  # type: ignore[misc]
+    """The pickler for ranks that are forked processes."""

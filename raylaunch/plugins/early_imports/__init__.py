@@ -1,22 +1,28 @@
 """Imports a program's libraries before the program starts, so that a restart doesn't wait for them (ADR 28).
 
-The program must not be able to tell the difference. The user's own code therefore never runs early, and the imports
-stop at the first library whose import depends on anything that may change.
+Importing torch and the libraries built on it takes many seconds. This plugin saves that time in two ways:
 
-In the first generation, a forkserver runs the leading imports of a script. Each rank records which libraries its
-program imports until the first step, and the spare in the rank's slot replays that record. The core decides when a
-spare does so (`coordinator/spares.py`), because the imports may tie the spare to one rank. The files for the ranks
-import no third-party library.
+- A script's *head* is its leading import statements. Each node's forkserver runs the head once, and all ranks that are
+  forked from it share the imported modules. This already helps the first generation.
+- Until its first step, each rank writes an *import record*, which lists the libraries that its program imports. While
+  the rank trains, the spare in the same slot *replays* the record by importing the same libraries. The record is a file
+  in the node agent's directory, so it outlives the rank.
 
-    forkserver.py         runs the leading imports of a script
+The program must behave as if it had imported the libraries itself. Therefore the user's own code never runs early, and
+early imports stop at the first library whose import might turn out differently in the rank. This point is called the
+*cutoff*. The rank imports all later libraries itself, and advises the user if that is slow.
+
+Some libraries read variables such as LOCAL_RANK during their import. A spare that has imported such a library is
+*pinned*: it can only become a rank with the same values. For this reason the coordinator decides when spares replay a
+record (`core/coordinator/spares.py`).
+
+    forkserver.py         runs the head of a script
     rank.py               replays a record in a spare, and starts the recording in a rank
-    rank_record.py        records the imports, and the conditions under which they ran
-    rank_effects.py       finds what an import depends on and changes
-    rank_assignments.py   finds the variables that the user's code may change
-    rank_advice.py        tells the user why imports were left to the ranks
-    agent.py              tells a spare where its record is, and passes the advice on to the driver
+    rank_record.py        records the imports, and decides where the cutoff is
+    rank_effects.py       detects the side effects of an import
+    rank_assignments.py   finds assignments to environment variables in the user's source code
+    rank_advice.py        tells the user how to avoid a costly cutoff
+    agent.py              tells a spare where its record is, and forwards the advice to the driver
 
-Channels:
-
-- The record is a file in the agent's folder, so it outlives the rank that has written it.
+The `rank*.py` modules are loaded before the user's program, so they must not import any third-party library.
 """

@@ -1,4 +1,4 @@
-"""Tells a node's agent where its ranks have recorded their imports, and relays the ranks' advice on imports."""
+"""The node agent's part of early imports: it locates import records, and forwards the ranks' advice to the driver."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from raylaunch.plugins.early_imports.rank_record import record_path
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
-    """Return the hooks for the path of a record and for the ranks' advice."""
+    """Return this plugin's hooks for the node agent."""
     config = agent.config
 
     def import_record(command: ImportEarly) -> Path:
         return record_path(config.directory, command.rank, command.generation)
 
     def forward_advice(fields: dict[str, Any]) -> bool:
-        """Pass on a message about early imports, unless the user has turned them off."""
+        """Forward a rank's advice to the driver, unless the user has turned early imports off."""
         has_spares = config.spec.spares != 0
-        spares_import = config.calls_function or config.forks_scripts
-        if has_spares and spares_import:
+        spares_can_import = config.calls_function or config.forks_scripts
+        if has_spares and spares_can_import:
             agent.emit(UserMessage(**fields))
         return True
 

@@ -1,7 +1,19 @@
-"""Runs the head of a script in a forkserver, so that its forks share the imports.
+"""Runs the head of a script in the script forkserver, so that all ranks on a node share the head's imports.
 
-The head is the leading statements that import Python's modules or installed libraries, or assign literals to
-`os.environ`. Each rank later runs the whole script, the head too, and finds these modules in `sys.modules`.
+The head is the longest sequence of statements at the top of the script that only import the standard library or
+installed packages, or assign string literals to `os.environ`. For example::
+
+    import os
+    os.environ["HF_HOME"] = "/data"
+    import torch                         # the last statement of the head
+    import my_model                      # the user's own code, which never runs early
+
+Each rank later runs the whole script, including the head, and finds the modules already in `sys.modules`.
+
+An import can be shared only if it would do the same in every rank. So `Head.run` watches each import. It raises
+`UnshareableError` if the import reads a variable such as RANK, runs the user's code, or changes process-wide state such
+as a signal handler or a random seed. By then the forkserver is contaminated, so it is replaced by a new forkserver
+whose head stops before that import (`plugins/scripts/forkserver.py`).
 """
 
 from __future__ import annotations
@@ -22,71 +34,92 @@ from raylaunch.core.rank.preload import watch_environ
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch.plugins.early_imports.rank import EarlyImports
 from raylaunch.plugins.early_imports.rank_advice import Cutoff
-from raylaunch.plugins.early_imports.rank_assignments import constants_of, parse
-from raylaunch.plugins.early_imports.rank_effects import Changes, Owner, changed_parts, owner_of, process_state
+from raylaunch.plugins.early_imports.rank_assignments import literal_assignments, parse
+from raylaunch.plugins.early_imports.rank_effects import EnvChanges, Owner, changed_parts, owner_of, process_state
 
-_IMPORTS = (ast.Import, ast.ImportFrom)
-_NO_SCRIPT = Cutoff(
+_IMPORT_STATEMENTS = (ast.Import, ast.ImportFrom)
+_NO_SCRIPT_CUTOFF = Cutoff(
     reason="only the leading imports of a script file are shared, not those of a module or an archive",
     remedy="Name the libraries in --preload, unless the program sets variables for them",
 )
 
 
 class UnshareableError(BaseException):
-    """Forks can't share what a statement has begun to import. Not an `Exception`, which libraries may catch."""
+    """Forks can't share the current import. The message completes the phrase "an import that ...".
+
+    This is not a subclass of `Exception`, because the library that is being imported might catch it.
+    """
 
 
-class Head:
-    """The head of a command's script. `cwd`: the ranks' working directory."""
+class ScriptHead:
+    """Finds and runs the head of a script.
 
-    def __init__(self, command: RankCommand, cwd: str, early: EarlyImports, *, use_gpu: bool) -> None:
+    Args:
+        command: the command line of the ranks.
+        cwd: the working directory of the ranks.
+        early_imports: collects the output and the environment changes of the imports.
+        use_gpu: whether the ranks use GPUs, in which case CUDA_VISIBLE_DEVICES is not known yet.
+    """
+
+    def __init__(self, command: RankCommand, cwd: str, early_imports: EarlyImports, *, use_gpu: bool) -> None:
         self._path = os.path.join(cwd, command.target)
-        self._folder = script_folder(self._path) if command.entry is Entry.SCRIPT else ""
+        self._script_directory = script_directory(self._path) if command.entry is Entry.SCRIPT else ""
         self._is_module = command.entry is Entry.MODULE
-        self._cwd, self._argv = cwd, [command.target, *command.args]
-        self._early, self._use_gpu = early, use_gpu
-        self._done: list[str] = []
-        self._constants: Changes = {}
-        self._state: dict[str, Any] = {}
-        #: The libraries' own generators that have a random seed. Each fork needs another one.
+        self._cwd = cwd
+        self._argv = [command.target, *command.args]
+        self._early_imports = early_imports
+        self._use_gpu = use_gpu
+        #: The `ast.dump` of each statement of the head so far.
+        self._statement_dumps: list[str] = []
+        #: The environment variables to which the head has assigned literals so far.
+        self._assigned_variables: EnvChanges = {}
+        #: The `process_state` before the current import statement.
+        self._state_before: dict[str, Any] = {}
+        #: The random generators that libraries have created without a fixed seed. Each fork must reseed them.
         self.generators: set[random.Random] = set()
 
-    def statements(self, limit: int, problem: str) -> Iterator[ast.stmt]:
-        """Yield the statements that `run` is to import with. Each must have been run before the next is requested.
+    def statements(self, max_imports: int, problem: str) -> Iterator[ast.stmt]:
+        """Yield the head's import statements. The caller must `run` each statement before requesting the next.
 
-        The head ends after `limit` imports, because an earlier forkserver has met `problem` in the next import. The
-        reason for the end is left in `EarlyImports.head_cutoff`.
+        The reason why the head ends is stored in `EarlyImports.head_cutoff`.
+
+        Args:
+            max_imports: the maximum number of statements to yield.
+            problem: the problem that an earlier forkserver had with the first import beyond that maximum.
         """
         statements = [] if self._is_module else parse(self._path)
         if not statements:
-            self._early.head_cutoff = _NO_SCRIPT
+            self._early_imports.head_cutoff = _NO_SCRIPT_CUTOFF
             return
-        if shadowed := shadowed_modules(self._folder):
-            reason = f"{min(shadowed)} in {self._folder} hides a module of the same name that raylaunch uses"
-            self._early.head_cutoff = Cutoff(reason, "Rename that file or folder")
+        if shadowed := shadowed_modules(self._script_directory):
+            reason = f"{min(shadowed)} in {self._script_directory} hides a module of the same name that raylaunch uses"
+            self._early_imports.head_cutoff = Cutoff(reason, "Rename that file or directory")
             return
-        imports = 0
+
+        import_count = 0
         for statement in statements:
-            if isinstance(statement, _IMPORTS):
+            if isinstance(statement, _IMPORT_STATEMENTS):
                 if not self._imports_only_libraries(statement):
                     self._end_before(statement, "imports a module that is not in site-packages")
                     return
-                if imports == limit:
+                if import_count == max_imports:
                     self._end_before(statement, f"has an import that {problem}", unshareable=_packages_in(statement))
                     return
-                imports += 1
+                import_count += 1
                 yield statement
-            elif (assigned := self._assignments(statement)) is not None:
-                self._constants.update(assigned)
             else:
-                self._end_before(statement, "is not an import")
-                return
-            self._done.append(ast.dump(statement))
+                assigned = self._literal_assignments(statement)
+                if assigned is None:
+                    self._end_before(statement, "is not an import")
+                    return
+                self._assigned_variables.update(assigned)
+            self._statement_dumps.append(ast.dump(statement))
 
-    def _end_before(self, statement: ast.stmt, why: str, unshareable: Iterable[str] = ()) -> None:
-        line = f"line {statement.lineno} of {os.path.basename(self._path)}"
-        self._early.head_cutoff = Cutoff(
-            reason=f"only a script's leading imports are shared, and {line} {why}",
+    def _end_before(self, statement: ast.stmt, problem: str, unshareable: Iterable[str] = ()) -> None:
+        """Record that the head ends before `statement`. `problem` completes the phrase "line 7 of train.py ..."."""
+        location = f"line {statement.lineno} of {os.path.basename(self._path)}"
+        self._early_imports.head_cutoff = Cutoff(
+            reason=f"only a script's leading imports are shared, and {location} {problem}",
             remedy="Import the libraries above that line, unless they depend on it",
             unshareable=frozenset(unshareable),
         )
@@ -94,92 +127,127 @@ class Head:
     def run(self, statement: ast.stmt) -> None:
         """Run an import statement. Raises `UnshareableError`, or whatever the import raises."""
         code = compile(ast.Module([statement], []), self._path, "exec", dont_inherit=True)
-        self._state, before = process_state(), dict(self._early.variables)
-        with self.importing(), contextlib.closing(SpecObserver(self._check)), self._watching():
+        self._state_before = process_state()
+        changes_before = dict(self._early_imports.env_changes)
+        with (
+            self.import_context(),
+            contextlib.closing(SpecObserver(self._on_module_found)),
+            self._watch_environ_and_seeds(),
+        ):
             exec(code, {"__name__": "__main__", "__file__": self._path})  # noqa: S102 - an import statement
-            self._check(None)
-        overwritten = self._constants.keys() & dict(self._early.variables.items() - before.items())
-        if changed := changed_parts(self._state, process_state()) | overwritten:
+            self._check_environ_reads()
+
+        # If the library has overwritten a variable that the head assigns, each rank would undo the library's change
+        # when it repeats the assignment.
+        new_changes = dict(self._early_imports.env_changes.items() - changes_before.items())
+        overwritten = self._assigned_variables.keys() & new_changes
+        changed = changed_parts(self._state_before, process_state()) | overwritten
+        if changed:
             raise UnshareableError(f"changes {min(changed)}")
 
     def is_outdated(self) -> bool:
         """Return whether the script no longer begins with the statements that have been run."""
-        return bool(self._done) and list(map(ast.dump, parse(self._path)[: len(self._done)])) != self._done
+        if not self._statement_dumps:
+            return False
+        leading_statements = parse(self._path)[: len(self._statement_dumps)]
+        return [ast.dump(statement) for statement in leading_statements] != self._statement_dumps
 
-    def _check(self, spec: ModuleSpec | None) -> None:
-        """Give up as early as possible: the time for the rest of the import would be wasted."""
-        unknown = watch_environ(True) & GENERATION_VARIABLES.union(RANK_VARIABLES)
+    def _check_environ_reads(self) -> None:
+        """Raise `UnshareableError` if the import has read a variable whose value is known only in a rank."""
+        unknown_variables = watch_environ(True) & GENERATION_VARIABLES.union(RANK_VARIABLES)
         if not self._use_gpu:
-            unknown.discard("CUDA_VISIBLE_DEVICES")  # it is empty in all ranks
-        if unknown:
-            raise UnshareableError(f"reads {min(unknown)}")
-        if spec is not None and owner_of(spec) is Owner.USER:
-            load_within(spec, _refuse)
-        elif spec is not None and spec.name in ("numpy.random", "torch"):
-            load_within(spec, self._adding_generator)
+            unknown_variables.discard("CUDA_VISIBLE_DEVICES")  # this variable is then empty in all ranks
+        if unknown_variables:
+            raise UnshareableError(f"reads {min(unknown_variables)}")
+
+    def _on_module_found(self, spec: ModuleSpec) -> None:
+        """Check the import before each nested module is loaded, so as to abandon an unshareable import early."""
+        self._check_environ_reads()
+        if owner_of(spec) is Owner.USER:
+            load_within(spec, _reject_user_code)
+        elif spec.name in ("numpy.random", "torch"):
+            load_within(spec, self._record_generator_state)
 
     @contextlib.contextmanager
-    def _adding_generator(self) -> Iterator[None]:
-        """Note the state of a module's generator before the library that imports the module can seed it."""
+    def _record_generator_state(self) -> Iterator[None]:
+        """Record the state of NumPy's or torch's generator as soon as it exists, before a library can seed it."""
         yield
-        self._state = {**process_state(), **self._state}
+        self._state_before = {**process_state(), **self._state_before}
 
     @contextlib.contextmanager
-    def _watching(self) -> Iterator[None]:
-        """Count reads of variables, and collect `generators`. These are patches (ADR 22)."""
-        original = random.Random.seed
+    def _watch_environ_and_seeds(self) -> Iterator[None]:
+        """Temporarily patch `os.environ` to track reads, and `Random.seed` to collect `generators` (ADR 22)."""
+        original_seed = random.Random.seed
 
         def seed(generator: random.Random, a: Any = None, version: int = 2) -> None:
-            (self.generators.add if a is None else self.generators.discard)(generator)
-            original(generator, a, version)
+            if a is None:  # `a` is the name of the seed in `random.Random.seed`
+                self.generators.add(generator)
+            else:
+                self.generators.discard(generator)
+            original_seed(generator, a, version)
 
         watch_environ(True)
         random.Random.seed = seed  # type: ignore[assignment]
         try:
             yield
         finally:
-            random.Random.seed = original  # type: ignore[method-assign]
+            random.Random.seed = original_seed  # type: ignore[method-assign]
             watch_environ(False)
 
-    def importing(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context in which imports work as they would after the statements so far."""
-        path = [self._folder, *sys.path] if self._folder else list(sys.path)
-        return self._early.importing(self._cwd, path, self._argv, self._constants)
+    def import_context(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context manager in which imports behave as they would at this point of the script."""
+        path = [self._script_directory, *sys.path] if self._script_directory else list(sys.path)
+        return self._early_imports.import_context(
+            cwd=self._cwd, path=path, argv=self._argv, env_changes=self._assigned_variables
+        )
 
     def _imports_only_libraries(self, statement: ast.Import | ast.ImportFrom) -> bool:
-        with self.importing(), contextlib.suppress(ImportError, ValueError):
+        """Return whether all packages that the statement names exist, and none of them is the user's code."""
+        with self.import_context(), contextlib.suppress(ImportError, ValueError):
             specs = [importlib.util.find_spec(package) for package in _packages_in(statement)]
-            return bool(specs) and all(spec is not None and not _is_users(spec) for spec in specs)
+            return bool(specs) and all(spec is not None and not _is_user_module(spec) for spec in specs)
         return False
 
-    def _assignments(self, statement: ast.stmt) -> Changes | None:
-        """Return the variables that a statement sets to literals, or None if it does anything else."""
-        if isinstance(statement, ast.Pass) or (
-            isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
-        ):
+    def _literal_assignments(self, statement: ast.stmt) -> EnvChanges | None:
+        """Return the environment variables that a statement sets to literals, or None if it has other effects."""
+        is_docstring = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+        if is_docstring or isinstance(statement, ast.Pass):
             return {}
-        if not (constants := constants_of(statement)):
+        constants = literal_assignments(statement)
+        if not constants:
             return None
-        is_default = isinstance(statement, ast.Expr)
-        known = (*os.environ, *self._constants, *RANK_VARIABLES, *GENERATION_VARIABLES) if is_default else ()
-        return {name: value for name, value in constants.items() if name not in known}
+
+        is_setdefault = isinstance(statement, ast.Expr)
+        if not is_setdefault:
+            return dict(constants)
+        existing_names = (*os.environ, *self._assigned_variables, *RANK_VARIABLES, *GENERATION_VARIABLES)
+        return {name: value for name, value in constants.items() if name not in existing_names}
 
 
-def script_folder(path: str) -> str:
-    """Return what `python PATH` puts in front of `sys.path`, or "" with PYTHONSAFEPATH (Python 3.11)."""
+def script_directory(path: str) -> str:
+    """Return the directory that `python PATH` prepends to `sys.path`.
+
+    The result is empty if PYTHONSAFEPATH (Python 3.11) turns this behaviour off.
+    """
     return "" if getattr(sys.flags, "safe_path", False) else os.path.dirname(os.path.realpath(path))
 
 
-def shadowed_modules(folder: str) -> list[str]:
-    """Return the imported modules for which a new interpreter would find a file in this folder instead."""
+def shadowed_modules(directory: str) -> list[str]:
+    """Return the names of the imported modules that a new interpreter would load from `directory` instead."""
     try:
-        names = {entry.partition(".")[0] for entry in os.listdir(folder)} & sys.modules.keys() - {"__main__"}
+        file_stems = {entry.partition(".")[0] for entry in os.listdir(directory)}
     except OSError:
         return []
+
+    imported_names = sys.modules.keys() - {"__main__"}
     shadowed = []
-    for name in names:
-        found, loaded = PathFinder.find_spec(name, [folder]), getattr(sys.modules[name], "__spec__", None)
-        if found and loaded and found.has_location and loaded.has_location and found.origin != loaded.origin:
+    for name in file_stems & imported_names:
+        local_spec = PathFinder.find_spec(name, [directory])
+        loaded_spec = getattr(sys.modules[name], "__spec__", None)
+        if not local_spec or not loaded_spec:
+            continue
+        both_are_files = local_spec.has_location and loaded_spec.has_location
+        if both_are_files and local_spec.origin != loaded_spec.origin:
             shadowed.append(name)
     return shadowed
 
@@ -193,12 +261,13 @@ def _packages_in(statement: ast.Import | ast.ImportFrom) -> list[str]:
     return [name.partition(".")[0] for name in names]
 
 
-def _is_users(spec: ModuleSpec) -> bool:
-    """Return whether a top-level module is the user's. That includes folders without `__init__.py`."""
+def _is_user_module(spec: ModuleSpec) -> bool:
+    """Return whether a top-level module is the user's code. Unlike `owner_of`, this handles namespace packages."""
     if spec.has_location or spec.submodule_search_locations is None:
         return owner_of(spec) is Owner.USER
-    return not any("-packages" in folder for folder in spec.submodule_search_locations)
+    return not any("-packages" in directory for directory in spec.submodule_search_locations)
 
 
-def _refuse() -> contextlib.AbstractContextManager[None]:
+def _reject_user_code() -> contextlib.AbstractContextManager[None]:
+    """Abort the import when one of the user's modules is about to be executed."""
     raise UnshareableError("runs code from outside of site-packages")

@@ -1,4 +1,9 @@
-"""Imports libraries in a process whose program hasn't started, and keeps what they did until it starts."""
+"""Imports libraries in a spare or a forkserver, before the user's program starts.
+
+Each import runs with the working directory, `sys.path`, `sys.argv` and environment that the program would have given
+it. A library may print a warning or set an environment variable, but the rank's log files and environment don't exist
+yet. So `EarlyImports` saves these effects, and applies them when the process becomes a rank.
+"""
 
 from __future__ import annotations
 
@@ -19,116 +24,160 @@ from raylaunch.core.system.linux import open_memory_file
 from raylaunch.errors import Ending, EndKind, ending_of
 from raylaunch.plugins.early_imports import rank_effects as effects
 from raylaunch.plugins.early_imports.rank_advice import Cutoff
-from raylaunch.plugins.early_imports.rank_effects import Changes
-from raylaunch.plugins.early_imports.rank_record import Import, Recorder, modified_at, read_record
+from raylaunch.plugins.early_imports.rank_effects import EnvChanges
+from raylaunch.plugins.early_imports.rank_record import ImportRecorder, RecordedImport, modified_at, read_record
 
 
 def hooks() -> RankHooks:
-    """Return the hooks for a function's worker. A script's fork uses the forkserver's `EarlyImports` directly."""
-    early = EarlyImports()
+    """Return the hooks for a worker that calls a function. A script's fork calls `EarlyImports` directly."""
+    early_imports = EarlyImports()
 
     def record_until_first_step(directory: str) -> None:
-        recorder = early.start_program(directory)
+        recorder = early_imports.start_program(directory)
         after_each_step(recorder.stop)
 
-    return RankHooks(import_early=early.replay, before_function_loads=record_until_first_step)
+    return RankHooks(import_early=early_imports.replay, before_function_loads=record_until_first_step)
+
+
+class _ReplayError(Exception):
+    """A recorded import has failed in a spare, or has left the spare unusable."""
+
+    def __init__(self, message: str, traceback: str = "") -> None:
+        super().__init__(message)
+        self.traceback = traceback
 
 
 class EarlyImports:
-    """What has been imported in this process, or in the forkserver from which it was forked, before its program."""
+    """Performs the early imports of a process, and remembers their effects. Forks inherit this object."""
 
     def __init__(self) -> None:
-        #: The variables that libraries have changed.
-        self.variables: Changes = {}
-        #: Why the script's head has ended, or None if this process has run no head.
+        #: The changes that the imported libraries have made to the environment.
+        self.env_changes: EnvChanges = {}
+        #: The reason why the script's head ends, or None if no head has been run.
         self.head_cutoff: Cutoff | None = None
-        self._replayed: list[Import] = []
-        #: What libraries have written to stdout and stderr.
+        self._replayed: list[RecordedImport] = []
+        #: The output of the imports to stdout and stderr, by file descriptor.
         self._output = {1: b"", 2: b""}
 
     @contextlib.contextmanager
-    def importing(self, cwd: str, path: Sequence[str], argv: Sequence[str], changed: Changes) -> Iterator[None]:
-        """Give the block the program's working directory, `sys.path`, arguments and variables, and keep its output.
+    def import_context(
+        self, cwd: str, path: Sequence[str], argv: Sequence[str], env_changes: EnvChanges
+    ) -> Iterator[None]:
+        """Run a block with the program's working directory, `sys.path`, `sys.argv` and environment changes.
 
-        Afterwards only the block's own changes remain.
+        Afterwards, these settings are restored, except for environment variables that the block has changed and entries
+        that it has added to `sys.path`. The block's output is saved for `start_program`.
         """
-        own_cwd, own_path, own_argv, own_environ = os.getcwd(), list(sys.path), sys.argv, effects.environ()
+        saved_cwd = os.getcwd()
+        saved_path = list(sys.path)
+        saved_argv = sys.argv
+        saved_environ = effects.copy_environ()
+
         os.chdir(cwd)
-        sys.path[:], sys.argv = path, list(argv)
-        effects.apply(changed)
-        given = effects.environ()
+        sys.path[:] = path
+        sys.argv = list(argv)
+        effects.apply_env_changes(env_changes)
+        program_environ = effects.copy_environ()
         try:
-            with self._keeping_output(1), self._keeping_output(2):
+            with self._capture_output(1), self._capture_output(2):
                 yield
         finally:
-            by_library = effects.difference(given, effects.environ())
-            self.variables.update(by_library)
-            effects.apply({name: own_environ.get(name) for name in changed.keys() - by_library.keys()})
-            added = [entry for entry in sys.path if entry not in (*path, *own_path)]
-            sys.path[:] = [*added, *own_path] if sys.path[:1] == added[:1] else [*own_path, *added]
-            sys.argv = own_argv
-            os.chdir(own_cwd)
+            library_changes = effects.diff_environ(program_environ, effects.copy_environ())
+            self.env_changes.update(library_changes)
+            names_to_restore = env_changes.keys() - library_changes.keys()
+            effects.apply_env_changes({name: saved_environ.get(name) for name in names_to_restore})
+
+            new_entries = [entry for entry in sys.path if entry not in (*path, *saved_path)]
+            were_prepended = sys.path[:1] == new_entries[:1]
+            sys.path[:] = [*new_entries, *saved_path] if were_prepended else [*saved_path, *new_entries]
+            sys.argv = saved_argv
+            os.chdir(saved_cwd)
 
     def replay(self, record: Path) -> tuple[str, ...] | Ending:
-        """Import what a rank of this node has recorded. Returns `WorkerReady.pinned`, or why this process is spoilt."""
-        own, imports = read_record(record)
+        """Import the libraries in a rank's import record, and return the reply for the node agent.
+
+        On success, the reply names the fields of the rank's `Assignment` that the imports depend on (see
+        `WorkerReady.pinned`). If an import fails, the reply is an `Ending`, and this process must not become a rank.
+        """
+        rank_variables, imports = read_record(record)
         pinned: set[str] = set()
-        packages, had_driver = _packages(), cuda_driver.device_count()
+        packages_before = _imported_packages()
+        device_count_before = cuda_driver.device_count()
+
         with gc_paused():
-            for one in imports:
-                if one.module not in sys.modules and (problem := self._import(one, own)):
-                    return problem
-                self._replayed.append(one)
-                pinned.update(*(RANK_VARIABLES[name] for name in one.depends_on))
-        if cuda_driver.device_count() != had_driver:  # CUDA reads its mask only once
+            for entry in imports:
+                if entry.module not in sys.modules:
+                    try:
+                        self._import(entry, rank_variables)
+                    except _ReplayError as error:
+                        return Ending(EndKind.CANNOT_WORK, message=str(error), traceback=error.traceback)
+                self._replayed.append(entry)
+                for name in entry.rank_variables_read:
+                    pinned.update(RANK_VARIABLES[name])
+
+        # The CUDA driver reads CUDA_VISIBLE_DEVICES only once, when it is initialised.
+        if cuda_driver.device_count() != device_count_before:
             pinned.update(RANK_VARIABLES["CUDA_VISIBLE_DEVICES"])
-        if _packages() - packages or any(one.uses_changed for one in self._replayed):
+        # The launcher's next run may be a different program, which doesn't expect these imports.
+        new_packages = _imported_packages() - packages_before
+        if new_packages or any(entry.uses_env_changes for entry in self._replayed):
             pinned.add("run")
         return tuple(sorted(pinned))
 
     def is_outdated(self) -> bool:
         """Return whether the user has edited a file that ran before one of the replayed imports."""
-        return any(modified_at(path) != at for one in self._replayed for path, at in one.sources.items())
+        for entry in self._replayed:
+            for path, recorded_mtime in entry.source_mtimes.items():
+                if modified_at(path) != recorded_mtime:
+                    return True
+        return False
 
-    def start_program(self, directory: str, script: str = "") -> Recorder:
-        """Show the libraries' changes and output in this process, which has become a rank. Record further imports."""
-        effects.apply(self.variables)
-        for number, output in self._output.items():
-            with contextlib.suppress(OSError), open(number, "wb", closefd=False) as file:  # the disk may be full
+    def start_program(self, directory: str, script: str = "") -> ImportRecorder:
+        """Apply the saved environment changes, print the saved output, and start recording the program's imports.
+
+        Call this when the process has become a rank. `directory` is the node agent's directory, and `script` is the
+        path of the program's main file, if it has one.
+        """
+        effects.apply_env_changes(self.env_changes)
+        for fd, output in self._output.items():
+            with contextlib.suppress(OSError), open(fd, "wb", closefd=False) as file:  # the disk may be full
                 file.write(output)
-        return Recorder(directory, self._replayed, script, self.head_cutoff)
+        return ImportRecorder(directory, replayed=self._replayed, script=script, head_cutoff=self.head_cutoff)
 
-    def _import(self, one: Import, rank_variables: Mapping[str, str]) -> Ending | None:
+    def _import(self, entry: RecordedImport, rank_variables: Mapping[str, str]) -> None:
+        """Import one library under the recorded conditions. Raises `_ReplayError` on failure."""
         handler = logging.NullHandler()
-        if one.logging_configured:
+        if entry.logging_configured:  # keep the library from adding a handler of its own
             logging.root.addHandler(handler)
         try:
-            with self.importing(one.cwd, one.path, one.argv, {**rank_variables, **one.changed}):
-                importlib.import_module(one.module)
-        except BaseException as error:  # a module may raise anything, also SystemExit
-            message = f"importing {one.module} raised {type(error).__name__}: {error}"
-            return Ending(EndKind.CANNOT_WORK, message=message, traceback=ending_of(error).traceback)
+            env_changes = {**rank_variables, **entry.env_changes}
+            with self.import_context(cwd=entry.cwd, path=entry.path, argv=entry.argv, env_changes=env_changes):
+                importlib.import_module(entry.module)
+        except BaseException as error:  # a module may raise anything, even SystemExit
+            message = f"importing {entry.module} raised {type(error).__name__}: {error}"
+            raise _ReplayError(message, traceback=ending_of(error).traceback) from error
         finally:
             logging.root.removeHandler(handler)
-        # The record can't show this if the program had initialised CUDA before.
+
+        # The recording rank couldn't detect this if its program had already initialised CUDA before the import.
         if "torch" in sys.modules and sys.modules["torch"].cuda.is_initialized():
-            return Ending(EndKind.CANNOT_WORK, message=f"importing {one.module} initialises CUDA")
-        return None
+            raise _ReplayError(f"importing {entry.module} initialises CUDA")
 
     @contextlib.contextmanager
-    def _keeping_output(self, number: int) -> Iterator[None]:
-        own = os.dup(number)
-        with open(open_memory_file("raylaunch-output"), "r+b") as kept:
-            os.dup2(kept.fileno(), number)
+    def _capture_output(self, fd: int) -> Iterator[None]:
+        """Save everything that the block writes to a file descriptor, including the output of C code."""
+        saved_fd = os.dup(fd)
+        with open(open_memory_file("raylaunch-output"), "r+b") as capture_file:
+            os.dup2(capture_file.fileno(), fd)
             try:
                 yield
             finally:
-                os.dup2(own, number)
-                os.close(own)
-                kept.seek(0)
-                self._output[number] += kept.read()
+                os.dup2(saved_fd, fd)
+                os.close(saved_fd)
+                capture_file.seek(0)
+                self._output[fd] += capture_file.read()
 
 
-def _packages() -> set[str]:
+def _imported_packages() -> set[str]:
     """Return the imported top-level packages, without the standard library."""
     return {name for name in sys.modules.copy() if "." not in name} - sys.stdlib_module_names

@@ -1,7 +1,8 @@
-"""Tells the user why a rank had to import libraries itself, and what to change.
+"""Tells the user why a rank had to import libraries itself, and how to avoid that.
 
-Early imports stop at a `Cutoff`. Most scripts have a cutoff, and most cutoffs cost nothing. So a rank measures the
-imports that follow, and sends a message only if they are slow. The driver shows one message for each topic in a run.
+Early imports stop at a `Cutoff`. Most programs have a cutoff, and it usually costs nothing, because the large libraries
+are imported before it. So a rank times the imports after the cutoff, and sends advice only if they are slow. All ranks
+may send the same advice, but the driver shows only one message per topic in a run.
 """
 
 from __future__ import annotations
@@ -14,33 +15,36 @@ from dataclasses import dataclass
 
 from raylaunch.core.protocol.agent_socket import ask_agent
 
-#: The request to the node's agent that carries the fields of a `UserMessage` about early imports.
+#: The name of the request with which a rank sends advice to its agent. The payload is a `UserMessage` as JSON.
 IMPORT_ADVICE = "import_advice"
-#: Imports that take less time than this in total are not worth a message, in seconds.
+#: The user receives advice only if the imports take at least this many seconds in total.
 NOTABLE_SECONDS = 0.5
 #: The number of libraries that a message names.
-_NAMED_LIBRARIES = 3
+_MAX_NAMED_LIBRARIES = 3
 
 
 @dataclass(frozen=True)
 class Cutoff:
-    """The reason why early imports stop, as a clause, and the remedy, as a sentence."""
+    """Explains to the user why early imports stop at some point of the program."""
 
+    #: A clause that begins in lower case.
     reason: str
+    #: A sentence without its final period.
     remedy: str
-    #: The packages that no remedy would bring into a script's head, because forks can't share them.
+    #: The packages that forks can't share. The advice omits them, since moving them into the head wouldn't help.
     unshareable: frozenset[str] = frozenset()
 
 
-NO_STEP = Cutoff(
+NO_STEP_CUTOFF = Cutoff(
     reason="they start importing after the first step, and the previous generation made no step",
     remedy="If the program has no torch optimizer, call raylaunch.get_context().progress(step) in its loop",
 )
 
 
 def send_advice(directory: str, topic: str, text: str) -> None:
-    """Send a message about early imports to the console, through the agent whose folder is `directory`."""
-    # A short head is no warning: the ranks start as they would under torchrun, and spares make up for it in a recovery.
+    """Send advice to the user's console, through the node agent that owns `directory`."""
+    # A head that ends early doesn't deserve a warning. The first generation starts as fast as under torchrun, and later
+    # generations use spares.
     level = logging.INFO if topic == "head" else logging.WARNING
     message = {"text": text, "topic": f"early imports: {topic}", "level": level}
     ask_agent(directory, f"{IMPORT_ADVICE} {json.dumps(message)}", 0)
@@ -50,9 +54,9 @@ class ImportAdvisor:
     """Adds up the time that a rank spends on imports that could have happened early.
 
     Args:
-        directory: the folder of the node's agent.
-        head_cutoff: why the script's head has ended, or None if the rank is not a fork of a script's head.
-        no_step_before: whether this rank's spare imported nothing because the previous generation made no step.
+        directory: the node agent's directory.
+        head_cutoff: the reason why the script's head ends, or None if no head was run for this rank.
+        no_step_before: whether this process replayed no imports because the previous generation made no step.
     """
 
     def __init__(self, directory: str, *, head_cutoff: Cutoff | None, no_step_before: bool) -> None:
@@ -61,47 +65,58 @@ class ImportAdvisor:
         self._no_step_before = no_step_before
         self._is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
         self._has_reported = False
-        #: Why the rank's record has ended before the first step, if it has.
+        #: The reason why the import record ended before the first step, or None while it is still being written.
         self.record_cutoff: Cutoff | None = None
-        #: The milliseconds for each module: of all imports, those after the record, and those that a head could share.
-        self._imported: Counter[str] = Counter()
-        self._unrecorded: Counter[str] = Counter()
-        self._shareable: Counter[str] = Counter()
+        #: The duration of each import in milliseconds, by module name.
+        self._import_ms: Counter[str] = Counter()
+        #: The same, but only for the imports after the record's cutoff.
+        self._unrecorded_ms: Counter[str] = Counter()
+        #: The same, but only for the imports that the user could move into the script's head.
+        self._shareable_ms: Counter[str] = Counter()
 
     def add(self, module: str, seconds: float, *, by_user: bool, imported_torch: bool) -> None:
-        """Count an import. `by_user`: an import statement of the user's code has caused it, not a library's call."""
+        """Account for the duration of one import.
+
+        Args:
+            module: the name of the imported module.
+            seconds: the duration of the import, including nested imports.
+            by_user: whether the import statement is in the user's code, as opposed to a library function.
+            imported_torch: whether the import loaded torch, which the head could share even if `module` can't be.
+        """
         milliseconds = round(seconds * 1000)
-        self._imported[module] += milliseconds
+        self._import_ms[module] += milliseconds
         if self.record_cutoff is not None:
-            self._unrecorded[module] += milliseconds
+            self._unrecorded_ms[module] += milliseconds
         if self._head_cutoff is not None and by_user:
             if module.partition(".")[0] not in self._head_cutoff.unshareable:
-                self._shareable[module] += milliseconds
+                self._shareable_ms[module] += milliseconds
             elif imported_torch:
-                self._shareable["torch"] += milliseconds
-        if self._is_restart:  # the user is waiting now, and the program may never make a step
+                self._shareable_ms["torch"] += milliseconds
+        # After a restart, report immediately: the user is waiting, and the program may never make a step.
+        if self._is_restart:
             self.report()
 
     def report(self) -> None:
         """Send at most one message, about the cutoff that matters most for a recovery."""
         if self._has_reported:
             return
-        for_spares = "restarts are slow, because spares can't import {} in advance"
-        for_head = "each rank imports {} itself, although a node's ranks could share the import"
-        if self.record_cutoff is not None and _is_notable(self._unrecorded):
-            self._send("record", for_spares, self._unrecorded, self.record_cutoff)
-        elif self._is_restart and self._no_step_before and _is_notable(self._imported):
-            self._send("record", for_spares, self._imported, NO_STEP)
-        elif self._head_cutoff is not None and _is_notable(self._shareable):
-            self._send("head", for_head, self._shareable, self._head_cutoff)
+        spare_template = "restarts are slow, because spares can't import {} in advance"
+        head_template = "each rank imports {} itself, although a node's ranks could share the import"
+        if self.record_cutoff is not None and _is_notable(self._unrecorded_ms):
+            self._send("record", spare_template, self._unrecorded_ms, self.record_cutoff)
+        elif self._is_restart and self._no_step_before and _is_notable(self._import_ms):
+            self._send("record", spare_template, self._import_ms, NO_STEP_CUTOFF)
+        elif self._head_cutoff is not None and _is_notable(self._shareable_ms):
+            self._send("head", head_template, self._shareable_ms, self._head_cutoff)
 
     def _send(self, topic: str, template: str, milliseconds: Counter[str], cutoff: Cutoff) -> None:
+        """Send advice about `cutoff`, with the names of the slowest libraries filled into `template`."""
         self._has_reported = True
         # The message omits a submodule if the list also contains its top-level package.
-        slowest = [name for name, _ in milliseconds.most_common()]
-        slowest = [name for name in slowest if "." not in name or name.partition(".")[0] not in milliseconds]
-        names = ", ".join(slowest[:_NAMED_LIBRARIES])
-        if len(slowest) > _NAMED_LIBRARIES:
+        modules = [name for name, _ in milliseconds.most_common()]
+        modules = [name for name in modules if "." not in name or name.partition(".")[0] not in milliseconds]
+        names = ", ".join(modules[:_MAX_NAMED_LIBRARIES])
+        if len(modules) > _MAX_NAMED_LIBRARIES:
             names += " and more"
         libraries = f"{names} ({milliseconds.total() / 1000:.1f} s)"
         send_advice(self._directory, topic, f"{template.format(libraries)}: {cutoff.reason}. {cutoff.remedy}")

@@ -1,6 +1,8 @@
-"""Finds the statements in the user's code that change environment variables.
+"""Finds the statements in the user's source code that change environment variables.
 
-A record shows what one generation has set. Only the code shows whether the next may set something else.
+A library may read a variable that the program has set before the import. A spare can repeat that import only if the
+program will set the same value again. Watching one rank can't establish this, but the source code can: a literal that
+is assigned at the top level of a module is always the same. Both `rank_record.py` and `forkserver.py` rely on this.
 """
 
 from __future__ import annotations
@@ -13,20 +15,23 @@ from collections.abc import Iterator
 from importlib.machinery import SourceFileLoader
 from typing import NamedTuple
 
-_CHANGING_CALLS = ("environ.setdefault", "environ.pop", "environ.update", "putenv", "unsetenv")
+_ENVIRON_MUTATORS = ("environ.setdefault", "environ.pop", "environ.update", "putenv", "unsetenv")
 
 
 class VariableWrite(NamedTuple):
-    """A statement that may change a variable."""
+    """A statement that may change an environment variable."""
 
     name: str
     line: int
-    #: The literal that it assigns whenever its module runs. None: it is computed, or it depends on a condition.
+    #: The literal that the statement always assigns, or None if the value is computed or is assigned conditionally.
     constant: str | None
 
 
 def parse(path: str) -> list[ast.stmt]:
-    """Return a file's statements, or none if it can't be read. The ranks report the reason."""
+    """Return a file's top-level statements, or an empty list if the file can't be read or parsed.
+
+    Errors are ignored here, because the rank reports them when it runs the file.
+    """
     with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         if os.path.isfile(path):  # reading a pipe would consume it
@@ -35,49 +40,61 @@ def parse(path: str) -> list[ast.stmt]:
 
 
 def assignments_in(path: str) -> list[VariableWrite]:
-    """Return a file's assignments to variables whose names are literals."""
+    """Return a file's writes to environment variables. Writes to a variable with a computed name are not found."""
     with contextlib.suppress(OSError):
         if os.path.isfile(path) and b"env" in SourceFileLoader("__main__", path).get_data(path):
-            return list(_assignments(parse(path)))
+            return list(_find_writes(parse(path)))
     return []
 
 
-def constants_of(statement: ast.stmt) -> dict[str, str]:
-    """Return the variables of `os.environ["NAME"] = "literal"` or of such a `setdefault`; otherwise nothing."""
+def literal_assignments(statement: ast.stmt) -> dict[str, str]:
+    """Return the names and values of the environment variables to which a statement assigns a literal.
+
+    This recognises `os.environ["NAME"] = "literal"` and `os.environ.setdefault("NAME", "literal")`. For any other
+    statement, the result is empty.
+    """
     match statement:
         case ast.Assign(targets, ast.Constant(str(value))) if "\0" not in value:
-            names = [_name_in(target) for target in targets]
-            return dict.fromkeys(names, value) if all(name.isidentifier() for name in names) else {}
+            names = [_variable_name(target) for target in targets]
+            valid_names = [name for name in names if name is not None and name.isidentifier()]
+            if len(valid_names) == len(targets):
+                return dict.fromkeys(valid_names, value)
         case ast.Expr(ast.Call(function, [ast.Constant(str(name)), ast.Constant(str(value))], [])):
-            if ast.unparse(function) == "os.environ.setdefault" and name.isidentifier() and "\0" not in value:
+            is_setdefault = ast.unparse(function) == "os.environ.setdefault"
+            if is_setdefault and name.isidentifier() and "\0" not in value:
                 return {name: value}
     return {}
 
 
-def _assignments(statements: list[ast.stmt]) -> Iterator[VariableWrite]:
+def _find_writes(statements: list[ast.stmt]) -> Iterator[VariableWrite]:
+    """Yield the writes to environment variables in these top-level statements, including nested code."""
     for statement in statements:
-        if constants := constants_of(statement):
-            yield from (VariableWrite(name, statement.lineno, value) for name, value in constants.items())
-        else:
-            yield from (
-                VariableWrite(name, statement.lineno, None)
-                for node in ast.walk(statement)
-                for name in _changed_by(node)
-            )
+        constants = literal_assignments(statement)
+        if constants:
+            for name, value in constants.items():
+                yield VariableWrite(name=name, line=statement.lineno, constant=value)
+            continue
+        for node in ast.walk(statement):
+            for name in _variables_changed_by(node):
+                yield VariableWrite(name=name, line=statement.lineno, constant=None)
 
 
-def _changed_by(node: ast.AST) -> list[str]:
+def _variables_changed_by(node: ast.AST) -> list[str]:
+    """Return the names of the environment variables that an AST node may set or delete."""
     if isinstance(node, ast.Subscript) and not isinstance(node.ctx, ast.Load):
-        return [name] if (name := _name_in(node, "environ")) else []
-    if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(_CHANGING_CALLS):
-        texts = [inner.value for inner in ast.walk(node) if isinstance(inner, ast.Constant)]
-        return [name for name in (*texts, *(keyword.arg for keyword in node.keywords)) if isinstance(name, str)]
+        name = _variable_name(node, mapping="environ")
+        return [name] if name else []
+    if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(_ENVIRON_MUTATORS):
+        # To be safe, treat every string and every keyword in the call as the name of a variable.
+        literals = [child.value for child in ast.walk(node) if isinstance(child, ast.Constant)]
+        keywords = [keyword.arg for keyword in node.keywords]
+        return [name for name in (*literals, *keywords) if isinstance(name, str)]
     return []
 
 
-def _name_in(target: ast.expr, mapping: str = "os.environ") -> str:
-    """Return the name in `os.environ["NAME"]`, or ""."""
+def _variable_name(target: ast.expr, mapping: str = "os.environ") -> str | None:
+    """Return NAME if `target` has the form `os.environ["NAME"]`, and otherwise None."""
     match target:
         case ast.Subscript(value, ast.Constant(str(name))) if ast.unparse(value).endswith(mapping):
             return name
-    return ""
+    return None

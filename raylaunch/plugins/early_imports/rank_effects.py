@@ -1,10 +1,19 @@
-"""Finds out whose code a module is, what its import depends on, and what the import changes in its process."""
+"""Tells the user's modules from libraries, and detects the side effects of an import.
+
+The functions for side effects come in pairs. The first captures some state of the process, and the second compares two
+such captures:
+
+- `copy_environ` and `diff_environ` cover environment variables.
+- `process_state` and `changed_parts` cover random generators, signal handlers, the working directory and CUDA.
+- `bindings` and `find_patched_name` cover monkey patches.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
 import enum
+import itertools
 import os
 import pickle
 import random
@@ -18,69 +27,85 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-#: Changes of environment variables. None: the variable is removed.
-Changes = dict[str, str | None]
+#: The new values of environment variables, by name. The value None means that the variable is removed.
+EnvChanges = dict[str, str | None]
 
-#: The parts of `process_state` that are random generators.
+
+#: A name that a program could monkey-patch, as `(module, attribute)`. The attribute None stands for the module's own
+#: entry in `sys.modules`. This is a plain tuple because thousands are created for each recorded import.
+Binding = tuple[str, str | None]
+
+
+#: The keys of `process_state` that belong to random generators.
 GENERATORS = frozenset({"random", "numpy.random", "torch.random"})
-_LIBRARY_FOLDERS = tuple(f"{folder}{os.sep}" for folder in (*site.getsitepackages(), Path(__file__).parents[2]))
-_STANDARD_FOLDERS = tuple(f"{sysconfig.get_path(name)}{os.sep}" for name in ("stdlib", "platstdlib"))
+_LIBRARY_PREFIXES = tuple(f"{path}{os.sep}" for path in (*site.getsitepackages(), Path(__file__).parents[2]))
+_STDLIB_PREFIXES = tuple(f"{sysconfig.get_path(name)}{os.sep}" for name in ("stdlib", "platstdlib"))
 
 
 class Owner(enum.Enum):
-    """Whose code a module is."""
+    """The origin of a module's code. The user's code is never imported early."""
 
     PYTHON = enum.auto()  # the standard library, or a module without a file, such as a namespace package
     LIBRARY = enum.auto()  # an installed package, or raylaunch
-    USER = enum.auto()  # everything else: also editable installs, `working_dir` and `py_modules`
+    USER = enum.auto()  # everything else, including editable installs, `working_dir` and `py_modules`
 
 
 def owner_of(spec: ModuleSpec) -> Owner:
-    """Return whose code a module is."""
+    """Classify a module as part of Python, of a library, or of the user's code."""
     return owner_of_file(spec.origin) if spec.has_location and spec.origin else Owner.PYTHON
 
 
 def owner_of_file(path: str) -> Owner:
-    """Return whose code a file is."""
-    if path.startswith(_LIBRARY_FOLDERS) or {"site-packages", "dist-packages"} & {*path.split(os.sep)}:
+    """Classify a source file as part of Python, of a library, or of the user's code."""
+    components = path.split(os.sep)
+    if path.startswith(_LIBRARY_PREFIXES) or "site-packages" in components or "dist-packages" in components:
         return Owner.LIBRARY
-    return Owner.PYTHON if path.startswith((*_STANDARD_FOLDERS, "<")) else Owner.USER
+    if path.startswith((*_STDLIB_PREFIXES, "<")):  # "<" begins names such as "<frozen os>"
+        return Owner.PYTHON
+    return Owner.USER
 
 
-def environ() -> dict[str, str]:
-    """Return a copy of `os.environ`. That isn't counted as a read."""
+def copy_environ() -> dict[str, str]:
+    """Return a copy of the environment, in a way that `watch_environ` doesn't count as reading any variable."""
     return {os.fsdecode(name): os.fsdecode(value) for name, value in os.environb.copy().items()}
 
 
 def native_variables() -> dict[str, str]:
-    """Return the variables that only libc has with this value, because `os.putenv` or C code has set them."""
-    entries, found = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.pythonapi, "environ"), {}
-    for entry in iter(iter(entries).__next__, None) if entries else ():
+    """Return the environment variables that `os.putenv` or C code has set without updating `os.environ`."""
+    entries = ctypes.POINTER(ctypes.c_char_p).in_dll(ctypes.pythonapi, "environ")
+    if not entries:
+        return {}
+
+    variables = {}
+    for index in itertools.count():
+        entry = entries[index]
+        if entry is None:  # libc's array ends with a null pointer
+            break
         name, _, value = entry.partition(b"=")
         if os.environb.get(name) != value:
-            found[os.fsdecode(name)] = os.fsdecode(value)
-    return found
+            variables[os.fsdecode(name)] = os.fsdecode(value)
+    return variables
 
 
-def difference(before: Mapping[str, str], after: Mapping[str, str]) -> Changes:
+def diff_environ(before: Mapping[str, str], after: Mapping[str, str]) -> EnvChanges:
     """Return the changes that turn one environment into another."""
     return {name: after.get(name) for name in before.keys() | after.keys() if before.get(name) != after.get(name)}
 
 
-def apply(changes: Mapping[str, str | None], to: Any = os.environ) -> None:
-    """Change the variables of an environment."""
+def apply_env_changes(changes: Mapping[str, str | None], environ: Any = os.environ) -> None:
+    """Set and remove variables in an environment, by default in `os.environ`."""
     for name, value in changes.items():
         if value is None:
-            to.pop(name, None)
+            environ.pop(name, None)
         else:
-            to[name] = value
+            environ[name] = value
 
 
 def process_state() -> dict[str, Any]:
-    """Return the parts of this process that an import could change too soon for its program, by name."""
+    """Return the process-wide state that an early import must not change. The keys appear in messages to the user."""
     state: dict[str, Any] = {
         "random": random.getstate(),
-        "signal handlers": [signal.getsignal(number) for number in range(1, signal.SIGRTMIN)],
+        "signal handlers": [signal.getsignal(signum) for signum in range(1, signal.SIGRTMIN)],
         "the working directory": os.getcwd(),
         "CUDA": False,
     }
@@ -95,36 +120,49 @@ def process_state() -> dict[str, Any]:
 
 
 def changed_parts(before: Mapping[str, Any], after: Mapping[str, Any]) -> set[str]:
-    """Return the names of the parts that differ between two results of `process_state`."""
+    """Return the keys whose values differ between two results of `process_state`."""
     return {name for name, value in before.items() if after.get(name) != value}
 
 
-def bindings() -> dict[tuple[str, str], int]:
-    """Return identities of what programs replace before they import a library, by module and name.
+def bindings() -> dict[Binding, int]:
+    """Return the `id` of each object that a program might monkey-patch before it imports a library.
 
-    These are the public attributes of top-level packages, the built-ins, the standard streams, `os.environ`, and
-    torch's default dtype. An entry of `sys.modules` without a spec has the name "".
+    This covers the public attributes of top-level packages, the built-ins, the standard streams, `os.environ`, torch's
+    default dtype, and entries that were put into `sys.modules` by hand (which have no module spec).
     """
-    found = {("sys", "stdout"): id(sys.stdout), ("sys", "stderr"): id(sys.stderr), ("os", "environ"): id(os.environ)}
+    object_ids: dict[Binding, int] = {
+        ("sys", "stdout"): id(sys.stdout),
+        ("sys", "stderr"): id(sys.stderr),
+        ("os", "environ"): id(os.environ),
+    }
     for package, module in sys.modules.copy().items():
-        if "." in package or package.startswith("_") or (package in sys.stdlib_module_names and package != "builtins"):
+        if "." in package or package.startswith("_"):
             continue
-        # Not `vars`, which would load a lazy module.
-        names = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
-        if not isinstance(spec := names.get("__spec__"), ModuleSpec):
-            found[package, ""] = id(module)
+        if package in sys.stdlib_module_names and package != "builtins":
+            continue
+
+        # `vars(module)` would trigger the loading of a lazy module.
+        namespace = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+        spec = namespace.get("__spec__")
+        if not isinstance(spec, ModuleSpec):
+            object_ids[package, None] = id(module)
         elif owner_of(spec) is not Owner.USER:
-            found.update({(package, name): id(value) for name, value in names.copy().items() if name[:1] != "_"})
+            for name, value in namespace.copy().items():
+                if name[:1] != "_":
+                    object_ids[package, name] = id(value)
+
     with contextlib.suppress(KeyError, AttributeError):
-        found["torch", "default dtype"] = id(sys.modules["torch"].get_default_dtype())
-    return found
+        object_ids["torch", "default dtype"] = id(sys.modules["torch"].get_default_dtype())
+    return object_ids
 
 
-def rebound(before: Mapping[tuple[str, str], int], after: Mapping[tuple[str, str], int]) -> str:
-    """Return a name that was replaced between two results of `bindings`, or "". New attributes don't count."""
-    for (module, name), identity in after.items():
-        if name and before.get((module, name), identity) != identity:
-            return f"{module}.{name}"
-        if not name and before.get((module, name)) != identity:
-            return f"sys.modules[{module!r}]"
-    return ""
+def find_patched_name(before: Mapping[Binding, int], after: Mapping[Binding, int]) -> str | None:
+    """Return a name that was patched between two calls of `bindings`, or None. New attributes don't count."""
+    for binding, object_id in after.items():
+        module, attribute = binding
+        if attribute is None:
+            if before.get(binding) != object_id:
+                return f"sys.modules[{module!r}]"
+        elif binding in before and before[binding] != object_id:
+            return f"{module}.{attribute}"
+    return None

@@ -1,8 +1,17 @@
-"""Records which libraries a rank's program imports until its first step, for the spare in its slot (`rank.py`).
+"""Records which libraries a rank imports before its first step, so that a spare can import them too (`rank.py`).
 
-The record is a file in the agent's folder, with one pickled `Import` after the other. It ends before the first import
-that a spare could not repeat with the same result. Whatever goes wrong here only ends the record. The imports after
-the end are still timed, so that the user can be told what the end costs (`rank_advice.py`).
+`ImportRecorder` hooks into the import system. It records only outermost imports: if the program imports `transformers`,
+which
+imports `torch`, the record has a single entry. Around each such import, the recorder compares the state of the process,
+to decide whether a spare would get the same result without running the user's code first. That is not the case if, for
+example, the program has patched another library, or has computed a variable that the import reads.
+
+The record ends before the first import that a spare couldn't repeat, since all later imports may depend on that import.
+An error in the recorder also just ends the record, and never disturbs the program. Later imports are still timed, so
+that `rank_advice.py` can tell the user how much the cutoff costs.
+
+The record is a file of consecutive pickles: first a dictionary of the rank's variables, such as RANK, and then one
+`RecordedImport` per library.
 """
 
 from __future__ import annotations
@@ -29,11 +38,11 @@ from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES
 from raylaunch.core.system.shared_folders import opener
 from raylaunch.plugins.early_imports import rank_effects as effects
 from raylaunch.plugins.early_imports.rank_advice import Cutoff, ImportAdvisor
-from raylaunch.plugins.early_imports.rank_assignments import assignments_in
-from raylaunch.plugins.early_imports.rank_effects import Changes, Owner, owner_of, owner_of_file
+from raylaunch.plugins.early_imports.rank_assignments import VariableWrite, assignments_in
+from raylaunch.plugins.early_imports.rank_effects import EnvChanges, Owner, owner_of, owner_of_file
 
-#: The families of variables that the C code of torch and its companions reads when it is loaded.
-_READ_BY_C = (
+#: The prefixes of the environment variables that the C code of torch and related libraries reads when it is loaded.
+_NATIVE_VARIABLE_PREFIXES = (
     "TORCH",
     "PYTORCH_",
     "ATEN_",
@@ -47,101 +56,116 @@ _READ_BY_C = (
     "TF_",
     "GLOG_",
 )
-#: The frames in these files belong to raylaunch, not to the program.
-_OWN_FOLDER = f"{Path(__file__).parents[2]}{os.sep}"
+#: The path prefix of raylaunch's own source files.
+_RAYLAUNCH_PREFIX = f"{Path(__file__).parents[2]}{os.sep}"
 _IMPORT_OTHERS_FIRST = "Import the other libraries before it"
 
 
 @dataclass(frozen=True)
-class Import:
-    """An import of a library that no other library's import has caused, and its conditions."""
+class RecordedImport:
+    """An outermost import of a library, and the conditions under which it ran."""
 
     module: str
     cwd: str
     path: tuple[str, ...]
     argv: tuple[str, ...]
-    #: The variables that the program had changed, and whether the library may have read one of them.
-    changed: Changes
-    uses_changed: bool
-    #: The `RANK_VARIABLES` on which the result may depend.
-    depends_on: frozenset[str]
-    #: Whether the root logger had a handler. Lightning 2.6 and `logging.basicConfig` add one only if it has none.
+    #: The changes that the program had made to the environment before the import.
+    env_changes: EnvChanges
+    #: Whether the library may have read one of the changed variables.
+    uses_env_changes: bool
+    #: The names of the `RANK_VARIABLES` that the import has read.
+    rank_variables_read: frozenset[str]
+    #: Whether the root logger had a handler. Lightning 2.6 and `logging.basicConfig` add a handler only if there is
+    #: none.
     logging_configured: bool
-    #: The user's files that ran since the previous import, with their times of modification in nanoseconds.
-    sources: dict[str, int]
+    #: The user's source files that have run since the previous entry, with their modification times in nanoseconds.
+    source_mtimes: dict[str, int | None]
 
 
 def record_path(directory: str, rank: int | str, generation: int | str) -> Path:
-    """Return the file with a rank's record. Only the newest one of each rank is kept."""
+    """Return the path of a rank's import record. Only the record of the rank's latest generation is kept."""
     return Path(directory, f"imports-{rank}-{generation}.pickle")
 
 
-def read_record(path: Path) -> tuple[dict[str, str], list[Import]]:
-    """Return the variables of the rank that has written a record, and its imports so far."""
+def read_record(path: Path) -> tuple[dict[str, str], list[RecordedImport]]:
+    """Return the rank's variables and the imports from a record. The file may be missing or incomplete."""
     entries = []
     with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError), open(path, "rb", opener=opener) as file:
         while True:
-            entries.append(pickle.load(file))  # noqa: S301 - by a rank of this run
-    return (entries[0], entries[1:]) if entries else ({}, [])
+            entries.append(pickle.load(file))  # noqa: S301 - written by a rank of this run
+    if not entries:
+        return {}, []
+    rank_variables, *imports = entries
+    return rank_variables, imports
 
 
-def modified_at(path: str) -> int:
-    """Return when a file was last modified, in nanoseconds, or 0 if it doesn't exist."""
+def modified_at(path: str) -> int | None:
+    """Return when a file was last modified, in nanoseconds, or None if it doesn't exist."""
     try:
         return os.stat(path).st_mtime_ns
     except OSError:
-        return 0
+        return None
 
 
-def _step_marker(directory: str, rank: str) -> Path:
-    """Return the file that exists from the start of a rank until its first step."""
+def _step_marker_path(directory: str, rank: str) -> Path:
+    """Return the path of a marker file that exists from the start of a rank until its first step.
+
+    If a new rank finds the marker, its predecessor never made a step.
+    """
     return Path(directory, f"imports-{rank}.no-step")
 
 
-class Recorder:
-    """Records the imports of this process's main thread, from its creation until `stop`.
+class ImportRecorder:
+    """Records the imports of the main thread, from the construction of this object until `stop` is called.
 
     Args:
-        directory: the folder of the node's agent.
-        replayed: the imports that happened early. The record begins with them.
-        script: the program's file, if it has one.
-        head_cutoff: why the script's head has ended, if this process is a fork of the head.
+        directory: the node agent's directory.
+        replayed: the imports that this process has replayed as a spare. The new record begins with them.
+        script: the path of the program's main file, if it has one.
+        head_cutoff: the reason why the script's head ends, or None if no head was run for this rank.
     """
 
     def __init__(
-        self, directory: str, replayed: Sequence[Import], script: str = "", head_cutoff: Cutoff | None = None
+        self, directory: str, replayed: Sequence[RecordedImport], script: str = "", head_cutoff: Cutoff | None = None
     ) -> None:
         self._pid = os.getpid()
         rank = os.environ.get("RANK", "")
         self._path = record_path(directory, rank, os.environ.get("RAYLAUNCH_GENERATION", ""))
-        self._step_marker = _step_marker(directory, rank)
+        self._step_marker = _step_marker_path(directory, rank)
+
         no_step_before = False
         with contextlib.suppress(OSError):
-            for earlier in Path(directory).glob(record_path("", rank, "*").name):
-                earlier.unlink()
+            for old_record in Path(directory).glob(record_path("", rank, "*").name):
+                old_record.unlink()
             no_step_before = self._step_marker.exists() and not replayed
             self._step_marker.touch()
         self._advisor = ImportAdvisor(directory, head_cutoff=head_cutoff, no_step_before=no_step_before)
+
         #: The environment as it would be without the program's own changes.
-        self._environ = effects.environ()
-        self._native = effects.native_variables()
+        self._baseline_environ = effects.copy_environ()
+        self._native_variables = effects.native_variables()
         self._bindings = effects.bindings()
-        #: A name that the program has replaced in a library, or "". Another library could see that at its import.
-        self._patched = ""
+        #: A name that the program has monkey-patched, if any. Libraries that are imported later may see the patch.
+        self._patched_name: str | None = None
         self._state = effects.process_state()
-        #: The random generators that the program hasn't used. Libraries may use those, as Lightning 2.6 does.
-        self._unused = effects.GENERATORS
+        #: The random generators that the program has neither seeded nor used. An import may use them, as Lightning 2.6
+        #: does.
+        self._unused_generators = effects.GENERATORS
         self._assignments_in = functools.cache(assignments_in)
-        #: The user's files that have run, and the number of them that the record has.
-        self._sources, self._recorded_sources = {script: modified_at(script)} if script else {}, 0
-        #: The modules that were found during the current import of a library. None: there is none.
-        self._nested: list[ModuleSpec] | None = None
-        self._observer: SpecObserver | None = SpecObserver(self._found)
-        own = {name: self._environ[name] for name in (*RANK_VARIABLES, *GENERATION_VARIABLES) if name in self._environ}
-        self._write("wb", own, *replayed)
+        #: The user's source files that have run, with their modification times.
+        self._sources = {script: modified_at(script)} if script else {}
+        #: How many of these files have been written to the record.
+        self._recorded_source_count = 0
+        #: The modules found during the current outermost import, or None if no library is being imported.
+        self._nested_specs: list[ModuleSpec] | None = None
+        self._observer: SpecObserver | None = SpecObserver(self._on_module_found)
+
+        names = (*RANK_VARIABLES, *GENERATION_VARIABLES)
+        rank_variables = {name: self._baseline_environ[name] for name in names if name in self._baseline_environ}
+        self._write("wb", rank_variables, *replayed)
 
     def stop(self) -> None:
-        """End the record at the first step, remove the hooks, and report imports that should have been early."""
+        """Stop recording, and send any advice. This is called after every step, but only the first call acts."""
         if self._observer is None:
             return
         self._observer.close()
@@ -151,33 +175,37 @@ class Recorder:
                 self._step_marker.unlink()
             self._advisor.report()
 
-    def _found(self, spec: ModuleSpec) -> None:
+    def _on_module_found(self, spec: ModuleSpec) -> None:
+        """Handle a module that the import system has found, but has not executed yet."""
         if threading.current_thread() is not threading.main_thread():
             return
         owner = owner_of(spec)
-        if self._nested is not None:
-            self._nested.append(spec)
+        if self._nested_specs is not None:
+            self._nested_specs.append(spec)
         elif owner is Owner.LIBRARY:
-            load_within(spec, functools.partial(self._importing, spec))
+            load_within(spec, functools.partial(self._observe_import, spec))
         elif owner is Owner.USER and spec.origin:
             self._sources[spec.origin] = modified_at(spec.origin)
 
     @contextlib.contextmanager
-    def _importing(self, spec: ModuleSpec) -> Iterator[None]:
+    def _observe_import(self, spec: ModuleSpec) -> Iterator[None]:
+        """Wrap the execution of a library's module, in order to record and time the import."""
         is_forked_child = os.getpid() != self._pid
-        if self._observer is None or self._nested is not None or is_forked_child:  # a lazy loader may run at any time
+        # A lazy loader may execute the module long after it was found, so check again whether to record it.
+        if self._observer is None or self._nested_specs is not None or is_forked_child:
             yield
             return
+
         had_torch = "torch" in sys.modules and spec.name != "torch"
         started = time.monotonic()
         recording = self._record(spec)
-        self._nested = [spec]
+        self._nested_specs = [spec]
         self._advance(recording, spec)
         try:
             yield
             self._advance(recording, spec)
         finally:
-            self._nested = None
+            self._nested_specs = None
             watch_environ(False)
         self._advisor.add(
             spec.name,
@@ -187,92 +215,145 @@ class Recorder:
         )
 
     def _advance(self, recording: Generator[None, None, Cutoff | None], spec: ModuleSpec) -> None:
+        """Run the next half of the generator `_record`, and store the cutoff if it returns one or raises an error."""
         if self._advisor.record_cutoff is not None:
             return
         try:
             next(recording)
-        except StopIteration as end:
-            self._advisor.record_cutoff = self._advisor.record_cutoff or end.value
+        except StopIteration as stop:
+            self._advisor.record_cutoff = self._advisor.record_cutoff or stop.value
         except Exception as error:
             reason = f"raylaunch could not observe the import of {spec.name} ({type(error).__name__}: {error})"
             self._advisor.record_cutoff = Cutoff(reason, _IMPORT_OTHERS_FIRST)
 
     def _record(self, spec: ModuleSpec) -> Generator[None, None, Cutoff | None]:
-        """Record an import, which takes place at the `yield`. Returns why a spare can't repeat the import, or None."""
-        if hidden := effects.difference(self._native, effects.native_variables()):
+        """Observe one import, which takes place at the `yield`.
+
+        If a spare can repeat the import, append it to the record and return None. Otherwise, return the cutoff.
+        """
+        native_changes = effects.diff_environ(self._native_variables, effects.native_variables())
+        if native_changes:
             return Cutoff(
-                reason=f"the program sets {_listed(hidden)} with os.putenv or in C code before it imports {spec.name}",
+                reason=f"the program sets {_format_names(native_changes)} with os.putenv or in C code"
+                f" before it imports {spec.name}",
                 remedy="Assign to os.environ instead, or import the libraries first",
             )
-        state, before, configured = effects.process_state(), effects.environ(), logging.root.hasHandlers()
-        changed, place = effects.difference(self._environ, before), (os.getcwd(), tuple(sys.path), tuple(sys.argv))
-        self._unused -= effects.changed_parts(self._state, state)
-        self._patched = self._patched or effects.rebound(self._bindings, effects.bindings())
+
+        # Capture the conditions that the program has set up for this import.
+        state_before = effects.process_state()
+        environ_before = effects.copy_environ()
+        logging_configured = logging.root.hasHandlers()
+        program_changes = effects.diff_environ(self._baseline_environ, environ_before)
+        cwd = os.getcwd()
+        path = tuple(sys.path)
+        argv = tuple(sys.argv)
+        self._unused_generators -= effects.changed_parts(self._state, state_before)
+        if self._patched_name is None:
+            self._patched_name = effects.find_patched_name(self._bindings, effects.bindings())
+
         watch_environ(True)
         yield
-        read = watch_environ(False)
-        nested = self._nested or []
-        by_library = effects.difference(before, effects.environ())
-        # An extension module may read any variable with getenv, which is not counted.
-        native = any(isinstance(one.loader, ExtensionFileLoader) and owner_of(one) is Owner.LIBRARY for one in nested)
-        used = {name: value for name, value in changed.items() if native or name in read}
+        names_read = watch_environ(False)
+
+        # Decide whether a spare would get the same result.
+        nested_specs = self._nested_specs or []
+        library_changes = effects.diff_environ(environ_before, effects.copy_environ())
+        # An extension module may read any variable with getenv, which `watch_environ` can't see.
+        has_extension = any(map(_is_library_extension, nested_specs))
+        used_changes = {name: value for name, value in program_changes.items() if has_extension or name in names_read}
         self._state = effects.process_state()
         cutoff = (
-            self._check_modules(spec.name, nested)
-            or _check_overwritten(spec.name, by_library.keys() & changed.keys())
-            or _check_state(spec.name, effects.changed_parts(state, self._state) - self._unused)
-            or self._check_variables(spec.name, used, read, native=native)
+            self._cutoff_from_modules(spec.name, nested_specs)
+            or _cutoff_from_overwrites(spec.name, library_changes.keys() & program_changes.keys())
+            or _cutoff_from_state(spec.name, effects.changed_parts(state_before, self._state) - self._unused_generators)
+            or self._cutoff_from_variables(spec.name, used_changes, names_read, has_extension=has_extension)
         )
         if cutoff is not None:
             return cutoff
-        effects.apply(by_library, self._environ)
-        self._native, self._bindings = effects.native_variables(), effects.bindings()
-        ranked, sources = (
-            frozenset(read & RANK_VARIABLES.keys()),
-            dict(list(self._sources.items())[self._recorded_sources :]),
+
+        # Update the baseline, so that the library's changes are not attributed to the program later.
+        effects.apply_env_changes(library_changes, self._baseline_environ)
+        self._native_variables = effects.native_variables()
+        self._bindings = effects.bindings()
+
+        new_sources = list(self._sources.items())[self._recorded_source_count :]
+        self._recorded_source_count = len(self._sources)
+        entry = RecordedImport(
+            module=spec.name,
+            cwd=cwd,
+            path=path,
+            argv=argv,
+            env_changes=program_changes,
+            uses_env_changes=bool(used_changes),
+            rank_variables_read=frozenset(names_read & RANK_VARIABLES.keys()),
+            logging_configured=logging_configured,
+            source_mtimes=dict(new_sources),
         )
-        self._recorded_sources = len(self._sources)
-        self._write("ab", Import(spec.name, *place, changed, bool(used), ranked, configured, sources))
+        self._write("ab", entry)
         return None
 
-    def _check_modules(self, library: str, nested: list[ModuleSpec]) -> Cutoff | None:
-        """Return a cutoff if the import has run the user's code, or if a new package may have seen a patch."""
-        for spec in nested:
+    def _cutoff_from_modules(self, library: str, nested_specs: list[ModuleSpec]) -> Cutoff | None:
+        """Return a cutoff if the import has run the user's code, or has loaded a new package after a monkey patch."""
+        for spec in nested_specs:
             if owner_of(spec) is Owner.USER and spec.name in sys.modules:
                 reason = f"{library} imports {spec.name}, which is not in site-packages and so never runs early"
                 return Cutoff(reason, f"Install {spec.name} as a regular package, or import the other libraries first")
-        has_new_package = any("." not in spec.name and owner_of(spec) is Owner.LIBRARY for spec in nested)
-        if self._patched and has_new_package:
-            reason = f"the program replaces {self._patched} before it imports {library}"
+        has_new_package = any("." not in spec.name and owner_of(spec) is Owner.LIBRARY for spec in nested_specs)
+        if self._patched_name and has_new_package:
+            reason = f"the program replaces {self._patched_name} before it imports {library}"
             return Cutoff(reason, f"Import {library} and the other libraries before that")
         return None
 
-    def _check_variables(self, library: str, used: Changes, read: set[str], *, native: bool) -> Cutoff | None:
-        """Return a cutoff if the next generation may give this import other variables."""
-        if per_generation := read & GENERATION_VARIABLES:
-            reason = f"{library} reads {_listed(per_generation)}, which changes with each generation"
+    def _cutoff_from_variables(
+        self, library: str, used_changes: EnvChanges, names_read: set[str], *, has_extension: bool
+    ) -> Cutoff | None:
+        """Return a cutoff if the import depends on an environment variable that may differ after a restart.
+
+        Args:
+            library: the name of the imported module.
+            used_changes: the program's changes to the environment that the import may have seen.
+            names_read: the variables that the import has read through `os.environ`.
+            has_extension: whether the import has loaded an extension module.
+        """
+        if per_generation := names_read & GENERATION_VARIABLES:
+            reason = f"{library} reads {_format_names(per_generation)}, which changes with each generation"
             return Cutoff(reason, _IMPORT_OTHERS_FIRST)
-        lines: dict[str, float] = dict.fromkeys(self._sources, math.inf)
-        for frame, line in traceback.walk_stack(inspect.currentframe()):
-            if owner_of_file(path := frame.f_code.co_filename) is Owner.USER:
-                # The rest of a module hasn't run yet. The outermost frame of a file is last.
-                lines[path] = line if frame.f_code.co_name == "<module>" else math.inf
-        earlier = [one for path, line in lines.items() for one in self._assignments_in(path) if one.line <= line]
-        constants = {(one.name, one.constant) for one in earlier if one.constant is not None}
-        uncertain = {one.name for one in earlier if one.constant is None}
-        may_differ = uncertain & (read | used.keys())
-        may_differ |= {name for name in uncertain if native and name.startswith(_READ_BY_C)}
-        may_differ |= {name for name, _ in used.items() - constants}
+
+        writes = self._writes_so_far()
+        literal_writes = {(write.name, write.constant) for write in writes if write.constant is not None}
+        computed_names = {write.name for write in writes if write.constant is None}
+        may_differ = computed_names & (names_read | used_changes.keys())
+        if has_extension:
+            may_differ |= {name for name in computed_names if name.startswith(_NATIVE_VARIABLE_PREFIXES)}
+        # A value that no literal in the source code accounts for was set at run time.
+        may_differ |= {name for name, _ in used_changes.items() - literal_writes}
         if not may_differ:
             return None
         return Cutoff(
-            reason=f"the program sets {_listed(may_differ)} at run time before it imports {library}, for example in"
+            reason=f"the program sets {_format_names(may_differ)} at run time before it imports {library},"
+            " for example in"
             " a function such as load_dotenv(), so the value may differ after a restart",
             remedy="Set such variables in the launcher's environment instead, or assign literals to os.environ at"
             f" the top of the file. If {library} doesn't need them, import it before they are set",
         )
 
+    def _writes_so_far(self) -> list[VariableWrite]:
+        """Return the writes to environment variables in those parts of the user's code that may have run."""
+        last_lines: dict[str, float] = dict.fromkeys(self._sources, math.inf)
+        for frame, line in traceback.walk_stack(inspect.currentframe()):
+            path = frame.f_code.co_filename
+            if owner_of_file(path) is Owner.USER:
+                # A module that is still executing has run only up to its current line. The walk goes outwards, so a
+                # file's outermost frame decides.
+                last_lines[path] = line if frame.f_code.co_name == "<module>" else math.inf
+
+        writes = []
+        for path, last_line in last_lines.items():
+            writes += [write for write in self._assignments_in(path) if write.line <= last_line]
+        return writes
+
     def _write(self, mode: str, *entries: object) -> None:
+        """Pickle entries into the record file. If writing fails, the record ends here."""
         try:
             with self._path.open(mode) as file:
                 file.write(b"".join(map(pickle.dumps, entries)))
@@ -281,31 +362,38 @@ class Recorder:
             self._advisor.record_cutoff = Cutoff(reason, "Free some space on that disk")
 
 
-def _check_overwritten(library: str, variables: set[str]) -> Cutoff | None:
+def _cutoff_from_overwrites(library: str, variables: set[str]) -> Cutoff | None:
     """Return a cutoff if a library has changed variables that the program had set."""
     if not variables:
         return None
-    reason = f"{library} changes {_listed(variables)}, which the program has set"
+    reason = f"{library} changes {_format_names(variables)}, which the program has set"
     return Cutoff(reason, f"Import {library} before the program sets such variables")
 
 
-def _check_state(library: str, parts: set[str]) -> Cutoff | None:
-    """Return a cutoff if a library has changed these parts of `effects.process_state`."""
-    if others := parts - effects.GENERATORS:
-        return Cutoff(f"importing {library} changes {min(others)}", _IMPORT_OTHERS_FIRST)
+def _cutoff_from_state(library: str, parts: set[str]) -> Cutoff | None:
+    """Return a cutoff if `parts`, the keys of `process_state` that the import has changed, is not empty."""
+    non_generators = parts - effects.GENERATORS
+    if non_generators:
+        return Cutoff(f"importing {library} changes {min(non_generators)}", _IMPORT_OTHERS_FIRST)
     if parts:
         reason = f"{library} uses the generator of {min(parts)} after the program has seeded or used it"
         return Cutoff(reason, f"Import {library} before that")
     return None
 
 
+def _is_library_extension(spec: ModuleSpec) -> bool:
+    """Return whether a module is a compiled extension module of an installed package."""
+    return isinstance(spec.loader, ExtensionFileLoader) and owner_of(spec) is Owner.LIBRARY
+
+
 def _is_called_by_library() -> bool:
     """Return whether the current call comes from a library, as when an optimizer imports `torch._dynamo`."""
     files = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(inspect.currentframe()))
-    return any(owner_of_file(path) is Owner.LIBRARY and not path.startswith(_OWN_FOLDER) for path in files)
+    return any(owner_of_file(path) is Owner.LIBRARY and not path.startswith(_RAYLAUNCH_PREFIX) for path in files)
 
 
-def _listed(variables: Iterable[str]) -> str:
-    """Return the names of the first variables. Messages never show values, which may be secrets."""
+def _format_names(variables: Iterable[str]) -> str:
+    """Format up to three variable names for a message. Messages never show values, which may be secrets."""
     names = sorted(variables)
-    return ", ".join(names[:3]) + (" and more" if names[3:] else "")
+    text = ", ".join(names[:3])
+    return f"{text} and more" if len(names) > 3 else text

@@ -1,12 +1,16 @@
-"""Replaces `{latest:GLOB}` in a command's arguments by the newest checkpoint, in each generation (ADR 31).
+"""Replaces `{latest:GLOB}` in a script's arguments with the path of the newest checkpoint (ADR 31).
 
-An unmodified script can then resume after a restart. When all ranks have joined, rank 0's worker lists the matches, and
-the coordinator chooses one path for all ranks. If the newest match repeatedly fails before the first step, the
-coordinator goes back by one match. The workers of the plugin `scripts` list the matches, and replace the placeholder.
+This lets an unmodified script resume after a restart::
 
-    placeholder.py           the syntax of the placeholder, its matches and its replacement
-    driver.py                finds the placeholders in the command
+    raylaunch run train.py '--resume={latest:out/checkpoint-*}'
+
+The placeholder is resolved again for each generation. Rank 0's worker lists the paths that match the pattern, and the
+coordinator chooses one path for all ranks. If nothing matches, the argument is dropped. If training repeatedly fails to
+resume from the newest checkpoint, the coordinator falls back to the previous checkpoint.
+
+    placeholder.py           parses, matches and replaces placeholders; the `scripts` plugin's workers call it
+    driver.py                finds the placeholders in the command line
     coordinator.py           chooses the path
     agent.py                 passes the coordinator's commands on to the workers
-    events.py, commands.py   the messages between these processes
+    events.py, commands.py   define the messages between the coordinator and the agents
 """

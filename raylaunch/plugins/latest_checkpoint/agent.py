@@ -1,4 +1,4 @@
-"""Has a command's worker list the matches of its placeholders, and passes the coordinator's choice to the workers."""
+"""Carries out the coordinator's `FindLatest` and `UseLatest` commands in the node agent, by calling the workers."""
 
 from __future__ import annotations
 
@@ -27,16 +27,17 @@ def hooks(agent: AgentServices) -> AgentHooks:
 
 
 async def _find_latest(agent: AgentServices, command: FindLatest) -> None:
-    (number,) = command.workers
-    worker = agent.workers.get(number)
+    """Ask a worker to search for checkpoints, and report the matches or the failure to the coordinator."""
+    (worker_id,) = command.workers
+    worker = agent.workers.get(worker_id)
     if not isinstance(worker, CommandWorker):
         return
     try:
-        found = await worker.find_latest()
+        result = await worker.find_latest()
     except Exception as error:
-        agent.call_failed(number, error)
+        agent.call_failed(worker_id, error)
         return
-    if isinstance(found, Ending):
-        agent.emit(WorkerFailed(worker=number, generation=command.generation, ending=found))
+    if isinstance(result, Ending):
+        agent.emit(WorkerFailed(worker=worker_id, generation=command.generation, ending=result))
     else:
-        agent.emit(LatestFound(generation=command.generation, matches=found))
+        agent.emit(LatestFound(generation=command.generation, matches=result))

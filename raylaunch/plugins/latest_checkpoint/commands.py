@@ -1,4 +1,4 @@
-"""The commands by which the coordinator has the agents look up and replace `{latest:GLOB}`."""
+"""The commands with which the coordinator tells the agents to look up and replace `{latest:GLOB}`."""
 
 from __future__ import annotations
 
@@ -9,13 +9,17 @@ from raylaunch.core.protocol.commands import WorkersCommand
 
 @dataclass(frozen=True, kw_only=True)
 class FindLatest(WorkersCommand):
-    """Find the matches of `RunSpec.latest` in rank 0's worker. Response: `LatestFound`, or a failure."""
+    """Search for the patterns in `RunSpec.latest`, in rank 0's worker.
+
+    The agent responds with `LatestFound`, or reports that the worker has failed.
+    """
 
     generation: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class UseLatest(WorkersCommand):
-    """Start the ranks of a command, with these paths for its placeholders. None: nothing matches."""
+    """Replace the placeholders in the command line with these paths, and start the ranks."""
 
+    #: One path for each placeholder, or None if nothing matches the placeholder's pattern.
     paths: tuple[str | None, ...]

@@ -1,10 +1,13 @@
-"""Chooses the path that replaces `{latest:GLOB}` in each generation of a command (ADR 31).
+"""Chooses the path that replaces `{latest:GLOB}` in each generation (ADR 31). This module runs in the coordinator.
 
-A rank of such a command joins when the older ranks on its node have ended, and then waits. When all have joined, rank
-0's worker finds the matches, and all ranks start with the same path.
+All ranks must resume from the same checkpoint, and ranks of the previous generation may still be saving one. So a new
+rank reports that it has joined only after the older ranks on its node have exited, and then waits. When all ranks have
+joined, rank 0's worker searches for matches, and the coordinator sends the chosen path to every rank.
 
-That is the newest match. If it has failed twice before the first step, it may be half-written, and is skipped until it
-changes. The match before it is never skipped for the same reason: the cause is then likely to be elsewhere.
+The choice is normally the newest match. But if two generations fail with that checkpoint before their first step, it
+may be half-written. The coordinator then falls back to the previous match, and skips the suspect checkpoint until it is
+modified. If the previous match fails too, the coordinator doesn't fall back further, because the cause is probably not
+the checkpoint.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from raylaunch.errors import EndKind
 from raylaunch.plugins.latest_checkpoint.commands import FindLatest, UseLatest
 from raylaunch.plugins.latest_checkpoint.events import LatestFound, Match
 
-#: After this many failures before the first step, go back by one match.
+#: Fall back to the previous match after this many generations have failed before their first step.
 MAX_FAILURES = 2
 
 
@@ -32,91 +35,120 @@ def hooks() -> CoordinatorHooks[CoordinatorState]:
 
 
 @dataclass(slots=True, eq=False)
-class Latest:
-    """The paths that have replaced the `{latest:GLOB}` placeholders in one run, and the failures with these paths."""
+class CheckpointChoice:
+    """The plugin's state for one run: the most recently chosen paths, and how often training has failed with them."""
 
-    #: The last paths, and the generation that got them.
+    #: The chosen path for each placeholder, or None if nothing matched.
     paths: tuple[str | None, ...] = ()
+    #: The generation that received these paths.
     generation: int = 0
-    #: The failures with these paths before the first step, and whether the run has gone back because of them.
+    #: The number of generations that have failed before their first step since training last made progress.
     failures: int = 0
-    went_back: bool = False
+    #: Whether the coordinator has already tried to fall back because of these failures.
+    has_fallen_back: bool = False
+    #: The checkpoints that are suspected of being half-written.
     skipped: set[Match] = field(default_factory=set)
 
     def choose(self, paths: tuple[str | None, ...], generation: int) -> None:
         """Record a generation's paths."""
-        self.paths, self.generation = paths, generation
+        self.paths = paths
+        self.generation = generation
 
     def count_failure(self) -> None:
         """Count a generation that has failed before its first step."""
         self.failures += 1
 
     def clear_failures(self) -> None:
-        """Record that training has continued."""
-        self.failures, self.went_back = 0, False
+        """Forget the failures, because training has made progress."""
+        self.failures = 0
+        self.has_fallen_back = False
 
-    def go_back(self, skipped: list[Match]) -> None:
+    def fall_back(self, skipped: list[Match]) -> None:
         """Skip these matches from now on."""
         self.skipped.update(skipped)
-        self.went_back = True
+        self.has_fallen_back = True
 
 
 def request_matches(state: CoordinatorState) -> None:
-    """Start the lookup for a generation that has formed, if its command has placeholders."""
+    """Ask rank 0's worker to search for checkpoints, if the command line contains placeholders."""
     if state.spec.latest:
         state.output.add(FindLatest(workers=(state.generation.members[0],), generation=state.generation.number))
 
 
 def record_outcome(state: CoordinatorState) -> None:
-    """Record how the last generation fared with its matches. Call this before the next one begins."""
-    latest = state.run.plugins.get(Latest)
+    """Before a new generation begins, record whether the last generation managed to resume from its checkpoints."""
+    choice = state.run.plugins.get(CheckpointChoice)
     incidents = state.run.incidents.recovering
-    if latest.generation != state.generation.number or not any(latest.paths):
+    if choice.generation != state.generation.number or not any(choice.paths):
         return
     if state.generation.first_step_at is not None:
-        latest.clear_failures()
-    elif incidents and incidents[-1].cause()[1].ending.kind is not EndKind.NODE_LOST:  # no checkpoint's fault
-        latest.count_failure()
+        choice.clear_failures()
+    elif incidents:
+        root_cause = incidents[-1].cause()[1]
+        if root_cause.ending.kind is not EndKind.NODE_LOST:  # a bad checkpoint can't cause the loss of a node
+            choice.count_failure()
 
 
 def latest_found(state: CoordinatorState, event: LatestFound) -> None:
     """Choose a match of each pattern, and start the ranks."""
-    if state.phase is not Phase.RUNNING or event.generation != state.generation.number or state.generation.exiting:
-        return state.output.ignore("the generation has ended, or is about to")
-    latest = state.run.plugins.get(Latest)
-    if _paths(state, event) != latest.paths:  # the program has saved, even if its steps can't be seen
-        latest.clear_failures()
-    if latest.failures >= MAX_FAILURES and not latest.went_back:
-        _go_back(state, event)
-    paths = _paths(state, event)
-    for pattern, path, before in zip(state.spec.latest, paths, latest.paths or paths, strict=True):
-        if path:
-            state.log(f"{{latest:{pattern}}} is {path}")
-        elif before:
-            why = f"{before} is gone, or its folder isn't shared by all nodes"
-            state.log(f"nothing matches {pattern} on rank 0's node, so its argument is dropped: {why}", Level.WARNING)
-        else:
-            state.log(f"nothing matches {pattern} yet, so its argument is dropped, with the option that it belongs to")
-    latest.choose(paths, event.generation)
-    return state.output.add(UseLatest(workers=tuple(state.generation.members.values()), paths=paths))
+    is_running = state.phase is Phase.RUNNING and event.generation == state.generation.number
+    if not is_running or state.generation.exiting:
+        state.output.ignore("the generation has ended, or is about to")
+        return
+
+    choice = state.run.plugins.get(CheckpointChoice)
+    # A new checkpoint proves that the program makes progress, even if raylaunch can't observe its steps.
+    if _newest_paths(state, event) != choice.paths:
+        choice.clear_failures()
+    if choice.failures >= MAX_FAILURES and not choice.has_fallen_back:
+        _fall_back(state, event)
+
+    paths = _newest_paths(state, event)
+    previous_paths = choice.paths or paths
+    for pattern, path, previous_path in zip(state.spec.latest, paths, previous_paths, strict=True):
+        _log_choice(state, pattern, path, previous_path)
+    choice.choose(paths, event.generation)
+    state.output.add(UseLatest(workers=tuple(state.generation.members.values()), paths=paths))
 
 
-def _go_back(state: CoordinatorState, event: LatestFound) -> None:
-    """Skip the newest match of each pattern, unless it is the only one: without it, training would begin again."""
+def _log_choice(state: CoordinatorState, pattern: str, path: str | None, previous_path: str | None) -> None:
+    """Tell the user which path replaces a placeholder, and warn if an earlier checkpoint has disappeared."""
+    if path:
+        state.log(f"{{latest:{pattern}}} is {path}")
+    elif previous_path:
+        reason = f"{previous_path} is gone, or its directory isn't shared by all nodes"
+        state.log(f"nothing matches {pattern} on rank 0's node, so its argument is dropped: {reason}", Level.WARNING)
+    else:
+        state.log(f"nothing matches {pattern} yet, so the argument and its option are dropped")
+
+
+def _fall_back(state: CoordinatorState, event: LatestFound) -> None:
+    """Skip the newest match of each pattern. A sole match is kept, or training would restart from step 0."""
     skipped = []
-    for newest, *older in filter(None, _usable(state, event)):
-        advice = f"going back to {older[0].path}" if older else "there is no older match; remove it to begin at step 0"
-        why = f"{MAX_FAILURES} generations have failed before their first step, so {newest.path} may be half-written"
-        state.log(f"{why}: {advice}", Level.WARNING)
-        skipped += [newest] if older else []
-    state.run.plugins.get(Latest).go_back(skipped)
+    for matches in _usable_matches(state, event):
+        if not matches:
+            continue
+        newest_match, *older_matches = matches
+        if older_matches:
+            skipped.append(newest_match)
+            advice = f"falling back to {older_matches[0].path}"
+        else:
+            advice = "there is no older checkpoint; remove this one to start from step 0"
+        reason = f"{MAX_FAILURES} generations failed before their first step"
+        state.log(f"{newest_match.path} may be half-written ({reason}): {advice}", Level.WARNING)
+    state.run.plugins.get(CheckpointChoice).fall_back(skipped)
 
 
-def _usable(state: CoordinatorState, event: LatestFound) -> list[list[Match]]:
-    """Return each pattern's matches without the skipped ones, unless only those are left."""
-    skipped = state.run.plugins.get(Latest).skipped
-    return [[match for match in matches if match not in skipped] or list(matches) for matches in event.matches]
+def _usable_matches(state: CoordinatorState, event: LatestFound) -> list[list[Match]]:
+    """Return the matches of each pattern that are not skipped. If all are skipped, return all of them."""
+    skipped = state.run.plugins.get(CheckpointChoice).skipped
+    matches_by_pattern = []
+    for matches in event.matches:
+        trusted_matches = [match for match in matches if match not in skipped]
+        matches_by_pattern.append(trusted_matches or list(matches))
+    return matches_by_pattern
 
 
-def _paths(state: CoordinatorState, event: LatestFound) -> tuple[str | None, ...]:
-    return tuple(matches[0].path if matches else None for matches in _usable(state, event))
+def _newest_paths(state: CoordinatorState, event: LatestFound) -> tuple[str | None, ...]:
+    """Return the path of each pattern's newest usable match, or None for a pattern without matches."""
+    return tuple(matches[0].path if matches else None for matches in _usable_matches(state, event))

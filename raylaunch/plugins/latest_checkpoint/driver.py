@@ -1,4 +1,4 @@
-"""Tells the coordinator which patterns a command's placeholders have."""
+"""Finds the `{latest:GLOB}` placeholders in the driver, and stores their patterns in `RunSpec.latest`."""
 
 from __future__ import annotations
 

@@ -9,16 +9,17 @@ from raylaunch.core.protocol.events import Event
 
 @dataclass(frozen=True)
 class Match:
-    """A file or folder that matches the pattern of a `{latest:GLOB}`."""
+    """A file or directory that matches the pattern of a `{latest:GLOB}` placeholder."""
 
     path: str
-    #: The time of its latest change, in nanoseconds of its file system's clock.
+    #: The modification time in nanoseconds. For a directory, this is the time of its most recently modified file.
     changed: int
 
 
 @dataclass(kw_only=True)
 class LatestFound(Event):
-    """Rank 0's worker has looked up `RunSpec.latest`. `matches`: the newest few of each pattern, the newest first."""
+    """Rank 0's worker has searched for the patterns in `RunSpec.latest`."""
 
     generation: int
+    #: For each pattern, up to `MAX_MATCHES` matches, with the newest first.
     matches: tuple[tuple[Match, ...], ...]

@@ -1,6 +1,7 @@
-"""The placeholder `{latest:GLOB}` in a command's arguments: its syntax, its matches, and its replacement.
+"""Parses, matches and replaces the placeholder `{latest:GLOB}` in a script's arguments.
 
-The coordinator chooses among the matches (`plugins/latest_checkpoint/coordinator.py`).
+The driver calls `patterns_in`, and rank 0's store process calls `find_matches`. When the coordinator has chosen among
+the matches, each node agent calls `fill_in`.
 """
 
 from __future__ import annotations
@@ -14,74 +15,104 @@ from collections.abc import Sequence
 from raylaunch.errors import ConfigError
 from raylaunch.plugins.latest_checkpoint.events import Match
 
-#: `${latest:...}` belongs to OmegaConf, or to a shell.
-_BEGINNING = re.compile(r"(?<!\$)\{latest:")
-#: A whole argument. It may be dropped, so it must have no other settings, as JSON, a list or a shell command would.
+#: Matches the start of a placeholder, but not `${latest:`, which is the syntax of OmegaConf and of shells.
+_PLACEHOLDER_START = re.compile(r"(?<!\$)\{latest:")
+#: Matches a whole argument with one placeholder. The argument is dropped if there is no checkpoint, so it must not
+#: contain other settings. Spaces, commas and braces around the placeholder suggest a shell command, a list or JSON, and
+#: are rejected.
 _ARGUMENT = re.compile(r"(?P<before>[^\s{},]*)\{latest:(?P<glob>[^\s{}][^{}]*)\}(?P<after>[^\s{},]*)")
-#: An option without its value.
+#: Matches an option that has no attached value, such as `--resume`.
 _OPTION = re.compile(r"--?[^\W\d][^=\s]*")
-#: How many matches of a pattern the coordinator gets.
+#: The maximum number of matches per pattern that are reported to the coordinator.
 MAX_MATCHES = 5
 
 
 def patterns_in(args: Sequence[str]) -> tuple[str, ...]:
     """Return the patterns of the placeholders, in their order. Raises `ConfigError` if one is malformed."""
     patterns = []
-    for arg in filter(_BEGINNING.search, args):
-        if (parts := _ARGUMENT.fullmatch(arg)) is None:
+    for arg in filter(_PLACEHOLDER_START.search, args):
+        parts = _ARGUMENT.fullmatch(arg)
+        if parts is None:
             raise ConfigError(
                 f"{arg!r}: malformed placeholder. Write it as in '--resume={{latest:out/checkpoint-*}}': with a pattern"
-                " that has no braces, and in an argument of its own, since that is dropped if nothing matches"
+                " that has no braces, and in an argument of its own, because the argument is dropped if nothing matches"
             )
         patterns.append(parts["glob"])
     return tuple(patterns)
 
 
 def fill_in(args: Sequence[str], paths: Sequence[str | None]) -> tuple[str, ...]:
-    """Replace the placeholders by these paths. None drops the argument, and its option if that is a separate word."""
-    filled: list[str] = []
-    remaining, previous = iter(paths), ""
-    for arg in args:
-        if (parts := _ARGUMENT.fullmatch(arg) if _BEGINNING.search(arg) else None) is None:
-            filled.append(arg)
-        elif (path := next(remaining)) is not None:
-            filled.append(parts["before"] + path + parts["after"])
-        elif "=" not in parts["before"] and not arg.startswith("-") and _is_option(previous):
-            filled.pop()
-        previous = arg
-    return tuple(filled)
+    """Return the arguments with each placeholder replaced by the corresponding path.
+
+    If a path is None, its argument is dropped. In the form `--resume {latest:...}`, the option is dropped too.
+    """
+    filled_args: list[str] = []
+    remaining_paths = iter(paths)
+    for index, arg in enumerate(args):
+        parts = _ARGUMENT.fullmatch(arg) if _PLACEHOLDER_START.search(arg) else None
+        if parts is None:
+            filled_args.append(arg)
+            continue
+
+        path = next(remaining_paths)
+        if path is not None:
+            filled_args.append(parts["before"] + path + parts["after"])
+            continue
+
+        is_bare_value = "=" not in parts["before"] and not arg.startswith("-")
+        follows_option = index > 0 and _is_option(args[index - 1])
+        if is_bare_value and follows_option:
+            filled_args.pop()
+    return tuple(filled_args)
 
 
 def _is_option(arg: str) -> bool:
-    return bool(_OPTION.fullmatch(arg)) and not _BEGINNING.search(arg)
+    """Return whether an argument is an option that contains neither a value nor a placeholder."""
+    return bool(_OPTION.fullmatch(arg)) and not _PLACEHOLDER_START.search(arg)
 
 
 def find_matches(pattern: str, cwd: str) -> tuple[Match, ...]:
-    """Return the newest matches, the newest first. Raises OSError, and blocks if the file system does."""
+    """Return up to `MAX_MATCHES` matches of a glob pattern relative to `cwd`, with the newest first.
+
+    The newest match is the path with the highest numbers, such as step counts. Modification times only break ties.
+    Raises OSError if the directory can't be read, and blocks for as long as the file system does.
+    """
     pattern = os.path.expanduser(pattern)
-    # glob ignores errors. A folder that can't be read must not look empty: training would begin at step 0.
-    folder = os.path.dirname(re.split(r"[*?\[]", pattern)[0])
+    # `glob` ignores errors, so an unreadable directory would look empty, and training would restart from step 0. List
+    # the directory before the first wildcard, so that such an error is raised.
+    directory = os.path.dirname(re.split(r"[*?\[]", pattern)[0])
     with contextlib.suppress(FileNotFoundError):
-        os.listdir(os.path.join(cwd, folder))
-    paths = [
-        path for path in glob.glob(pattern, root_dir=cwd, recursive=True) if os.path.exists(os.path.join(cwd, path))
-    ]
-    lowest = min(sorted(map(_numbers, paths))[-MAX_MATCHES:], default=[])
-    matches = [Match(path, _changed(os.path.join(cwd, path))) for path in paths if _numbers(path) >= lowest]
-    matches.sort(key=lambda match: (_numbers(match.path), match.changed, match.path), reverse=True)
+        os.listdir(os.path.join(cwd, directory))
+
+    paths = glob.glob(pattern, root_dir=cwd, recursive=True)
+    paths = [path for path in paths if os.path.exists(os.path.join(cwd, path))]  # omit broken links
+
+    # Finding a modification time may walk a whole directory, so do that only for the highest-numbered paths.
+    highest_numbers = sorted(map(_numbers_in, paths))[-MAX_MATCHES:]
+    threshold = min(highest_numbers, default=[])
+    candidates = [path for path in paths if _numbers_in(path) >= threshold]
+    matches = [Match(path=path, changed=_modification_time(os.path.join(cwd, path))) for path in candidates]
+    matches.sort(key=lambda match: (_numbers_in(match.path), match.changed, match.path), reverse=True)
     return tuple(matches[:MAX_MATCHES])
 
 
-def _numbers(path: str) -> list[list[int]]:
-    """Return the numbers in a path's name, and then those in the names of its folders, as in `step-9/model.pt`."""
+def _numbers_in(path: str) -> list[list[int]]:
+    """Return the numbers in each component of a path, beginning with the last component, for use as a sort key.
+
+    For example, `run-2/step-9/model.pt` gives `[[], [9], [2]]`.
+    """
     names = os.path.normpath(path).split(os.sep)
     return [[int(digits) for digits in re.findall(r"[0-9]+", name)] for name in reversed(names)]
 
 
-def _changed(path: str) -> int:
-    """Return the time of the latest change to a file, or to the files in a folder, in nanoseconds."""
-    latest = 0
-    for file in [os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names] or [path]:
+def _modification_time(path: str) -> int:
+    """Return the modification time of a file, or of the newest file under a directory, in nanoseconds."""
+    files = []
+    for directory, _, names in os.walk(path):
+        files += [os.path.join(directory, name) for name in names]
+
+    newest_mtime = 0
+    for file in files or [path]:
         with contextlib.suppress(FileNotFoundError):
-            latest = max(latest, os.stat(file).st_mtime_ns)
-    return latest
+            newest_mtime = max(newest_mtime, os.stat(file).st_mtime_ns)
+    return newest_mtime

@@ -56,9 +56,9 @@ from raylaunch.core.rank.hooks import import_rank_modules
 from raylaunch.core.rank.preload import add_code_path, describe_import_error, gc_paused, import_without_rank
 from raylaunch.core.system import cuda_driver, shared_folders
 from raylaunch.core.system.linux import is_own_user, start_time
-from raylaunch.plugins.early_imports.forkserver import Head, UnshareableError
+from raylaunch.plugins.early_imports.forkserver import ScriptHead, UnshareableError
 from raylaunch.plugins.early_imports.rank import EarlyImports
-from raylaunch.plugins.early_imports.rank_effects import difference
+from raylaunch.plugins.early_imports.rank_effects import diff_environ
 from raylaunch.plugins.scripts.agent_forkserver import (
     SCRIPT_FORKSERVER,
     ExitStatus,
@@ -101,7 +101,7 @@ class Forkserver:
         #: The error message if preloading has failed.
         self._preload_error: str | None = None
         self.early_imports = EarlyImports()
-        self.head = Head(config.command, config.command.cwd, self.early_imports, use_gpu=config.use_gpu)
+        self.head = ScriptHead(config.command, config.command.cwd, self.early_imports, use_gpu=config.use_gpu)
         # Stdin is a pipe from the agent, which becomes readable when the agent closes it or dies.
         for file in (_STDIN, listener, self._raylet):
             self._selector.register(file, selectors.EVENT_READ)
@@ -166,12 +166,12 @@ class Forkserver:
         # If a module has set SIGCHLD to be ignored, Linux would discard the exit statuses of the forks.
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         if self._config.calls_function:
-            self.early_imports.variables.update(difference(environ_before, os.environ))
+            self.early_imports.env_changes.update(diff_environ(environ_before, os.environ))
 
     def _preload_module(self, name: str) -> None:
         """Import one module, and exit if forks can't share it."""
         forks_scripts = self._settings.name == SCRIPT_FORKSERVER
-        import_context = self.head.importing() if forks_scripts else contextlib.nullcontext()
+        import_context = self.head.import_context() if forks_scripts else contextlib.nullcontext()
         with import_context:
             rank_variable = import_without_rank(name)
 

@@ -44,10 +44,10 @@ from raylaunch.core.rank.hooks import load_rank_hooks
 from raylaunch.core.rank.import_hooks import when_imported
 from raylaunch.core.rank.progress import after_each_step
 from raylaunch.core.system.linux import high_descriptor, open_memory_file, set_title
-from raylaunch.plugins.early_imports.forkserver import Head, script_folder, shadowed_modules
+from raylaunch.plugins.early_imports.forkserver import ScriptHead, script_directory, shadowed_modules
 from raylaunch.plugins.early_imports.rank import EarlyImports
 from raylaunch.plugins.early_imports.rank_advice import send_advice
-from raylaunch.plugins.early_imports.rank_effects import apply
+from raylaunch.plugins.early_imports.rank_effects import apply_env_changes
 from raylaunch.plugins.scripts.failure_report import write_error_file
 from raylaunch.plugins.scripts.messages import SIZE_BYTES, ForkRequest, ImportRequest, encode_message
 from raylaunch.plugins.scripts.rank_function import ForkedRank
@@ -62,7 +62,7 @@ _EDITED_WARNING = (
 )
 
 
-def run_in_fork(connection: socket.socket, early_imports: EarlyImports, head: Head) -> None:
+def run_in_fork(connection: socket.socket, early_imports: EarlyImports, head: ScriptHead) -> None:
     """Report this process to the agent, wait for a `ForkRequest`, and carry it out in a new session."""
     os.setsid()
     set_title("raylaunch spare")
@@ -97,14 +97,14 @@ def run_in_fork(connection: socket.socket, early_imports: EarlyImports, head: He
     _run(request, early_imports, worker_connection)
 
 
-def _wait_for_fork_request(connection: socket.socket, early_imports: EarlyImports, head: Head) -> ForkRequest:
+def _wait_for_fork_request(connection: socket.socket, early_imports: EarlyImports, head: ScriptHead) -> ForkRequest:
     """Carry out the agent's import requests until the `ForkRequest` arrives, and return that request."""
     while True:
         request: ForkRequest | ImportRequest = receive(connection)
         if not isinstance(request, ImportRequest):
             return request
         rank_setup.replace_environ(request.env)
-        apply(early_imports.variables)
+        apply_env_changes(early_imports.env_changes)
         if head.is_outdated():  # the rank will start a new interpreter, so the imports would be wasted
             send(connection, ())
         else:
@@ -152,7 +152,7 @@ def _run(request: ForkRequest, early_imports: EarlyImports, connection: socket.s
 
     try:
         if connection is not None:
-            apply(early_imports.variables)
+            apply_env_changes(early_imports.env_changes)
             serve(connection)  # never returns
         _keep_exit_record_open(request.exit_record)
         # Do this before changing `sys.path`, because it imports modules that the user's files could shadow.
@@ -202,7 +202,7 @@ def _set_import_path(request: ForkRequest) -> None:
         directory = None if getattr(sys.flags, "safe_path", False) else os.getcwd()
     elif request.entry is Entry.SCRIPT:
         # The entry is an absolute path, in case the script changes its working directory.
-        directory = path if _is_archive(path) else script_folder(path)
+        directory = path if _is_archive(path) else script_directory(path)
     else:
         directory = None
     if directory:
@@ -285,7 +285,7 @@ def _keep_exit_record_open(exit_record: str) -> None:
         high_descriptor(os.open(exit_record, os.O_RDONLY))
 
 
-def _reseed(head: Head) -> None:
+def _reseed(head: ScriptHead) -> None:
     """Reseed the random number generators, because all forks would otherwise draw the same numbers."""
     random.seed()
     for generator in head.generators:

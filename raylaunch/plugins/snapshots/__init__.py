@@ -1,11 +1,11 @@
-"""Keeps the snapshots of `raylaunch.State` in the memory of a node, so that they outlive the ranks (ADR 32).
+"""Keeps the snapshots of `raylaunch.State` in a node's memory, so that they outlive the ranks (ADR 32).
 
-The agent only holds the snapshots open. The package `raylaunch.state` writes, mirrors and reads them in the ranks.
+A rank writes each snapshot into a memfd, an anonymous file in memory that, unlike shared memory, is not limited by the
+size of /dev/shm. Linux frees a memfd when no process uses it any more. So the node agent opens the memfd too, and keeps
+it open for the ranks of the next generation.
 
-    agent.py   holds and releases memfds at the ranks' request
+That is all that this plugin does. The package `raylaunch.state` writes and reads the snapshots in the ranks. It also
+mirrors them to other nodes and writes checkpoints, for which it uses its own gloo process groups.
 
-Channels:
-
-- Memfds pass from a rank to the agent, and from there to later ranks. They don't depend on the size of /dev/shm.
-  Mirrors and checkpoints use gloo groups of their own (`state/memory.py`).
+    agent.py   keeps and releases memfds at the ranks' request
 """

@@ -1,7 +1,8 @@
-"""Holds the memfds of `State`'s snapshots, so that they outlive the ranks. To the agent they are opaque.
+"""Keeps the memfds of `State`'s snapshots open in the node agent, which never looks at their contents.
 
-A rank opens them through the links in the folder `SNAPSHOTS`. Linux frees a memfd with its last holder, so nothing is
-left when the agent and its ranks have ended.
+For each memfd, the agent creates a symbolic link to /proc/PID/fd/N in its `SNAPSHOTS` directory. Later ranks open the
+snapshot through that link. No memory leaks after a crash, because Linux frees the memfds once the agent and the ranks
+have exited.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ def hooks(agent: AgentServices) -> AgentHooks:
     holder = SnapshotHolder(agent.config.directory)
 
     def keep(name_and_path: list[str]) -> bool:
-        return holder.keep(*name_and_path)
+        name, path = name_and_path
+        return holder.keep(name, path)
 
     def drop(names: list[str]) -> bool:
         holder.drop(names)
@@ -34,15 +36,15 @@ def hooks(agent: AgentServices) -> AgentHooks:
 
 
 class SnapshotHolder:
-    """The memfds of the current run on this node, by name."""
+    """Keeps the current run's memfds on this node open, under names that the ranks choose."""
 
     def __init__(self, directory: str) -> None:
-        self._folder = Path(directory, SNAPSHOTS)
+        self._link_directory = Path(directory, SNAPSHOTS)
         self._descriptors: dict[str, int] = {}
         self._run_id = ""
 
     def begin_run(self, run_id: str) -> None:
-        """Free the snapshots of a launcher's previous run."""
+        """If `run_id` is a new run, free the snapshots of the launcher's previous run."""
         if run_id != self._run_id:
             self._run_id = run_id
             self.drop_all()
@@ -52,19 +54,19 @@ class SnapshotHolder:
         self.drop(list(self._descriptors))
 
     def keep(self, name: str, path: str) -> bool:
-        """Hold the memfd at `path`, instead of an earlier one with this name. Returns whether that has worked."""
+        """Open the memfd at `path`, replacing any earlier memfd with this name. Return whether that succeeded."""
         self.drop([name])
         try:
             self._descriptors[name] = os.open(path, os.O_RDWR)
-            self._folder.mkdir(exist_ok=True)
-            (self._folder / name).symlink_to(f"/proc/{os.getpid()}/fd/{self._descriptors[name]}")
+            self._link_directory.mkdir(exist_ok=True)
+            (self._link_directory / name).symlink_to(f"/proc/{os.getpid()}/fd/{self._descriptors[name]}")
         except OSError:
             self.drop([name])
         return name in self._descriptors
 
     def drop(self, names: Iterable[str]) -> None:
-        """Release memfds."""
+        """Close the named memfds, and remove their links. Unknown names are ignored."""
         for name in self._descriptors.keys() & names:
             with contextlib.suppress(OSError):
-                (self._folder / name).unlink()
+                (self._link_directory / name).unlink()
             os.close(self._descriptors.pop(name))

@@ -1,4 +1,7 @@
-"""Gives the ranks of a command the terminal that the launcher has (ADR 29). Runs on the agent's event loop."""
+"""Creates pseudo-terminals for the ranks of a node, and tells the driver when a rank waits for input (ADR 29).
+
+This module runs on the node agent's event loop.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +18,20 @@ from raylaunch.plugins.scripts.agent_command_worker import CommandWorker
 from raylaunch.plugins.terminals.agent_pseudo_terminal import RankTerminal, TerminalInput, TerminalOutput
 from raylaunch.plugins.terminals.messages import Keys, Prompt, Resize, TerminalStreams
 
-#: Poll interval for whether a rank waits for input, in seconds. Linux has no event for that.
+#: How often to check whether a rank is waiting for input, in seconds. Linux offers no notification for this.
 POLL_INTERVAL = 0.05
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
-    """Return the hooks that give a command's ranks their terminals, and that pass on the keys and the size."""
+    """Return the hooks that create the ranks' terminals, and that handle the driver's `Keys` and `Resize`."""
     streams = agent.config.plugin_settings.get("terminals") or TerminalStreams()
-    terminals = Terminals(streams, agent.config.directory, agent.emit)
+    terminals = NodeTerminals(streams, agent.config.directory, agent.emit)
 
-    def capture_output(rank: JoinedRank, shown: Sequence[Source]) -> Sequence[Source]:
+    def capture_output(rank: JoinedRank, shown_sources: Sequence[Source]) -> Sequence[Source]:
+        """Create a new rank's terminal, and return the output streams that go to the terminal instead of a file."""
         if not isinstance(rank.worker, CommandWorker):
             return ()
-        terminal = terminals.open(rank.number, shown, rank.folder)
+        terminal = terminals.open(rank.number, shown_sources, rank.folder)
         rank.worker.terminal = terminal
         if terminal.output is not None:
             agent.output.add(terminal.sources[0], terminal.output)
@@ -36,63 +40,92 @@ def hooks(agent: AgentServices) -> AgentHooks:
     return AgentHooks(commands={Keys: terminals.write_keys, Resize: terminals.resize}, capture_output=capture_output)
 
 
-class Terminals:
-    """The terminals of a node's ranks. `streams`: those of the launcher."""
+class NodeTerminals:
+    """Manages the terminals of a node's ranks.
+
+    Args:
+        streams: the launcher's streams that are connected to a terminal.
+        directory: the node agent's directory, where a large backlog of output is buffered.
+        emit: sends a message to the driver.
+    """
 
     def __init__(self, streams: TerminalStreams, directory: str, emit: Callable[[AgentEvent], None]) -> None:
-        self._streams, self._directory, self._emit = streams, directory, emit
-        self._size = Resize(0, 0)
-        self._ranks: dict[int, RankTerminal] = {}
+        self._streams = streams
+        self._directory = directory
+        self._emit = emit
+        self._size = Resize(columns=0, lines=0)
+        #: The ranks' terminals, by worker id.
+        self._terminals: dict[int, RankTerminal] = {}
         self._background = Background()
 
-    def open(self, worker: int, shown: Sequence[Source], folder: str) -> RankTerminal:
-        """Return the terminal of a rank with these sources on the console, and with its log files in `folder`.
+    def open(self, worker: int, shown_sources: Sequence[Source], log_directory: str) -> RankTerminal:
+        """Create the pseudo-terminals that a rank needs, which may be none.
 
-        As under torchrun, streams that are redirected or have a prefix are files.
+        As under torchrun, a stream is not a terminal if it is redirected, or if its lines are shown with a prefix.
+
+        Args:
+            worker: the id of the rank's worker.
+            shown_sources: the rank's output streams that are shown on the console.
+            log_directory: the directory of the rank's log files.
         """
         terminal = RankTerminal()
-        if not (shown and self._streams):
+        if not (shown_sources and self._streams):
             return terminal
-        names = [name for stream, name in STREAM_NAMES.items() if stream & self._streams.outputs]
-        sources = [source for source in shown if source.stream in names and source.prefix is None]
+
+        rank = shown_sources[0].rank
+        stream_names = [name for stream, name in STREAM_NAMES.items() if stream & self._streams.outputs]
+        sources = [source for source in shown_sources if source.stream in stream_names and source.prefix is None]
         try:
             if self._streams.stdin:
                 terminal.stdin = TerminalInput()
             if sources:
-                logs = [os.path.join(folder, f"{source.stream}.log") for source in sources]
-                terminal.output, terminal.sources = TerminalOutput(logs, self._directory), sources
+                logs = [os.path.join(log_directory, f"{source.stream}.log") for source in sources]
+                terminal.output = TerminalOutput(logs, self._directory)
+                terminal.sources = sources
         except OSError as error:
-            self._emit(UserMessage(f"rank {shown[0].rank} on {socket.gethostname()} runs without a terminal: {error}"))
-        for part in terminal.parts:
-            part.resize(self._size)
-        self._ranks = {number: one for number, one in self._ranks.items() if not one.released} | {worker: terminal}
+            self._emit(UserMessage(f"rank {rank} on {socket.gethostname()} runs without a terminal: {error}"))
+        for pty in terminal.open_ptys:
+            pty.resize(self._size)
+
+        self._forget_released_terminals()
+        self._terminals[worker] = terminal
         if terminal.stdin is not None:
-            self._background.start(self._report_prompts(worker, shown[0].rank, terminal, terminal.stdin))
+            self._background.start(self._report_prompts(worker, rank, terminal, terminal.stdin))
         return terminal
 
     def resize(self, command: Resize) -> None:
-        """See `Resize`."""
+        """Resize all open pseudo-terminals, and remember the size for future ranks."""
         self._size = command
-        for terminal in self._ranks.values():
-            for part in terminal.parts:
-                part.resize(command)
+        for terminal in self._terminals.values():
+            for pty in terminal.open_ptys:
+                pty.resize(command)
 
     def write_keys(self, command: Keys) -> None:
-        """See `Keys`."""
-        terminal = self._ranks.get(command.worker)
+        """Write the user's keystrokes to a rank's stdin, if the rank still exists."""
+        terminal = self._terminals.get(command.worker)
         if terminal is not None and terminal.stdin is not None and not terminal.released:
             terminal.stdin.write(command.data)
-            terminal.answered |= command.ends_line
+            if command.ends_line:
+                terminal.line_received = True
+
+    def _forget_released_terminals(self) -> None:
+        self._terminals = {worker: terminal for worker, terminal in self._terminals.items() if not terminal.released}
 
     async def _report_prompts(self, worker: int, rank: int, terminal: RankTerminal, stdin: TerminalInput) -> None:
+        """Poll a rank's stdin, and send a `Prompt` whenever its mode changes or the rank has consumed a line."""
         while not terminal.released:
-            mode = stdin.mode()
-            if mode != terminal.mode or (terminal.answered and not stdin.has_unread_keys()):
-                terminal.mode, terminal.answered = mode, False
-                self._emit(Prompt(worker, rank, mode))
-            answered = terminal.answered
+            mode = stdin.poll_prompt_mode()
+            mode_changed = mode != terminal.prompt_mode
+            if mode_changed or (terminal.line_received and not stdin.has_unread_keys()):
+                terminal.prompt_mode = mode
+                terminal.line_received = False
+                self._emit(Prompt(worker=worker, rank=rank, mode=mode))
+
+            had_line = terminal.line_received
             await asyncio.sleep(POLL_INTERVAL)
-            if terminal.answered and not answered:  # let the rank act on the line: it may be the last that it wants
+            if terminal.line_received and not had_line:
+                # A line has just arrived. Give the rank time to process it, because the rank may not want another.
                 await asyncio.sleep(POLL_INTERVAL)
+
         if terminal.at_prompt():
-            self._emit(Prompt(worker, rank, None))
+            self._emit(Prompt(worker=worker, rank=rank, mode=None))

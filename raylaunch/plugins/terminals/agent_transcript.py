@@ -1,71 +1,102 @@
-"""Turns what a rank writes to its terminal into plain text for its log file. It has no I/O and no clock."""
+"""Converts a rank's terminal output to plain text for its log file.
+
+A progress bar redraws itself thousands of times, by moving the cursor back and overwriting its text. The log file
+should contain only the final text. `Transcript` is therefore a minimal terminal emulator. It keeps the rows that the
+program may still overwrite, and releases the rows above them. It does no I/O; `TerminalOutput` passes it the data.
+"""
 
 from __future__ import annotations
 
 import re
 
-#: A control sequence, an operating system command (titles, links), another escape sequence, or a cursor's movement.
+#: Matches a control sequence (CSI), an operating system command (OSC, for titles and links), any other escape sequence,
+#: or a character that moves the cursor.
 _CONTROL = re.compile(rb"(\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\x07\x1b\n]*(?:\x07|\x1b\\)|\x1b[ -/]*[0-Z\\^-~]|[\r\n\b])")
-#: The beginning of an escape sequence at the end of the data.
-_BEGUN = re.compile(rb"\x1b(?:\[[0-?]{0,64}[ -/]?|\][^\x07\x1b\n]{0,2048}\x1b?|[ -/]?)\Z")
-_UP = re.compile(rb"\x1b\[(\d{0,3})([AF])")
+#: Matches an incomplete escape sequence at the end of the data.
+_PARTIAL_ESCAPE = re.compile(rb"\x1b(?:\[[0-?]{0,64}[ -/]?|\][^\x07\x1b\n]{0,2048}\x1b?|[ -/]?)\Z")
+#: Matches a sequence that moves the cursor up. The variant "F" also moves it to the beginning of the row.
+_CURSOR_UP = re.compile(rb"\x1b\[(\d{0,3})([AF])")
+_MOVE_TO_ROW_START = (b"\r", b"\x1b[G", b"\x1b[1G")
+_ERASE_ROW = b"\x1b[2K"
+_ERASE_TO_ROW_END = (b"\x1b[K", b"\x1b[0K")
 
 
 class Transcript:
-    """Removes colours, and states of progress bars that were overwritten. Rows that may be redrawn are held back."""
+    """Removes escape sequences and overwritten text from a stream of terminal output."""
 
     def __init__(self) -> None:
-        self._begun = b""
+        #: An incomplete escape sequence from the end of the previous data.
+        self._partial_escape = b""
+        #: The rows that are held back because the program may still overwrite them.
         self._rows = [bytearray()]
         #: The index of the cursor's row.
-        self._row = 0
-        #: How far the cursor has been above the last row.
-        self._height = 0
+        self._cursor_row = 0
+        #: The greatest distance that the cursor has had from the last row. This many rows above the last are held back.
+        self._redraw_height = 0
         #: Whether the cursor has returned to the beginning of its row, so that text replaces the row.
-        self._returned = False
-        #: Whether the cursor has moved back since the last call of `rest`.
+        self._at_row_start = False
+        #: Whether the cursor has moved back since the last call of `flush`.
         self._redrawn = False
 
     def add(self, data: bytes) -> bytes:
-        """Add output. Returns the lines that are final."""
-        data, self._begun = self._begun + data, b""
-        if begun := _BEGUN.search(data):
-            data, self._begun = data[: begun.start()], begun[0]
-        for number, part in enumerate(_CONTROL.split(data)):
-            if number % 2:
-                self._control(part)
+        """Process more output, and return the lines that are no longer expected to change."""
+        data = self._partial_escape + data
+        self._partial_escape = b""
+        if match := _PARTIAL_ESCAPE.search(data):
+            data = data[: match.start()]
+            self._partial_escape = match[0]
+
+        # The result of `split` alternates between text and control codes.
+        for index, part in enumerate(_CONTROL.split(data)):
+            if index % 2 == 1:
+                self._apply_control_code(part)
             elif part:
-                if self._returned:
-                    self._rows[self._row].clear()
-                self._rows[self._row] += part
-                self._returned = False
-        final = max(0, min(self._row, len(self._rows) - 1 - self._height))
-        lines, self._rows, self._row = self._rows[:final], self._rows[final:], self._row - final
+                if self._at_row_start:
+                    self._rows[self._cursor_row].clear()
+                self._rows[self._cursor_row] += part
+                self._at_row_start = False
+
+        first_redrawable_row = len(self._rows) - 1 - self._redraw_height
+        finished_count = max(0, min(self._cursor_row, first_redrawable_row))
+        lines = self._rows[:finished_count]
+        self._rows = self._rows[finished_count:]
+        self._cursor_row -= finished_count
         return b"".join([line + b"\n" for line in lines])
 
-    def rest(self) -> bytes:
-        """Return the rows that are held back, in their present state."""
+    def flush(self) -> bytes:
+        """Return the current text of the rows that are held back, and forget these rows."""
         text = b"\n".join(self._rows)
-        if self._redrawn and self._rows[-1]:  # otherwise the line goes on
+        # Each state of a progress bar needs its own line, while an ordinary incomplete line will be continued.
+        if self._redrawn and self._rows[-1]:
             text += b"\n"
-        self._rows, self._row, self._height, self._redrawn = [bytearray()], 0, 0, False
+        self._rows = [bytearray()]
+        self._cursor_row = 0
+        self._redraw_height = 0
+        self._redrawn = False
         return text
 
-    def _control(self, code: bytes) -> None:
+    def _apply_control_code(self, code: bytes) -> None:
+        """Apply a control code that moves the cursor or erases text. Ignore all other codes, such as colours."""
         if code == b"\n":
-            self._row += 1
-            self._returned = True
-            if self._row == len(self._rows):
+            self._cursor_row += 1
+            self._at_row_start = True
+            if self._cursor_row == len(self._rows):
                 self._rows.append(bytearray())
-        elif code in (b"\r", b"\x1b[G", b"\x1b[1G"):
-            self._returned = self._redrawn = True
+        elif code in _MOVE_TO_ROW_START:
+            self._at_row_start = True
+            self._redrawn = True
         elif code == b"\b":
-            del self._rows[self._row][-1:]
-        elif code == b"\x1b[2K" or (self._returned and code in (b"\x1b[K", b"\x1b[0K")):
-            self._rows[self._row].clear()
-        elif up := _UP.fullmatch(code):
-            row = self._row - int(up[1] or 1)
-            self._rows[:0] = [bytearray() for _ in range(-row)]  # those have been returned, and are drawn anew
-            self._row, self._redrawn = max(0, row), True
-            self._height = max(self._height, len(self._rows) - 1 - self._row)
-            self._returned |= up[2] == b"F"
+            del self._rows[self._cursor_row][-1:]
+        elif code == _ERASE_ROW or (self._at_row_start and code in _ERASE_TO_ROW_END):
+            self._rows[self._cursor_row].clear()
+        elif match := _CURSOR_UP.fullmatch(code):
+            distance, variant = match.groups()
+            row = self._cursor_row - int(distance or 1)
+            if row < 0:
+                # The cursor moves into rows that were already released. Add empty rows for the program to redraw.
+                self._rows[:0] = [bytearray() for _ in range(-row)]
+            self._cursor_row = max(0, row)
+            self._redrawn = True
+            self._redraw_height = max(self._redraw_height, len(self._rows) - 1 - self._cursor_row)
+            if variant == b"F":
+                self._at_row_start = True

@@ -1,7 +1,7 @@
-"""The launcher's terminal: passes its size and the user's keys on to the ranks of a command (ADR 29).
+"""Watches the launcher's terminal in the driver, and sends its size and the user's keystrokes to the ranks (ADR 29).
 
-The terminal is read, and its mode is changed, only while a rank waits for input. At other times, what the user types is
-left for the shell or for a pager.
+The driver reads from the terminal and changes its mode only while a rank is waiting for input. At other times, the
+user's keystrokes are left for the shell or a pager. If several ranks are waiting, the lowest rank receives the input.
 """
 
 from __future__ import annotations
@@ -29,67 +29,82 @@ from raylaunch.plugins.terminals.messages import EOF, Keys, Prompt, Resize, Term
 
 logger = logging.getLogger("raylaunch")
 
-#: Poll interval for the size, for prompts, and for whether the launcher is in the foreground, in seconds. Handlers of
-#: SIGWINCH and SIGCONT would need the main thread.
+#: How often to check the terminal's size, the ranks' prompts, and whether the launcher is in the foreground, in
+#: seconds. Polling is necessary because handlers for SIGWINCH and SIGCONT would need the main thread.
 POLL_INTERVAL = 0.05
 #: How long restoring the terminal's mode may take, in seconds.
 CLOSE_SECONDS = 1.0
-#: Indices in the list of `termios.tcgetattr`.
-_LFLAG, _CC = 3, 6
+# Indices into the list that `termios.tcgetattr` returns.
+_LFLAG = 3
+_CC = 6
+
+_STDIN = 0
+_STDOUT = 1
+_STDERR = 2
 
 
 def terminal_streams() -> TerminalStreams:
-    """Return which standard streams are a terminal. If stdout and stderr are two terminals, only stdout counts."""
-    stdin, stdout, stderr = _device(sys.stdin, 0), _device(sys.stdout, 1), _device(sys.stderr, 2)
-    outputs = Streams.OUT if stdout else Streams.NONE
-    if stderr and stdout in (0, stderr):
+    """Return the standard streams that are connected to a terminal.
+
+    If stdout and stderr are connected to different terminals, only stdout counts.
+    """
+    stdin_device = _terminal_device(sys.stdin, _STDIN)
+    stdout_device = _terminal_device(sys.stdout, _STDOUT)
+    stderr_device = _terminal_device(sys.stderr, _STDERR)
+    outputs = Streams.OUT if stdout_device else Streams.NONE
+    if stderr_device and (not stdout_device or stdout_device == stderr_device):
         outputs |= Streams.ERR
-    return TerminalStreams(bool(stdin), outputs)
+    return TerminalStreams(stdin=bool(stdin_device), outputs=outputs)
 
 
-def _device(stream: Any, number: int) -> int:
-    """Return the device number of a standard stream's terminal. 0: it has none, or was replaced or closed."""
+def _terminal_device(stream: Any, fd: int) -> int | None:
+    """Return the device number of a stream's terminal, or None if the stream is redirected, replaced or closed."""
     with contextlib.suppress(AttributeError, ValueError, OSError):
-        if stream.isatty() and os.isatty(number):
-            return os.fstat(number).st_rdev
-    return 0
+        if stream.isatty() and os.isatty(fd):
+            return os.fstat(fd).st_rdev
+    return None
 
 
 class LauncherTerminal:
-    """Watches the terminal in a thread, which calls `send`."""
+    """Watches the terminal in a background thread, which calls `send` with keystrokes and size changes."""
 
     def __init__(self, streams: TerminalStreams, send: Callable[[Keys | Resize], None]) -> None:
-        self._streams, self._send = streams, send
+        self._streams = streams
+        self._send = send
         self._lock = threading.Lock()
-        #: The ranks that wait for input, by worker.
+        #: The prompts of the ranks that are waiting for input, by worker id.
         self._prompts: dict[int, Prompt] = {}
-        #: The prompt that has got a line. The next line is read when its agent has reported again.
-        self._answered: Prompt | None = None
-        #: The terminal's settings before they were changed.
-        self._found: list[Any] | None = None
-        self._told_to_foreground = False
+        #: The prompt that was last answered with a complete line. The rank receives no more input until its agent sends
+        #: a new prompt.
+        self._answered_prompt: Prompt | None = None
+        #: The terminal's original settings, or None if they are currently unchanged.
+        self._original_settings: list[Any] | None = None
+        self._warned_about_background = False
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._work, name="raylaunch-terminal", daemon=True)
+        self._thread = threading.Thread(target=self._poll_loop, name="raylaunch-terminal", daemon=True)
 
     def start(self) -> None:
-        """Start to watch the terminal, if there is one."""
+        """Start watching the terminal, if there is one."""
         if self._streams:
             self._thread.start()
 
     def close(self) -> None:
-        """Stop, and leave the terminal as it was found."""
+        """Stop the background thread, which restores the terminal's original settings."""
         self._closed.set()
         if self._thread.is_alive():
             self._thread.join(CLOSE_SECONDS)
 
     def size(self) -> Resize | None:
         """Return the terminal's size, or None if there is no terminal."""
-        for number in (1, 2, 0) if self._streams else ():
+        if not self._streams:
+            return None
+        for fd in (_STDOUT, _STDERR, _STDIN):
             with contextlib.suppress(OSError):
-                return Resize(*os.get_terminal_size(number))
+                size = os.get_terminal_size(fd)
+                return Resize(columns=size.columns, lines=size.lines)
         return None
 
-    def record(self, prompt: Prompt) -> None:
+    def record_prompt(self, prompt: Prompt) -> None:
         """Record whether a rank waits for input."""
         with self._lock:
             self._prompts[prompt.worker] = prompt
@@ -97,100 +112,129 @@ class LauncherTerminal:
                 del self._prompts[prompt.worker]
 
     def begin_generation(self) -> None:
-        """Forget the prompts of earlier ranks: a lost node doesn't withdraw them."""
+        """Forget the previous generation's prompts, because the agent of a lost node can't withdraw them."""
         with self._lock:
             self._prompts.clear()
 
-    # -- in the thread -----------------------------------------------------------------------------------------------
+    # The following methods run in the background thread.
 
-    def _work(self) -> None:
-        # If the launcher is put into the background just before a call, that fails instead of stopping the process.
+    def _poll_loop(self) -> None:
+        """Forward size changes and keystrokes until `close` is called."""
+        # The launcher may be moved to the background just before this thread accesses the terminal. Blocking these
+        # signals keeps that access from suspending the whole process.
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTIN, signal.SIGTTOU})
         size = self.size()
         while not self._closed.is_set():
-            if (now := self.size()) is not None and now != size:
-                self._send(size := now)
+            new_size = self.size()
+            if new_size is not None and new_size != size:
+                size = new_size
+                self._send(size)
+
             with self._lock:
-                prompt = min(self._prompts.values(), key=lambda one: one.rank, default=None)
+                prompt = min(self._prompts.values(), key=lambda candidate: candidate.rank, default=None)
             waited = False
             with contextlib.suppress(OSError, termios.error):  # the terminal is gone
-                waited = self._serve(prompt)
+                waited = self._serve_prompt(prompt)
             if not waited:
                 self._closed.wait(POLL_INTERVAL)
         with contextlib.suppress(OSError, termios.error):
-            self._serve(None)
+            self._serve_prompt(None)
 
-    def _serve(self, prompt: Prompt | None) -> bool:
-        """Set the mode that a prompt needs, and pass keys on to it. Returns whether it has waited for keys."""
-        if prompt is None and self._found is None:
+    def _serve_prompt(self, prompt: Prompt | None) -> bool:
+        """Put the terminal into the mode that `prompt` needs, and forward keystrokes to the prompt's rank.
+
+        Without a prompt, this restores the terminal's settings. Returns whether the call has waited for keystrokes, in
+        which case the caller doesn't need to sleep.
+        """
+        if prompt is None and self._original_settings is None:
             return False
         if not _in_foreground():
-            if prompt is not None and not self._told_to_foreground:
-                self._told_to_foreground = True
+            if prompt is not None and not self._warned_about_background:
+                self._warned_about_background = True
                 logger.warning("rank %d waits for input, but the launcher is in the background: use `fg`", prompt.rank)
             return False
         self._set_mode(None if prompt is None else prompt.mode)
-        if prompt is None or prompt is self._answered:
+        if prompt is None or prompt is self._answered_prompt:
             return False
-        if select.select([0], [], [], POLL_INTERVAL)[0] and self._prompts.get(prompt.worker) is prompt:
-            keys = Keys(prompt.worker, _read_keys())
-            self._answered = prompt if keys.ends_line else None
+        has_input = _wait_for_input(POLL_INTERVAL)
+        prompt_is_current = self._prompts.get(prompt.worker) is prompt
+        if has_input and prompt_is_current:
+            keys = Keys(worker=prompt.worker, data=_read_keys())
+            self._answered_prompt = prompt if keys.ends_line else None
             self._send(keys)
         return True
 
     def _set_mode(self, mode: int | None) -> None:
-        """Set ICANON and ECHO, again if a shell has reset them after Ctrl-Z. None: restore the terminal's settings."""
+        """Set the terminal's ICANON and ECHO flags to `mode`, or restore the original settings if `mode` is None.
+
+        The actual flags are checked on every call, because a shell resets them after Ctrl-Z.
+        """
         if mode is None:
-            found, self._found = self._found, None
-            if found is not None:
-                termios.tcsetattr(0, termios.TCSANOW, found)
+            original_settings = self._original_settings
+            self._original_settings = None
+            if original_settings is not None:
+                termios.tcsetattr(_STDIN, termios.TCSANOW, original_settings)
             return
-        settings, flags = termios.tcgetattr(0), termios.ICANON | termios.ECHO
-        if settings[_LFLAG] & flags != mode:
-            self._found = self._found or termios.tcgetattr(0)
-            settings[_LFLAG] = settings[_LFLAG] & ~flags | mode
-            settings[_CC][termios.VMIN], settings[_CC][termios.VTIME] = 1, 0
-            termios.tcsetattr(0, termios.TCSANOW, settings)
+
+        settings = termios.tcgetattr(_STDIN)
+        mask = termios.ICANON | termios.ECHO
+        if settings[_LFLAG] & mask != mode:
+            if self._original_settings is None:
+                self._original_settings = termios.tcgetattr(_STDIN)
+            settings[_LFLAG] = (settings[_LFLAG] & ~mask) | mode
+            # Without ICANON, let a read return as soon as one byte is available.
+            settings[_CC][termios.VMIN] = 1
+            settings[_CC][termios.VTIME] = 0
+            termios.tcsetattr(_STDIN, termios.TCSANOW, settings)
+
+
+def _wait_for_input(timeout: float) -> bool:
+    """Wait up to `timeout` seconds for stdin to become readable, and return whether it is readable."""
+    readable, _, _ = select.select([_STDIN], [], [], timeout)
+    return bool(readable)
 
 
 def _in_foreground() -> bool:
+    """Return whether the launcher is the terminal's foreground job."""
     try:
-        return os.tcgetpgrp(0) == os.getpgrp()
-    except OSError:  # it isn't the controlling terminal, so there is no job control
+        return os.tcgetpgrp(_STDIN) == os.getpgrp()
+    except OSError:  # stdin isn't the controlling terminal, so there is no job control
         return True
 
 
 def _read_keys() -> bytes:
-    """Read what has been typed, up to the end of a line: the next line may be for another rank, or for the shell."""
-    keys = os.read(0, 1) or EOF
-    while not keys.endswith((b"\n", EOF)) and select.select([0], [], [], 0)[0]:
-        keys += os.read(0, 1) or EOF
+    """Read the pending keystrokes, but at most one line. The next line may be meant for another rank or the shell."""
+    keys = os.read(_STDIN, 1) or EOF
+    while not keys.endswith((b"\n", EOF)) and _wait_for_input(timeout=0):
+        keys += os.read(_STDIN, 1) or EOF
     return keys
 
 
 class TerminalRelay:
-    """Sends the terminal's size and keys to the agents. Runs on the driver's loop."""
+    """Relays messages from the `LauncherTerminal`'s thread to the agents, through the driver's event loop."""
 
     def __init__(self, streams: TerminalStreams, workers: Workers) -> None:
-        self.terminal = LauncherTerminal(streams, self._from_terminal)
+        self.terminal = LauncherTerminal(streams, self._relay)
         self._workers = workers
         self._loop: asyncio.AbstractEventLoop
 
     def start(self) -> None:
-        """Start to watch the terminal, if there is one."""
+        """Start watching the terminal, if there is one."""
         self._loop = asyncio.get_running_loop()
         self.terminal.start()
 
     def send_size(self, node: str) -> None:
-        """Send the terminal's size to a node, where it must arrive before the promotion."""
+        """Send the terminal's size to a node. This must happen before the node's workers are promoted."""
         if size := self.terminal.size():
             self._workers.send(node, [size])
 
-    def _from_terminal(self, command: Keys | Resize) -> None:
-        """Send keys to their rank's node, or a size to all nodes that are shown. Called in the terminal's thread."""
+    def _relay(self, command: Keys | Resize) -> None:
+        """Send `Keys` to the rank's node, or `Resize` to all nodes whose output is shown. This is thread-safe."""
 
         def send() -> None:
-            for node in self._workers.shown_nodes() if ray.is_initialized() else ():
+            if not ray.is_initialized():
+                return
+            for node in self._workers.shown_nodes():
                 if isinstance(command, Resize) or node == self._workers.node_of(command.worker):
                     self._workers.send(node, [command])
 
@@ -203,6 +247,7 @@ def hooks() -> DriverHooks:
 
 
 def _configure(config: WorkerConfig, _: Options) -> WorkerConfig:
+    """Tell the agents which streams are terminals. Ranks that call a function never use the terminal."""
     streams = TerminalStreams() if config.calls_function else terminal_streams()
     return replace(config, plugin_settings={**config.plugin_settings, "terminals": streams})
 
@@ -211,7 +256,7 @@ def _open_session(driver: Driver) -> SessionHooks:
     relay = TerminalRelay(driver.config.plugin_settings["terminals"], driver.workers)
     return SessionHooks(
         loop_started=relay.start,
-        messages={Prompt: relay.terminal.record},
+        messages={Prompt: relay.terminal.record_prompt},
         before_generation=lambda _workers, _nodes: relay.terminal.begin_generation(),
         before_output=relay.send_size,
         loop_stopped=relay.terminal.close,

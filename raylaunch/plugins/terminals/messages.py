@@ -1,4 +1,4 @@
-"""What the driver and the agents exchange about the launcher's terminal (ADR 29). The coordinator sees none of it."""
+"""The messages about the launcher's terminal, which pass directly between the driver and the agents (ADR 29)."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from raylaunch.core.protocol.command import Streams
 from raylaunch.core.protocol.commands import Command
 
-#: Ctrl-D: the end of input.
+#: The character Ctrl-D, which signals the end of input.
 EOF = b"\x04"
 
 
 @dataclass(frozen=True)
 class TerminalStreams:
-    """Which of the launcher's standard streams are its terminal."""
+    """The launcher's standard streams that are connected to a terminal. An instance is false if there are none."""
 
     stdin: bool = False
     outputs: Streams = Streams.NONE
@@ -24,30 +24,33 @@ class TerminalStreams:
 
 @dataclass(frozen=True)
 class Prompt:
-    """An agent's report of whether a rank waits for input. It is repeated after each line of input."""
+    """Tells the driver whether a rank is waiting for input.
+
+    The agent sends this message whenever `mode` changes, and again after the rank has read a line.
+    """
 
     worker: int
     rank: int
-    #: The flags ICANON and ECHO that the rank has set for its stdin. None: it doesn't wait.
+    #: The termios flags ICANON and ECHO of the rank's stdin, or None if the rank is not waiting for input.
     mode: int | None
 
 
 @dataclass(frozen=True)
 class Keys(Command):
-    """Write what the user has typed, at most one line, to a rank's stdin."""
+    """Write the user's keystrokes to a rank's stdin. `data` contains at most one line."""
 
     worker: int
     data: bytes
 
     @property
     def ends_line(self) -> bool:
-        """Whether the rank may stop reading after these keys."""
+        """Whether the keystrokes end with Enter or Ctrl-D, after which the rank may stop reading."""
         return self.data.endswith((b"\n", EOF))
 
 
 @dataclass(frozen=True)
 class Resize(Command):
-    """Set the size of a node's pseudo-terminals, also of later ones."""
+    """Set the size of all current and future pseudo-terminals on a node."""
 
     columns: int
     lines: int

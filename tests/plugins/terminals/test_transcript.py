@@ -23,7 +23,7 @@ ERASE, UP = b"\x1b[2K", b"\x1b[1A"
 def test_the_log_has_what_stays_on_the_screen(written, logged):
     for cut in range(len(written)):
         transcript = Transcript()
-        assert transcript.add(written[:cut]) + transcript.add(written[cut:]) + transcript.rest() == logged
+        assert transcript.add(written[:cut]) + transcript.add(written[cut:]) + transcript.flush() == logged
 
 
 def test_bars_of_several_rows_are_logged_now_and_then():
@@ -32,11 +32,11 @@ def test_bars_of_several_rows_are_logged_now_and_then():
     def draw(step):
         return transcript.add(b"\r" + ERASE + UP + ERASE + b"epoch %d\nloss %d" % (step, step))
 
-    assert b"".join(map(draw, range(100))) + transcript.rest() == b"epoch 99\nloss 99\n"
-    assert b"".join(map(draw, range(100, 200))) + transcript.rest() == b"epoch 199\nloss 199\n"
+    assert b"".join(map(draw, range(100))) + transcript.flush() == b"epoch 99\nloss 99\n"
+    assert b"".join(map(draw, range(100, 200))) + transcript.flush() == b"epoch 199\nloss 199\n"
 
 
 def test_a_line_is_logged_at_once_and_a_slow_one_stays_whole():
     transcript = Transcript()
     assert transcript.add(b"a\nloading ... ") == b"a\n"
-    assert transcript.rest() + transcript.add(b"done\n") == b"loading ... done\n"
+    assert transcript.flush() + transcript.add(b"done\n") == b"loading ... done\n"
