@@ -208,7 +208,7 @@ class ScriptManifest:
 
 
 class ManifestMixin(ByValueMixin):
-    """A pickler mixin that lists, in a `ScriptManifest`, the definitions and global variables that it pickles by value."""
+    """A pickler mixin that records which definitions and global variables it pickles by value."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
