@@ -25,7 +25,7 @@ when one of their names is looked up.
 So the `ScriptLoader` registers a reducer for process objects, which sends all definitions to the child as parts.
 
 **From a rank back to the driver.** If train_fn returns a `Net`, the driver should receive an instance of its own class,
-not of a copy. `Returning` therefore pickles a definition as its token, which the driver looks up.
+not of a copy. `ReturnValueMixin` therefore pickles a definition as its token, which the driver looks up.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ def dump_with_script(pickler: Any, pickle_module: ModuleType, value: Any) -> dic
     return objects
 
 
-class Returning(ByValueMixin):
+class ReturnValueMixin(ByValueMixin):
     """A pickler mixin for a rank's return value or exception, which replaces the script's definitions with tokens.
 
     The driver resolves each token to its original class or function. However, a function that reads global or closure

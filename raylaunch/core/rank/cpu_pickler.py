@@ -12,14 +12,14 @@ import sys
 from types import ModuleType
 from typing import IO, Any
 
-from raylaunch.core.pickling.main_module import Returning
+from raylaunch.core.pickling.main_module import ReturnValueMixin
 
 
 def dump(pickler: ModuleType, value: Any, file: IO[bytes]) -> None:
     """Pickle a value into a file. `pickler` is the module `cloudpickle` or `ray.cloudpickle`."""
     torch: Any = sys.modules.get("torch")
 
-    class ResultPickler(Returning, pickler.CloudPickler):  # type: ignore[misc, name-defined]
+    class ResultPickler(ReturnValueMixin, pickler.CloudPickler):  # type: ignore[misc, name-defined]
         pass
 
     if torch is None or not torch.cuda.is_initialized():

@@ -331,8 +331,7 @@ class ImportRecorder:
             return None
         return Cutoff(
             reason=f"the program sets {_format_names(may_differ)} at run time before it imports {library},"
-            " for example in"
-            " a function such as load_dotenv(), so the value may differ after a restart",
+            " for example in a function such as load_dotenv(), so the value may differ after a restart",
             remedy="Set such variables in the launcher's environment instead, or assign literals to os.environ at"
             f" the top of the file. If {library} doesn't need them, import it before they are set",
         )
