@@ -234,7 +234,7 @@ class Simulation:
             (placement, "survey", lambda _: survey),
             (executor, "remove_placement_group", lambda _: None),
             (nodes.Nodes, "_is_reachable", _is_reachable),
-            (nodes, "ACK_SECONDS", 600.0),  # hundreds of agents share a process here
+            (nodes, "ACK_TIMEOUT", 600.0),  # hundreds of agents share a process here
             (nodes.Nodes, "_start_agent", lambda *which: self._start_agent(*which)),  # noqa: PLW0108 - binds it
         ):
             patch.object(where, name, new).start()

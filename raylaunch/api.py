@@ -476,14 +476,14 @@ class Launcher:
     ) -> None:
         """Wait for the submitted runs, unless the block raised an exception, and then release the resources."""
         from raylaunch.core.driver.run_handle import wait
-        from raylaunch.core.driver.signals import requests_counted
+        from raylaunch.core.driver.signals import debounce_stop_signals
 
         session = self._session
         self._is_closed = True
         self._session = None
         assert session is not None, "__exit__ without __enter__"
 
-        with requests_counted():
+        with debounce_stop_signals():
             try:
                 if error_type is None:
                     wait([handle.future for handle in list(self._unfinished_runs)])

@@ -189,7 +189,7 @@ class Context:
             return None
 
         page = loop.page
-        page.asks = 1
+        page.polls_for_notices = 1
         if not page.notice:
             return None
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 
-from raylaunch.core.protocol.command import Logs, RankCommand
+from raylaunch.core.protocol.rank_command import Logs, RankCommand
 from raylaunch.options import Options, random_id
 from raylaunch.plugins import PLUGINS
 from raylaunch.testing import BackgroundRun

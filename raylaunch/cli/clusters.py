@@ -15,7 +15,7 @@ import ray
 from raylaunch import ray_private
 from raylaunch.core.coordinator.journal import ray_session_prefix
 from raylaunch.core.driver import discovery
-from raylaunch.core.driver.connection import admitted, check_listener
+from raylaunch.core.driver.connection import check_cluster_access, check_listener
 from raylaunch.core.system.linux import stat_fields
 from raylaunch.core.system.shared_folders import is_own_folder
 from raylaunch.errors import ConfigError
@@ -110,7 +110,7 @@ def connected(address: str) -> Iterator[None]:
     try:
         try:
             check_listener(address)
-            with admitted(address):
+            with check_cluster_access(address):
                 ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, namespace=_NAMESPACE)
         except (OSError, ValueError, RuntimeError) as error:  # the last: it has another version of Ray or Python
             ray.shutdown()

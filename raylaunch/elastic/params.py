@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-from raylaunch.core.protocol.command import PerLocalRank
+from raylaunch.core.protocol.rank_command import PerLocalRank
 from raylaunch.elastic.device_strings import parse_devices
 from raylaunch.errors import ConfigError
 from raylaunch.options import BACKENDS, Options, check_max_restarts

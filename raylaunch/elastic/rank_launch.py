@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from raylaunch.core.driver.console_logging import announce
-from raylaunch.core.protocol.command import Logs
+from raylaunch.core.protocol.rank_command import Logs
 from raylaunch.elastic.call import DevicesTakenError, RankEntrypoint
 from raylaunch.elastic.device_strings import NodeDevices
 from raylaunch.elastic.params import OMP_NUM_THREADS, Params

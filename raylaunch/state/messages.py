@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 
-from raylaunch.core.protocol.agent_socket import NOTICE, NOTICE_ONCE, ask_agent
+from raylaunch.core.protocol.agent_socket import SHOW_MESSAGE, SHOW_MESSAGE_ONCE, ask_agent
 
 #: How long the agent may take to accept a message, in seconds. Afterwards, the message is logged instead.
 DELIVERY_TIMEOUT = 10.0
@@ -27,12 +27,12 @@ class Messages:
 
     def warn(self, text: str) -> None:
         """Show a message."""
-        self._send(f"{NOTICE} {json.dumps(f'State: {text}')}", text)
+        self._send(f"{SHOW_MESSAGE} {json.dumps(f'State: {text}')}", text)
 
     def warn_once_per_run(self, text: str, *, topic: str) -> None:
         """Show a message, unless this generation or an earlier one has shown a message on this topic."""
         message = {"topic": topic, "text": f"State: {text}"}
-        self._send(f"{NOTICE_ONCE} {json.dumps(message)}", text)
+        self._send(f"{SHOW_MESSAGE_ONCE} {json.dumps(message)}", text)
 
     def _send(self, request: str, text: str) -> None:
         if self._is_muted:

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from raylaunch.core.protocol.command import Entry, RankCommand
+from raylaunch.core.protocol.rank_command import Entry, RankCommand
 from raylaunch.errors import ConfigError
 from raylaunch.plugins.latest_checkpoint.placeholder import patterns_in
 

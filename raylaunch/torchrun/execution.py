@@ -23,7 +23,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from raylaunch.core.driver.console_logging import announce
-from raylaunch.core.driver.signals import forwarded, one_request
+from raylaunch.core.driver.signals import debounce, with_forwarded_signal
 from raylaunch.errors import ConfigError, RunFailedError, RunInUseError, signal_name
 from raylaunch.options import Options, RunOptions, random_id
 from raylaunch.plugins import PLUGINS
@@ -69,9 +69,9 @@ def raise_on_signals(
         yield lambda: None
         return
 
-    @one_request
+    @debounce
     def handle(signal_number: int, _frame: FrameType | None) -> None:
-        raise forwarded(exception_for(signal_number), signal_number)
+        raise with_forwarded_signal(exception_for(signal_number), signal_number)
 
     def install() -> None:
         for signal_number in previous_handlers:
@@ -257,10 +257,10 @@ def _finished_during_startup(completion: RunCompletion) -> bool:
 
 def run_command(plan: Plan, options: Options, run_id: str) -> RunResult:
     """Run the plan's script, module or executable on every rank, and wait for the result."""
-    from raylaunch.core.driver.connection import shipped
+    from raylaunch.core.driver.connection import with_uploaded_uris
     from raylaunch.plugins.scripts.driver import launch_command
 
-    options = replace(options, runtime_env=shipped(options.runtime_env))
+    options = replace(options, runtime_env=with_uploaded_uris(options.runtime_env))
     return launch_command(options, run_id, plan.max_restarts, plan.command, plan.logs, plugins=PLUGINS)
 
 

@@ -22,7 +22,7 @@ from torch.distributed.elastic.rendezvous.api import RendezvousTimeoutError
 from torch.distributed.launcher import api as torch_api
 from torch.numa.binding import NumaOptions
 
-from raylaunch.core.protocol.command import Logs
+from raylaunch.core.protocol.rank_command import Logs
 from raylaunch.errors import ConfigError, Failure, PlacementTimeout, RunFailedError
 from raylaunch.options import Options, Timeouts
 from raylaunch.result import RunResult

@@ -15,7 +15,7 @@ from dataclasses import replace
 from importlib import metadata
 from typing import TYPE_CHECKING, Any
 
-from raylaunch.core.protocol.command import Logs, PerLocalRank, Streams
+from raylaunch.core.protocol.rank_command import Logs, PerLocalRank, Streams
 from raylaunch.errors import ConfigError
 
 if TYPE_CHECKING:

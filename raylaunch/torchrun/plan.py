@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from raylaunch.core.protocol.command import Logs, RankCommand
+from raylaunch.core.protocol.rank_command import Logs, RankCommand
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, Timeouts, check_max_restarts, count_fitting, describe_resources
 from raylaunch.torchrun import rendezvous_options, values

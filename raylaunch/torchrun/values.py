@@ -14,7 +14,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raylaunch.core.protocol.command import PerLocalRank, Streams
+from raylaunch.core.protocol.rank_command import PerLocalRank, Streams
 from raylaunch.core.system.user_env import copied_env
 from raylaunch.errors import ConfigError
 from raylaunch.options import LONGEST_TIMEOUT

@@ -25,8 +25,8 @@ from raylaunch.core.protocol.agent_socket import (
     DROP_SNAPSHOTS,
     IS_CURRENT,
     KEEP_SNAPSHOT,
-    NOTICE,
-    NOTICE_ONCE,
+    SHOW_MESSAGE,
+    SHOW_MESSAGE_ONCE,
     SNAPSHOTS,
 )
 from raylaunch.core.protocol.commands import Assignment
@@ -72,9 +72,9 @@ class Requests(socketserver.StreamRequestHandler):
         with node.lock:
             if kind == DROP_SNAPSHOTS:
                 node.snapshots.drop(value)
-            elif kind == NOTICE:
+            elif kind == SHOW_MESSAGE:
                 node.cluster.messages.append(value)
-            elif kind == NOTICE_ONCE:
+            elif kind == SHOW_MESSAGE_ONCE:
                 node.cluster.messages.append(value["text"])
             answers = {IS_CURRENT: not node.cluster.fenced}
             answer = node.snapshots.keep(*value) if kind == KEEP_SNAPSHOT else answers.get(kind, True)

@@ -17,7 +17,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import raylaunch
 from raylaunch import ray_private
-from raylaunch.core.driver.caller import CLAIMS
+from raylaunch.core.driver.caller import CLAIMS_NAMESPACE
 
 QUICK = {"spares": 0, "backend": None, "preload": ()}
 
@@ -110,7 +110,7 @@ def test_runs_use_the_callers_bundles_one_after_another(in_group, tmp_path):
     assert restarts == 1
     assert second == [(group, "0"), (group, "1")]
     assert first in second
-    assert not ray_private.keys(group.encode(), CLAIMS)
+    assert not ray_private.keys(group.encode(), CLAIMS_NAMESPACE)
     nothing_is_left(tmp_path)
 
 

@@ -14,7 +14,7 @@ from facts import facts
 from harness import eventually, runs
 
 from raylaunch import Timeouts
-from raylaunch.core.protocol.command import Entry, Logs, RankCommand
+from raylaunch.core.protocol.rank_command import Entry, Logs, RankCommand
 
 #: Every rank starts children of all kinds, joins the group, and waits. After SIGTERM it takes some time to save.
 WAITS = """

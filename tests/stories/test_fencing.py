@@ -63,7 +63,7 @@ def test_a_short_stop_costs_nothing(two_nodes, start, gate, caplog):
 
 
 def test_a_rank_ends_if_its_agent_or_its_coordinator_is_stopped(two_nodes, start, gate, monkeypatch):
-    monkeypatch.setattr(coordinator_link, "ANSWER_SECONDS", 600)  # The driver must not replace the coordinator first.
+    monkeypatch.setattr(coordinator_link, "REPLY_TIMEOUT", 600)  # The driver must not replace the coordinator first.
     run = start(wait_for_file, args=(gate("enough"),), timeouts=Timeouts(lease=SILENCE))
     rank = run.running().members[0]
     agent = agent_pid(two_nodes, rank.node)

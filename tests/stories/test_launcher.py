@@ -23,7 +23,7 @@ from raylaunch import LauncherClosedError, ray_private
 from raylaunch.core.coordinator import journal
 from raylaunch.core.coordinator.actor import NAMESPACE
 from raylaunch.core.driver.session import Session
-from raylaunch.core.driver.signals import ONE_REQUEST_SECONDS
+from raylaunch.core.driver.signals import DEBOUNCE_SECONDS
 from raylaunch.options import Options
 from raylaunch.plugins import PLUGINS
 from raylaunch.plugins.status.coordinator import Activity
@@ -120,7 +120,7 @@ def test_an_interrupted_start_leaves_nothing(one_node, tmp_path, monkeypatch, mo
         "first agents": ("core.driver.executor.Executor.prestart", interrupt),
     }[moment]
     monkeypatch.setattr(f"raylaunch.{name}", replacement)
-    monkeypatch.setattr("raylaunch.core.driver.loop.PRESTART_SECONDS", 60)
+    monkeypatch.setattr("raylaunch.core.driver.loop.PRESTART_TIMEOUT", 60)
     with pytest.raises(KeyboardInterrupt):
         Session(
             Options(num_workers=4, preload=(), log_dir=tmp_path / "runs"), "interrupted", held=False, plugins=PLUGINS
@@ -166,7 +166,7 @@ def test_an_interrupt_stops_a_run_and_later_ones_release_everything(one_node, tm
 
         driver.signal(signal.SIGINT)  # the end of the block waits for the second run, and now begins to stop it
         driver.wait_for_event("ReleaseRequested")
-        time.sleep(ONE_REQUEST_SECONDS)  # an earlier signal would count as the same request
+        time.sleep(DEBOUNCE_SECONDS)  # an earlier signal would count as the same request
         driver.signal(signal.SIGINT)
         assert driver.exit_code() != 0
         assert "KeyboardInterrupt" in driver.said()

@@ -118,7 +118,7 @@ def test_an_upload_is_kept_for_late_nodes_and_then_deleted(one_node, tmp_path, m
         return ray_private.get(uri.encode(), "") is not None
 
     (tmp_path / "kept").touch()
-    with connection.uploaded({"working_dir": tmp_path}) as kept:
+    with connection.upload_runtime_env({"working_dir": tmp_path}) as kept:
         (tmp_path / "later").touch()
         later = ray_private.upload({"working_dir": str(tmp_path)})["working_dir"]
         assert exists(later)

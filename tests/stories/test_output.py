@@ -18,7 +18,7 @@ import raylaunch
 from raylaunch.core.driver.console import Console
 from raylaunch.core.driver.nodes import NodeLink, Nodes
 from raylaunch.core.node.rank_output import Source
-from raylaunch.core.protocol.command import Logs
+from raylaunch.core.protocol.rank_command import Logs
 
 LINE = b"x" * 100
 

@@ -19,7 +19,7 @@ from facts import facts
 from harness import eventually, runs
 
 from raylaunch.cli.history import History
-from raylaunch.core.driver.signals import ONE_REQUEST_SECONDS
+from raylaunch.core.driver.signals import DEBOUNCE_SECONDS
 
 LAUNCH = ("raylaunch.launch",)
 
@@ -209,7 +209,7 @@ wait_for("never")
     run.signal(signal.SIGINT)
     eventually(lambda: "600 s" in run.stderr, "the first Ctrl-C is heard")
     assert all(map(runs, pids))
-    time.sleep(ONE_REQUEST_SECONDS)
+    time.sleep(DEBOUNCE_SECONDS)
     run.signal(signal.SIGINT)
     assert run.exit_code() == 130, run.stderr
     eventually(lambda: not any(map(runs, pids)), "the ranks and their children are gone")

@@ -15,7 +15,7 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, r
 from torch.distributed.launcher import api as torch_api
 
 import raylaunch.torchrun
-from raylaunch.core.protocol.command import Entry, RankCommand, Streams
+from raylaunch.core.protocol.rank_command import Entry, RankCommand, Streams
 from raylaunch.errors import ConfigError, Ending, EndKind, Failure, RunFailedError
 from raylaunch.torchrun import LaunchConfig
 from raylaunch.torchrun.launcher_api import child_failed_error, plan_from_config

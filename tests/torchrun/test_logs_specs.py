@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raylaunch.core.protocol.command import Streams
+from raylaunch.core.protocol.rank_command import Streams
 from raylaunch.torchrun.logs_specs import with_logs_specs
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import plan

@@ -9,7 +9,7 @@ import signal
 import pytest
 from facts import facts
 
-from raylaunch.core.protocol.command import Entry, RankCommand, Streams
+from raylaunch.core.protocol.rank_command import Entry, RankCommand, Streams
 from raylaunch.errors import ConfigError
 from raylaunch.torchrun.options import WITHOUT_EFFECT
 from raylaunch.torchrun.parser import parse

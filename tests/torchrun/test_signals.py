@@ -27,7 +27,7 @@ def test_two_signals_at_once_are_one_request(monkeypatch):
         with pytest.raises(SignalExit):
             os.kill(os.getpid(), signal.SIGTERM)
         os.kill(os.getpid(), signal.SIGTERM)
-        monkeypatch.setattr(signals, "ONE_REQUEST_SECONDS", 0.0)
+        monkeypatch.setattr(signals, "DEBOUNCE_SECONDS", 0.0)
         with pytest.raises(SignalExit):
             os.kill(os.getpid(), signal.SIGTERM)
 

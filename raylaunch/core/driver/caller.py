@@ -40,7 +40,7 @@ SETTLE_POLL_INTERVAL = 0.1
 #: Poll interval for a bundle that is lost or on an unwanted node, in seconds.
 POLL_INTERVAL = 1.0
 #: The namespace of the claims in Ray's key-value store.
-CLAIMS = "raylaunch-bundles"
+CLAIMS_NAMESPACE = "raylaunch-bundles"
 
 Resources = Mapping[str, float]
 
@@ -110,12 +110,12 @@ class Caller:
         return replace(limited_spec, borrowed=tuple(indices[: limited_spec.bounds.max_units]))
 
     def _claim_bundles(self, group: PlacementGroup, spec: RunSpec) -> list[int]:
-        """Claim free bundles up to the run's maximum size, and return their indices as `fitting_places` does."""
+        """Claim free bundles up to the run's maximum size, and return their indices as `usable_bundle_indices` does."""
         prefix = f"{group.id.hex()}:"
         suitable_nodes = placement.suitable_nodes(spec)
         free_resources = self._free_bundles(group, prefix, spec.run_id)
         nodes = {index: node for index, node in enumerate(placement.nodes_of(group)) if node in suitable_nodes}
-        capacities = Counter(fitting_places(spec, self.bundles, free_resources, nodes))
+        capacities = Counter(usable_bundle_indices(spec, self.bundles, free_resources, nodes))
 
         indices: list[int] = []
         for index, capacity in capacities.items():
@@ -123,7 +123,7 @@ class Caller:
             if missing_count <= 0:
                 break
             key = f"{prefix}{index}".encode()
-            is_claimed = ray_private.put_if_absent(key, spec.run_id.encode(), CLAIMS)
+            is_claimed = ray_private.put_if_absent(key, spec.run_id.encode(), CLAIMS_NAMESPACE)
             if is_claimed:
                 indices += [index] * min(capacity, missing_count)
         return indices
@@ -136,9 +136,9 @@ class Caller:
         """Delete a run's claims. If the caller is killed first, the next run in the placement group deletes them."""
         assert self.group is not None, "only a caller with a placement group has claims"
         with contextlib.suppress(Exception):  # An error from Ray's GCS must not replace the result of the run.
-            for key in ray_private.keys(f"{self.group.id.hex()}:".encode(), CLAIMS):
-                if ray_private.get(key, CLAIMS) == run_id.encode():
-                    ray_private.delete(key, CLAIMS)
+            for key in ray_private.keys(f"{self.group.id.hex()}:".encode(), CLAIMS_NAMESPACE):
+                if ray_private.get(key, CLAIMS_NAMESPACE) == run_id.encode():
+                    ray_private.delete(key, CLAIMS_NAMESPACE)
 
     def _free_bundles(self, group: PlacementGroup, prefix: str, run_id: str) -> dict[int, Resources]:
         """Return the free resources of each bundle that no other run has claimed.
@@ -212,7 +212,7 @@ def _tune_factory_code(spec: RunSpec) -> str:
     return f"tune.PlacementGroupFactory([{{}}] + {workers}, strategy={strategy!r})"
 
 
-def fitting_places(
+def usable_bundle_indices(
     spec: RunSpec, bundles: Mapping[int, Resources], free: Mapping[int, Resources], nodes: Mapping[int, str]
 ) -> list[int]:
     """Return the indices of the caller's bundles that the run can use.
@@ -243,7 +243,10 @@ def fitting_places(
 
 def _bundles_claimed_by_others(prefix: str, run_id: str) -> set[int]:
     """Return the indices of the bundles that other runs have claimed, and delete stale claims."""
-    claims = {key: ray_private.get(key, CLAIMS) or b"" for key in ray_private.keys(prefix.encode(), CLAIMS)}
+    claims = {
+        key: ray_private.get(key, CLAIMS_NAMESPACE) or b""
+        for key in ray_private.keys(prefix.encode(), CLAIMS_NAMESPACE)
+    }
     live_actors = {actor["name"] for actor in ray.util.list_named_actors(True)}
     live_actors.discard(actor_name(run_id))  # A claim with this run's id was left by an earlier run with the same id.
 
@@ -252,7 +255,7 @@ def _bundles_claimed_by_others(prefix: str, run_id: str) -> set[int]:
         if actor_name(claiming_run.decode()) in live_actors:
             claimed_indices.add(int(key.removeprefix(prefix.encode())))
         else:
-            ray_private.delete(key, CLAIMS)
+            ray_private.delete(key, CLAIMS_NAMESPACE)
     return claimed_indices
 
 

@@ -57,7 +57,7 @@ def connected(
         standalone: Whether to start a private Ray instance even if a cluster exists.
         cpus: The number of CPUs that the workers of one node need. A private instance declares at least this many.
         min_nodes: The number of nodes that the run needs.
-        runtime_env: The workers' runtime_env, whose local directories are uploaded. See `shipped`.
+        runtime_env: The workers' runtime_env, whose local directories are uploaded. See `with_uploaded_uris`.
         before_start: Called before a private instance starts. It may raise an error if the run can't work on this host.
         log: Called with messages for the user.
 
@@ -159,11 +159,11 @@ def _start_standalone(min_cpus: int, options: Mapping[str, Any]) -> None:
 def _join(address: str, options: Mapping[str, Any]) -> None:
     """Connect to a running cluster with these options of `ray.init`. Raises OSError if the cluster doesn't answer."""
     check_listener(address)
-    with admitted(address), _translate_upload_errors(options.get("runtime_env", {})):
+    with check_cluster_access(address), _translate_upload_errors(options.get("runtime_env", {})):
         ray.init(address=address, **options)
 
 
-def shipped(runtime_env: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
+def with_uploaded_uris(runtime_env: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
     """Return a copy of a runtime_env that refers to the uploads of `connected` instead of local directories."""
     if runtime_env is None:
         return None
@@ -217,7 +217,7 @@ def check_listener(address: str) -> None:
 
 
 @contextlib.contextmanager
-def admitted(address: str) -> Iterator[None]:
+def check_cluster_access(address: str) -> Iterator[None]:
     """Prepare for a `ray.init(address)` in the block, and turn access problems into a `ConfigError` with advice."""
     # Skip raylets in containers, whose paths refer to another file system.
     nodes = [raylet for raylet in raylets() if raylet.has_port_of(address) and _has_visible_socket(raylet)]
@@ -340,7 +340,7 @@ def with_string_paths(runtime_env: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def uploaded(runtime_env: Mapping[str, Any] | None) -> Iterator[dict[str, Any]]:
+def upload_runtime_env(runtime_env: Mapping[str, Any] | None) -> Iterator[dict[str, Any]]:
     """Upload the local directories of a runtime_env, and yield a copy that contains their URIs instead.
 
     The URIs remain valid until the block exits.

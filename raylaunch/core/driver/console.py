@@ -19,8 +19,8 @@ from typing import IO
 
 from raylaunch.core.driver.console_logging import ERASE, is_terminal
 from raylaunch.core.node.rank_output import CHUNK, Filter, Merger, Output, Source
-from raylaunch.core.protocol.command import Logs
 from raylaunch.core.protocol.commands import Assignment
+from raylaunch.core.protocol.rank_command import Logs
 from raylaunch.core.rank.collateral import is_collateral_text
 from raylaunch.core.system.shared_folders import opener
 from raylaunch.errors import Ending, EndKind
@@ -43,13 +43,13 @@ class Console:
 
     def __init__(self, logs: Logs, directory: str) -> None:
         self._thread = futures.ThreadPoolExecutor(1, "raylaunch-console")
-        #: The most recent write that `show_last_line` has submitted to the thread.
+        #: The most recent write that `show_status_line` has submitted to the thread.
         self._status_line_write: futures.Future[None] | None = None
         self._logs = logs
         self._directory = directory
         self._world_size = 0
         self._cursor_hidden: dict[str, bool] = {}
-        #: The text that `show_last_line` is currently displaying.
+        #: The text that `show_status_line` is currently displaying.
         self._status_line = ""
         self._files: dict[str, IO[bytes]] = {}
         self._mergers = {name: Merger(_stream_writer(name)) for name in _STREAMS}
@@ -63,13 +63,13 @@ class Console:
 
     def shows(self, assignment: Assignment) -> bool:
         """Return whether the console shows any output of the rank with this assignment."""
-        if self._logs.plain(assignment.rank, assignment.local_rank, assignment.world_size):
+        if self._logs.plain_streams(assignment.rank, assignment.local_rank, assignment.world_size):
             return True
-        return bool(self._logs.teed(assignment.local_rank))
+        return bool(self._logs.tee_streams(assignment.local_rank))
 
     def begin_generation(self, run_id: str, world_size: int) -> None:
         """If the world size has changed and is too large to show all ranks, tell the user how to see the others."""
-        if world_size != self._world_size and self._logs.leaves_out_ranks(world_size):
+        if world_size != self._world_size and self._logs.omits_ranks(world_size):
             last_rank = world_size - 1
             command_line = f"raylaunch logs {run_id} --rank 1-{last_rank - 1} --follow"
             logger.info("the console shows ranks 0 and %d; `%s` shows the others", last_rank, command_line)
@@ -79,7 +79,7 @@ class Console:
         """Write rank output to the console, and wait until it has been written."""
         await asyncio.get_running_loop().run_in_executor(self._thread, self._write, output)
 
-    def show_last_line(self, text: str) -> None:
+    def show_status_line(self, text: str) -> None:
         """Show a status text in the last line of the terminal, until other output replaces it.
 
         An empty text erases the line. The update is skipped if the previous update is still waiting to be written.

@@ -34,7 +34,7 @@ logger = logging.getLogger("raylaunch")
 #: How long the coordinator may be unavailable before the run fails, in seconds. Ray restarts it in 1.7 s.
 UNAVAILABLE_TIMEOUT = 60.0
 #: If the coordinator doesn't reply within this many seconds, the driver kills it so that Ray restarts it.
-ANSWER_SECONDS = 15.0
+REPLY_TIMEOUT = 15.0
 #: When the history grows beyond this many events, it is replaced by a backup of the coordinator's state.
 MAX_HISTORY_EVENTS = 20_000
 #: How many events are replayed in one call. The coordinator must be able to serve heartbeats between the calls.
@@ -98,7 +98,7 @@ class CoordinatorLink:
                 if waited_seconds < start_timeout:
                     logger.warning("waiting for the coordinator to start on the driver's node")
                 else:
-                    logger.warning("the coordinator has not answered for %g s; restarting it", ANSWER_SECONDS)
+                    logger.warning("the coordinator has not answered for %g s; restarting it", REPLY_TIMEOUT)
                     ray.kill(self._actor, no_restart=False)
             except ray.exceptions.ActorUnschedulableError as error:
                 raise ConnectionError(
@@ -121,7 +121,7 @@ class CoordinatorLink:
                 await asyncio.sleep(0.1)  # Ray is restarting the coordinator.
 
             # An attempt only exceeds the timeout if the driver itself was suspended, and that time doesn't count.
-            waited_seconds += min(time.monotonic() - attempt_started_at, ANSWER_SECONDS)
+            waited_seconds += min(time.monotonic() - attempt_started_at, REPLY_TIMEOUT)
 
     async def shorten_history(self) -> None:
         """Replace the history by a backup of the coordinator's state, if the history has grown too long."""
@@ -130,7 +130,7 @@ class CoordinatorLink:
 
         with contextlib.suppress(ray.exceptions.RayError, asyncio.TimeoutError):  # The driver loop will try again.
             reply = asyncio.wrap_future(self._actor.dump_state.remote().future())
-            event_count, state = await asyncio.wait_for(reply, ANSWER_SECONDS)
+            event_count, state = await asyncio.wait_for(reply, REPLY_TIMEOUT)
             if event_count < self._backup.event_count:
                 return  # The coordinator has just restarted, and has lost its state.
             del self._history[: event_count - self._backup.event_count]
@@ -153,7 +153,7 @@ class CoordinatorLink:
     ) -> list[Decision | None] | ReplayRequest:
         """Call the coordinator once, with a timeout. `first_number` is the sequence number of `events[0]`."""
         reference = self._actor.handle.remote(first_number, pickle.dumps(events), replay=replay)
-        answer = await asyncio.wait_for(asyncio.wrap_future(reference.future()), ANSWER_SECONDS)
+        answer = await asyncio.wait_for(asyncio.wrap_future(reference.future()), REPLY_TIMEOUT)
         decisions: list[Decision | None] | ReplayRequest = pickle.loads(answer)  # noqa: S301 - the coordinator is trusted
         return decisions
 

@@ -78,7 +78,7 @@ PHASES_WITHOUT_BACKUP = frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMIN
 CANCEL_TIMEOUT = 1.0
 #: How long `start` blocks while the first agents are requested from Ray, in seconds. If `start` returned immediately,
 #: imports in the user's thread would slow down these requests.
-PRESTART_SECONDS = 0.5
+PRESTART_TIMEOUT = 0.5
 
 _RAY_SHUTDOWN_MESSAGE = "ray.shutdown() was called during the run, which ended its workers"
 #: The loops of this process whose threads are running.
@@ -187,7 +187,7 @@ class DriverLoop:
         self._main_task = self._loop.create_task(self._main())
         try:
             self._thread.start()
-            self._executor.prestarted.wait(PRESTART_SECONDS)
+            self._executor.prestarted.wait(PRESTART_TIMEOUT)
         except BaseException:  # Ctrl-C
             self.abandon()
             raise

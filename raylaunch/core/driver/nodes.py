@@ -39,7 +39,7 @@ logger = logging.getLogger("raylaunch")
 #: During shutdown, the user is warned if processes are still running after this many seconds.
 SLOW_EXIT_WARNING_DELAY = 3.0
 #: If a batch remains unacknowledged for this many seconds, the driver asks the agent which batch it applied last.
-ACK_SECONDS = 5.0
+ACK_TIMEOUT = 5.0
 #: How long the agent may take to reply to that question, in seconds. The value allows for a network partition of 10 s,
 #: after which TCP takes another 3 s to retransmit.
 REPLY_TIMEOUT = 15.0
@@ -273,7 +273,7 @@ class Nodes:
         """Periodically check on the agents whose acknowledgements are overdue."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            cutoff = time.monotonic() - ACK_SECONDS
+            cutoff = time.monotonic() - ACK_TIMEOUT
             waiting_links = [link for link in self._links.values() if link.has_replied and link.unacknowledged]
             overdue_links = [link for link in waiting_links if link.waiting_since < cutoff]
             await asyncio.gather(*map(self._check_agent, overdue_links))

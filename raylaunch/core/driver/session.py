@@ -44,23 +44,28 @@ from raylaunch.core.coordinator.journal import Journal, short_name
 from raylaunch.core.coordinator.liveness import raylet_addresses
 from raylaunch.core.driver import discovery, placement
 from raylaunch.core.driver.caller import Caller
-from raylaunch.core.driver.connection import admitted, start_private_ray, uploaded, with_string_paths
+from raylaunch.core.driver.connection import (
+    check_cluster_access,
+    start_private_ray,
+    upload_runtime_env,
+    with_string_paths,
+)
 from raylaunch.core.driver.console_logging import announce, flush_messages
 from raylaunch.core.driver.discovery import raylets
 from raylaunch.core.driver.hooks import PluginArguments, load_hooks
 from raylaunch.core.driver.loop import DriverLoop
 from raylaunch.core.driver.run_handle import RunHandle
 from raylaunch.core.driver.signals import (
+    debounce_stop_signals,
     handle_preemption_signal,
     interrupt_deferred,
-    requests_counted,
     signal_for_ranks,
 )
 from raylaunch.core.pickling.pickled_call import PickledCall
 from raylaunch.core.pickling.serialization import pack
-from raylaunch.core.protocol.command import Entry, Logs, RankCommand
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
 from raylaunch.core.protocol.driver_settings import DriverSettings, program_arguments, working_directory
+from raylaunch.core.protocol.rank_command import Entry, Logs, RankCommand
 from raylaunch.core.rank.log_settings import current_log_settings
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.env import without_values
@@ -144,7 +149,7 @@ class Session:
 
         with contextlib.ExitStack() as on_error:
             self._cleanup = on_error.enter_context(contextlib.ExitStack())
-            runtime_env = self._cleanup.enter_context(uploaded(options.runtime_env))
+            runtime_env = self._cleanup.enter_context(upload_runtime_env(options.runtime_env))
             options = replace(options, runtime_env=runtime_env)
 
             # Inside a Ray task, the coordinator is a detached actor. An interrupt between these lines would leak it.
@@ -164,7 +169,7 @@ class Session:
                     config = hooks.configure(config, options)
             self._spec = config.spec
 
-            log_directory = prepare_log_folder(session_folder(), config.log_dir or log_root(), spec.run_id)
+            log_directory = prepare_log_directory(session_folder(), config.log_dir or log_root(), spec.run_id)
             journal = Journal(log_directory, spec.run_id, config.command.target)
             self._journal_path = journal.path
             _log_connection(spec.run_id, journal.path)
@@ -225,7 +230,7 @@ class Session:
         Plugins may use the waiting thread, for example to call `on_report`. Any exception in this thread stops the run
         before it propagates. This includes Ctrl-C, and SIGTERM, which Ray turns into `SystemExit`.
         """
-        with requests_counted(), handle_preemption_signal(self._loop.announce_preemption):
+        with debounce_stop_signals(), handle_preemption_signal(self._loop.announce_preemption):
             try:
                 for hooks in self._loop.hooks:
                     if hooks.while_waiting is not None:
@@ -424,7 +429,7 @@ def connect() -> None:
     if address in ("", "local"):
         start_private_ray()
     else:
-        with admitted(address):
+        with check_cluster_access(address):
             ray.init(address=address)
 
 
@@ -463,7 +468,7 @@ def _code_path() -> tuple[str, ...]:
     return tuple(directories)
 
 
-def prepare_log_folder(ray_session_directory: str, root: str, run_id: str) -> str:
+def prepare_log_directory(ray_session_directory: str, root: str, run_id: str) -> str:
     """Create the run's log directory under `root`, and return its path.
 
     Ray may run as a different user than the driver, and both write to this directory. This function therefore also

@@ -17,25 +17,25 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 
 #: After a signal has been handled, further signals are ignored for this many seconds.
-ONE_REQUEST_SECONDS = 1.0
+DEBOUNCE_SECONDS = 1.0
 
 Handler = Callable[[int, FrameType | None], object]
 
 
-def one_request(handler: Handler) -> Handler:
-    """Wrap a signal handler so that it is called at most once in `ONE_REQUEST_SECONDS`."""
-    last_handled_at = -ONE_REQUEST_SECONDS
+def debounce(handler: Handler) -> Handler:
+    """Wrap a signal handler so that it is called at most once in `DEBOUNCE_SECONDS`."""
+    last_handled_at = -DEBOUNCE_SECONDS
 
     def handle(number: int, frame: FrameType | None) -> None:
         nonlocal last_handled_at
-        if time.monotonic() - last_handled_at >= ONE_REQUEST_SECONDS:
+        if time.monotonic() - last_handled_at >= DEBOUNCE_SECONDS:
             last_handled_at = time.monotonic()
             handler(number, frame)
 
     return handle
 
 
-def forwarded(interrupt: BaseException, number: int) -> BaseException:
+def with_forwarded_signal(interrupt: BaseException, number: int) -> BaseException:
     """Attach a signal number to the exception that a signal handler is about to raise, and return the exception.
 
     If the exception stops a run, the ranks receive this signal instead of SIGTERM.
@@ -50,7 +50,7 @@ def signal_for_ranks(interrupt: BaseException) -> int:
 
 
 @contextlib.contextmanager
-def requests_counted() -> Iterator[None]:
+def debounce_stop_signals() -> Iterator[None]:
     """Debounce the existing handlers of SIGINT and SIGTERM for the duration of the block.
 
     This has no effect outside the main thread, because Python only lets the main thread change signal handlers.
@@ -63,7 +63,7 @@ def requests_counted() -> Iterator[None]:
                 handlers[number] = current_handler
 
     for number, handler in handlers.items():
-        signal.signal(number, one_request(handler))
+        signal.signal(number, debounce(handler))
 
     try:
         yield

@@ -24,7 +24,7 @@ from raylaunch.core.node.ray_errors import ending_from, is_loss
 from raylaunch.core.node.worker import NodeWorker, WorkerFailedError, WorkerGoneError, check_reply
 from raylaunch.core.protocol.commands import Assignment, Process, StartWorker
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
-from raylaunch.core.protocol.worker_calls import cannot_send
+from raylaunch.core.protocol.worker_calls import unsendable_result_ending
 from raylaunch.core.rank.worker_actor import WorkerActor
 from raylaunch.core.system.env import startup_env
 from raylaunch.errors import Ending, EndKind
@@ -104,7 +104,7 @@ class ActorWorker(NodeWorker):
         try:
             failure = await self._future_reply(failure_ref)
         except ray.exceptions.RayTaskError as error:  # Ray's object store is full.
-            failure = cannot_send(error.cause)
+            failure = unsendable_result_ending(error.cause)
         if failure is not None:
             return failure
 

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from raylaunch.core.protocol.command import Logs, Streams
 from raylaunch.core.protocol.commands import Assignment
+from raylaunch.core.protocol.rank_command import Logs, Streams
 from raylaunch.core.system import shared_folders
 
 #: The maximum size of one read from one file, in bytes. A longer line is forwarded in pieces.
@@ -55,8 +55,8 @@ def sources(logs: Logs, role: str, assignment: Assignment, hostname: str) -> lis
     """Return a `Source` for each stream of a rank that should appear on the console."""
     rank = assignment.rank
     local_rank = assignment.local_rank
-    plain_streams = logs.plain(rank, local_rank, assignment.world_size)
-    prefixed_streams = logs.teed(local_rank)
+    plain_streams = logs.plain_streams(rank, local_rank, assignment.world_size)
+    prefixed_streams = logs.tee_streams(local_rank)
     prefix = string.Template(logs.prefix).safe_substitute(
         role_name=role, rank=rank, local_rank=local_rank, hostname=hostname
     )

@@ -28,8 +28,8 @@ from raylaunch.core.protocol.agent_socket import (
     AGENT_SOCKET,
     HEARTBEAT,
     IS_CURRENT,
-    NOTICE,
-    NOTICE_ONCE,
+    SHOW_MESSAGE,
+    SHOW_MESSAGE_ONCE,
 )
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.messages import AgentEvent, UserMessage
@@ -59,8 +59,8 @@ class RequestServer:
         self._handlers: dict[str, Callable[[Any], Awaitable[bool]]] = {
             IS_CURRENT: self._is_current,
             HEARTBEAT: heartbeat,
-            NOTICE: lambda text: self._forward(UserMessage(text)),
-            NOTICE_ONCE: lambda message: self._forward(UserMessage(text=message["text"], topic=message["topic"])),
+            SHOW_MESSAGE: lambda text: self._forward(UserMessage(text)),
+            SHOW_MESSAGE_ONCE: lambda message: self._forward(UserMessage(text=message["text"], topic=message["topic"])),
         }
         self._listener = _listen(config.directory)
         self._server: asyncio.Task[asyncio.AbstractServer] | None = None

@@ -168,13 +168,13 @@ def _step_reached(steps: RankSteps, generation: int) -> StepReached | None:
         report.saved = None if steps.saved is None else StateReport(*steps.saved)
         return report
 
-    if not steps.made:
+    if not steps.optimizer_steps:
         return None
-    source = StepSource.OPTIMIZER if steps.state_first else StepSource.COUNT
-    loaded = max(0, steps.state_first - 1)
+    source = StepSource.OPTIMIZER if steps.first_optimizer_step else StepSource.COUNT
+    loaded = max(0, steps.first_optimizer_step - 1)
     seconds = steps.last_at - steps.first_step_at
     return StepReached(
-        step=loaded + steps.made,
+        step=loaded + steps.optimizer_steps,
         generation=generation,
         total=0,
         first=loaded + 1,

@@ -20,9 +20,9 @@ IS_CURRENT = "is_current"
 #: Reports that the given worker is alive. The agent replies once the coordinator has confirmed the heartbeat.
 HEARTBEAT = "heartbeat"
 #: Asks the agent to show a message to the user.
-NOTICE = "notice"
+SHOW_MESSAGE = "notice"
 #: Asks the agent to show a `text` to the user, unless a message on the same `topic` has already been shown.
-NOTICE_ONCE = "notice_once"
+SHOW_MESSAGE_ONCE = "notice_once"
 #: Asks the agent to keep a snapshot's memfd open. The arguments are the snapshot's name and the memfd's path.
 KEEP_SNAPSHOT = "keep_snapshot"
 #: Asks the agent to close the memfds of the named snapshots.

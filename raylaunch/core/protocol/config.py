@@ -10,9 +10,9 @@ import os
 from dataclasses import dataclass, field
 from typing import Any
 
-from raylaunch.core.protocol.command import Entry, Logs, RankCommand
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.driver_settings import DriverSettings, can_enter, working_directory
+from raylaunch.core.protocol.rank_command import Entry, Logs, RankCommand
 from raylaunch.core.protocol.world_sizes import encode_world_sizes
 from raylaunch.core.system.env import import_env, process_env
 from raylaunch.options import RunSpec
@@ -104,7 +104,7 @@ class WorkerConfig:
 
     @property
     def cwd(self) -> str:
-        """The initial working directory of the workers. A rank that calls a function later enters the run's own."""
+        """The initial working directory of the workers. Function ranks later change to `DriverSettings.cwd`."""
         for directory in (self.command.cwd, working_directory()):
             if can_enter(directory):
                 return directory

@@ -82,9 +82,9 @@ class RankSteps:
     #: The step from which the program resumed, on the same scale as its reported steps.
     loaded: int = 0
     #: The number of optimizer steps in this generation. If there are several optimizers, only one is counted.
-    made: int = 0
+    optimizer_steps: int = 0
     #: The step number in the optimizer's state after its first step in this generation, or 0 if it is unknown.
-    state_first: int = 0
+    first_optimizer_step: int = 0
     #: None unless the program has entered the training loop of a `raylaunch.State`.
     saved: SaveStatistics | None = None
 
@@ -103,15 +103,15 @@ class ControlPage(ctypes.Structure):
         ("first_at", ctypes.c_double),  # the time at which `first` was reported
         ("first_step_at", ctypes.c_double),
         ("loaded", ctypes.c_int64),  # -1 if the program reports 0 after its first step
-        ("made", ctypes.c_uint64),
-        ("state_first", ctypes.c_uint64),
+        ("optimizer_steps", ctypes.c_uint64),
+        ("first_optimizer_step", ctypes.c_uint64),
         ("reported", ctypes.c_uint64),  # the value of `count` when the program last reported a step
         ("saves", ctypes.c_uint64),  # whether a `State` writes the next four fields (`state/pace.py`)
         ("snapshot", ctypes.c_int64),
         ("checkpoint", ctypes.c_int64),
         ("blocked", ctypes.c_double),
         ("loop_seconds", ctypes.c_double),
-        ("asks", ctypes.c_uint64),  # whether the program polls for notices
+        ("polls_for_notices", ctypes.c_uint64),  # whether the program polls for notices
         ("left", ctypes.c_uint64),
         # The agent writes these fields, which contain the latest notice.
         ("leaves", ctypes.c_uint64),  # whether the rank should exit after saving
@@ -124,10 +124,10 @@ class ControlPage(ctypes.Structure):
     last_at: float
     longest_pause: float
     first_step_at: float
-    made: int
-    state_first: int
+    optimizer_steps: int
+    first_optimizer_step: int
 
-    def moved(self) -> None:
+    def record_progress(self) -> None:
         """Record a progress update."""
         now = time.monotonic()
         count = self.count
@@ -136,9 +136,9 @@ class ControlPage(ctypes.Structure):
         self.count = count + 1
         self.last_at = now
 
-    def stepped(self) -> None:
+    def record_step(self) -> None:
         """Record a progress update that completes a step."""
-        self.moved()
+        self.record_progress()
         if not self.first_step_at:
             self.first_step_at = self.last_at
 
@@ -167,8 +167,8 @@ def read_steps(path: Path) -> RankSteps:
         left=bool(page.left),
         first_step_at=page.first_step_at,
         loaded=page.loaded,
-        made=page.made,
-        state_first=page.state_first,
+        optimizer_steps=page.optimizer_steps,
+        first_optimizer_step=page.first_optimizer_step,
         saved=save_statistics,
     )
 
@@ -181,7 +181,7 @@ def write_notice(path: Path, notice: Notify) -> bool:
         page = ControlPage(leaves=notice.leaves, deadline=deadline, reason=reason, notice=notice.number)
         notice_offset = ControlPage.leaves.offset  # The fields before this offset belong to the rank.
         _write(path, notice_offset, bytes(page)[notice_offset:])
-        return bool(_read(path).asks)
+        return bool(_read(path).polls_for_notices)
     except OSError:  # The disk may be full. The rank can still learn of the notice from the other ranks.
         return False
 

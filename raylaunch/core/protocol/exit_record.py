@@ -48,7 +48,7 @@ _MAX_READ_BYTES = 100_000
 REPLACED = "it has been replaced"
 
 
-def token_of(token: str, worker: Process) -> str:
+def worker_token(token: str, worker: Process) -> str:
     """Return a worker's RAYLAUNCH_TOKEN. Its descendants inherit the variable, which lets the agent find them."""
     return f"{token}-{worker.pid}-{worker.started}"
 

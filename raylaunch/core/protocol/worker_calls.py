@@ -29,13 +29,13 @@ class RankSettings:
     ray_cwd: str = ""
 
 
-def unhealthy(host: str, reason: str) -> Ending:
+def unhealthy_node_ending(host: str, reason: str) -> Ending:
     """Return the `Ending` of a worker whose node can't run a rank. `host` is the address of the node."""
     message = f"on {socket.gethostname()} ({host}): {reason}"
     return Ending(EndKind.CANNOT_WORK, error_type=UNHEALTHY, message=message, fatal=True)
 
 
-def cannot_send(error: BaseException) -> Ending:
+def unsendable_result_ending(error: BaseException) -> Ending:
     """Return the `Ending` of a rank whose return value can't be sent to the driver."""
     message = f"its return value can't be sent to the driver: {error!r}"
     trace = ending_of(error).traceback

@@ -44,9 +44,9 @@ from typing import IO, Any, NamedTuple, NoReturn
 
 from raylaunch.context import context_from_environment, enter_context
 from raylaunch.core.pickling.pickled_call import Dumps, NoRetry, PayloadError, load
-from raylaunch.core.protocol.agent_socket import NOTICE, ask_agent
+from raylaunch.core.protocol.agent_socket import SHOW_MESSAGE, ask_agent
 from raylaunch.core.protocol.config import WorkerConfig
-from raylaunch.core.protocol.worker_calls import RankSettings, cannot_send, unhealthy
+from raylaunch.core.protocol.worker_calls import RankSettings, unhealthy_node_ending, unsendable_result_ending
 from raylaunch.core.rank import cpu_pickler, log_settings, process_group, rank_setup
 from raylaunch.core.rank.collateral import is_collateral
 from raylaunch.core.rank.hooks import ShardGetter, load_rank_hooks
@@ -165,7 +165,7 @@ class FunctionRank(WorkerProcess):
             files = self._set_up(rank)
             self._redirect(files.stdout, files.stderr)
         except OSError as error:
-            return unhealthy(config.host, no_logs(config.log_dir, error))
+            return unhealthy_node_ending(config.host, no_logs(config.log_dir, error))
         self._exit_record.record_stderr()
         rank_setup.bind_to_cpus(rank.cpus)
 
@@ -239,7 +239,7 @@ class FunctionRank(WorkerProcess):
             cpu_pickler.dump(self._pickler, self._value, file)
             file.flush()
         except Exception as error:  # Pickling runs the user's code, which may raise anything.
-            return cannot_send(error)
+            return unsendable_result_ending(error)
         return None
 
     def finish(self) -> None:
@@ -302,7 +302,7 @@ def _warn_about_threads(directory: str) -> None:
     names = [thread.name for thread in threading.enumerate() if not thread.daemon and thread is not main]
     rank_label = f"rank {os.environ['RANK']} on {socket.gethostname()}"
     text = f"{rank_label}: train_fn has returned, but its threads are still running: {', '.join(names)}"
-    ask_agent(directory, f"{NOTICE} {json.dumps(text)}", 0)
+    ask_agent(directory, f"{SHOW_MESSAGE} {json.dumps(text)}", 0)
 
 
 class Terminated(SystemExit):

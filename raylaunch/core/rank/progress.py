@@ -68,11 +68,11 @@ class StepCounter:
         """Record a step. Never raises."""
         if torch_private.step_only_creates_state():
             return
-        self._page.stepped()
+        self._page.record_step()
         with contextlib.suppress(Exception):  # A custom optimizer may behave in unexpected ways.
             self._uses_cuda_graph = self._uses_cuda_graph or _is_capturing_cuda_graph()
             if self._uses_cuda_graph:  # Replaying a CUDA graph calls no hooks, so any count would be too low.
-                self._page.made = 0
+                self._page.optimizer_steps = 0
                 return
             self._update_tracked_optimizer(optimizer)
             if optimizer is self._get_tracked_optimizer():
@@ -96,14 +96,14 @@ class StepCounter:
 
         if self._tracked_optimizer is not None:
             # A new phase of training has begun. Add its earlier steps, and ignore its counter, which restarted at 0.
-            self._page.made += steps - 1
+            self._page.optimizer_steps += steps - 1
             self._stop_using_optimizer_state()
         self._tracked_optimizer = weakref.ref(optimizer)
 
     def _count(self, optimizer: Any) -> None:
         """Count one step of the tracked optimizer, and correct the count with the optimizer's own `step` counter."""
         page = self._page
-        page.made += 1
+        page.optimizer_steps += 1
         self._hook_calls += 1
         if self._state_step is None:
             return
@@ -121,13 +121,13 @@ class StepCounter:
 
         has_loaded_checkpoint = may_be_loading and step > self._state_step + 1
         if self._hook_calls == 1 or has_loaded_checkpoint:
-            page.state_first = max(1, step)
+            page.first_optimizer_step = max(1, step)
         self._state_step = step
-        page.made = max(1, step - page.state_first + 1)
+        page.optimizer_steps = max(1, step - page.first_optimizer_step + 1)
 
     def _stop_using_optimizer_state(self) -> None:
         self._state_step = None
-        self._page.state_first = 0
+        self._page.first_optimizer_step = 0
 
 
 def _step_in_state(optimizer: Any, *, may_synchronize: bool) -> int | None:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from raylaunch import torch_private
 from raylaunch.context import step_loop
-from raylaunch.core.protocol.agent_socket import NOTICE_ONCE, ask_agent
+from raylaunch.core.protocol.agent_socket import SHOW_MESSAGE_ONCE, ask_agent
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.control_page import STACKS_SIGNAL, control_page_path
 from raylaunch.core.protocol.driver_settings import can_enter
@@ -113,7 +113,7 @@ def enter_driver_directory(config: WorkerConfig, directory: str, *, fallback: st
             " runtime_env={'working_dir': '.'}"
         )
         message = {"topic": f"working directory {directory}", "text": text}
-        ask_agent(config.directory, f"{NOTICE_ONCE} {json.dumps(message)}", DELIVERY_TIMEOUT)
+        ask_agent(config.directory, f"{SHOW_MESSAGE_ONCE} {json.dumps(message)}", DELIVERY_TIMEOUT)
     os.environ["PWD"] = os.getcwd()
 
 

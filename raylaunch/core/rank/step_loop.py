@@ -149,7 +149,7 @@ class StepLoop:
 
     def moved(self) -> None:
         """Record a sign of progress that isn't a training step."""
-        self.page.moved()
+        self.page.record_progress()
         self.page.reported += 1
 
     def reached(self, step: int, total: int | None = None, *, before_step: bool = False) -> None:
@@ -166,17 +166,17 @@ class StepLoop:
 
         is_first_report = not page.reached
         if is_first_report:
-            has_taken_step = page.made > 0 or (step != 0 and not before_step)
+            has_taken_step = page.optimizer_steps > 0 or (step != 0 and not before_step)
             page.loaded = step - 1 if has_taken_step else step
-            self._first_report = _FirstReport(step=step, optimizer_steps=page.made)
+            self._first_report = _FirstReport(step=step, optimizer_steps=page.optimizer_steps)
         elif self._first_report is not None and step > self._first_report.step:
             self._refine_resumed_step(self._first_report, step)
             self._first_report = None
 
         if step > page.loaded:
-            page.stepped()
+            page.record_step()
         else:
-            page.moved()
+            page.record_progress()
 
         # The first step includes warm-up, so the speed is measured from the first report after that step.
         if is_first_report or page.first_at < page.first_step_at:
@@ -192,7 +192,7 @@ class StepLoop:
         steps and optimizer steps, which allows extrapolating back to the start of this process.
         """
         reported_steps = step - first_report.step
-        optimizer_steps = self.page.made - first_report.optimizer_steps
+        optimizer_steps = self.page.optimizer_steps - first_report.optimizer_steps
         if optimizer_steps > 0:
             steps_before_first_report = round(first_report.optimizer_steps * reported_steps / optimizer_steps)
             self.page.loaded = first_report.step - steps_before_first_report
@@ -211,7 +211,7 @@ class StepLoop:
         """
         if self._has_exited_loop:
             return False
-        self.page.asks = 1
+        self.page.polls_for_notices = 1
         position = step * world_size + rank
 
         def cast_vote() -> _Vote:

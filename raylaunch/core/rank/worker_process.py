@@ -19,7 +19,7 @@ from typing import Any
 
 from raylaunch.core.protocol.agent_socket import HEARTBEAT, agent_connection
 from raylaunch.core.protocol.config import WorkerConfig
-from raylaunch.core.protocol.exit_record import ExitRecord, token_of
+from raylaunch.core.protocol.exit_record import ExitRecord, worker_token
 from raylaunch.core.protocol.worker_calls import RankSettings, own_process
 from raylaunch.core.rank import process_group, rank_setup
 from raylaunch.core.rank.network_interface import gloo_interface
@@ -33,7 +33,7 @@ class WorkerProcess:
     def __init__(self, worker_id: int, config: WorkerConfig) -> None:
         self._config = config
         shared_folders.trust(config.driver_user)
-        os.environ["RAYLAUNCH_TOKEN"] = token_of(config.token, own_process())
+        os.environ["RAYLAUNCH_TOKEN"] = worker_token(config.token, own_process())
         self._exit_record = ExitRecord(config.directory)
         start_heartbeat(worker_id, config.directory, config.spec.timeouts.lease, self._exit_record)
         self._stores: list[Any] = []

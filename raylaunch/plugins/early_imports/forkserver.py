@@ -28,7 +28,7 @@ from collections.abc import Iterable, Iterator
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
-from raylaunch.core.protocol.command import Entry, RankCommand
+from raylaunch.core.protocol.rank_command import Entry, RankCommand
 from raylaunch.core.rank.import_hooks import SpecObserver, load_within
 from raylaunch.core.rank.preload import watch_environ
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES

@@ -27,7 +27,7 @@ from raylaunch.core.node.hooks import AgentHooks, AgentServices
 from raylaunch.core.node.worker import WorkerFailedError
 from raylaunch.core.protocol.commands import Process, StartWorker
 from raylaunch.core.protocol.driver_settings import can_enter
-from raylaunch.core.protocol.exit_record import token_of
+from raylaunch.core.protocol.exit_record import worker_token
 from raylaunch.core.protocol.messages import UserMessage
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id, signal_name
 
@@ -92,7 +92,7 @@ async def check_node(
     node_name = f"node {short_id(agent.node)} ({config.host})"
     environ = {
         **config.process_env(),
-        "RAYLAUNCH_TOKEN": token_of(config.token, process),
+        "RAYLAUNCH_TOKEN": worker_token(config.token, process),
         "CUDA_VISIBLE_DEVICES": ",".join(devices),
     }
     call = functools.partial(run_check, check, environ, config.code_path, config.command.cwd)

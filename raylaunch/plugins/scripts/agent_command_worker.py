@@ -25,7 +25,7 @@ from raylaunch.core.node.processes import ProcessHandle, ending_from_status, kil
 from raylaunch.core.node.worker import WorkerFailedError, WorkerGoneError, check_reply
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
-from raylaunch.core.protocol.exit_record import token_of
+from raylaunch.core.protocol.exit_record import worker_token
 from raylaunch.core.system.background import Background
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.latest_checkpoint.events import Match
@@ -93,7 +93,7 @@ class CommandWorker(ForkWorker):
         """Tell the rank process to import the libraries in `record`. See `NodeWorker` for the result."""
         if not self._config.forks_scripts:
             return ()
-        env = {**self._config.worker_env(), "RAYLAUNCH_TOKEN": token_of(self._config.token, self._process)}
+        env = {**self._config.worker_env(), "RAYLAUNCH_TOKEN": worker_token(self._config.token, self._process)}
         self._rank_client.send(ImportRequest(record=record, env=env))
         reply: asyncio.Future[tuple[str, ...] | Ending] = self._rank_client.next_reply()
         while not reply.done():

@@ -16,9 +16,9 @@ from typing import Any
 
 from raylaunch.core.node.helper_process import log_path, read_log_tail
 from raylaunch.core.node.worker import NodeWorker, WorkerGoneError
-from raylaunch.core.protocol.command import Entry
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import WorkerConfig
+from raylaunch.core.protocol.rank_command import Entry
 from raylaunch.core.system import shared_folders
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.scripts.agent_forkserver import WORKER_FORKSERVER, ExitStatus, ForkserverError, PreloadMode

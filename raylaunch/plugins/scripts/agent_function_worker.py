@@ -20,7 +20,7 @@ from raylaunch.core.node.worker import WorkerFailedError, WorkerGoneError, check
 from raylaunch.core.pickling.pickled_call import PickledValue
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
-from raylaunch.core.protocol.worker_calls import cannot_send, unhealthy
+from raylaunch.core.protocol.worker_calls import unhealthy_node_ending, unsendable_result_ending
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.scripts.agent_forkserver import ForkserverError, ForkserverSupervisor, PreloadMode
 from raylaunch.plugins.scripts.agent_forkserver_client import ForkWorker
@@ -99,7 +99,9 @@ class FunctionWorker(ForkWorker):
         try:
             function_path = await self._function_file.ensure_written(run)
         except OSError as error:
-            ending = unhealthy(self._config.host, f"train_fn and its arguments can't be written to a file: {error}")
+            ending = unhealthy_node_ending(
+                self._config.host, f"train_fn and its arguments can't be written to a file: {error}"
+            )
             raise WorkerFailedError(ending) from error
         join_reply = self._client.call("join", self._rank_settings(assignment, run), function_path)
         log_path(self._directory, self._startup_log_name).unlink(missing_ok=True)  # the rank has logs of its own
@@ -116,7 +118,7 @@ class FunctionWorker(ForkWorker):
         except WorkerGoneError:
             raise
         except Exception as error:  # Ray's object store is full
-            return cannot_send(error)
+            return unsendable_result_ending(error)
         await self._wait_for_exit_handlers(self._client.call("finish"))
         return reference
 

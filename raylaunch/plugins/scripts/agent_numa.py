@@ -14,8 +14,8 @@ import socket
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from raylaunch.core.protocol.command import RankCommand
 from raylaunch.core.protocol.commands import Assignment
+from raylaunch.core.protocol.rank_command import RankCommand
 
 _UNKNOWN_CACHE_LEVEL = -1
 

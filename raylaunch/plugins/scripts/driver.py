@@ -13,8 +13,8 @@ import ray
 
 from raylaunch.core.driver.hooks import Driver, DriverHooks, SessionHooks
 from raylaunch.core.driver.session import Session
-from raylaunch.core.protocol.command import Entry, Logs, RankCommand
 from raylaunch.core.protocol.config import WorkerConfig
+from raylaunch.core.protocol.rank_command import Entry, Logs, RankCommand
 from raylaunch.options import Options
 from raylaunch.result import RunResult
 

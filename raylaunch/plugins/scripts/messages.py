@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raylaunch.core.protocol.command import Entry
+from raylaunch.core.protocol.rank_command import Entry
 
 #: The size of a message's length prefix, in bytes.
 SIZE_BYTES = 8

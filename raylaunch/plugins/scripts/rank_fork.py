@@ -35,8 +35,8 @@ from traceback import walk_tb
 from types import TracebackType
 from typing import Any, NoReturn
 
-from raylaunch.core.protocol.command import Entry
 from raylaunch.core.protocol.exit_record import record_session
+from raylaunch.core.protocol.rank_command import Entry
 from raylaunch.core.protocol.worker_calls import own_process
 from raylaunch.core.rank import rank_setup
 from raylaunch.core.rank.function_rank import ending_before_call

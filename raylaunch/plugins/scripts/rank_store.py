@@ -11,7 +11,7 @@ import os
 import string
 import time
 
-from raylaunch.core.protocol.worker_calls import RankSettings, unhealthy
+from raylaunch.core.protocol.worker_calls import RankSettings, unhealthy_node_ending
 from raylaunch.core.rank.worker_process import WorkerProcess
 from raylaunch.core.system.env import rank_title
 from raylaunch.core.system.linux import set_title
@@ -35,12 +35,12 @@ class StoreProcess(WorkerProcess):
         try:
             command.check_target(cwd, os.environ)
         except FileNotFoundError as error:
-            return unhealthy(self._config.host, str(error))
+            return unhealthy_node_ending(self._config.host, str(error))
 
         try:
             port = self._open_store()
         except (OSError, RuntimeError) as error:
-            return unhealthy(self._config.host, f"can't open a store: {error}")
+            return unhealthy_node_ending(self._config.host, f"can't open a store: {error}")
         set_title(f"raylaunch store at port {port}")
         return port
 
@@ -56,12 +56,12 @@ class StoreProcess(WorkerProcess):
                 self._open_store_with_retries(command.master_port)
             except (OSError, RuntimeError) as error:
                 problem = f"can't open a store at port {command.master_port}: {error}"
-                return unhealthy(config.host, f"{problem}; leave --master-port out to use a free port")
+                return unhealthy_node_ending(config.host, f"{problem}; leave --master-port out to use a free port")
 
         try:
             files = self._set_up(rank)
         except OSError as error:
-            return unhealthy(config.host, no_logs(config.log_dir, error))
+            return unhealthy_node_ending(config.host, no_logs(config.log_dir, error))
 
         master_port = command.master_port or rank.assignment.master_port
         env = {**os.environ, "MASTER_PORT": str(master_port)}

@@ -290,7 +290,7 @@ def hooks() -> DriverHooks:
 
 def _open_session(driver: Driver) -> SessionHooks:
     spec = driver.config.spec
-    line = ActivityLine(driver.console.show_last_line)
+    line = ActivityLine(driver.console.show_status_line)
     publisher = StatusPublisher(
         driver.config.coordinator, launcher=spec.run_id, journal=driver.journal.path, show=line.show
     )

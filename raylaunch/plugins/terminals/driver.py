@@ -22,8 +22,8 @@ from typing import Any
 import ray
 
 from raylaunch.core.driver.hooks import Driver, DriverHooks, SessionHooks, Workers
-from raylaunch.core.protocol.command import Streams
 from raylaunch.core.protocol.config import WorkerConfig
+from raylaunch.core.protocol.rank_command import Streams
 from raylaunch.options import Options
 from raylaunch.plugins.terminals.messages import EOF, Keys, Prompt, Resize, TerminalStreams
 

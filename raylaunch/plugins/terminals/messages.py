@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raylaunch.core.protocol.command import Streams
 from raylaunch.core.protocol.commands import Command
+from raylaunch.core.protocol.rank_command import Streams
 
 #: The character Ctrl-D, which signals the end of input.
 EOF = b"\x04"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from specs import make_spec
 
-from raylaunch.core.driver.caller import Caller, fitting_places
+from raylaunch.core.driver.caller import Caller, usable_bundle_indices
 
 CPU, GPU = {"CPU": 1.0}, {"CPU": 1.0, "GPU": 1.0}
 
@@ -24,7 +24,9 @@ CPU, GPU = {"CPU": 1.0}, {"CPU": 1.0, "GPU": 1.0}
 )
 def test_the_bundles_that_fit(options, bundles, nodes, places):
     bundles = dict(enumerate(bundles))
-    assert fitting_places(make_spec(num_workers=2, **options), bundles, bundles, dict(enumerate(nodes))) == places
+    assert (
+        usable_bundle_indices(make_spec(num_workers=2, **options), bundles, bundles, dict(enumerate(nodes))) == places
+    )
 
 
 def test_a_caller_is_named_only_if_it_holds_what_is_missing():

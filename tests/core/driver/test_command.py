@@ -10,8 +10,8 @@ import pytest
 
 from raylaunch.core.driver.console import Console
 from raylaunch.core.node.rank_output import sources
-from raylaunch.core.protocol.command import Logs, Streams
 from raylaunch.core.protocol.commands import Assignment
+from raylaunch.core.protocol.rank_command import Logs, Streams
 
 NONE, OUT, ERR, BOTH = Streams.NONE, Streams.OUT, Streams.ERR, Streams.BOTH
 
@@ -31,19 +31,19 @@ NONE, OUT, ERR, BOTH = Streams.NONE, Streams.OUT, Streams.ERR, Streams.BOTH
     ],
 )
 def test_what_the_console_shows(logs, plain, teed):
-    assert [logs.plain(rank, rank, 3) for rank in range(3)] == plain
-    assert [logs.teed(rank) for rank in range(3)] == teed
+    assert [logs.plain_streams(rank, rank, 3) for rank in range(3)] == plain
+    assert [logs.tee_streams(rank) for rank in range(3)] == teed
 
 
 def test_of_many_ranks_the_first_and_the_last_are_shown():
     def shown(logs, world_size):
-        return [rank for rank in range(world_size) if logs.plain(rank, rank % 8, world_size)]
+        return [rank for rank in range(world_size) if logs.plain_streams(rank, rank % 8, world_size)]
 
     assert shown(Logs(), 16) == list(range(16))
     assert shown(Logs(), 17) == [0, 16]
     assert shown(Logs(local_ranks_filter=frozenset({1})), 24) == [1, 9, 17]
-    assert [Logs().leaves_out_ranks(size) for size in (16, 17)] == [False, True]
-    assert not Logs(tee=BOTH).leaves_out_ranks(17)
+    assert [Logs().omits_ranks(size) for size in (16, 17)] == [False, True]
+    assert not Logs(tee=BOTH).omits_ranks(17)
 
 
 def assignment(rank, generation=1):

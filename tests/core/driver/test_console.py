@@ -15,8 +15,8 @@ import pytest
 from raylaunch.core.driver import console_logging
 from raylaunch.core.driver.console import CollateralTracebackFilter, Console
 from raylaunch.core.node.rank_output import Source
-from raylaunch.core.protocol.command import Logs, Streams
 from raylaunch.core.protocol.costs import Costs
+from raylaunch.core.protocol.rank_command import Logs, Streams
 from raylaunch.plugins.status.coordinator import Activity, RunStatus, StatusMessage
 from raylaunch.plugins.status.driver import ActivityLine
 
@@ -98,7 +98,7 @@ def test_a_terminal_shows_that_the_run_waits(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "stdout", terminal)
     monkeypatch.setenv("TERM", "xterm")
     console = Console(Logs(), str(tmp_path))
-    line = ActivityLine(console.show_last_line)
+    line = ActivityLine(console.show_status_line)
 
     def show_activity(state: Activity, *told: StatusMessage) -> None:
         line.show(replace(STATUS, state=state, messages=told))

@@ -173,11 +173,11 @@ def test_waiting_is_bounded(sleeper):
 STARTS_SOME = """
 import os, subprocess, sys, time
 from raylaunch.core.protocol.commands import Process
-from raylaunch.core.protocol.exit_record import ExitRecord, token_of
+from raylaunch.core.protocol.exit_record import ExitRecord, worker_token
 from raylaunch.core.system.linux import start_time
 token, directory = sys.argv[1:]
 me = Process(os.getpid(), start_time(os.getpid()))
-os.environ["RAYLAUNCH_TOKEN"] = token_of(token, me)
+os.environ["RAYLAUNCH_TOKEN"] = worker_token(token, me)
 os.makedirs(directory, exist_ok=True)
 ExitRecord(directory)
 program = subprocess.Popen(["sleep", "1000"], start_new_session=True)

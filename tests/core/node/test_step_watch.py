@@ -64,7 +64,7 @@ def test_the_loaded_step_is_the_same_for_reports_before_and_after_a_step(tmp_pat
     for step in range(80, 83):
         if before_step:
             loop.reached(step, before_step=True)
-        loop.page.made += optimizer
+        loop.page.optimizer_steps += optimizer
         if not before_step:
             loop.reached(step + 1)
     assert (read_steps(path).loaded, read_steps(path).first) == (80, 81)
@@ -73,7 +73,7 @@ def test_the_loaded_step_is_the_same_for_reports_before_and_after_a_step(tmp_pat
 def test_the_loaded_step_of_a_program_that_reports_rarely(tmp_path: Path):
     loop = step_loop(path := tmp_path / "1.steps")
     for step in (100, 200):
-        loop.page.made = step - 80
+        loop.page.optimizer_steps = step - 80
         loop.reached(step)
     assert read_steps(path).loaded == 80
 

@@ -43,12 +43,12 @@ def test_adam_knows_the_loaded_step(page: ControlPage, steps_before_loading: int
     train(optimizer, steps_before_loading)
     load(optimizer, 1000)
     train(optimizer, 5)
-    assert (page.state_first, page.made) == (1001, 5)
+    assert (page.first_optimizer_step, page.optimizer_steps) == (1001, 5)
 
 
 def test_sgd_is_only_counted(page: ControlPage):
     train(create(torch.optim.SGD, momentum=0.9), 5)
-    assert (page.state_first, page.made) == (0, 5)
+    assert (page.first_optimizer_step, page.optimizer_steps) == (0, 5)
 
 
 def test_of_several_optimizers_one_is_counted(page: ControlPage):
@@ -56,14 +56,14 @@ def test_of_several_optimizers_one_is_counted(page: ControlPage):
     for _ in range(SUCCESSION_STEPS):
         train(generator, 1)
         train(critic, 5)
-    assert (page.state_first, page.made) == (1, SUCCESSION_STEPS)
+    assert (page.first_optimizer_step, page.optimizer_steps) == (1, SUCCESSION_STEPS)
 
 
 def test_the_optimizer_of_a_second_phase_continues_the_count(page: ControlPage):
     first, second = create(), create()
     train(first, 10)
     train(second, 2 * SUCCESSION_STEPS)
-    assert (page.state_first, page.made) == (0, 10 + 2 * SUCCESSION_STEPS)
+    assert (page.first_optimizer_step, page.optimizer_steps) == (0, 10 + 2 * SUCCESSION_STEPS)
 
 
 @pytest.mark.parametrize("fused", [False, True])
@@ -74,7 +74,7 @@ def test_steps_that_a_scaler_skips_are_not_counted(page: ControlPage, fused: boo
         scaler.scale(optimizer.param_groups[0]["params"][0].sum() * factor).backward()
         scaler.step(optimizer)
         scaler.update()
-    assert (page.state_first, page.made) == (1, 3)
+    assert (page.first_optimizer_step, page.optimizer_steps) == (1, 3)
 
 
 def test_loading_a_distributed_checkpoint_is_no_step(page: ControlPage):
@@ -94,4 +94,4 @@ def test_an_unusual_state_is_only_counted(page: ControlPage):
             self.state["own"] = {"step": torch.ones(3)}
 
     train(create(Unusual, defaults={}), 3)
-    assert (page.state_first, page.made) == (0, 3)
+    assert (page.first_optimizer_step, page.optimizer_steps) == (0, 3)

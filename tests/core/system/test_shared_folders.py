@@ -22,7 +22,7 @@ from specs import make_status
 
 from raylaunch import cli
 from raylaunch.core.coordinator.journal import Journal, encode
-from raylaunch.core.driver.session import prepare_log_folder
+from raylaunch.core.driver.session import prepare_log_directory
 from raylaunch.core.node.reaper import kill_earlier_agents
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.linux import start_time
@@ -176,7 +176,7 @@ def test_a_planted_log_folder_is_refused(session, thesis, plant):
     assert other_user(plant.format(thesis=thesis), session / "logs")
     root = str(session / "logs" / "raylaunch")
     with pytest.raises(ConfigError, match=r"another user.*log_dir"):
-        prepare_log_folder(str(session), root, "job")
+        prepare_log_directory(str(session), root, "job")
     with pytest.raises(UntrustedPathError):
         make_rank_directory(root, "job", 1, 0)
 
@@ -197,7 +197,7 @@ def test_a_driver_shares_the_folder_with_rays_user(shared, driver, umask, mode):
     os.umask(umask)
     root = str(shared / "logs")
     with as_user(driver):
-        folder = prepare_log_folder(str(shared / "session"), root, "job")
+        folder = prepare_log_directory(str(shared / "session"), root, "job")
     shared_folders.trust(driver)  # as an agent does
     with as_user(OTHER):
         files = make_rank_directory(root, "job", 1, 0)

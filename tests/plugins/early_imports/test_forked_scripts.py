@@ -21,8 +21,8 @@ from test_forkserver import config_for
 
 from raylaunch.core.node.worker import WorkerGoneError
 from raylaunch.core.protocol.agent_socket import AGENT_SOCKET
-from raylaunch.core.protocol.command import Entry, RankCommand
 from raylaunch.core.protocol.commands import Assignment
+from raylaunch.core.protocol.rank_command import Entry, RankCommand
 from raylaunch.core.system.env import GENERATION_VARIABLES, RANK_VARIABLES, rank_env
 from raylaunch.errors import Ending
 from raylaunch.plugins import PLUGINS

@@ -23,10 +23,10 @@ from specs import make_spec
 from raylaunch.core.node.helper_process import HelperError, read_log_tail
 from raylaunch.core.node.processes import ProcessHandle, ending_from_status, find_descendants, kill_and_wait
 from raylaunch.core.node.worker import WorkerFailedError, WorkerGoneError
-from raylaunch.core.protocol.command import Entry, RankCommand
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.exit_record import exit_record_path
+from raylaunch.core.protocol.rank_command import Entry, RankCommand
 from raylaunch.core.system.linux import start_time
 from raylaunch.errors import Ending, EndKind
 from raylaunch.options import Timeouts

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import ray
 
-from raylaunch.core.protocol.command import Entry, RankCommand
+from raylaunch.core.protocol.rank_command import Entry, RankCommand
 from raylaunch.options import Options
 from raylaunch.plugins.scripts.driver import _explain_slow_restarts, _fresh_interpreter_reason
 

@@ -105,11 +105,11 @@ class Logs:
     duplicate_stdout_filters: tuple[str, ...] = field(default=())
     duplicate_stderr_filters: tuple[str, ...] = field(default=())
 
-    def teed(self, local_rank: int) -> Streams:
+    def tee_streams(self, local_rank: int) -> Streams:
         """Return the streams of this local rank that the console shows with a prefix."""
         return _streams_for(self.tee, local_rank) if self._passes_filter(local_rank) else Streams.NONE
 
-    def plain(self, rank: int, local_rank: int, world_size: int) -> Streams:
+    def plain_streams(self, rank: int, local_rank: int, world_size: int) -> Streams:
         """Return the streams of this rank that the console shows unchanged."""
         is_middle_rank = 0 < rank < world_size - 1
         is_omitted = is_middle_rank and self._has_too_many_ranks(world_size)
@@ -117,11 +117,11 @@ class Logs:
             return Streams.NONE
         return Streams.BOTH & ~_streams_for(self.redirects, local_rank) & ~_streams_for(self.tee, local_rank)
 
-    def leaves_out_ranks(self, world_size: int) -> bool:
+    def omits_ranks(self, world_size: int) -> bool:
         """Return whether the console omits output that it would show if there were fewer ranks."""
         if not self._has_too_many_ranks(world_size):
             return False
-        return bool(self.plain(rank=0, local_rank=0, world_size=world_size))
+        return bool(self.plain_streams(rank=0, local_rank=0, world_size=world_size))
 
     def _has_too_many_ranks(self, world_size: int) -> bool:
         return self.local_ranks_filter is None and world_size > MAX_SHOWN_RANKS
