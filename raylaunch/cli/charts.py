@@ -1,4 +1,4 @@
-"""The charts of a report: the curve of each metric, with the failures and the planned changes marked on it.
+"""Lays out the HTML report's charts. Each chart shows a metric, with marks for failures and planned changes.
 
 This module computes the layout, and `templates/chart.html.jinja` draws it. Coordinates are percentages of the plot,
 from its top left corner. So a chart fits every width, and its text keeps its size.
@@ -17,11 +17,11 @@ from raylaunch.errors import EndKind
 from raylaunch.plugins.reports.curves import Curve, Point, RunMetrics
 
 #: Marks of the same kind that are nearer to each other than this percentage of the width are merged.
-NEAR = 2.5
+MIN_MARK_DISTANCE = 2.5
 #: The percentage of a wide chart's width that one character of a mark's label needs.
 CHARACTER_WIDTH = 0.8
 #: A curve with at most this many points has a dot at each point.
-FEW_POINTS = 40
+MAX_DOTTED_POINTS = 40
 #: The maximum length of the tooltip of a mark.
 TOOLTIP_LENGTH = 160
 #: The maximum number of intervals between the ticks of each axis.
@@ -79,14 +79,14 @@ def sections(history: History) -> list[Section]:
         step_points = [point for curve in metrics.curves.values() if curve.has_steps for point in _all_points(curve)]
         charts = []
         values = []
-        # The first chart is the largest.
+        # The first chart is drawn largest, so put the loss first.
         for curve in sorted(metrics.curves.values(), key=lambda curve: "loss" not in curve.name.lower()):
             points = _all_points(curve)
             has_one_position = min(point.first for point in points) == max(point.last for point in points)
             if has_one_position:
                 values.append((curve.name, _describe_value(curve.latest)))
             else:
-                charts.append(Chart(curve, interruptions, covered=step_points if curve.has_steps else points))
+                charts.append(Chart(curve, interruptions, axis_points=step_points if curve.has_steps else points))
         values.extend(metrics.texts.items())
         result.append(Section(run_id=run.spec.run_id, charts=charts, values=values, metrics=metrics))
     return result
@@ -95,17 +95,17 @@ def sections(history: History) -> list[Section]:
 class Chart:
     """The layout of one curve. Paths are in the syntax of SVG, in a box of 1000 by 1000.
 
-    The horizontal axis spans the points in `covered`, so that the charts of a run can share their axis of steps.
+    The horizontal axis spans the points in `axis_points`, so that the charts of a run can share their axis of steps.
     """
 
-    def __init__(self, curve: Curve, interruptions: Sequence[Interruption], *, covered: Sequence[Point]) -> None:
+    def __init__(self, curve: Curve, interruptions: Sequence[Interruption], *, axis_points: Sequence[Point]) -> None:
         points = _all_points(curve)
-        kept, discarded = _split_at_rollbacks(curve)
-        placed = _place(interruptions, curve)
+        final_points, discarded = _split_at_rollbacks(curve)
+        placements = _locate_interruptions(interruptions, curve)
 
-        positions = [position for _, position in placed]
-        self._first = min([point.first for point in covered] + positions)
-        self._last = max([point.last for point in covered] + positions)
+        positions = [position for _, position in placements]
+        self._first = min([point.first for point in axis_points] + positions)
+        self._last = max([point.last for point in axis_points] + positions)
         if self._last % 100 == 99:  # Steps are counted from 0, and a round number at the end of the axis gets a label.
             self._last += 1
         self._scale = _Scale([point for point in points if point.finite])
@@ -119,11 +119,15 @@ class Chart:
         self.y_ticks = self._scale.ticks
         self.x_ticks = self._x_ticks()
 
-        stretches = _finite_stretches(kept)
+        stretches = _finite_stretches(final_points)
         self.line = "".join(self._line(stretch) for stretch in stretches)
-        has_spread = any(point.low < point.high for point in kept)
+        has_spread = any(point.low < point.high for point in final_points)
         self.band = "".join(self._band(stretch) for stretch in stretches) if has_spread else ""
-        dotted = stretches if len(kept) <= FEW_POINTS else [stretch for stretch in stretches if len(stretch) == 1]
+        dotted = (
+            stretches
+            if len(final_points) <= MAX_DOTTED_POINTS
+            else [stretch for stretch in stretches if len(stretch) == 1]
+        )
         self.dots = "".join(self._line([point]) for stretch in dotted for point in stretch)
         self.discarded = "".join(self._line(stretch) for branch in discarded for stretch in _finite_stretches(branch))
         self.repeated = "".join(self._column(branch[0].first, branch[-1].last) for branch in discarded)
@@ -132,7 +136,9 @@ class Chart:
         self.non_finite = "".join(
             f"M{10 * self._x(_center(point)):.0f} 1000v-40" for point in points if point.non_finite
         )
-        self.marks = _without_overlaps(self._mark(curve, interruption, position) for interruption, position in placed)
+        self.marks = _without_overlaps(
+            self._mark(curve, interruption, position) for interruption, position in placements
+        )
 
     def _x(self, position: float) -> float:
         return 100 * (position - self._first) / (self._last - self._first)
@@ -175,8 +181,8 @@ class _Scale:
     """The vertical axis. It is logarithmic if a linear axis would press most of the curve against its lower edge."""
 
     def __init__(self, points: Sequence[Point]) -> None:
-        low = _clipped(min((point.low for point in points), default=0.0))
-        high = _clipped(max((point.high for point in points), default=0.0))
+        low = _clip(min((point.low for point in points), default=0.0))
+        high = _clip(max((point.high for point in points), default=0.0))
         median = statistics.median_low([point.mean for point in points] or [0.0])
         self.is_logarithmic = low > 1 / LARGEST_VALUE and high > 20 * low and high > 10 * median
 
@@ -195,12 +201,12 @@ class _Scale:
 
     def y(self, value: float) -> float:
         """Return the distance of a value from the top of the plot, in percent."""
-        value = _clipped(value)
+        value = _clip(value)
         scaled = math.log10(value) if self.is_logarithmic else value
         return 100 * ((self._high - scaled) / (self._high - self._low))
 
 
-def _clipped(value: float) -> float:
+def _clip(value: float) -> float:
     return min(max(value, -LARGEST_VALUE), LARGEST_VALUE)
 
 
@@ -267,16 +273,16 @@ def _last_point(curve: Curve, generation: int) -> Point | None:
 
 def _split_at_rollbacks(curve: Curve) -> tuple[list[Point], list[list[Point]]]:
     """Return the points that have led to the end of the curve, and the branches that rollbacks have discarded."""
-    kept: list[Point] = []
+    final_points: list[Point] = []
     discarded = []
     for _, segment in sorted(curve.segments.items()):
         points = [point for _, point in sorted(segment.items())]
-        repeated = [point for point in kept if point.first >= points[0].first]
+        repeated = [point for point in final_points if point.first >= points[0].first]
         if repeated:
-            del kept[-len(repeated) :]
+            del final_points[-len(repeated) :]
             discarded.append(repeated)
-        kept.extend(points)
-    return kept, discarded
+        final_points.extend(points)
+    return final_points, discarded
 
 
 def _finite_stretches(points: Iterable[Point]) -> list[list[Point]]:
@@ -315,7 +321,7 @@ def _interruptions(history: History, run: RunRecord, metrics: RunMetrics) -> lis
 
 
 def _last_step(generation: GenerationRecord, metrics: RunMetrics, *, default: int | None) -> int | None:
-    """Return a generation's last step. The journal may know a later step than the metrics, if those are rare."""
+    """Return a generation's last step. The journal may know a later step than the metrics, if reports are rare."""
     ends = [_last_point(curve, generation.number) for curve in metrics.curves.values() if curve.has_steps]
     step = max([generation.step, *(point.last for point in ends if point is not None)])
     return step if step >= 0 else default
@@ -335,9 +341,9 @@ def _describe_change(before: GenerationRecord, after: GenerationRecord | None) -
     return f"{verb} to {after.world_size} {noun}"
 
 
-def _place(interruptions: Sequence[Interruption], curve: Curve) -> list[tuple[Interruption, int]]:
+def _locate_interruptions(interruptions: Sequence[Interruption], curve: Curve) -> list[tuple[Interruption, int]]:
     """Return the interruptions with their positions on a curve. Those without a known position are left out."""
-    placed = []
+    placements = []
     position = None
     for interruption in interruptions:
         if curve.has_steps:
@@ -345,15 +351,15 @@ def _place(interruptions: Sequence[Interruption], curve: Curve) -> list[tuple[In
         elif (end := _last_point(curve, interruption.generation)) is not None:
             position = end.last
         if position is not None:
-            placed.append((interruption, position))
-    return placed
+            placements.append((interruption, position))
+    return placements
 
 
 def _without_overlaps(marks: Iterable[CurveMark]) -> list[CurveMark]:
     """Merge marks that are close to each other, and remove the labels for which there is no room."""
     merged: list[CurveMark] = []
     for mark in sorted(marks, key=lambda mark: (mark.kind, mark.x)):
-        if merged and merged[-1].kind == mark.kind and mark.x - merged[-1].x < NEAR:
+        if merged and merged[-1].kind == mark.kind and mark.x - merged[-1].x < MIN_MARK_DISTANCE:
             count = merged[-1].count + 1
             label = f"{count} failures" if mark.kind == "failure" else f"{count} planned changes"
             merged[-1] = replace(merged[-1], count=count, label=label)
@@ -362,11 +368,11 @@ def _without_overlaps(marks: Iterable[CurveMark]) -> list[CurveMark]:
 
     # Labels are centered above their marks.
     labelled = []
-    free_from = -math.inf
+    last_label_end = -math.inf
     for mark in sorted(merged, key=lambda mark: mark.x):
         half_width = CHARACTER_WIDTH * len(mark.label) / 2
-        if mark.x - half_width >= free_from:
-            free_from = mark.x + half_width
+        if mark.x - half_width >= last_label_end:
+            last_label_end = mark.x + half_width
             labelled.append(mark)
         else:
             labelled.append(replace(mark, label=""))

@@ -1,4 +1,9 @@
-"""Finds the Ray clusters that a command looks at, and connects to them. Each `--standalone` run has its own."""
+"""Finds the Ray clusters whose runs a subcommand should show, and connects to them.
+
+A machine may have several clusters, because each `--standalone` run starts its own. Statuses normally come from the
+cluster's key-value store. For a standalone cluster they come from files instead. Such a cluster may shut down at any
+moment, and Ray 2.60 would then block a connected process for a minute and abort it.
+"""
 
 from __future__ import annotations
 
@@ -33,74 +38,72 @@ class NoAnswerError(ConfigError):
 
 @dataclass(frozen=True)
 class FoundCluster:
-    """A Ray cluster that runs, or one that has left its files on this machine."""
+    """A running Ray cluster, or a cluster that has shut down and left its files on this machine."""
 
-    #: "": it has ended.
+    #: The cluster's address. It is empty if the cluster has shut down.
     address: str = ""
-    #: Its session folder, if its runs are read from there: it has ended, or may end with its program at any moment.
-    #: Ray 2.60 would block a connected process for a minute then, and abort it. "": the cluster is asked.
+    #: The session directory from which statuses are read. It is empty if they are read from the key-value store.
     session: str = ""
-    #: With `session`, the pid of a raylet.
+    #: The pid of a raylet, which shows whether a standalone cluster is still alive.
     raylet: int = 0
 
     def runs_on_disk(self) -> list[RunStatus]:
-        """Return the status of the runs in its session folder, the newest last."""
+        """Return the status of the runs in the cluster's session directory, oldest default_address."""
         return reconcile_statuses(
             status_files.read_all(self.session),
-            has_driver=lambda one: bool(self.address) and _lives(self.raylet) and _lives(one.driver_pid),
+            has_driver=lambda status: bool(self.address) and _is_alive(self.raylet) and _is_alive(status.driver_pid),
             reread=lambda run: status_files.read(status_files.path_of(self.session, run)),
         )
 
 
 def named_address() -> str:
     """Return the address in RAY_ADDRESS, or "". With "local", Ray would start a new cluster, which has no runs."""
-    named = os.environ.get("RAY_ADDRESS", "")
-    return "" if named in ("auto", "local") else named
+    env_address = os.environ.get("RAY_ADDRESS", "")
+    return "" if env_address in ("auto", "local") else env_address
 
 
 def running_clusters() -> list[FoundCluster]:
-    """Return the cluster in RAY_ADDRESS, or else this user's clusters on this machine, that of `ray start` first.
+    """Return the running clusters to search, with the default cluster at the front.
 
-    With RAY_TMPDIR, only the clusters below it count. With RAY_ADDRESS, so do standalone runs that were started with
-    the same value: they have ignored it, and the user may mean them.
+    If RAY_ADDRESS is set, these are the cluster at that address and the standalone clusters that were started with the
+    same value. Otherwise they are this user's clusters on this machine, limited to RAY_TMPDIR if that is set.
     """
-    named = named_address()
-    below = os.environ.get("RAY_TMPDIR")
-    first = named or discovery.last_started_address()
-    found: list[FoundCluster] = []
+    env_address = named_address()
+    temp_root = os.environ.get("RAY_TMPDIR")
+    default_address = env_address or discovery.last_started_address()
+    clusters: list[FoundCluster] = []
     for address, nodes in discovery.own_clusters().items():
         raylet = nodes[0]
-        # Of a named cluster with several nodes, as in a test, the user expects the answers of each node.
-        standalone = (len(nodes) == 1 or address != named) and raylet.is_started_by_ray_init()
+        # If RAY_ADDRESS selects a cluster with several nodes, as in tests, connect to it to reach all nodes.
+        standalone = (len(nodes) == 1 or address != env_address) and raylet.is_started_by_ray_init()
         standalone = standalone and not status_files.may_be_incomplete(raylet.session)
         cluster = FoundCluster(address, raylet.session, raylet.process.pid) if standalone else FoundCluster(address)
-        if address == first or (not named and raylet.has_port_of(first)):
-            found.insert(0, cluster)
-            first = ""
-        elif named:
+        if address == default_address or (not env_address and raylet.has_port_of(default_address)):
+            clusters.insert(0, cluster)
+            default_address = ""
+        elif env_address:
             with contextlib.suppress(psutil.Error):
-                if standalone and raylet.process.environ().get("RAY_ADDRESS") == named:
-                    found.append(cluster)
-        elif not below or raylet.has_session_under(below):
-            found.append(cluster)
-    if named and first:
-        found.insert(0, FoundCluster(named))
-    return found
+                if standalone and raylet.process.environ().get("RAY_ADDRESS") == env_address:
+                    clusters.append(cluster)
+        elif not temp_root or raylet.has_session_under(temp_root):
+            clusters.append(cluster)
+    if env_address and default_address:
+        clusters.insert(0, FoundCluster(env_address))
+    return clusters
 
 
 def ended_clusters() -> list[FoundCluster]:
-    """Return this user's clusters in Ray's folder on this machine that have ended, and that had runs."""
-    running = {os.path.basename(raylet.session) for nodes in discovery.own_clusters().values() for raylet in nodes}
-    ended = [
-        folder
-        for folder in glob.glob(f"{glob.escape(ray_session_prefix())}2*")
-        if os.path.basename(folder) not in running
-    ]
-    return [
-        FoundCluster(session=folder)
-        for folder in ended
-        if is_own_folder(folder) and status_files.belongs_to_user(folder)
-    ]
+    """Return this user's clusters that have shut down and left status files on this machine."""
+    live_sessions = {
+        os.path.basename(raylet.session) for nodes in discovery.own_clusters().values() for raylet in nodes
+    }
+    clusters = []
+    # A session's name continues with the year. The "2" excludes the link `session_latest`.
+    for session in glob.glob(f"{glob.escape(ray_session_prefix())}2*"):
+        has_ended = os.path.basename(session) not in live_sessions
+        if has_ended and is_own_folder(session) and status_files.belongs_to_user(session):
+            clusters.append(FoundCluster(session=session))
+    return clusters
 
 
 @contextlib.contextmanager
@@ -112,13 +115,13 @@ def connected(address: str) -> Iterator[None]:
             check_listener(address)
             with check_cluster_access(address):
                 ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, namespace=_NAMESPACE)
-        except (OSError, ValueError, RuntimeError) as error:  # the last: it has another version of Ray or Python
+        except (OSError, ValueError, RuntimeError) as error:  # RuntimeError means a Ray or Python version mismatch.
             ray.shutdown()
-            where = f"RAY_ADDRESS={address}" if address == named_address() else address
-            if isinstance(error, ConfigError):  # it has a remedy
-                raise ConfigError(f"{where}: {error}") from error
-            hint = "" if discovery.raylets() else ". Only the cluster's nodes can connect, and this machine is none"
-            raise NoAnswerError(f"{where}: no Ray cluster answers there: {error}{hint}") from error
+            label = f"RAY_ADDRESS={address}" if address == named_address() else address
+            if isinstance(error, ConfigError):  # The message already says what to do.
+                raise ConfigError(f"{label}: {error}") from error
+            hint = "" if discovery.raylets() else ". Only the cluster's nodes can connect, and this machine isn't one"
+            raise NoAnswerError(f"{label}: no Ray cluster answers there: {error}{hint}") from error
         # Ray would print these messages to stdout, amid the output of the subcommand.
         with ray_private.suppress_worker_death_messages():
             try:
@@ -126,9 +129,9 @@ def connected(address: str) -> Iterator[None]:
             finally:
                 ray.shutdown()
     finally:
-        if os.environ.get("RAY_AUTH_MODE") != auth_mode:  # the next cluster may use no tokens
+        if os.environ.get("RAY_AUTH_MODE") != auth_mode:  # The next cluster may not use tokens.
             ray_private.set_auth_mode(auth_mode)
 
 
-def _lives(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     return stat_fields(pid)[:1] not in ([], [b"Z"])

@@ -1,14 +1,7 @@
-"""The `raylaunch` command. Only the commands that use a cluster import Ray.
+"""Parses the `raylaunch` command line, and calls the chosen subcommand.
 
-raylaunch run [options] PROGRAM [arguments ...]    run a program as `torchrun` does, on a Ray cluster
-raylaunch status [RUN]      show all runs, or one in detail
-raylaunch stop [RUN]        stop a run
-raylaunch logs [RUN]        show the output of ranks
-raylaunch stacks [RUN]      show the current stacks of a run's ranks
-raylaunch report [RUN]      write a page about a run: its timeline, failures and costs
-raylaunch replay [RUN]      show the events of a run, and check that this version makes the same decisions
-raylaunch doctor            check whether the cluster is ready for runs
-raylaunch --version
+Each subcommand has a function `_add_NAME`, which declares its arguments, and a handler `_NAME`, which returns the exit
+code. The handlers import their modules lazily, because importing Ray is slow and isn't always necessary.
 """
 
 from __future__ import annotations
@@ -37,9 +30,9 @@ _JOURNAL_ARGUMENT: dict[str, Any] = {
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a command line. Returns the exit code."""
+    """Run a command line, and return its exit code."""
     arguments = sys.argv[1:] if arguments is None else arguments
-    if arguments and arguments[0] == "run":  # has its own parser, because the program has options too
+    if arguments and arguments[0] == "run":  # `run` has its own parser, because the script has options too.
         from raylaunch.torchrun.run_command import main as run
 
         return run(arguments[1:])
@@ -47,7 +40,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--version", action="version", version=f"raylaunch {raylaunch.__version__}")
     commands = parser.add_subparsers(title="commands", required=True, metavar="COMMAND", dest="command")
     commands.add_parser("run", help="run a program as the ranks of one process group: torchrun's options, on Ray")
-    for add in (
+    for add_subcommand in (
         _add_status,
         _add_stop,
         _add_logs,
@@ -56,17 +49,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _add_replay,
         _add_doctor,
     ):
-        add(commands)
+        add_subcommand(commands)
     args = parser.parse_args(arguments)
     try:
         code: int = args.handler(args)
         sys.stdout.flush()
-    except BrokenPipeError:  # as with `raylaunch replay JOURNAL | head`
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise the flush at exit fails too
+    except BrokenPipeError:  # This happens with `raylaunch replay JOURNAL | head`, for example.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Otherwise the flush at exit fails too.
         code = 1
-    except KeyboardInterrupt:  # ends `raylaunch logs -f`
+    except KeyboardInterrupt:  # Ctrl-C is the normal way to quit `raylaunch logs -f`.
         code = 130
-    except (OSError, ValueError) as error:  # a `ConfigError` is a ValueError
+    except (OSError, ValueError) as error:  # This includes `ConfigError`.
         _print_stderr(f"raylaunch {args.command}: {error}")
         code = 2
     return code
@@ -77,7 +70,7 @@ def _add_status(commands: Any) -> None:
         "status",
         help="show all runs, or one in detail",
         description="Prints one line for each run, or everything about one run. Works on every node of the cluster, "
-        "also after the end of a run. Without RAY_ADDRESS it shows all clusters on this machine, also those that have "
+        "even after a run has ended. Without RAY_ADDRESS it shows all clusters on this machine, even those that have "
         "ended. Exit code: 0, or 2 if there is no such run.",
     )
     status.add_argument("run", metavar="RUN", nargs="?", help="the run's id")
@@ -86,18 +79,18 @@ def _add_status(commands: Any) -> None:
 
 
 def _status(args: argparse.Namespace) -> int:
-    from raylaunch.cli.runs import Runs
-    from raylaunch.cli.status import details, table
+    from raylaunch.cli.runs import RunFinder
+    from raylaunch.cli.status import format_details, format_table
 
-    with Runs() as search:
-        one = search.find(args.run, ended=True).status if args.run else None
-        runs = [run.status for run in search.known()] if one is None else []
-    for problem in search.unanswered:
+    with RunFinder() as finder:
+        status = finder.find(args.run, ended=True).status if args.run else None
+        runs = [run.status for run in finder.known()] if status is None else []
+    for problem in finder.cluster_errors:
         _print_stderr(f"raylaunch status: {problem}")
     if args.json:
-        _print(journal.encode(runs if one is None else one))
+        _print(journal.encode(runs if status is None else status))
     else:
-        _print(table(runs, time.time()) if one is None else details(one, time.time()))
+        _print(format_table(runs, time.time()) if status is None else format_details(status, time.time()))
     return 0
 
 
@@ -108,8 +101,8 @@ def _add_stop(commands: Any) -> None:
         description="Stops a run as Ctrl-C in its driver does, and waits for its end. Its ranks can save a checkpoint. "
         "Works on every node of the cluster. Exit code: 0, or 2 if there is no such run.",
     )
-    stop.add_argument("run", metavar="RUN", nargs="?", help="the run's id; it isn't needed if yours is the only run")
-    stop.add_argument("--now", action="store_true", help="end it at once, without a checkpoint")
+    stop.add_argument("run", metavar="RUN", nargs="?", help="the run's id; optional if yours is the only run")
+    stop.add_argument("--now", action="store_true", help="stop the run immediately, without a checkpoint")
     stop.add_argument("--json", action="store_true", help="print one JSON object")
     stop.set_defaults(handler=_stop)
 
@@ -117,9 +110,9 @@ def _add_stop(commands: Any) -> None:
 def _stop(args: argparse.Namespace) -> int:
     from raylaunch.cli.runs import stop
 
-    ended = stop(args.run, at_once=args.now, log=_print_stderr if args.json else _print)
-    state = ended.state.value
-    _print(json.dumps({"run": ended.run, "state": state}) if args.json else f"run {ended.run}: {state}")
+    status = stop(args.run, at_once=args.now, log=_print_stderr if args.json else _print)
+    state = status.state.value
+    _print(json.dumps({"run": status.run, "state": state}) if args.json else f"run {status.run}: {state}")
     return 0
 
 
@@ -128,7 +121,7 @@ def _add_logs(commands: Any) -> None:
         "logs",
         help="show the output of ranks",
         description="Prints the output of a run's ranks: by default of the rank that has failed, otherwise of rank 0. "
-        "Works on every node of the cluster, also after the end of a run. Exit code: 0, or 2 if there is no such "
+        "Works on every node of the cluster, even after a run has ended. Exit code: 0, or 2 if there is no such "
         "output.",
     )
     logs.add_argument(
@@ -137,7 +130,7 @@ def _add_logs(commands: Any) -> None:
     logs.add_argument("--rank", metavar="RANKS", help="ranks and ranges of ranks, such as 3,8-15")
     logs.add_argument("--generation", metavar="N", type=int, help="the generation's number; default: the newest")
     logs.add_argument(
-        "--tail", metavar="N", type=int, help="number of last lines; default: 100, or 10 for each of several ranks"
+        "--tail", metavar="N", type=int, help="show the last N lines; default: 100, or 10 for each of several ranks"
     )
     logs.add_argument("--grep", metavar="REGEX", default="", help="only show lines that match this regular expression")
     logs.add_argument("-f", "--follow", action="store_true", help="show new output until the run ends")
@@ -154,7 +147,7 @@ def _logs(args: argparse.Namespace) -> int:
         sys.stdout.buffer.flush()
 
     ranks = None if args.rank is None else parse_ranks(args.rank)
-    selection = LogSelection(ranks, args.generation, args.tail, args.grep)
+    selection = LogSelection(ranks=ranks, generation=args.generation, lines=args.tail, pattern=args.grep)
     merger = Merger(write)
     try:
         show = json_writer(write) if args.json else merger.show
@@ -169,9 +162,9 @@ def _add_stacks(commands: Any) -> None:
         "stacks",
         help="show the current stacks of a run's ranks",
         description="Prints the Python stacks of a run's ranks. Ranks with the same stack are shown together. Works on "
-        "every node of the cluster, also while the ranks hang. Exit code: 0, or 2 without a run.",
+        "every node of the cluster, even during a hang. Exit code: 0, or 2 if there is no such run.",
     )
-    stacks.add_argument("run", metavar="RUN", nargs="?", help="the run's id; it isn't needed if there is only one run")
+    stacks.add_argument("run", metavar="RUN", nargs="?", help="the run's id; optional if there is only one run")
     stacks.add_argument("--json", action="store_true", help="print one JSON object")
     stacks.set_defaults(handler=_stacks)
 
@@ -188,10 +181,10 @@ def _add_report(commands: Any) -> None:
         "report",
         help="write an HTML page about a run: its timeline, failures and costs",
         description="Writes one HTML page about a run from its journal: timeline, failures, costs, nodes and settings. "
-        "It works while the run is active, and after its driver was killed. Exit code: 0, or 2 without a run.",
+        "Works while the run is active, or after its driver was killed. Exit code: 0, or 2 if there is no such run.",
     )
     report.add_argument("run", **_JOURNAL_ARGUMENT)
-    report.add_argument("-o", "--output", metavar="FILE", help="the page; RUN.html by default")
+    report.add_argument("-o", "--output", metavar="FILE", help="the file to write; default: RUN.html")
     report.add_argument("--json", action="store_true", help="print one JSON object")
     report.set_defaults(handler=_report)
 
@@ -203,7 +196,7 @@ def _report(args: argparse.Namespace) -> int:
 
     with journal_of(args.run) as path:
         history = History(path)
-        output = args.output or _default_page(history.header.run)
+        output = args.output or _default_report_name(history.header.run)
         if os.path.exists(output) and os.path.samefile(output, path):
             raise ConfigError(f"{output} is the run's journal. Choose another file with --output")
         text = page(history, ask_cluster=True)
@@ -216,12 +209,12 @@ def _report(args: argparse.Namespace) -> int:
     return 0
 
 
-def _default_page(run: object) -> str:
-    """Return the page's name in the working directory. The journal names the run, and may come from anyone."""
+def _default_report_name(run: object) -> str:
+    """Return the report's default file name. The run id is validated, because the journal may be untrusted."""
     if not isinstance(run, str) or not RUN_ID.fullmatch(run):
         raise ConfigError(f"the journal has the invalid run id {run!r}. Choose the page's file with --output")
     name = f"{run}.html"
-    with contextlib.suppress(OSError):  # writing the page reports the problem
+    with contextlib.suppress(OSError):  # Any such error is reported when the file is written.
         existing = shared_folders.read_bytes(name)
         if existing and b'<meta name="generator" content="raylaunch">' not in existing:
             raise ConfigError(f"{name} exists, and is not a report. Choose the page's file with --output")
@@ -261,12 +254,13 @@ def _add_doctor(commands: Any) -> None:
 def _doctor(args: argparse.Namespace) -> int:
     from raylaunch.cli.doctor import TOTAL_TIMEOUT, run_checks, time_limit
 
-    ok = True
+    has_failed = False
     with time_limit(TOTAL_TIMEOUT):
         for check in run_checks():
             _print(journal.encode(check) if args.json else str(check))
-            ok = ok and check.ok is not False
-    return 0 if ok else 1
+            if check.ok is False:
+                has_failed = True
+    return 1 if has_failed else 0
 
 
 def _print_stderr(text: str) -> None:

@@ -1,4 +1,8 @@
-"""`raylaunch doctor`: checks whether a cluster is ready for runs, and says what to do if it isn't."""
+"""Implements `raylaunch doctor`, which checks whether a cluster is ready for runs, and suggests remedies.
+
+A `NodeProbe` actor on each node reports the node's versions, GPUs and limits, and tests TCP connections to other nodes.
+Finally, small test runs perform an all-reduce with gloo and, if the cluster has free GPUs, with NCCL.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +34,7 @@ from raylaunch.errors import ConfigError, PlacementTimeout, RunFailedError, shor
 from raylaunch.options import Timeouts
 from raylaunch.plugins.status import driver_files as status_files
 from raylaunch.plugins.status.driver import forget
+from raylaunch.text import plural
 from raylaunch.version import versions
 
 #: Timeout for all checks together, in seconds. On a healthy cluster they take about 15.
@@ -41,12 +46,14 @@ NO_ANSWER = f"no answer within {NODE_TIMEOUT:g} s"
 PEERS = 8
 #: The timeouts of a test run.
 TIMEOUTS = Timeouts(placement=15, start=90, process_group=30, hang=30, stop=1)
-#: What a rank of a test run reserves. No CPU, because other runs may have all of them, but Ray refuses empty bundles.
+#: A test rank reserves no CPU, because all CPUs may be in use. It reserves memory, because Ray refuses empty bundles.
 RESOURCES = {"CPU": 0, "memory": 1 << 20}
-#: The free memory, free disk and open files that a node should have: chosen values. Docker's /dev/shm has 64 MB.
-SHM_BYTES, DISK_BYTES, OPEN_FILES = 1 << 30, 5 << 30, 4096
+#: The minimum requirements for a node. These values were chosen, not measured. Docker's /dev/shm has 64 MB.
+MIN_SHM_BYTES = 1 << 30
+MIN_DISK_BYTES = 5 << 30
+MIN_OPEN_FILES = 4096
 #: The memory that a worker must be able to lock for RDMA: a chosen value. Linux's default is 8 MiB, or 64 KiB.
-LOCKED_BYTES = 1 << 30
+MIN_LOCKED_BYTES = 1 << 30
 #: The maximum number of nodes that one line names.
 MAX_NAMED_NODES = 3
 
@@ -56,10 +63,11 @@ class Check:
     """The result of a check. `raylaunch doctor --json` prints its fields."""
 
     name: str
-    #: None: the check was skipped.
+    #: Whether the check passed, or None if it was skipped.
     ok: bool | None
+    #: A description of the check's findings.
     found: str
-    #: What to do; "": nothing.
+    #: Advice for the user. It is empty if there is no advice.
     remedy: str = ""
 
     def __str__(self) -> str:
@@ -92,30 +100,34 @@ def run_checks() -> Iterator[Check]:
     if not clusters:
         remedy = "start one with `ray start --head`, or run this command on a node of your cluster"
         remedy = with_other_users_clusters(f"{remedy}. `raylaunch run --standalone` needs none")
-        yield Check("cluster", False, NO_CLUSTER, remedy)
+        yield Check("cluster", ok=False, found=NO_CLUSTER, remedy=remedy)
         return
-    lasting = [one for one in clusters if not one.session]  # the others end with their runs
+    permanent_clusters = [cluster for cluster in clusters if not cluster.session]
+    # Avoid a standalone cluster if possible, because it shuts down when its run ends.
+    if permanent_clusters and not named_address():
+        clusters = permanent_clusters
     try:
-        with connected((clusters if named_address() else lasting or clusters)[0].address):
+        with connected(clusters[0].address):
             yield from _run_checks()
     except NoAnswerError as error:
         remedy = "run this command on one of its nodes, start its head with `ray start --head`, or correct RAY_ADDRESS"
-        yield Check("cluster", False, str(error), remedy)
-    except ConfigError as error:  # it contains its remedy
-        yield Check("cluster", False, str(error))
+        yield Check("cluster", ok=False, found=str(error), remedy=remedy)
+    except ConfigError as error:  # The message already contains a remedy.
+        yield Check("cluster", ok=False, found=str(error))
 
 
 def _run_checks() -> Iterator[Check]:
     nodes = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]}
     probes: dict[str, Any] = {}
     for node in nodes:
-        where = NodeAffinitySchedulingStrategy(node, soft=False)
+        affinity = NodeAffinitySchedulingStrategy(node, soft=False)
         probe: Any = ray.remote(NodeProbe)
-        probes[node] = probe.options(num_cpus=0, scheduling_strategy=where).remote()
-    counts = {node: int(about["Resources"].get("GPU", 0)) for node, about in nodes.items()}
-    facts, errors = _gather({node: probe.facts.remote(counts[node]) for node, probe in probes.items()})
-    names = {node: f"{short_id(node)} ({about['NodeManagerAddress']})" for node, about in nodes.items()}
-    yield _cluster(names, errors)
+        probes[node] = probe.options(num_cpus=0, scheduling_strategy=affinity).remote()
+    gpu_counts = {node: int(entry["Resources"].get("GPU", 0)) for node, entry in nodes.items()}
+    facts, errors = _gather({node: probe.facts.remote(gpu_counts[node]) for node, probe in probes.items()})
+    names = {node: f"{short_id(node)} ({entry['NodeManagerAddress']})" for node, entry in nodes.items()}
+    yield _check_cluster(names, errors)
+
     token = ray_private.token_required()
     yield Check(
         "authentication",
@@ -127,20 +139,23 @@ def _run_checks() -> Iterator[Check]:
     if not facts:
         return
     yield from compare(list(facts.values()), versions())
-    yield _connections({node: probes[node] for node in facts}, names)
+    yield _check_connections({node: probes[node] for node in facts}, names)
     probes = {node: probes[node] for node in facts}
+
+    # Test gloo with a rank on each node that has CPUs.
     places = [node for node in facts if nodes[node]["Resources"].get("CPU")] or list(facts)
     strategy = "STRICT_SPREAD" if len(places) > 1 else "PACK"
-    yield _all_reduce("gloo", max(2, len(places)), strategy, probes, nodes.keys() - places)
-    gpus = sum(counts[node] for node in facts)
+    yield _check_all_reduce("gloo", max(2, len(places)), strategy, probes, nodes.keys() - places)
+
+    gpus = sum(gpu_counts[node] for node in facts)
     if gpus:
         used = gpus - sum(int(free.get("GPU", 0)) for free in ray_private.free_resources().values())
-        if any(one.cuda_error or missing_gpus(one) for one in facts.values()):
-            yield Check("NCCL", None, "torch can't use all GPUs")
+        if any(info.cuda_error or missing_gpus(info) for info in facts.values()):
+            yield Check("NCCL", ok=None, found="torch can't use all GPUs")
         elif used > 0:
-            yield Check("NCCL", None, f"{used} of {gpus} GPUs are in use", "try again when they are free")
+            yield Check("NCCL", ok=None, found=f"{used}/{gpus} GPUs are in use", remedy="try again when they are free")
         else:
-            yield _all_reduce("nccl", gpus, "PACK", probes, errors)
+            yield _check_all_reduce("nccl", gpus, "PACK", probes, errors)
 
 
 def _gather(calls: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
@@ -157,30 +172,42 @@ def _gather(calls: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
     return answers, errors
 
 
-def _cluster(names: Mapping[str, str], errors: Mapping[str, str]) -> Check:
+def _check_cluster(names: Mapping[str, str], errors: Mapping[str, str]) -> Check:
     if not errors:
-        return Check("cluster", True, f"{_count(names, 'node')} at {ray.get_runtime_context().gcs_address}")
+        return Check(
+            "cluster", ok=True, found=f"{plural(len(names), 'node')} at {ray.get_runtime_context().gcs_address}"
+        )
     remedy = "restart Ray there, with the same Python packages as here; look at its log raylet.out"
     if NO_ANSWER in errors.values():
         remedy = f"open all ports between the nodes, or {remedy}"
-    return Check("cluster", False, _group_by_problem({names[node]: error for node, error in errors.items()}), remedy)
+    return Check(
+        "cluster",
+        ok=False,
+        found=_group_by_problem({names[node]: error for node, error in errors.items()}),
+        remedy=remedy,
+    )
 
 
-def compare(facts: Sequence[NodeInfo], here: Mapping[str, str]) -> Iterator[Check]:
-    """Check what the probes have found on each node. `here`: the versions of this process."""
+def compare(facts: Sequence[NodeInfo], local_versions: Mapping[str, str]) -> Iterator[Check]:
+    """Check each node's versions, GPUs and limits. `local_versions` are the package versions of this process."""
 
     def check(name: str, problem: Callable[[NodeInfo], str], found: str, remedy: str) -> Check:
-        bad = {f"{short_id(one.node)} ({one.host})": text for one in facts if (text := problem(one))}
-        return Check(name, False, _group_by_problem(bad), remedy) if bad else Check(name, True, found)
+        """Apply `problem` to each node. It returns a description of the problem, or "" if the node is healthy."""
+        problems = {f"{short_id(info.node)} ({info.host})": text for info in facts if (text := problem(info))}
+        return (
+            Check(name, ok=False, found=_group_by_problem(problems), remedy=remedy)
+            if problems
+            else Check(name, ok=True, found=found)
+        )
 
-    same = ", ".join([f"{name} {version}" for name, version in here.items()])
+    version_list = ", ".join([f"{name} {version}" for name, version in local_versions.items()])
     yield check(
         "versions",
-        lambda one: version_mismatch(here, one.versions),
-        f"{same} everywhere",
+        lambda info: version_mismatch(local_versions, info.versions),
+        f"{version_list} everywhere",
         "install the same versions on all nodes",
     )
-    total = sum(one.ray_gpus for one in facts)
+    total = sum(info.ray_gpus for info in facts)
     yield check(
         "GPUs",
         missing_gpus,
@@ -190,77 +217,91 @@ def compare(facts: Sequence[NodeInfo], here: Mapping[str, str]) -> Iterator[Chec
     if total:
         yield check(
             "CUDA",
-            lambda one: cuda_driver.describe(one.cuda_error) if one.cuda_error else "",
+            lambda info: cuda_driver.describe(info.cuda_error) if info.cuda_error else "",
             "cuInit reports no error",
-            "; ".join(dict.fromkeys(cuda_driver.remedy(one.cuda_error) for one in facts if one.cuda_error)),
+            "; ".join(dict.fromkeys(cuda_driver.remedy(info.cuda_error) for info in facts if info.cuda_error)),
         )
     yield check(
         "/dev/shm",  # noqa: S108 - its name
-        lambda one: f"{_gigabytes(one.free_shm)} free" if one.free_shm < SHM_BYTES else "",
-        f"at least {_gigabytes(min(one.free_shm for one in facts))} free",
+        lambda info: f"{_gigabytes(info.free_shm)} free" if info.free_shm < MIN_SHM_BYTES else "",
+        f"at least {_gigabytes(min(info.free_shm for info in facts))} free",
         "start the container with a larger --shm-size; in Kubernetes mount an emptyDir with medium: Memory",
     )
     yield check(
         "open files",
-        lambda one: f"at most {one.open_files}" if one.open_files < OPEN_FILES else "",
-        f"at least {min(one.open_files for one in facts)} per process",
+        lambda info: f"at most {info.open_files}" if info.open_files < MIN_OPEN_FILES else "",
+        f"at least {min(info.open_files for info in facts)} per process",
         "run `ulimit -n $(ulimit -Hn)` before `ray start`; if that is too few, raise nofile in"
         " /etc/security/limits.conf and log in again, or start the container with --ulimit nofile=65536",
     )
     yield check(
         "locked memory",
         _low_lock_limit,
-        "enough for RDMA" if any(one.locked_memory is not None for one in facts) else "no node has an RDMA device",
+        "enough for RDMA" if any(info.locked_memory is not None for info in facts) else "no node has an RDMA device",
         "set memlock to unlimited in /etc/security/limits.conf, log in again and restart Ray; in a container use"
         " --ulimit memlock=-1 or the capability IPC_LOCK",
     )
     yield check(
         "log disk",
-        lambda one: f"{_gigabytes(one.free_disk)} free for {one.log_root}" if one.free_disk < DISK_BYTES else "",
-        f"at least {_gigabytes(min(one.free_disk for one in facts))} free",
+        lambda info: (
+            f"{_gigabytes(info.free_disk)} free for {info.log_root}" if info.free_disk < MIN_DISK_BYTES else ""
+        ),
+        f"at least {_gigabytes(min(info.free_disk for info in facts))} free",
         "free some space, or give `ray start` a --temp-dir on another disk; or give each run a log_dir or --log-dir",
     )
 
 
-def _low_lock_limit(one: NodeInfo) -> str:
+def _low_lock_limit(info: NodeInfo) -> str:
     """Return the node's `ulimit -l` if it is too low for NCCL, which then fails in ibv_reg_mr, or ""."""
-    if one.locked_memory is None or one.locked_memory >= LOCKED_BYTES:
+    if info.locked_memory is None or info.locked_memory >= MIN_LOCKED_BYTES:
         return ""
-    return f"at most {one.locked_memory // 1024:.0f} KiB"
+    return f"at most {info.locked_memory // 1024:.0f} KiB"
 
 
-def missing_gpus(one: NodeInfo) -> str:
-    """Return why torch can't use all GPUs that Ray counts on a node, or ""."""
-    seen = one.torch_gpus
-    short = seen if isinstance(seen, str) else f"torch sees {seen}" if seen < one.ray_gpus else ""
-    return f"{short}, Ray counts {one.ray_gpus}" if short else ""
+def missing_gpus(info: NodeInfo) -> str:
+    """Return why torch can't use all GPUs that Ray gpu_counts on a node, or ""."""
+    if isinstance(info.torch_gpus, str):
+        return f"{info.torch_gpus}, Ray gpu_counts {info.ray_gpus}"
+    if info.torch_gpus < info.ray_gpus:
+        return f"torch sees {info.torch_gpus}, Ray gpu_counts {info.ray_gpus}"
+    return ""
 
 
-def _connections(probes: Mapping[str, Any], names: Mapping[str, str]) -> Check:
+def _check_connections(probes: Mapping[str, Any], names: Mapping[str, str]) -> Check:
     """Check TCP connections from each node to `PEERS` others."""
     endpoints, errors = _gather({node: probe.listen.remote() for node, probe in probes.items()})
     nodes = list(endpoints)
-    peers = {
-        node: {names[peer]: endpoints[peer] for peer in [*nodes[number + 1 :], *nodes[:number]][:PEERS]}
-        for number, node in enumerate(nodes)
-    }
-    answers, more = _gather({node: probes[node].unreachable.remote(peers[node]) for node in nodes})
-    bad = {
+    # The nodes form a ring, in which each node connects to its successors.
+    peers = {}
+    for index, node in enumerate(nodes):
+        successors = nodes[index + 1 :] + nodes[:index]
+        peers[node] = {names[peer]: endpoints[peer] for peer in successors[:PEERS]}
+
+    answers, connect_errors = _gather({node: probes[node].unreachable.remote(peers[node]) for node in nodes})
+    problems = {
         f"from {names[node]}": f"no connection to {', '.join(found[:MAX_NAMED_NODES])}"
         for node, found in answers.items()
         if found
     }
-    bad.update({names[node]: error for node, error in (errors | more).items()})
-    if bad:
-        return Check("TCP", False, _group_by_problem(bad), "open all ports between the nodes: runs use free ones")
-    if len(nodes) == 1 < len(names):
-        return Check("TCP", None, "only one node answers")
-    return Check("TCP", True, "every node reaches the others" if len(nodes) > 1 else "there is only one node")
+    problems.update({names[node]: error for node, error in (errors | connect_errors).items()})
+    if problems:
+        return Check(
+            "TCP",
+            ok=False,
+            found=_group_by_problem(problems),
+            remedy="open all ports between the nodes: runs use arbitrary free ports",
+        )
+    if len(nodes) == 1 and len(names) > 1:
+        return Check("TCP", ok=None, found="only one node answers")
+    return Check("TCP", ok=True, found="every node reaches the others" if len(nodes) > 1 else "there is only one node")
 
 
-def _all_reduce(backend: str, ranks: int, strategy: str, probes: Mapping[str, Any], excluded: Iterable[str]) -> Check:
+def _check_all_reduce(
+    backend: str, ranks: int, strategy: str, probes: Mapping[str, Any], excluded: Iterable[str]
+) -> Check:
     """Check an all-reduce in a separate run, and remove the run's status and logs."""
-    run_id, name = f"doctor-{uuid.uuid4().hex[:8]}", {"gloo": "gloo", "nccl": "NCCL"}[backend]
+    run_id = f"doctor-{uuid.uuid4().hex[:8]}"
+    name = {"gloo": "gloo", "nccl": "NCCL"}[backend]
     began = time.monotonic()
     try:
         values = run(
@@ -280,11 +321,14 @@ def _all_reduce(backend: str, ranks: int, strategy: str, probes: Mapping[str, An
         wrong = any(value != ranks for value in values)
         return Check(name, not wrong, f"{found}; its sum is wrong" if wrong else found)
     except PlacementTimeout as error:
-        return Check(name, None, error.message.splitlines()[0], "try again when the cluster has room")
+        return Check(
+            name, ok=None, found=error.message.splitlines()[0], remedy="try again when the cluster has free capacity"
+        )
     except (RunFailedError, ConfigError) as error:
         remedy = f"if no check above has failed, set {backend.upper()}_SOCKET_IFNAME to the network interface's name"
-        remedy += "; NCCL_DEBUG=INFO shows more" if backend == "nccl" else ""
-        return Check(name, False, str(error).splitlines()[0], remedy)
+        if backend == "nccl":
+            remedy += "; NCCL_DEBUG=INFO shows more"
+        return Check(name, ok=False, found=str(error).splitlines()[0], remedy=remedy)
     finally:
         forget(run_id)
         status_files.remove(session_folder(), run_id)
@@ -306,14 +350,10 @@ def _group_by_problem(problems: Mapping[str, str]) -> str:
     for place, problem in problems.items():
         places[problem].append(place)
     texts = []
-    for problem, where in places.items():
-        more = f" and {len(where) - MAX_NAMED_NODES} more" if len(where) > MAX_NAMED_NODES else ""
-        texts.append(f"{', '.join(where[:MAX_NAMED_NODES])}{more}: {problem}")
+    for problem, node_names in places.items():
+        more = f" and {len(node_names) - MAX_NAMED_NODES} more" if len(node_names) > MAX_NAMED_NODES else ""
+        texts.append(f"{', '.join(node_names[:MAX_NAMED_NODES])}{more}: {problem}")
     return "; ".join(texts)
-
-
-def _count(things: Mapping[str, Any], what: str) -> str:
-    return f"{len(things)} {what}{'s'[: len(things) != 1]}"
 
 
 def _gigabytes(size: int) -> str:

@@ -1,7 +1,7 @@
-"""The history of a run, built from its journal.
+"""Reconstructs the history of a run from its journal, for the HTML report.
 
-The events are replayed with the coordinator, so the history shows its state and decisions at each moment. Times are in
-seconds since the epoch.
+The coordinator is deterministic. So this module feeds the journal's events to a new coordinator, and observes its state
+after each event. All points in time are in seconds since the epoch.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from raylaunch.core.coordinator.generation import Shortage
 from raylaunch.core.coordinator.machine import Coordinator, Decision
 from raylaunch.core.coordinator.root_cause import Incident
 from raylaunch.core.coordinator.state import Phase
-from raylaunch.core.protocol import events as e
 from raylaunch.core.protocol.commands import Finish, Promote
 from raylaunch.core.protocol.costs import Costs, Recovery, Saved
+from raylaunch.core.protocol.events import Event, FirstStep, RunRequested, StepReached, WorkerStarted
 from raylaunch.core.system import shared_folders
 from raylaunch.errors import Failure, InternalError
 from raylaunch.options import RunSpec
@@ -31,7 +31,7 @@ CURVE_POINTS = 2000
 class Stage(str, enum.Enum):
     """What a run is doing, as reports show it."""
 
-    WAITING = "waiting for room"
+    WAITING = "waiting for resources"
     STARTING = "starting workers"
     FORMING = "forming the group"
     SETUP = "the program's set-up"
@@ -56,30 +56,30 @@ class GenerationRecord:
     number: int
     began: float
     ended: float
-    #: When all of its ranks had joined; 0: never.
+    #: When all ranks had joined, or 0 if the generation never formed.
     formed: float = 0.0
-    #: When its set-up was over; `formed` if the run's steps can't be seen, and 0 if it never formed.
-    trains: float = 0.0
+    #: When the program's set-up finished. This equals `formed` if the run's steps aren't visible.
+    training_began: float = 0.0
     #: The time in each stage, in seconds.
     spent: dict[Stage, float] = field(default_factory=lambda: dict.fromkeys(Stage, 0.0))
     world_size: int = 0
-    #: The last step that it has reported; -1: none.
+    #: The last step that the generation reported, or -1 if it reported no step.
     step: int = -1
-    #: The planned change that ended it; "": it ended with a failure or with the run.
+    #: The planned change that ended the generation. It is empty if the generation ended for another reason.
     planned: str = ""
 
 
 @dataclass
 class FailureRecord:
-    """Failures that belong together, and what they cost."""
+    """An incident, with its root cause and its recoveries."""
 
     at: float
-    #: The generation that they ended; 0: none had been formed.
+    #: The generation that failed, or 0 if no generation had formed yet.
     generation: int
     cause: Failure
     #: A sentence about the cause.
     text: str
-    #: Usually one; none if the run didn't restart.
+    #: An incident usually has a single recovery. It has no recovery if the run didn't restart.
     recoveries: Sequence[Recovery] = ()
 
 
@@ -89,7 +89,7 @@ class Exclusion:
 
     node: str
     began: float
-    why: str
+    reason: str
     ended: float | None = None
 
 
@@ -111,17 +111,17 @@ class RunRecord:
     began: float
     ended: float
     costs: Costs = field(default_factory=Costs)
-    #: None: the journal has no end of the run.
+    #: The command that finished the run, or None if the journal stops before that.
     finish: Finish | None = None
-    #: The highest step, and the total number that the program has reported; -1 and 0: not known.
+    #: The highest step, or -1 if it is unknown. `total_steps` is 0 if it is unknown.
     step: int = -1
     total_steps: int = 0
-    #: None: the program has no `State`.
+    #: The latest snapshot and checkpoint, or None if the program uses no `State`.
     saved: Saved | None = None
 
 
 class History:
-    """The history of the run or launcher in a journal. Raises OSError, ValueError."""
+    """The history of the runs in a journal. The constructor raises OSError or ValueError for an unreadable journal."""
 
     def __init__(self, path: str) -> None:
         header = journal.read_header(path)
@@ -133,27 +133,31 @@ class History:
         self.generations: list[GenerationRecord] = []
         self.failures: list[FailureRecord] = []
         self.exclusions: list[Exclusion] = []
-        #: The steps that were reported, with their times. Not all of them.
+        #: A sample of the reported steps, as pairs of a time and a step.
         self.curve: list[tuple[float, int]] = []
         #: The metrics from `Context.report`, and why they are missing if their file can't be read.
         self.metrics = Summary()
         self.metrics_error = ""
         self._read_metrics()
-        self.began = self.ended = 0.0
+        self.began = 0.0
+        self.ended = 0.0
         self._epoch = header.time - header.clock
         self._coordinator = Coordinator()
         self._hosts: dict[str, str] = {}
         self._stage: Stage | None = None
-        self._open: dict[int, Incident] = {}
+        self._open_incidents: dict[int, Incident] = {}
         self._excluded: set[str] = set()
         #: The recoveries by the generation that failed.
         self._recoveries: dict[int, list[Recovery]] = {}
+
         for entry in journal.read(path):
             if entry.event is not None:
                 self._replay(entry.event)
         if not self.runs:
             raise ValueError(f"{path}: no run was requested")
-        for incident in self._open.values():
+
+        # The journal may stop in the middle of an incident or a run.
+        for incident in self._open_incidents.values():
             self._add_failure(incident)
         if self.runs[-1].finish is None:
             self._end_run()
@@ -163,9 +167,9 @@ class History:
 
     @property
     def nodes(self) -> list[NodeRecord]:
-        """All nodes that the run has used, in this order."""
+        """All nodes that the run has used, in the order of their first use."""
         nodes = self._coordinator.cluster.nodes.values()
-        return [NodeRecord(one.id, self._hosts.get(one.id, ""), one.lost, one.draining) for one in nodes]
+        return [NodeRecord(record.id, self._hosts.get(record.id, ""), record.lost, record.draining) for record in nodes]
 
     @property
     def spent(self) -> dict[Stage, float]:
@@ -186,33 +190,38 @@ class History:
         except (OSError, ValueError) as error:
             self.metrics_error = f"{summary_path(self.path)} can't be read: {error}"
 
-    def _replay(self, event: e.Event) -> None:
+    def _replay(self, event: Event) -> None:
+        """Pass an event to the coordinator, and record the resulting changes."""
         state = self._coordinator
-        leaving = state.generation.exit_request
+        exit_request = state.generation.exit_request
         try:
             decision = state.handle(event)
-        except InternalError:  # the driver has reported it, and the run has gone on
+        except InternalError:  # The original run also continued after this error.
             return
+
+        # The time since the previous event belongs to the previous stage.
         now = event.at + self._epoch
         self.began = self.began or now
         if self._stage is not None:
             self.generations[-1].spent[self._stage] += now - self.ended
             self.generations[-1].ended = now
         self.ended = now
-        if isinstance(event, e.RunRequested):
+
+        if isinstance(event, RunRequested):
             began = now - event.ray_start_seconds
             self.began = min(self.began, began)
             self.runs.append(RunRecord(event.spec, began, now))
-        elif isinstance(event, e.WorkerStarted):
+        elif isinstance(event, WorkerStarted):
             self._hosts[event.node] = event.host
-        elif isinstance(event, e.StepReached):
+        elif isinstance(event, StepReached):
             self._add_steps(event)
-        self._update_generation(decision, "" if leaving is None else leaving.reason)
-        if isinstance(event, e.RunRequested) and self._stage is not None:  # Ray's start is part of the workers' start.
+        self._update_generation(decision, "" if exit_request is None else exit_request.reason)
+        if isinstance(event, RunRequested) and self._stage is not None:  # Ray's start is part of the workers' start.
             self.generations[-1].began -= event.ray_start_seconds
             self.generations[-1].spent[Stage.STARTING] += event.ray_start_seconds
-        if isinstance(event, e.FirstStep):
+        if isinstance(event, FirstStep):
             self._add_first_step(event)
+
         if self.runs and self.runs[-1].finish is None:
             self.runs[-1].ended = now
         for command in decision.commands:
@@ -222,19 +231,21 @@ class History:
         self._watch_failures()
         self._watch_exclusions()
 
-    def _update_generation(self, decision: Decision, leaving: str) -> None:
-        """Update the current generation after a decision, or begin the next one."""
+    def _update_generation(self, decision: Decision, exit_reason: str) -> None:
+        """Update the current generation after a decision, or begin the next generation."""
         state = self._coordinator
         self._stage = _STAGES.get(state.phase)
         if self._stage is None:
             return
         if state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.CAPACITY:
             self._stage = Stage.WAITING
-        number = state.generation.number + (state.phase in (Phase.RENDEZVOUS, Phase.PINGING))
+        number = state.generation.number
+        if state.phase in (Phase.RENDEZVOUS, Phase.PINGING):
+            number += 1  # These phases prepare the next generation.
         if not self.generations or self.generations[-1].number != number:
             failed = state.run.incidents.newest is not None and state.run.incidents.newest.generation == number - 1
-            if self.generations and leaving and not failed and decision.before is not Phase.HELD:
-                self.generations[-1].planned = leaving
+            if self.generations and exit_reason and not failed and decision.before is not Phase.HELD:
+                self.generations[-1].planned = exit_reason
             self.generations.append(GenerationRecord(number, self.ended, self.ended))
         generation = self.generations[-1]
         for command in decision.commands:
@@ -243,16 +254,17 @@ class History:
         if Phase.RUNNING in state.output.phases:
             generation.formed = self.ended
 
-    def _add_first_step(self, event: e.FirstStep) -> None:
-        generation = next((one for one in reversed(self.generations) if one.number == event.generation), None)
-        if generation is not None and not generation.trains:
-            generation.trains = self.ended - event.ago
-            if self.curve and self.curve[-1][0] < generation.trains:  # The curve stays flat during the restart.
+    def _add_first_step(self, event: FirstStep) -> None:
+        generation = next((record for record in reversed(self.generations) if record.number == event.generation), None)
+        if generation is not None and not generation.training_began:
+            generation.training_began = self.ended - event.ago
+            if self.curve and self.curve[-1][0] < generation.training_began:  # The curve stays flat during the restart.
                 _, last_step = self.curve[-1]
-                self.curve.append((generation.trains, last_step))
+                self.curve.append((generation.training_began, last_step))
 
-    def _add_steps(self, event: e.StepReached) -> None:
-        progress, generation = self._coordinator.run.progress, self.generations[-1]
+    def _add_steps(self, event: StepReached) -> None:
+        progress = self._coordinator.run.progress
+        generation = self.generations[-1]
         self.runs[-1].step = progress.steps.highest if progress.steps.known else -1
         self.runs[-1].total_steps = progress.total_steps
         self.runs[-1].saved = progress.steps.saved()
@@ -263,14 +275,16 @@ class History:
                 del self.curve[1::2]
 
     def _watch_failures(self) -> None:
+        """Record each incident as soon as its root cause is settled."""
         for incident in self._coordinator.run.incidents.open:
-            self._open[id(incident)] = incident
-        for key, incident in list(self._open.items()):
+            self._open_incidents[id(incident)] = incident
+        for key, incident in list(self._open_incidents.items()):
             if incident.settled:
-                self._add_failure(self._open.pop(key))
+                self._add_failure(self._open_incidents.pop(key))
 
     def _add_failure(self, incident: Incident) -> None:
-        at, (_, cause) = incident.failed_at + self._epoch, incident.cause()
+        at = incident.failed_at + self._epoch
+        _, cause = incident.cause()
         self.failures.append(FailureRecord(at, incident.generation, cause, incident.describe()))
 
     def _watch_exclusions(self) -> None:
@@ -278,22 +292,23 @@ class History:
         if cluster.unhealthy_nodes == self._excluded:
             return
         self._excluded = set(cluster.unhealthy_nodes)
-        active = {one.node: one for one in self.exclusions if one.ended is None}
+        active = {record.node: record for record in self.exclusions if record.ended is None}
         for node in cluster.unhealthy_nodes - active.keys():
             self.exclusions.append(Exclusion(node, self.ended, cluster.nodes[node].unhealthy_reason or ""))
         for node in active.keys() - cluster.unhealthy_nodes:
             active[node].ended = self.ended
 
     def _end_run(self) -> None:
-        """Take the costs from the coordinator, and tell each generation's set-up from its training."""
-        run, now = self._coordinator.run, self._coordinator.now
+        """Take the costs from the coordinator, and split each generation's time into set-up and training."""
+        run = self._coordinator.run
+        now = self._coordinator.now
         self.runs[-1].costs = run.costs(now)
-        for one in (*run.incidents.recoveries, *run.incidents.pending_recoveries(now)):
-            self._recoveries.setdefault(one.failed_generation, []).append(run.recovery(one, now))
+        for record in (*run.incidents.recoveries, *run.incidents.pending_recoveries(now)):
+            self._recoveries.setdefault(record.failed_generation, []).append(run.recovery(record, now))
         for generation in self.generations:
             if generation.number >= run.first_generation and generation.formed:
-                trains = generation.trains or (generation.ended if run.progress.makes_steps else 0.0)
-                generation.trains = min(max(trains, generation.formed), generation.ended)
-                setup = min(generation.trains - generation.formed, generation.spent[Stage.TRAINING])
+                training_began = generation.training_began or (generation.ended if run.progress.makes_steps else 0.0)
+                generation.training_began = min(max(training_began, generation.formed), generation.ended)
+                setup = min(generation.training_began - generation.formed, generation.spent[Stage.TRAINING])
                 generation.spent[Stage.SETUP] = setup
                 generation.spent[Stage.TRAINING] -= setup

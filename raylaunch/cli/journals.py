@@ -24,78 +24,82 @@ from raylaunch.core.system import shared_folders
 from raylaunch.errors import ConfigError, Ending, printable, short_id
 from raylaunch.plugins.reports.curves import summary_path
 from raylaunch.plugins.status.coordinator import RunStatus
+from raylaunch.text import plural
 
 #: Timeout for fetching a journal from the driver's node.
 NODE_TIMEOUT = 60.0
 
-#: Fields of events that are shown.
-_SHOWN = ("worker", "generation", "group", "node", "waiting", "silent", "step")
+#: The event fields that `raylaunch replay` prints.
+_PRINTED_FIELDS = ("worker", "generation", "group", "node", "waiting", "silent", "step")
 
 
 @contextlib.contextmanager
 def journal_of(run: str | None) -> Iterator[str]:
-    """Provide the path of a run's journal on this machine. Raises `ConfigError`.
+    """Yield a local path to a run's journal, or raise `ConfigError` if there is no such journal.
 
-    `run`: this path, a run's id, or its launcher's name; None: the only active run, or the one that ended last. A
-    run's status names its journal. A journal on another node is copied, with its metrics, for the duration of the
-    context. Without a status, only this user's journals among Ray's logs are found. A journal that is given by its path
-    may be anyone's.
+    `run` is a journal's path, a run's id or a launcher's name. None selects the only active run, or else the run that
+    ended last. A path is used as it is, whoever owns the file. Otherwise the run's status gives the path, and a journal
+    on another node is copied to a temporary directory along with its metrics. If there is no status, Ray's log
+    directories are searched for this user's journals.
     """
     if run is not None and os.path.isfile(run):
         yield run
         return
-    from raylaunch.cli.runs import Runs, WhichRunError  # a journal's path needs no Ray
+    from raylaunch.cli.runs import RunFinder, WhichRunError  # This imports Ray, which a path doesn't need.
 
-    status, data, unknown = None, None, ""
+    status = None
+    data = None
+    lookup_error = ""
     problem = ""
     metrics = None
     try:
-        with Runs() as runs:
-            found = runs.find(run, ended=True)
-            status = found.status
-            problem = _why_unreadable(status.journal, _driver_users(status))
-            if problem and not found.cluster.session:
-                runs.connect(found.cluster.address)
+        with RunFinder() as runs:
+            target = runs.find(run, ended=True)
+            status = target.status
+            problem = _access_problem(status.journal, _driver_users(status))
+            if problem and not target.cluster.session:
+                runs.connect(target.cluster.address)
                 data = _fetch(status, status.journal)
                 metrics = None if data is None else _fetch(status, summary_path(status.journal))
     except WhichRunError:
         raise
     except ConfigError as error:
-        unknown = f"; {error}"
+        lookup_error = f"; {error}"
     if data is not None:
-        with tempfile.TemporaryDirectory() as folder:
-            copy = Path(folder, "journal.jsonl")
+        with tempfile.TemporaryDirectory() as directory:
+            copy = Path(directory, "journal.jsonl")
             copy.write_bytes(data)
             if metrics is not None:
                 Path(summary_path(str(copy))).write_bytes(metrics)
             yield str(copy)
     elif status is not None:
         if problem:
-            where = f"{status.journal} on {status.driver_host}"
+            location = f"{status.journal} on {status.driver_host}"
             if os.path.lexists(status.journal):
-                raise ConfigError(f"run {status.run}: {problem}. If you trust the journal, give its path: {where}")
-            raise ConfigError(f"run {status.run}: its journal was removed, or its node doesn't send it: {where}")
+                raise ConfigError(f"run {status.run}: {problem}. If you trust the journal, give its path: {location}")
+            raise ConfigError(f"run {status.run}: its journal was removed, or its node doesn't send it: {location}")
         yield status.journal
     elif journals := _journals_on_disk(run):
         yield journals[-1]
     else:
-        what = "no run is known here" if run is None else f"{run}: neither a journal nor a run that is known here"
+        subject = "no run is known here" if run is None else f"{run}: neither a journal nor a run that is known here"
         raise ConfigError(
-            f"{what}{unknown}. A journal's path works too: LOG_DIR/RUN/journal.jsonl, or LOG_DIR/LAUNCHER/journal.jsonl"
+            f"{subject}{lookup_error}. A journal's path works too: LOG_DIR/RUN/journal.jsonl,"
+            " or LOG_DIR/LAUNCHER/journal.jsonl"
         )
 
 
 def _fetch(run: RunStatus, path: str) -> bytes | None:
-    """Return a file from a run's driver's node, or None if the node or the file is gone."""
+    """Return a file from the driver's node, or None if the node or the file is gone."""
     import ray
     import ray.exceptions
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     read: Any = ray.remote(_read)
-    where = NodeAffinitySchedulingStrategy(run.driver_node, soft=False)
+    strategy = NodeAffinitySchedulingStrategy(run.driver_node, soft=False)
     try:
-        reading = read.options(num_cpus=0, max_retries=0, scheduling_strategy=where).remote(run, path)
-        data: bytes = ray.get(reading, timeout=NODE_TIMEOUT)
+        data_ref = read.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(run, path)
+        data: bytes = ray.get(data_ref, timeout=NODE_TIMEOUT)
     except ray.exceptions.RayError:
         return None
     return data
@@ -106,7 +110,7 @@ def _read(run: RunStatus, path: str) -> bytes:
 
 
 def _driver_users(run: RunStatus) -> list[int]:
-    """Return the id of the user who has started a run, if this machine knows that user. A cluster may have several."""
+    """Return a list with the uid of the user who started a run, or an empty list if this machine lacks that user."""
     if run.driver_user.isdecimal():
         return [int(run.driver_user)]
     try:
@@ -115,8 +119,11 @@ def _driver_users(run: RunStatus) -> list[int]:
         return []
 
 
-def _why_unreadable(journal: str, owners: Sequence[int] = ()) -> str:
-    """Return why a journal can't be read or may have been planted, or "". `owners`: further users who may own it."""
+def _access_problem(journal: str, owners: Sequence[int] = ()) -> str:
+    """Explain why a journal is unreadable or untrusted. The result is empty if the journal is safe to read.
+
+    `owners` lists additional users whose files are trusted.
+    """
     try:
         os.close(shared_folders.opener(journal, os.O_RDONLY, owners=owners))
     except OSError as error:
@@ -127,15 +134,15 @@ def _why_unreadable(journal: str, owners: Sequence[int] = ()) -> str:
 def _journals_on_disk(run: str | None) -> list[str]:
     """Return this user's journals of a run or launcher among Ray's logs, the newest last."""
 
-    def of(name: str) -> list[str]:
+    def find_journals(name: str) -> list[str]:
         paths = glob.glob(f"{glob.escape(ray_session_prefix())}2*/logs/raylaunch/{name}/journal*.jsonl")
-        return [path for path in paths if not _why_unreadable(path)]
+        return [path for path in paths if not _access_problem(path)]
 
-    found = of("*") if run is None else of(glob.escape(run))
-    if run is not None and not found:  # a launcher's runs are called NAME-1, NAME-2 and so on
-        launcher = of(glob.escape(run.rpartition("-")[0]))
-        found = [path for path in launcher if f'"run_id":"{run}"'.encode() in shared_folders.read_bytes(path)]
-    return sorted(found, key=os.path.getmtime)
+    journals = find_journals("*") if run is None else find_journals(glob.escape(run))
+    if run is not None and not journals:  # The runs NAME-1, NAME-2, ... share the journal of launcher NAME.
+        launcher = find_journals(glob.escape(run.rpartition("-")[0]))
+        journals = [path for path in launcher if f'"run_id":"{run}"'.encode() in shared_folders.read_bytes(path)]
+    return sorted(journals, key=os.path.getmtime)
 
 
 # -- `raylaunch replay` ------------------------------------------------------------------------------------------------
@@ -144,8 +151,9 @@ def _journals_on_disk(run: str | None) -> list[str]:
 def replay(path: str) -> int:
     """Print a journal, one line per event. Return the exit code. Raises OSError, ValueError."""
     header = read_header(path)
-    different: list[int] = []
-    count = unrecorded = 0
+    mismatches: list[int] = []
+    count = 0
+    unrecorded = 0
     ranks: dict[int, int] = {}
     for step in replayed_steps(path):
         assert header is not None, "a journal with events has a header"
@@ -156,21 +164,22 @@ def replay(path: str) -> int:
         if decision.after is not decision.before:
             change += f" -> {decision.after.value}"
         count += 1
-        unrecorded += step.same is None
+        if step.same is None:
+            unrecorded += 1
         mark = ""
         if step.same is False:
-            different.append(step.seq)
+            mismatches.append(step.seq)
             mark = "  (the recorded decision differs)"
         at = _time_of_day(step.event.at - header.clock + header.time)
-        what = f"{_describe(step.event, ranks):42}  {change:24}  g{decision.generation}  {decision.reason}{mark}"
-        _print(f"{step.seq:5}  {at}  {what}".rstrip())
+        columns = f"{_describe(step.event, ranks):42}  {change:24}  g{decision.generation}  {decision.reason}{mark}"
+        _print(f"{step.seq:5}  {at}  {columns}".rstrip())
         for command in decision.commands:
             if isinstance(command, Promote):
                 ranks.update({worker: assigned.rank for worker, assigned in command.assignments()})
     if not count:
         raise ValueError(f"{path} contains no events")
-    _print(_summary(count, unrecorded, different))
-    return 1 if different else 0
+    _print(_summary(count, unrecorded, mismatches))
+    return 1 if mismatches else 0
 
 
 def _print(text: str) -> None:
@@ -182,7 +191,7 @@ def _time_of_day(at: float) -> str:
 
 
 def _describe(event: Event, ranks: dict[int, int]) -> str:
-    """Return an event's line, such as `WorkerFailed rank=3 generation=1 raised`. `ranks`: those of the workers."""
+    """Describe an event, as in `WorkerFailed rank=3 generation=1 raised`. `ranks` maps worker ids to ranks."""
     parts = [type(event).__name__]
     for field in dataclasses.fields(event):
         value = getattr(event, field.name)
@@ -190,15 +199,15 @@ def _describe(event: Event, ranks: dict[int, int]) -> str:
             parts.append(value.kind.value)
         elif field.name == "worker" and value in ranks:
             parts.append(f"rank={ranks[value]}")
-        elif field.name in _SHOWN:
+        elif field.name in _PRINTED_FIELDS:
             parts.append(f"{field.name}={short_id(value) if field.name == 'node' else value}")
     return " ".join(parts)
 
 
-def _summary(count: int, unrecorded: int, different: list[int]) -> str:
-    events = f"{count} event{'s'[: count != 1]}"
-    if different:
-        shown = ", ".join(map(str, different[:10])) + (", ..." if len(different) > 10 else "")
-        return f"{events}; NOT the same decisions as recorded: {len(different)} differ, events {shown}"
+def _summary(count: int, unrecorded: int, mismatches: list[int]) -> str:
+    events = plural(count, "event")
+    if mismatches:
+        shown = ", ".join(map(str, mismatches[:10])) + (", ..." if len(mismatches) > 10 else "")
+        return f"{events}; NOT the same decisions as recorded: {len(mismatches)} differ, events {shown}"
     text = f"{events}; every recorded decision was reproduced"
     return text + (f" ({unrecorded} without a record: the driver ended before it was written)" if unrecorded else "")

@@ -1,7 +1,7 @@
-"""`raylaunch logs`: the output of a run's ranks, from any node of the cluster.
+"""Implements `raylaunch logs`, which shows the output of a run's ranks from any node of the cluster.
 
-Ranks write to files on their nodes. A small actor on each node finds and reads them, for the duration of the command.
-Those of a standalone run, or of a cluster that has ended, are read directly.
+Each rank writes to log files on its own node, so the subcommand starts a temporary `LogReader` actor on every node.
+For a standalone run, or a cluster that has shut down, the subcommand reads the files directly instead.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch.cli.runs import Runs
+from raylaunch.cli.runs import RunFinder
 from raylaunch.cli.status import last_event
 from raylaunch.core.coordinator.root_cause import format_ranks
 from raylaunch.core.node.rank_output import Followers, Output, Source
@@ -30,15 +30,16 @@ from raylaunch.core.system.paths import rank_folder
 from raylaunch.errors import ConfigError, short_id
 from raylaunch.plugins.status.coordinator import ENDED, RunStatus
 
-#: The default number of lines from each file: for one rank, and for several.
-TAIL, TAIL_OF_SEVERAL = 100, 10
+#: The default number of lines to show from each file.
+SINGLE_RANK_LINES = 100
+MULTI_RANK_LINES = 10
 #: How many bytes at the end of a file are searched for the first line to show. With --grep this takes about a second.
 MAX_SEARCH_BYTES = 1 << 26
 #: Timeout for a node's answer. Ray may have to start a process there, which may search many files.
 NODE_TIMEOUT = 60.0
 #: The tolerated clock skew between nodes, in seconds. Older output belongs to an earlier run with the same id.
 MAX_CLOCK_SKEW = 10.0
-#: Poll interval for new output and for the end of the run; that of `tail -f`.
+#: Poll interval for new output and for the end of the run, in seconds. `tail -f` uses the same interval.
 POLL_INTERVAL = 1.0
 
 
@@ -52,8 +53,8 @@ class LogSelection:
     #: A regular expression that the lines contain.
     pattern: str = ""
 
-    def of(self, status: RunStatus) -> tuple[int, list[int]]:
-        """Return the generation and its ranks. The default is the rank that ended the generation, or rank 0.
+    def resolve(self, status: RunStatus) -> tuple[int, list[int]]:
+        """Return the generation and the ranks to show. The default is the rank that failed, or else rank 0.
 
         Raises `ConfigError` for a rank that no generation can have.
         """
@@ -72,10 +73,14 @@ def parse_ranks(text: str) -> list[int]:
     """Return the ranks in a list such as `3,8-15`. Raises `ConfigError`."""
     ranks: set[int] = set()
     for part in text.split(","):
-        found = re.fullmatch(r"(\d{1,6})(?:-(\d{1,6}))?", part.strip())
-        first, last = (int(found[1]), int(found[2] or found[1])) if found else (1, 0)
+        match = re.fullmatch(r"(\d{1,6})(?:-(\d{1,6}))?", part.strip())
+        message = f"--rank {text}: must be ranks and ranges of ranks, such as 3,8-15"
+        if match is None:
+            raise ConfigError(message)
+        first = int(match[1])
+        last = int(match[2] or match[1])
         if first > last:
-            raise ConfigError(f"--rank {text}: must be ranks and ranges of ranks, such as 3,8-15")
+            raise ConfigError(message)
         ranks.update(range(first, last + 1))
     return sorted(ranks)
 
@@ -96,22 +101,24 @@ def show_logs(
         re.compile(selection.pattern.encode())
     except re.error as error:
         raise ConfigError(f"--grep {selection.pattern}: not a regular expression: {error}") from error
-    with Runs() as runs:
-        found = runs.find(run, ended=True)
-        status = found.status
-        runs.connect("" if found.cluster.session else found.cluster.address)
+    with RunFinder() as runs:
+        target = runs.find(run, ended=True)
+        status = target.status
+        runs.connect("" if target.cluster.session else target.cluster.address)
         while follow and not status.generation and status.state not in ENDED:
             time.sleep(POLL_INTERVAL)
-            status = runs.refresh(found)
-        generation, ranks = selection.of(status)
+            status = runs.refresh(target)
+        generation, ranks = selection.resolve(status)
         if not generation:
             raise ConfigError(f"run {status.run} had no ranks yet: `raylaunch status {status.run}` shows why")
         lines = selection.lines
         if lines is None:
-            lines = TAIL if len(ranks) == 1 else TAIL_OF_SEVERAL
+            lines = SINGLE_RANK_LINES if len(ranks) == 1 else MULTI_RANK_LINES
         root = os.path.dirname(os.path.dirname(status.journal))
-        where = root, status.run, selection.pattern, status.started - MAX_CLOCK_SKEW
-        nodes = LogReader(*where) if found.cluster.session else _LogReaders(where, log)
+        reader_arguments = root, status.run, selection.pattern, status.started - MAX_CLOCK_SKEW
+        nodes = LogReader(*reader_arguments) if target.cluster.session else _ClusterLogReader(reader_arguments, log)
+
+        # Each iteration shows one generation. With `follow`, the output continues across restarts.
         while True:
             log(f"run {status.run}, generation {generation}, {format_ranks(ranks)}:")
             missing = set(ranks)
@@ -125,16 +132,16 @@ def show_logs(
                     break
                 if not output:
                     time.sleep(POLL_INTERVAL)
-                    status = runs.refresh(found)
+                    status = runs.refresh(target)
             failed = status.failed
             if failed is not None and failed.generation == generation and failed.rank not in ranks:
                 log(f"rank {failed.rank} ended this generation: add --generation {generation} --rank {failed.rank}")
             if status.state in ENDED and generation == status.generation:
-                log(last_event(status, time.time()))  # a function's exception isn't in its rank's output
+                log(last_event(status, time.time()))  # A training function's exception isn't in the log files.
             if not follow or selection.generation is not None or generation >= status.generation:
                 break
-            generation, ranks = LogSelection(selection.ranks, generation + 1).of(status)
-            lines = None  # all of it
+            generation, ranks = LogSelection(selection.ranks, generation + 1).resolve(status)
+            lines = None  # Show later generations from their first line.
         if missing:
             raise ConfigError(
                 f"run {status.run}, generation {generation}: no node has output of {format_ranks(sorted(missing))}:"
@@ -142,38 +149,38 @@ def show_logs(
             )
 
 
-def ends_of(run: str, generation: int, rank: int, lines: int) -> dict[str, bytes]:
-    """Return the last lines of a rank's stdout and stderr. Empty: there is no cluster, or it doesn't have them."""
+def fetch_log_tails(run: str, generation: int, rank: int, lines: int) -> dict[str, bytes]:
+    """Return the last lines of a rank's stdout and stderr. The result is empty if the logs can't be reached."""
     ends: dict[str, bytes] = defaultdict(bytes)
 
     def add(source: Source, data: bytes) -> None:
         ends[source.stream] += data
 
-    with contextlib.suppress(ConfigError, RuntimeError, ray.exceptions.RayError):  # such as another version of Ray
+    with contextlib.suppress(ConfigError, RuntimeError, ray.exceptions.RayError):  # The Ray versions may differ.
         show_logs(run, LogSelection([rank], generation, lines), follow=False, show=add, log=lambda _: None)
     return ends
 
 
-class _LogReaders:
-    """The readers on all nodes of the cluster."""
+class _ClusterLogReader:
+    """Offers the `open` and `read` methods of `LogReader` for a whole cluster, using an actor on each node."""
 
-    def __init__(self, where: tuple[str, str, str, float], log: Callable[[str], None]) -> None:
-        self._where = where
+    def __init__(self, reader_arguments: tuple[str, str, str, float], log: Callable[[str], None]) -> None:
+        self._reader_arguments = reader_arguments
         self._log = log
         self._readers: dict[str, Any] = {}
-        #: The nodes that have output, with the first rank there.
-        self._reading: dict[str, int] = {}
+        #: The lowest selected rank on each node that has output. It determines the order of the output.
+        self._first_ranks: dict[str, int] = {}
 
     def open(self, generation: int, ranks: set[int], lines: int | None, *, prefixed: bool) -> set[int]:
-        """Find the nodes with the output of these ranks, and begin to read it. Return the ranks that have none."""
+        """Find the nodes with the output of these ranks, and begin to read it. Return the ranks without logs."""
         if not ranks:
             return ranks
         for node in ray.nodes():
             if node["Alive"] and node["NodeID"] not in self._readers:
-                where = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+                strategy = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
                 reader: Any = ray.remote(LogReader)
-                self._readers[node["NodeID"]] = reader.options(num_cpus=0, scheduling_strategy=where).remote(
-                    *self._where
+                self._readers[node["NodeID"]] = reader.options(num_cpus=0, scheduling_strategy=strategy).remote(
+                    *self._reader_arguments
                 )
         calls = {reader.find.remote(generation, ranks): node for node, reader in self._readers.items()}
         deadline = time.monotonic() + NODE_TIMEOUT
@@ -183,20 +190,20 @@ class _LogReaders:
                 break
             node = calls.pop(answered[0])
             try:
-                here = ranks & ray.get(answered[0])  # several nodes may share a file system
-            except ray.exceptions.RayError:  # the node has ended meanwhile
+                local_ranks = ranks & ray.get(answered[0])  # Several nodes may share a file system.
+            except ray.exceptions.RayError:  # The node has died in the meantime.
                 self._drop(node)
                 continue
-            if here:
-                self._reading[node] = min(here)
-                self._readers[node].follow.remote(generation, here, lines, prefixed=prefixed)
-                ranks = ranks - here
+            if local_ranks:
+                self._first_ranks[node] = min(local_ranks)
+                self._readers[node].follow.remote(generation, local_ranks, lines, prefixed=prefixed)
+                ranks = ranks - local_ranks
         return ranks
 
     def read(self, *, ended: bool) -> Output:
-        """Return more output from each node, in the order of ranks. Empty: there is none at the moment."""
+        """Return more output from each node, in the order of ranks. The result is empty if nothing is new."""
         output: Output = []
-        for node in sorted(self._reading, key=self._reading.__getitem__):
+        for node in sorted(self._first_ranks, key=self._first_ranks.__getitem__):
             try:
                 output += ray.get(self._readers[node].read.remote(ended=ended), timeout=NODE_TIMEOUT)
             except ray.exceptions.RayError as error:
@@ -206,22 +213,24 @@ class _LogReaders:
 
     def _drop(self, node: str) -> None:
         del self._readers[node]
-        self._reading.pop(node, None)
+        self._first_ranks.pop(node, None)
 
 
 class LogReader:
     """Reads the output of ranks on one node: in a Ray actor, or in the command's process."""
 
     def __init__(self, root: str, run: str, pattern: str, since: float) -> None:
-        self._root, self._run, self._since = root, run, since
+        self._root = root
+        self._run = run
+        self._since = since
         self._pattern = re.compile(pattern.encode()) if pattern else None
         self._followers = Followers()
 
     def open(self, generation: int, ranks: set[int], lines: int | None, *, prefixed: bool) -> set[int]:
-        """Begin to read the output of these ranks. Return the ranks that have none on this node."""
-        here = self.find(generation, ranks)
-        self.follow(generation, here, lines, prefixed=prefixed)
-        return ranks - here
+        """Begin to read the output of these ranks. Return the ranks without logs on this node."""
+        local_ranks = self.find(generation, ranks)
+        self.follow(generation, local_ranks, lines, prefixed=prefixed)
+        return ranks - local_ranks
 
     def find(self, generation: int, ranks: Iterable[int]) -> set[int]:
         """Return the ranks that have output on this node. Output of an earlier run with the same id doesn't count."""
@@ -232,40 +241,42 @@ class LogReader:
         """Begin to read the output of these ranks: the last matching lines, or all of it."""
         for rank in sorted(ranks):
             with shared_folders.own_folder(rank_folder(self._root, self._run, generation, rank)):
-                pass  # a follower would show nothing, without a reason
+                pass  # Raise an error for an untrusted directory, instead of silently showing nothing.
             for stream in ("stdout", "stderr"):
                 path = os.path.join(rank_folder(self._root, self._run, generation, rank), f"{stream}.log")
-                if os.path.islink(path):  # the rank had a terminal, and stdout.log has both streams
+                if os.path.islink(path):  # The rank ran in a terminal, so stdout.log contains both streams.
                     continue
                 source = Source(generation, rank, stream, f"[rank{rank}]: " if prefixed else "")
                 offset = 0 if lines is None else tail_offset(path, lines, self._pattern)
                 self._followers.follow(source, path, offset)
 
     def read(self, *, ended: bool) -> Output:
-        """Return the next lines that match, at most one batch. Empty: there are none at the moment."""
+        """Return the next lines that match, at most one batch. The result is empty if nothing is new."""
         while output := self._followers.read(ended=ended):
-            if found := [(source, lines) for source, data in output if (lines := self._matching(data))]:
-                return found
+            matches = [(source, self._filter_lines(data)) for source, data in output]
+            matches = [(source, lines) for source, lines in matches if lines]
+            if matches:
+                return matches
         return []
 
-    def _matching(self, data: bytes) -> bytes:
-        data = visible(data)
+    def _filter_lines(self, data: bytes) -> bytes:
+        data = strip_overwritten_text(data)
         if self._pattern is None:
             return data
         return b"".join([line for line in data.splitlines(keepends=True) if self._pattern.search(line)])
 
 
-def visible(data: bytes) -> bytes:
-    """Return output without what a terminal would have overwritten, such as old states of progress bars."""
+def strip_overwritten_text(data: bytes) -> bytes:
+    """Remove the text that a terminal would have overwritten, such as old states of progress bars."""
     if b"\r" not in data:
         return data
     lines = data.splitlines(keepends=True)
-    following = [*lines[1:], b""]
+    next_lines = [*lines[1:], b""]
     return b"".join(
         [
             line
-            for line, after in zip(lines, following, strict=True)
-            if not line.endswith(b"\r") or not after.strip(b"\r\n")
+            for line, next_line in zip(lines, next_lines, strict=True)
+            if not line.endswith(b"\r") or not next_line.strip(b"\r\n")
         ]
     )
 
@@ -281,22 +292,25 @@ def tail_offset(path: str, lines: int, pattern: re.Pattern[bytes] | None = None)
         if not size:
             return 0
         with mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ) as data:
-            lowest, found = max(0, size - MAX_SEARCH_BYTES), size
+            search_start = max(0, size - MAX_SEARCH_BYTES)
+            offset = size
             end = size - 1 if data[size - 1 :] == b"\n" else size
-            while lines > 0 and end >= lowest:
-                begin = data.rfind(b"\n", lowest, end) + 1 or lowest
-                if pattern is None or pattern.search(visible(data[begin:end])):
-                    found, lines = begin, lines - 1
+            while lines > 0 and end >= search_start:
+                newline = data.rfind(b"\n", search_start, end)
+                begin = newline + 1 if newline >= 0 else search_start
+                if pattern is None or pattern.search(strip_overwritten_text(data[begin:end])):
+                    offset = begin
+                    lines -= 1
                 end = begin - 1
-            return found
+            return offset
 
 
 def json_writer(write: Callable[[bytes], None]) -> Callable[[Source, bytes], None]:
     """Return a function that writes output as one JSON object for each line."""
 
     def show(source: Source, data: bytes) -> None:
-        about = {"generation": source.generation, "rank": source.rank, "stream": source.stream}
+        fields = {"generation": source.generation, "rank": source.rank, "stream": source.stream}
         lines = data.decode(errors="replace").replace("\r\n", "\n").removesuffix("\n").split("\n")
-        write("".join([f"{json.dumps({**about, 'line': line})}\n" for line in lines]).encode())
+        write("".join([f"{json.dumps({**fields, 'line': line})}\n" for line in lines]).encode())
 
     return show

@@ -21,8 +21,9 @@ from raylaunch.core.system import cuda_driver, shared_folders
 from raylaunch.core.system.paths import log_root
 from raylaunch.version import versions
 
-#: Timeouts for torch to count the GPUs, and for a TCP connection.
-TORCH_TIMEOUT, CONNECT_TIMEOUT = 35.0, 5.0
+#: How long torch may take to count the GPUs, in seconds.
+TORCH_TIMEOUT = 35.0
+CONNECT_TIMEOUT = 5.0
 _CAP_IPC_LOCK = 1 << 14  # linux/capability.h
 
 
@@ -33,21 +34,22 @@ class NodeInfo:
     node: str
     host: str
     versions: dict[str, str]
-    #: The number of GPUs by Ray's count, and by torch's; a string: why torch can't count them.
+    #: The number of GPUs according to Ray.
     ray_gpus: int
+    #: The number of GPUs according to torch, or an error message if torch can't count them.
     torch_gpus: int | str
     free_shm: int
     free_disk: int
     log_root: str
     open_files: int
-    #: How many bytes a worker may lock for RDMA (`ulimit -l`); inf: any number. None: the node has no RDMA device.
+    #: How many bytes a worker may lock for RDMA (`ulimit -l`), possibly infinite. It is None without an RDMA device.
     locked_memory: float | None
     #: The error code of `cuInit`, or 0.
     cuda_error: int = 0
 
 
 class NodeProbe:
-    """Inspects one node. A Ray actor."""
+    """A Ray actor that inspects the node on which it runs."""
 
     def __init__(self) -> None:
         self._listener: socket.socket | None = None
@@ -62,7 +64,7 @@ class NodeProbe:
             versions=versions(),
             ray_gpus=ray_gpus,
             torch_gpus=_torch_gpus() if ray_gpus else 0,
-            cuda_error=cuda_driver.probe(_with_all_gpus()) if ray_gpus else 0,
+            cuda_error=cuda_driver.probe(_unmasked_environment()) if ray_gpus else 0,
             free_shm=shutil.disk_usage(shm).free if os.path.isdir(shm) else 0,
             free_disk=shutil.disk_usage(root if os.path.isdir(root) else os.path.dirname(root)).free,
             log_root=root,
@@ -79,16 +81,16 @@ class NodeProbe:
 
     def unreachable(self, peers: Mapping[str, tuple[str, int]]) -> list[str]:
         """Return the names of the nodes that this node can't connect to."""
-        found = []
+        failed_peers = []
         for name, address in peers.items():
             try:
                 socket.create_connection(address, CONNECT_TIMEOUT).close()
             except OSError:
-                found.append(name)
-        return found
+                failed_peers.append(name)
+        return failed_peers
 
     def remove_logs(self, run_id: str) -> None:
-        """Remove the log folder of a test run."""
+        """Remove the log directory of a test run."""
         with contextlib.suppress(OSError), shared_folders.own_folder(log_root()) as root:
             shutil.rmtree(root / run_id, ignore_errors=True)
 
@@ -96,24 +98,27 @@ class NodeProbe:
 def _lockable_memory() -> float:
     """Return how many bytes this process may lock. With CAP_IPC_LOCK, which Pods often have, no limit applies."""
     limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
-    capabilities = int(Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0], 16)
+    _, _, remainder = Path("/proc/self/status").read_text().partition("CapEff:")
+    capabilities = int(remainder.split()[0], 16)
     return math.inf if limit == resource.RLIM_INFINITY or capabilities & _CAP_IPC_LOCK else limit
 
 
-def _with_all_gpus() -> dict[str, str]:
-    """Return the environment without the mask with which Ray hides the GPUs from processes that reserve none."""
+def _unmasked_environment() -> dict[str, str]:
+    """Return the environment without CUDA_VISIBLE_DEVICES, which Ray uses to hide the GPUs from this actor."""
     return {name: value for name, value in os.environ.items() if name != "CUDA_VISIBLE_DEVICES"}
 
 
 def _torch_gpus() -> int | str:
     """Return how many GPUs torch sees on this node, or why it can't count them."""
-    environ = _with_all_gpus()
-    line = [sys.executable, "-c", "import torch; print(torch.cuda.device_count())"]
+    environ = _unmasked_environment()
+    command_line = [sys.executable, "-c", "import torch; print(torch.cuda.device_count())"]
     try:
-        done = subprocess.run(line, env=environ, capture_output=True, text=True, timeout=TORCH_TIMEOUT, check=True)
-        return int(done.stdout.split()[-1])
+        result = subprocess.run(
+            command_line, env=environ, capture_output=True, text=True, timeout=TORCH_TIMEOUT, check=True
+        )
+        return int(result.stdout.split()[-1])
     except subprocess.CalledProcessError as error:
-        last = (error.stderr.strip().splitlines() or [f"exit code {error.returncode}"])[-1]
-        return f"torch can't be imported: {last}"
+        last_line = (error.stderr.strip().splitlines() or [f"exit code {error.returncode}"])[-1]
+        return f"torch can't be imported: {last_line}"
     except (subprocess.TimeoutExpired, OSError, ValueError, IndexError) as error:
         return f"torch gives no answer: {type(error).__name__}"

@@ -1,6 +1,6 @@
-"""Finds the run that a command means, among those of all clusters that `clusters.py` finds, and stops a run.
+"""Finds the run that the user refers to, on any cluster from `clusters.py`, and implements `raylaunch stop`.
 
-`raylaunch stop` works from any node, and has the effect of Ctrl-C in the run's driver.
+`raylaunch stop` works from any node, and has the same effect as Ctrl-C in the run's driver.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ POLL_INTERVAL = 0.2
 
 
 class WhichRunError(ConfigError):
-    """A command may mean several runs."""
+    """Several runs match the user's arguments."""
 
 
 @dataclass(frozen=True)
@@ -43,47 +43,53 @@ class FoundRun:
     cluster: FoundCluster
 
 
-class Runs(contextlib.ExitStack):
-    """Looks for runs. A context manager, because it stays connected to the cluster that it has asked last."""
+class RunFinder(contextlib.ExitStack):
+    """Finds runs. Use it as a context manager, because it stays connected to the last cluster that it queried."""
 
     def __init__(self) -> None:
         super().__init__()
-        #: Why clusters couldn't be asked by `known`.
-        self.unanswered: list[str] = []
+        #: An error message for each cluster that `known` couldn't reach.
+        self.cluster_errors: list[str] = []
         self._address = ""
 
     def known(self) -> list[FoundRun]:
         """Return all runs, the newest last. Raises `ConfigError` if there is neither a run nor a cluster."""
-        named, clusters = named_address(), running_clusters()
-        found: list[FoundRun] = []
+        env_address = named_address()
+        clusters = running_clusters()
+        runs: list[FoundRun] = []
         for cluster in clusters:
             try:
-                on_disk = cluster.session and cluster.address != named
-                found += [FoundRun(one, cluster) for one in (cluster.runs_on_disk() if on_disk else self._ask(cluster))]
+                on_disk = cluster.session and cluster.address != env_address
+                statuses = cluster.runs_on_disk() if on_disk else self._query_statuses(cluster)
+                runs += [FoundRun(status, cluster) for status in statuses]
             except ConfigError as error:
-                self.unanswered.append(str(error))
-        if not named:
-            # A cluster in another container answers, although its processes can't be seen.
-            seen = {one.status.journal for one in found}
+                self.cluster_errors.append(str(error))
+        if not env_address:
+            # A cluster in another container looks ended, because its processes are invisible. Skip duplicates.
+            seen_journals = {candidate.status.journal for candidate in runs}
             for cluster in ended_clusters():
-                found += [FoundRun(one, cluster) for one in cluster.runs_on_disk() if one.journal not in seen]
-        if not found and len(self.unanswered) == len(clusters):
-            if self.unanswered:
-                raise ConfigError("; ".join(self.unanswered))
+                runs += [
+                    FoundRun(status, cluster)
+                    for status in cluster.runs_on_disk()
+                    if status.journal not in seen_journals
+                ]
+        if not runs and len(self.cluster_errors) == len(clusters):
+            if self.cluster_errors:
+                raise ConfigError("; ".join(self.cluster_errors))
             message = (
                 f"{NO_CLUSTER}, and none has left a run here: run this command on a node of your cluster. If the run"
                 " had RAY_TMPDIR or TMPDIR, set the same"
             )
             raise ConfigError(with_other_users_clusters(message))
-        return sorted(found, key=lambda one: one.status.started)
+        return sorted(runs, key=lambda candidate: candidate.status.started)
 
     def find(self, run: str | None, *, ended: bool = False) -> FoundRun:
-        """Return a run: see `choose`. Raises `ConfigError`."""
+        """Return the run that `choose` selects from all known runs, or raise `ConfigError`."""
         known = self.known()
         try:
             return choose(known, run, ended=ended)
         except ConfigError as error:
-            message = "; ".join([str(error), *self.unanswered])
+            message = "; ".join([str(error), *self.cluster_errors])
             if not named_address() and not isinstance(error, WhichRunError):
                 message = with_other_users_clusters(message)
             raise type(error)(message) from None
@@ -92,13 +98,14 @@ class Runs(contextlib.ExitStack):
         """Return a run's present status. Raises `ConfigError`."""
         if run.cluster.session:
             self.connect("")
-        for one in run.cluster.runs_on_disk() if run.cluster.session else self._ask(run.cluster):
-            if run.status.run == one.run:
-                return one
+        statuses = run.cluster.runs_on_disk() if run.cluster.session else self._query_statuses(run.cluster)
+        for candidate in statuses:
+            if run.status.run == candidate.run:
+                return candidate
         raise ConfigError(f"run {run.status.run} isn't known any more")
 
     def connect(self, address: str) -> None:
-        """Connect to this cluster instead of the last one; "": to none. Raises `ConfigError`."""
+        """Switch the connection to this cluster, or raise `ConfigError`. An empty address only disconnects."""
         if address != self._address:
             self.close()
             self._address = ""
@@ -116,44 +123,48 @@ class Runs(contextlib.ExitStack):
             text = f"run {run.status.run}: its coordinator doesn't answer: {type(error).__name__}"
             raise ConfigError(text) from error
 
-    def _ask(self, cluster: FoundCluster) -> list[RunStatus]:
+    def _query_statuses(self, cluster: FoundCluster) -> list[RunStatus]:
         self.connect(cluster.address)
         return published_statuses()
 
 
 def choose(known: Sequence[FoundRun], run: str | None, *, ended: bool = False) -> FoundRun:
-    """Return a run, given by its id or its launcher's name. None: the only active one.
+    """Select a run by its id or its launcher's name. If `run` is None, select the only active run.
 
-    With `ended`, the run that has ended last is taken if none is active. Raises `ConfigError` if there is no such
-    run, and `WhichRunError` if there are several.
+    If `ended` is true and no matching run is active, the matching run that ended last is selected.
+    This function raises `ConfigError` if no run matches, and `WhichRunError` if several active runs match.
     """
-    active = [one for one in known if one.status.state not in ENDED and one.status.state is not Activity.IDLE]
-    meant = [one for one in known if run in (None, one.status.run, one.status.launcher)]
-    chosen = [one for one in meant if one in active]
-    if len(chosen) > 1:
-        raise WhichRunError(f"which run? going on: {listed(chosen)}")
-    if ended and not chosen:
-        chosen = [one for one in meant if run is not None or one.status.state in ENDED]
-    if chosen:
-        return max(reversed(chosen), key=lambda one: one.status.written)
+    active = [
+        candidate
+        for candidate in known
+        if candidate.status.state not in ENDED and candidate.status.state is not Activity.IDLE
+    ]
+    matches = [candidate for candidate in known if run in (None, candidate.status.run, candidate.status.launcher)]
+    best_matches = [candidate for candidate in matches if candidate in active]
+    if len(best_matches) > 1:
+        raise WhichRunError(f"several runs are active, so specify an id: {format_run_ids(best_matches)}")
+    if ended and not best_matches:
+        best_matches = [candidate for candidate in matches if run is not None or candidate.status.state in ENDED]
+    if best_matches:
+        return max(reversed(best_matches), key=lambda candidate: candidate.status.written)
     if run is None:
-        raise ConfigError("no run is going on")
-    states = [one.status.state for one in meant]
+        raise ConfigError("no run is active")
+    states = [candidate.status.state for candidate in matches]
     if Activity.IDLE in states:
         raise ConfigError(f"launcher {run!r} has no run at the moment")
     if states:
         raise ConfigError(f"run {run!r} has already ended: {states[-1].value}")
-    there = f"going on: {listed(active)}" if active else "none is going on"
-    more = ". Without RAY_ADDRESS, this machine's other clusters are searched too" if named_address() else ""
-    raise ConfigError(f"no run {run!r}; {there}{more}")
+    alternatives = f"active runs: {format_run_ids(active)}" if active else "no run is active"
+    hint = ". Without RAY_ADDRESS, this machine's other clusters are searched too" if named_address() else ""
+    raise ConfigError(f"no run {run!r}; {alternatives}{hint}")
 
 
-def listed(runs: Sequence[FoundRun]) -> str:
-    """Return the ids of runs. Where clusters have the same one, add how to select the cluster."""
-    ids = [one.status.run for one in runs]
+def format_run_ids(runs: Sequence[FoundRun]) -> str:
+    """Format the ids of runs. An id that occurs on several clusters is followed by its cluster's address."""
+    ids = [candidate.status.run for candidate in runs]
     return ", ".join(
-        f"{name} (with RAY_ADDRESS={one.cluster.address})" if ids.count(name) > 1 else name
-        for name, one in zip(ids, runs, strict=True)
+        f"{name} (with RAY_ADDRESS={candidate.cluster.address})" if ids.count(name) > 1 else name
+        for name, candidate in zip(ids, runs, strict=True)
     )
 
 
@@ -161,40 +172,43 @@ def listed(runs: Sequence[FoundRun]) -> str:
 
 
 def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunStatus:
-    """Stop a run, and wait for its end. None: the only run. Return its last status. Raises `ConfigError`.
+    """Stop a run, wait until it has ended, and return its final status. If `run` is None, stop the only run.
 
-    Stopping has no timeout, because the ranks may save a checkpoint. Only the driver's acknowledgement has one.
+    The wait has no timeout, because the ranks may be saving a checkpoint. But this function raises `ConfigError` if the
+    driver doesn't acknowledge the request within `DRIVER_TIMEOUT`.
     """
-    with Runs() as runs:
-        found = only_run(runs.known(), runs.unanswered) if run is None else runs.find(run)
-        status = found.status
-        runs.ask_coordinator(found, "request_stop", run_id=status.run, at_once=at_once)
+    with RunFinder() as runs:
+        target = only_run(runs.known(), runs.cluster_errors) if run is None else runs.find(run)
+        status = target.status
+        runs.ask_coordinator(target, "request_stop", run_id=status.run, at_once=at_once)
         log(f"run {status.run} is being stopped{'' if at_once else '; its ranks may save a checkpoint'}")
         deadline = time.monotonic() + DRIVER_TIMEOUT
-        while (now := runs.refresh(found)).state not in ENDED:
-            # Any newer status wouldn't do: it may have been on its way when the driver was suspended.
-            is_acknowledged = now.state is Activity.STOPPING and now.written != status.written
+        while (latest_status := runs.refresh(target)).state not in ENDED:
+            # A newer status alone proves nothing, because it may have been sent before the driver was suspended.
+            is_acknowledged = latest_status.state is Activity.STOPPING and latest_status.written != status.written
             if not is_acknowledged and time.monotonic() > deadline:
-                pid = now.driver_pid  # SIGTERM has no effect on a suspended process
+                pid = latest_status.driver_pid  # SIGTERM has no effect on a suspended process
                 raise ConfigError(
-                    f"run {now.run}: its driver, process {pid} on {now.driver_host}, doesn't answer. If it is"
-                    f" suspended, continue it with `fg` or `kill -CONT {pid}`. `kill -KILL {pid}` ends the run without"
-                    " a checkpoint"
+                    f"run {latest_status.run}: its driver, process {pid} on {latest_status.driver_host}, doesn't"
+                    f" answer. If it is suspended, continue it with `fg` or `kill -CONT {pid}`. `kill -KILL {pid}` ends"
+                    " the run without a checkpoint"
                 )
             time.sleep(POLL_INTERVAL)
-        return now
+        return latest_status
 
 
-def only_run(known: Sequence[FoundRun], unanswered: Sequence[str]) -> FoundRun:
-    """Return the run to stop without an id. Raises `ConfigError` if the user may mean another one."""
-    found = choose(known, None)
-    others = [one for one in known if one.status.state not in ENDED and one is not found]
-    if unanswered:
-        doubt = f"there may be more runs ({'; '.join(unanswered)})"
-    elif others:
-        doubt = f"there are launchers between two runs too ({listed(others)})"
-    elif found.status.driver_user != user_name():
-        doubt = f"the only run belongs to the user {found.status.driver_user!r}"
+def only_run(known: Sequence[FoundRun], cluster_errors: Sequence[str]) -> FoundRun:
+    """Return the run to stop when the user gave no id. Raise `ConfigError` if the choice is in any doubt."""
+    target = choose(known, None)
+    idle_launchers = [
+        candidate for candidate in known if candidate.status.state not in ENDED and candidate is not target
+    ]
+    if cluster_errors:
+        doubt = f"there may be more runs ({'; '.join(cluster_errors)})"
+    elif idle_launchers:
+        doubt = f"there are launchers between two runs too ({format_run_ids(idle_launchers)})"
+    elif target.status.driver_user != user_name():
+        doubt = f"the only run belongs to the user {target.status.driver_user!r}"
     else:
-        return found
-    raise ConfigError(f"{doubt}, so give the id: `raylaunch stop {found.status.run}`")
+        return target
+    raise ConfigError(f"{doubt}, so give the id: `raylaunch stop {target.status.run}`")

@@ -1,4 +1,7 @@
-"""`raylaunch stacks`: the current stacks of a run's ranks, with equal ones merged."""
+"""Implements `raylaunch stacks`, which shows the current stack of each rank and groups ranks with equal stacks.
+
+The coordinator knows each rank's node and process. A Ray task on each node then inspects the ranks (`plugins/hangs`).
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylaunch.cli.runs import Runs
+from raylaunch.cli.runs import RunFinder
 from raylaunch.core.coordinator.actor import Status
 from raylaunch.core.coordinator.root_cause import format_ranks
 from raylaunch.core.protocol.commands import Process
@@ -21,61 +24,71 @@ from raylaunch.plugins.hangs.messages import Inspection, inspect_rank
 
 #: Timeout for a node's answer. Ray may have to start a process there.
 NODE_TIMEOUT = 30.0
-UNKNOWN = "an unknown place: the node doesn't answer, or the process has ended or wasn't forked"
+UNKNOWN_PLACE = "an unknown place: the node doesn't answer, or the process has ended or wasn't forked"
 
 
 def show_stacks(run: str | None, *, as_json: bool) -> str:
     """Return the merged stacks of a run's ranks as text. Raises `ConfigError`."""
-    with Runs() as runs:
-        found = runs.find(run)
-        status: Status = runs.ask_coordinator(found, "status")
-        on_node: dict[str, dict[int, Process]] = defaultdict(dict)
+    with RunFinder() as runs:
+        target = runs.find(run)
+        status: Status = runs.ask_coordinator(target, "status")
+        workers_by_node: dict[str, dict[int, Process]] = defaultdict(dict)
         for rank, member in status.members.items():
-            on_node[member.node][rank] = member.process
-        inspections = _ask_nodes(on_node)
+            workers_by_node[member.node][rank] = member.process
+        inspections = _ask_nodes(workers_by_node)
     groups: dict[tuple[str, bool, str], list[int]] = defaultdict(list)
     for rank in sorted(status.members):
-        one = inspections.get(rank) or Inspection(UNKNOWN)
-        groups[one.place, bool(one.collectives), one.stack].append(rank)
+        inspection = inspections.get(rank) or Inspection(UNKNOWN_PLACE)
+        groups[inspection.place, bool(inspection.collectives), inspection.stack].append(rank)
+
+    entries = [
+        {"ranks": ranks, "place": place, "waits": waits, "stack": stack}
+        for (place, waits, stack), ranks in groups.items()
+    ]
     if as_json:
-        merged = [{"ranks": ranks, "place": key[0], "waits": key[1], "stack": key[2]} for key, ranks in groups.items()]
-        return json.dumps({"run": found.status.run, "generation": status.generation, "groups": merged})
-    lines = [f"run {found.status.run}, generation {status.generation}: {len(status.members)} ranks"]
+        return json.dumps({"run": target.status.run, "generation": status.generation, "groups": entries})
+
+    lines = [f"run {target.status.run}, generation {status.generation}: {len(status.members)} ranks"]
+    # The ranks that aren't waiting in a collective come first, because they hold up the other ranks.
     for (place, waits, stack), ranks in sorted(groups.items(), key=lambda group: group[0][1]):
-        lines += ["", f"{format_ranks(ranks)} {'waiting in' if waits else 'in'} {place}", *([stack] if stack else [])]
+        relation = "waiting in" if waits else "in"
+        lines.append(f"\n{format_ranks(ranks)} {relation} {place}")
+        if stack:
+            lines.append(stack)
     return "\n".join(lines)
 
 
-def _ask_nodes(on_node: dict[str, dict[int, Process]]) -> dict[int, Inspection | None]:
+def _ask_nodes(workers_by_node: dict[str, dict[int, Process]]) -> dict[int, Inspection | None]:
     """Return the inspections by rank, without those of nodes that don't answer in time."""
     task: Any = ray.remote(stacks_here)
     calls = []
-    for node, processes in on_node.items():
-        where = NodeAffinitySchedulingStrategy(node, soft=False)
-        calls.append(task.options(num_cpus=0, max_retries=0, scheduling_strategy=where).remote(processes))
+    for node, processes in workers_by_node.items():
+        strategy = NodeAffinitySchedulingStrategy(node, soft=False)
+        calls.append(task.options(num_cpus=0, max_retries=0, scheduling_strategy=strategy).remote(processes))
     answered, _ = ray.wait(calls, num_returns=len(calls), timeout=NODE_TIMEOUT) if calls else ([], [])
-    found: dict[int, Inspection | None] = {}
+    results: dict[int, Inspection | None] = {}
     for call in answered:
         try:
-            found.update(ray.get(call))
-        except ray.exceptions.RayError:  # the node has ended meanwhile
+            results.update(ray.get(call))
+        except ray.exceptions.RayError:  # The node has died in the meantime.
             continue
-    return found
+    return results
 
 
 def stacks_here(workers: dict[int, Process]) -> dict[int, Inspection | None]:
-    """Inspect the ranks of these workers. Runs on their node."""
-    return {rank: inspect_rank(pid, exit_record) for rank, (pid, exit_record) in ranks_here(workers).items()}
+    """Inspect the ranks of these workers. RunFinder on their node."""
+    return {rank: inspect_rank(pid, exit_record) for rank, (pid, exit_record) in _locate_ranks(workers).items()}
 
 
-def ranks_here(workers: dict[int, Process]) -> dict[int, tuple[int, Path]]:
-    """Return the pid of each of these workers' ranks, and the worker's exit record, which the worker keeps open."""
-    found: dict[int, tuple[int, Path]] = {}
+def _locate_ranks(workers: dict[int, Process]) -> dict[int, tuple[int, Path]]:
+    """Return the pid and the exit record of each rank. The record is located among the worker's open files."""
+    results: dict[int, tuple[int, Path]] = {}
     for rank, worker in workers.items():
         for path in map(Path, open_files(worker.pid)):
             if path == exit_record_path(str(path.parent), worker):
-                # A script's rank is another process, which leads the last session.
+                # A script's rank is a separate process: the leader of the last Unix session that the worker recorded.
                 leaders = recorded_sessions(str(path.parent), worker)
-                alive = [one for one in leaders if start_time(one.pid) == one.started]
-                found[rank] = [worker, *alive][-1].pid, path
-    return found
+                live_leaders = [leader for leader in leaders if start_time(leader.pid) == leader.started]
+                process = live_leaders[-1] if live_leaders else worker
+                results[rank] = (process.pid, path)
+    return results

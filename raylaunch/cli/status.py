@@ -1,11 +1,10 @@
-"""What `raylaunch status` prints: one line for each run, or one run in detail.
+"""Formats the output of `raylaunch status`, which is either a table of runs or the details of a single run.
 
-The output stays short for any number of ranks: similar entries are merged, and only exceptions are listed.
+The output stays short for any number of ranks, because similar entries are merged.
 """
 
 from __future__ import annotations
 
-import itertools
 import time
 from collections import defaultdict
 from collections.abc import Sequence
@@ -14,72 +13,80 @@ from raylaunch.core.coordinator.root_cause import format_ranks
 from raylaunch.core.protocol.costs import Saved, duration
 from raylaunch.errors import printable, short_id
 from raylaunch.plugins.status.coordinator import ENDED, Activity, NodeRanks, RunStatus
+from raylaunch.text import plural
 
 #: How many ended runs the list of runs shows.
-SHOWN_ENDED = 5
-#: In the details of a run: the largest number of lines about idle ranks, nodes, and messages.
-IDLE_LINES, NODE_LINES, MESSAGE_LINES = 4, 5, 4
+MAX_ENDED_RUNS = 5
+#: The maximum number of lines in each section of a run's details.
+IDLE_LINES = 4
+NODE_LINES = 5
+MESSAGE_LINES = 4
 #: Shown for an idle launcher.
 NO_RUN = "no run at the moment"
 #: Longer lines are truncated.
 LINE_LENGTH = 160
 
 
-def table(runs: Sequence[RunStatus], now: float) -> str:
-    """Return one line for each active run, and for the last ones that have ended."""
-    ended = sorted([one for one in runs if one.state in ENDED], key=lambda one: one.written)
-    shown = [one for one in runs if one.state not in ENDED] + ended[-SHOWN_ENDED:]
-    if not shown:
+def format_table(runs: Sequence[RunStatus], now: float) -> str:
+    """Return a table of the active runs and the most recently ended runs."""
+    ended = sorted([run for run in runs if run.state in ENDED], key=lambda run: run.written)
+    visible_runs = [run for run in runs if run.state not in ENDED] + ended[-MAX_ENDED_RUNS:]
+    if not visible_runs:
         return "no run is known"
     rows = [("RUN", "STATE", "RANKS", "STEP", "RESTARTS", "AGE", "LAST")]
-    for one in shown:
-        age = duration(now - one.started).split()[:2]  # the largest unit is enough
+    for run in visible_runs:
+        age = duration(now - run.started).split()[:2]  # The largest unit is precise enough.
         rows.append(
             (
-                one.run,
-                one.state.value,
-                str(one.ranks) if one.ranks == one.max_ranks else f"{one.ranks} of {one.max_ranks}",
-                _step(one) or "-",
-                f"{one.restarts_used} of {_allowed(one)}",
+                run.run,
+                run.state.value,
+                str(run.ranks) if run.ranks == run.max_ranks else f"{run.ranks}/{run.max_ranks}",
+                _format_step(run) or "-",
+                f"{run.restarts_used}/{_format_max_restarts(run)}",
                 " ".join(age),
-                last_event(one, now),
+                last_event(run, now),
             )
         )
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join([cell.ljust(width) for cell, width in zip(row, widths, strict=True)]) for row in rows]
-    if len(ended) > SHOWN_ENDED:
-        lines.append(f"{len(ended) - SHOWN_ENDED} more have ended: raylaunch status --json")
+    if len(ended) > MAX_ENDED_RUNS:
+        lines.append(f"{len(ended) - MAX_ENDED_RUNS} more have ended: raylaunch status --json")
     return "\n".join(map(_truncate, lines))
 
 
-def details(status: RunStatus, now: float) -> str:
+def format_details(status: RunStatus, now: float) -> str:
     """Return the details of a run, in at most 24 lines."""
     if status.state is Activity.IDLE:
         return f"launcher  {status.run}: {NO_RUN}\njournal   {status.journal}"
     ended = status.state in ENDED
-    lines = [("run", f"{status.run}: {_state(status, now)}")]
+    lines = [("run", f"{status.run}: {_format_state(status, now)}")]
     if status.step >= 0:
-        lines.append(("step", _steps(status)))
+        lines.append(("step", _format_progress(status)))
     if status.metrics:
-        lines.append(("metrics", f"rank {status.metrics_rank}: {_metrics(status)}"))
+        lines.append(("metrics", f"rank {status.metrics_rank}: {_format_metrics(status)}"))
     if status.saved is not None:
-        lines.append(("saved", _saved(status.saved, ended=ended)))
-    size = f"{status.ranks} of {status.max_ranks}"
+        lines.append(("saved", _format_saved(status.saved, ended=ended)))
+
+    size = f"{status.ranks}/{status.max_ranks}"
     if status.nodes and not ended:
-        size += f" on {_count(len(status.nodes), 'node')}"
+        size += f" on {plural(len(status.nodes), 'node')}"
     if status.formed and status.ranks:
-        size += f", generation {status.generation}" + (f", for {duration(now - status.formed)}" if not ended else "")
+        size += f", generation {status.generation}"
+        if not ended:
+            size += f", for {duration(now - status.formed)}"
     lines.append(("ranks", size))
-    restarts = f"{status.restarts_used} of {_allowed(status)}"
+
+    restarts = f"{status.restarts_used}/{_format_max_restarts(status)}"
     if status.restarts > status.restarts_used:
-        restarts += f" since the last progress, {status.restarts} in all"
+        restarts += f" since the last progress, {status.restarts} in total"
     lines.append(("restarts", restarts))
     if costs := status.costs.describe():
         lines.append(("costs", costs))
-    lines += _titled("idle", _idle(status))
-    lines += _titled("nodes", _nodes(status.nodes))
-    messages = [f"{time.strftime('%H:%M:%S', time.localtime(one.time))}  {one.text}" for one in status.messages]
-    lines += _titled("messages", [line.splitlines()[0] for line in messages[-MESSAGE_LINES:]])
+    lines += _with_title("idle", _idle_lines(status))
+    lines += _with_title("nodes", _node_lines(status.nodes))
+    messages = [f"{time.strftime('%H:%M:%S', time.localtime(item.time))}  {item.text}" for item in status.messages]
+    lines += _with_title("messages", [line.splitlines()[0] for line in messages[-MESSAGE_LINES:]])
+
     driver = f"process {status.driver_pid} on {status.driver_host} (node {short_id(status.driver_node)})"
     lines.append(("driver", driver))
     more = f"raylaunch {'report' if ended else 'stacks'} {status.run}, raylaunch logs {status.run}"
@@ -87,50 +94,57 @@ def details(status: RunStatus, now: float) -> str:
     return "\n".join([*text, f"journal   {status.journal}", f"more      {more}"])
 
 
-def _state(status: RunStatus, now: float) -> str:
+def _format_state(status: RunStatus, now: float) -> str:
     if status.state is Activity.DIED:
-        return f"its driver has died; its last report was {duration(now - status.written)} ago"
+        return f"its driver has died; its last update was {duration(now - status.written)} ago"
     if status.state in ENDED:
         return f"{status.state.value} after {duration(status.costs.seconds)}, {duration(now - status.written)} ago"
-    return f"{status.state.value}{', but may hang' if status.hang else ''}, begun {duration(now - status.started)} ago"
+    return (
+        f"{status.state.value}{', but may hang' if status.hang else ''}, started {duration(now - status.started)} ago"
+    )
 
 
-def _step(status: RunStatus) -> str:
+def _format_step(status: RunStatus) -> str:
+    """Format the step for the table. The prefix "?+" marks a count that starts from an unknown step."""
     if status.step < 0:
         return ""
-    share = f" ({100 * status.step // status.total_steps} %)" if status.total_steps else ""
-    return f"{'?+' * status.step_is_relative}{status.step}{share}"
+    prefix = "?+" if status.step_is_relative else ""
+    percentage = f" ({100 * status.step // status.total_steps} %)" if status.total_steps else ""
+    return f"{prefix}{status.step}{percentage}"
 
 
-def _steps(status: RunStatus) -> str:
+def _format_progress(status: RunStatus) -> str:
     text = f"{status.step} since the restart" if status.step_is_relative else f"{status.step}"
     if status.total_steps:
-        text += f" of {status.total_steps} ({100 * status.step // status.total_steps} %)"
+        text += f"/{status.total_steps} ({100 * status.step // status.total_steps} %)"
     if status.steps_per_second and status.state not in ENDED:
         text += f", {status.steps_per_second:.3g} steps/s"
-        if left := max(0, status.total_steps - status.step):
-            text += f", about {duration(left / status.steps_per_second)} left"
+        remaining_steps = status.total_steps - status.step
+        if remaining_steps > 0:
+            text += f", about {duration(remaining_steps / status.steps_per_second)} left"
     return text
 
 
-def _metrics(status: RunStatus) -> str:
+def _format_metrics(status: RunStatus) -> str:
     values = {name: f"{value:.6g}" if isinstance(value, float) else value for name, value in status.metrics.items()}
     text = ", ".join(f"{name}={value}" for name, value in values.items())
-    return " ".join("".join(one if one.isprintable() else " " for one in text).split())  # one line, no escape codes
+    # Remove line breaks and terminal escape codes.
+    text = "".join(character if character.isprintable() else " " for character in text)
+    return " ".join(text.split())
 
 
-def _saved(saved: Saved, *, ended: bool) -> str:
+def _format_saved(saved: Saved, *, ended: bool) -> str:
     steps = {"snapshot": saved.snapshot_step, "checkpoint": saved.checkpoint_step}
-    text = ", ".join(f"no {what}" if step is None else f"{what} of step {step}" for what, step in steps.items())
-    if ended:  # its snapshots are gone
-        text += f"; {_count(saved.steps_since_checkpoint, 'step')} not in storage"
+    text = ", ".join(f"no {kind}" if step is None else f"{kind} of step {step}" for kind, step in steps.items())
+    if ended:  # Snapshots don't outlive the run.
+        text += f"; {plural(saved.steps_since_checkpoint, 'step')} not in storage"
     else:
-        text += f"; {_count(saved.steps_at_risk, 'step')} at risk, {saved.steps_since_checkpoint} not in storage"
+        text += f"; {plural(saved.steps_at_risk, 'step')} at risk, {saved.steps_since_checkpoint} not in storage"
     return text if saved.overhead is None else f"{text}; overhead {100 * saved.overhead:.1f} %"
 
 
-def _allowed(status: RunStatus) -> str:
-    return "any" if status.max_restarts < 0 else str(status.max_restarts)
+def _format_max_restarts(status: RunStatus) -> str:
+    return "unlimited" if status.max_restarts < 0 else str(status.max_restarts)
 
 
 def last_event(status: RunStatus, now: float) -> str:
@@ -138,7 +152,7 @@ def last_event(status: RunStatus, now: float) -> str:
     if status.state is Activity.IDLE:
         return NO_RUN
     if status.state is Activity.DIED:
-        return f"the driver has died; its last report was {duration(now - status.written)} ago"
+        return f"the driver has died; its last update was {duration(now - status.written)} ago"
     if status.hang:
         return f"may hang: {status.hang}"
     if status.cause and (not status.messages or status.messages[-1].time <= status.formed):
@@ -149,41 +163,47 @@ def last_event(status: RunStatus, now: float) -> str:
     return f"{duration(now - last.time)} ago: {last.text.splitlines()[0]}"
 
 
-def _idle(status: RunStatus) -> list[str]:
-    """Return a line for each place where ranks are idle, and one for the ranks that still work."""
-    order = sorted(status.idle, key=lambda one: (one.waits, len(one.ranks)))
-    lines = [
-        f"{format_ranks(one.ranks)} {'waiting in' if one.waits else 'in'} {one.place} for {duration(one.seconds)}"
-        for one in order[:IDLE_LINES]
-    ]
-    busy = sorted(set(range(status.ranks)).difference(*[one.ranks for one in status.idle]))
-    return [*lines, f"{format_ranks(busy)} still work{'s'[: len(busy) == 1]}"] if lines and busy else lines
-
-
-def _nodes(nodes: Sequence[NodeRanks]) -> list[str]:
-    """Return a line for each node, or for all nodes with the same number of ranks if there are many."""
-    if len(nodes) <= NODE_LINES:
-        return [f"{short_id(one.node)} ({one.host}): {_ranks([one])}" for one in nodes]
-    alike: dict[int, list[NodeRanks]] = defaultdict(list)
-    for one in nodes:
-        alike[one.count].append(one)
+def _idle_lines(status: RunStatus) -> list[str]:
+    """Return a line for each place where ranks are idle, followed by a line for the active ranks."""
+    groups = sorted(status.idle, key=lambda group: (group.waits, len(group.ranks)))
     lines = []
-    for count, some in sorted(alike.items(), key=lambda item: -len(item[1])):
-        who = f"{short_id(some[0].node)} ({some[0].host})" if len(some) == 1 else f"{len(some)} nodes"
-        lines.append(f"{who} with {_count(count, 'rank')}{' each' if len(some) > 1 else ''}: {_ranks(some)}")
+    for group in groups[:IDLE_LINES]:
+        relation = "waiting in" if group.waits else "in"
+        lines.append(f"{format_ranks(group.ranks)} {relation} {group.place} for {duration(group.seconds)}")
+
+    idle_ranks = {rank for group in groups for rank in group.ranks}
+    active_ranks = [rank for rank in range(status.ranks) if rank not in idle_ranks]
+    if lines and active_ranks:
+        lines.append(f"{format_ranks(active_ranks)} still active")
+    return lines
+
+
+def _node_lines(nodes: Sequence[NodeRanks]) -> list[str]:
+    """Return a line for each node. If there are many nodes, nodes with the same number of ranks share a line."""
+    if len(nodes) <= NODE_LINES:
+        return [f"{short_id(node.node)} ({node.host}): {_format_node_ranks([node])}" for node in nodes]
+
+    nodes_by_count: dict[int, list[NodeRanks]] = defaultdict(list)
+    for node in nodes:
+        nodes_by_count[node.count].append(node)
+    lines = []
+    for group in sorted(nodes_by_count.values(), key=len, reverse=True):
+        node = group[0]
+        size = plural(node.count, "rank")
+        if len(group) == 1:
+            lines.append(f"{short_id(node.node)} ({node.host}) with {size}: {_format_node_ranks(group)}")
+        else:
+            lines.append(f"{len(group)} nodes with {size} each: {_format_node_ranks(group)}")
     return lines[:NODE_LINES]
 
 
-def _ranks(nodes: Sequence[NodeRanks]) -> str:
-    return format_ranks(list(itertools.chain(*[range(one.first, one.first + one.count) for one in nodes])))
+def _format_node_ranks(nodes: Sequence[NodeRanks]) -> str:
+    return format_ranks([rank for node in nodes for rank in range(node.first, node.first + node.count)])
 
 
-def _titled(title: str, lines: Sequence[str]) -> list[tuple[str, str]]:
+def _with_title(title: str, lines: Sequence[str]) -> list[tuple[str, str]]:
+    """Return rows of a title and a line, in which only the first row shows the title."""
     return [(title if number == 0 else "", line) for number, line in enumerate(lines)]
-
-
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}{'s'[: number != 1]}"
 
 
 def _truncate(line: str) -> str:

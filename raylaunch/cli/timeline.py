@@ -1,4 +1,4 @@
-"""The timeline of a report: how many ranks trained when, and what interrupted them.
+"""Lays out the HTML report's timeline, which shows the world size over time, the failures and the planned changes.
 
 This module computes the layout, and `templates/timeline.svg.jinja` draws it.
 Positions are percentages, and sizes are pixels. So the drawing fits every width, and its text keeps its size.
@@ -12,31 +12,35 @@ from typing import NamedTuple
 
 from raylaunch.cli.history import GenerationRecord, History, Stage
 from raylaunch.core.protocol.costs import duration
+from raylaunch.text import plural
 
 #: Bars narrower than this share of the width, in percent, are merged with their neighbours.
-NARROW = 0.4
+MIN_BAR_WIDTH = 0.4
 #: Marks nearer to each other than this are merged, in percent.
-NEAR = 2.0
-#: The heights of the marks of failures, the bars, the marks of planned changes and the curve, in pixels.
-FAILURES, BARS, PLANNED, CURVE = 24, 96, 18, 56
+MIN_MARK_DISTANCE = 2.0
+#: The heights of the timeline's rows, in pixels.
+FAILURES_HEIGHT = 24
+BARS_HEIGHT = 96
+PLANNED_HEIGHT = 18
+CURVE_HEIGHT = 56
 #: The largest number of points in the drawn curve.
 CURVE_POINTS = 300
-#: Maximum length of the text over a mark.
-TITLE_LENGTH = 160
+#: Maximum length of a mark's tooltip.
+TOOLTIP_LENGTH = 160
 #: Possible distances between two times on the axis, in seconds.
 _TICKS = [1, 2, 5, 10, 20, 30, *(60 * n for n in (1, 2, 5, 10, 20, 30, 60, 120, 240, 360, 720)), 86400]
 _TICKS += [86400 * n for n in (2, 5, 10, 20, 50, 100)]
-MOST_TICKS = 8
+MAX_TICKS = 8
 _IN_PROGRAM = (Stage.SETUP, Stage.TRAINING)
 
 
 @dataclass(frozen=True)
-class Block:
-    """A part of the timeline, in percent of its width."""
+class Bar:
+    """A bar that covers the generations from `first` to `last`. Its edges are percentages of the timeline's width."""
 
     left: float
     right: float
-    #: Training, or the stage that took longest before it.
+    #: The stages before the program starts share a single bar, which shows the longest of these stages.
     stage: Stage
     world_size: int
     first: GenerationRecord
@@ -45,19 +49,20 @@ class Block:
     @property
     def narrow(self) -> bool:
         """Whether the bar may be merged with others."""
-        return self.right - self.left < NARROW
+        return self.right - self.left < MIN_BAR_WIDTH
 
     def describe(self) -> str:
-        """Return the text that browsers show over the bar."""
+        """Return the bar's tooltip."""
         if self.first is not self.last:
             return f"generations {self.first.number} to {self.last.number}: {_ranks(self.world_size)}"
-        one = self.first
+        record = self.first
         if self.stage is Stage.SETUP:
-            return f"generation {one.number}: {self.stage.value} for {duration(one.spent[self.stage])}"
+            return f"generation {record.number}: {self.stage.value} for {duration(record.spent[self.stage])}"
         if self.stage is not Stage.TRAINING:
-            return f"before generation {one.number}: {self.stage.value} for {duration(one.spent[self.stage])}"
-        steps = f", up to step {one.step:,}" if one.step >= 0 else ""
-        return f"generation {one.number}: {_ranks(one.world_size)} for {duration(one.ended - one.trains)}{steps}"
+            return f"before generation {record.number}: {self.stage.value} for {duration(record.spent[self.stage])}"
+        steps = f", up to step {record.step:,}" if record.step >= 0 else ""
+        training_time = duration(record.ended - record.training_began)
+        return f"generation {record.number}: {_ranks(record.world_size)} for {training_time}{steps}"
 
 
 class Mark(NamedTuple):
@@ -73,8 +78,8 @@ class Timeline:
     """The layout of a run's timeline. From the top: failures, bars, planned changes, the curve of steps, the axis."""
 
     #: The lower edge of the bars.
-    baseline = FAILURES + BARS
-    curve_height = CURVE
+    baseline = FAILURES_HEIGHT + BARS_HEIGHT
+    curve_height = CURVE_HEIGHT
 
     def __init__(self, history: History) -> None:
         seconds = max(history.ended - history.began, 1e-3)
@@ -83,62 +88,76 @@ class Timeline:
             return min(100.0, max(0.0, 100 * (at - history.began) / seconds))
 
         generations = history.generations
-        self.max_ranks = max([one.world_size for one in generations if one.formed], default=1)
-        self.bars = _folded(bar for one in generations for bar in _bars(one, x))
-        self.failures = _marks((x(one.at), one.text[:TITLE_LENGTH]) for one in history.failures)
-        self.planned = _marks((x(one.ended), f"planned change: {one.planned}") for one in generations if one.planned)
+        self.max_ranks = max([record.world_size for record in generations if record.formed], default=1)
+        self.bars = _merge_narrow_bars(bar for record in generations for bar in _bars(record, x))
+        self.failures = _marks((x(record.at), record.text[:TOOLTIP_LENGTH]) for record in history.failures)
+        self.planned = _marks(
+            (x(record.ended), f"planned change: {record.planned}") for record in generations if record.planned
+        )
         self.highest_step = max([step for _, step in history.curve], default=0)
         #: The points of a polyline in a box of 1000 by 100; "" if there is no curve.
         self.curve = _curve(history.curve, x, self.highest_step or 1) if len(history.curve) > 1 else ""
-        self.axis = self.baseline + (PLANNED if self.planned else 0) + (CURVE + 6 if self.curve else 0)
+        self.axis = self.baseline + (PLANNED_HEIGHT if self.planned else 0) + (CURVE_HEIGHT + 6 if self.curve else 0)
         self.ticks = _ticks(seconds)
 
-    def height_of(self, bar: Block) -> int:
+    def height_of(self, bar: Bar) -> int:
         """Return a bar's height, which shows the world size while the ranks train."""
-        return round(BARS * bar.world_size / self.max_ranks) if bar.stage is Stage.TRAINING else BARS
+        return round(BARS_HEIGHT * bar.world_size / self.max_ranks) if bar.stage is Stage.TRAINING else BARS_HEIGHT
 
 
 def _ranks(count: int) -> str:
-    return f"{count} rank{'s'[: count != 1]}"
+    return plural(count, "rank")
 
 
-def _bars(generation: GenerationRecord, x: Callable[[float], float]) -> Iterator[Block]:
-    """Return what happened before a generation trained, and its training."""
+def _bars(generation: GenerationRecord, x: Callable[[float], float]) -> Iterator[Bar]:
+    """Yield the bars for a generation's start, set-up and training. `x` converts a time to a position."""
     until = generation.formed or generation.ended
-    if x(until) - x(generation.began) >= NARROW / 4:
+    if x(until) - x(generation.began) >= MIN_BAR_WIDTH / 4:
         before = {stage: seconds for stage, seconds in generation.spent.items() if stage not in _IN_PROGRAM}
         longest = max(before, key=lambda stage: before[stage], default=Stage.STARTING)
-        yield Block(x(generation.began), x(until), longest, 0, generation, generation)
-    if x(generation.trains) - x(generation.formed) >= NARROW / 4:
-        yield Block(x(generation.formed), x(generation.trains), Stage.SETUP, 0, generation, generation)
+        yield Bar(x(generation.began), x(until), longest, 0, generation, generation)
+    if x(generation.training_began) - x(generation.formed) >= MIN_BAR_WIDTH / 4:
+        yield Bar(x(generation.formed), x(generation.training_began), Stage.SETUP, 0, generation, generation)
     if generation.formed:
         size = generation.world_size
-        yield Block(x(generation.trains), x(generation.ended), Stage.TRAINING, size, generation, generation)
+        yield Bar(x(generation.training_began), x(generation.ended), Stage.TRAINING, size, generation, generation)
 
 
-def _folded(bars: Iterable[Block]) -> list[Block]:
-    """Merge narrow bars with their neighbours."""
-    folded: list[Block] = []
+def _merge_narrow_bars(bars: Iterable[Bar]) -> list[Bar]:
+    """Merge bars that are too narrow to see with their neighbours."""
+    merged_bars: list[Bar] = []
     for bar in bars:
-        last = folded[-1] if folded else None
-        alike = last is not None and (last.stage, last.world_size) == (bar.stage, bar.world_size)
-        if last is not None and ((last.narrow and bar.narrow) or (alike and (last.narrow or bar.narrow))):
-            larger = max(last, bar, key=lambda one: one.world_size)
-            folded[-1] = replace(larger, left=last.left, right=bar.right, first=last.first, last=bar.last)
+        if merged_bars and _can_merge(merged_bars[-1], bar):
+            previous = merged_bars[-1]
+            taller_bar = bar if bar.world_size > previous.world_size else previous
+            merged_bars[-1] = replace(
+                taller_bar, left=previous.left, right=bar.right, first=previous.first, last=bar.last
+            )
         else:
-            folded.append(bar)
-    return folded
+            merged_bars.append(bar)
+    return merged_bars
+
+
+def _can_merge(left: Bar, right: Bar) -> bool:
+    looks_the_same = left.stage is right.stage and left.world_size == right.world_size
+    if looks_the_same:
+        return left.narrow or right.narrow
+    return left.narrow and right.narrow
 
 
 def _marks(events: Iterable[tuple[float, str]]) -> list[Mark]:
-    """Return the marks for events, which are given by position and text."""
-    groups: list[list[tuple[float, str]]] = []
-    for event in events:
-        if groups and event[0] - groups[-1][0][0] < NEAR:
-            groups[-1].append(event)
-        else:
-            groups.append([event])
-    return [Mark(sum(x for x, _ in group) / len(group), group[0][1], len(group)) for group in groups]
+    """Return marks for pairs of a position and a text. Events that are close together share a mark."""
+    groups: list[list[Mark]] = []
+    for x, text in events:
+        if not groups or x - groups[-1][0].x >= MIN_MARK_DISTANCE:
+            groups.append([])
+        groups[-1].append(Mark(x=x, text=text, number=1))
+
+    marks = []
+    for group in groups:
+        center = sum(mark.x for mark in group) / len(group)
+        marks.append(Mark(x=center, text=group[0].text, number=len(group)))
+    return marks
 
 
 def _curve(steps: Sequence[tuple[float, int]], x: Callable[[float], float], highest: int) -> str:
@@ -148,5 +167,7 @@ def _curve(steps: Sequence[tuple[float, int]], x: Callable[[float], float], high
 
 def _ticks(seconds: float) -> list[tuple[float, int]]:
     """Return the positions and times of the labels on the axis."""
-    step = next((tick for tick in _TICKS if seconds / tick < MOST_TICKS), _TICKS[-1])
-    return [(x, at) for at in range(step, int(seconds) + 1, step) if (x := 100 * at / seconds) < 97]
+    step = next((tick for tick in _TICKS if seconds / tick < MAX_TICKS), _TICKS[-1])
+    ticks = [(100 * at / seconds, at) for at in range(step, int(seconds) + 1, step)]
+    # A label at the right edge wouldn't fit.
+    return [(x, at) for x, at in ticks if x < 97]

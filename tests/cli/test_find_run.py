@@ -16,7 +16,7 @@ from raylaunch import cli
 from raylaunch.cli import clusters
 from raylaunch.cli.clusters import FoundCluster
 from raylaunch.cli.runs import FoundRun, choose
-from raylaunch.cli.status import table
+from raylaunch.cli.status import format_table
 from raylaunch.core.driver.console_logging import show_messages
 from raylaunch.errors import ConfigError, Ending, EndKind, Failure, RunFailedError
 from raylaunch.plugins.status import driver_files as status_files
@@ -31,7 +31,7 @@ def test_an_ended_run_is_not_called_unknown():
     assert choose(known, "old", ended=True) is choose(known[:2], None, ended=True) is old
     with pytest.raises(ConfigError, match="run 'old' has already ended: died"):
         choose(known, "old")
-    with pytest.raises(ConfigError, match="no run 'other'; going on: new"):
+    with pytest.raises(ConfigError, match="no run 'other'; active runs: new"):
         choose(known, "other")
     with pytest.raises(ConfigError, match=r"'sweep'.*no run"):
         choose(known, "sweep")
@@ -44,7 +44,7 @@ def test_the_newest_run_is_the_one_that_ended_last():
     statuses = [make_status("long", Activity.FAILED, written=100.0)]
     statuses += [make_status(f"short-{at}", Activity.FINISHED, started=at, written=at + 1) for at in range(1, 20)]
     assert choose([FoundRun(one, FoundCluster()) for one in statuses], None, ended=True).status.run == "long"
-    assert "long" in table(statuses, 100.0)
+    assert "long" in format_table(statuses, 100.0)
 
 
 def test_clusters_may_have_runs_with_the_same_id():

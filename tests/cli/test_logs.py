@@ -27,9 +27,9 @@ def test_only_ranks_of_the_run_are_awaited():
     status = RunStatus(
         *("run", Activity.TRAINING, 4, 2, 8, 3, 0.0, "", None, 0, 0, 3, -1, 0.0, 0, 0.0, Costs(), (), (), (), 0.0)
     )
-    assert LogSelection([7, 0]).of(status) == (3, [0, 7])  # the group may grow
+    assert LogSelection([7, 0]).resolve(status) == (3, [0, 7])  # the group may grow
     with pytest.raises(ConfigError, match="99"):
-        LogSelection([0, 99]).of(status)
+        LogSelection([0, 99]).resolve(status)
 
 
 @pytest.fixture

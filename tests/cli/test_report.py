@@ -80,7 +80,7 @@ def test_the_curve_of_steps_is_flat_during_a_restart(path: str):
     history = History(path)
     restarted = history.generations[1]
     before = [step for at, step in history.curve if at < restarted.formed]
-    assert (restarted.trains, before[-1]) in history.curve
+    assert (restarted.training_began, before[-1]) in history.curve
 
 
 def test_the_start_of_ray_is_part_of_the_timeline(tmp_path: Path):

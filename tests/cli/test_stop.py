@@ -9,7 +9,7 @@ from specs import make_status
 
 from raylaunch.cli import runs
 from raylaunch.cli.clusters import FoundCluster
-from raylaunch.cli.runs import FoundRun, Runs
+from raylaunch.cli.runs import FoundRun, RunFinder
 from raylaunch.errors import ConfigError
 from raylaunch.plugins.status.coordinator import Activity
 
@@ -34,9 +34,9 @@ def test_without_an_id_only_the_users_only_run_is_stopped():
 @pytest.mark.parametrize("last_status", [MINE.status, replace(MINE.status, written=1.0)], ids=["same", "late"])
 def test_a_driver_that_does_not_answer_is_named(monkeypatch, last_status):
     """It was suspended with Ctrl-Z, for example. Its last status may arrive after the request to stop."""
-    monkeypatch.setattr(Runs, "known", lambda self: [MINE])
-    monkeypatch.setattr(Runs, "refresh", lambda self, run: last_status)
-    monkeypatch.setattr(Runs, "ask_coordinator", lambda *_, **arguments: None)
+    monkeypatch.setattr(RunFinder, "known", lambda self: [MINE])
+    monkeypatch.setattr(RunFinder, "refresh", lambda self, run: last_status)
+    monkeypatch.setattr(RunFinder, "ask_coordinator", lambda *_, **arguments: None)
     monkeypatch.setattr(runs, "DRIVER_TIMEOUT", 0.0)
     with pytest.raises(ConfigError, match=r"4711.*10\.0\.0\.7"):
         runs.stop("mine", at_once=False, log=lambda text: None)

@@ -16,7 +16,7 @@ from harness import cli, eventually, nothing_is_left
 
 import raylaunch
 from raylaunch.cli.history import History
-from raylaunch.cli.status import details
+from raylaunch.cli.status import format_details
 from raylaunch.plugins.status.driver import published_statuses
 
 
@@ -56,7 +56,7 @@ def test_all_reports_arrive_in_the_callers_thread_although_it_is_slow(one_node, 
     for rank in (0, 1):
         expected = [raylaunch.Report({"secret_loss": step / 2}, rank, 1, step) for step in range(500)]
         assert [one for one in reports if one.rank == rank] == expected
-    assert "secret_loss=249.5" in details(status_of("counts"), time.time())
+    assert "secret_loss=249.5" in format_details(status_of("counts"), time.time())
     assert "secret_loss" not in Path(result.journal).read_text()
     latest = History(result.journal).metrics.runs["counts"].curves["secret_loss", True].latest
     assert (latest.last, latest.mean, latest.finite) == (499, 249.5, 2)

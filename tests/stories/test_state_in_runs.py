@@ -19,7 +19,7 @@ import raylaunch
 from raylaunch import Timeouts
 from raylaunch.cli.history import History
 from raylaunch.cli.report import page
-from raylaunch.cli.status import details
+from raylaunch.cli.status import format_details
 from raylaunch.core.coordinator.journal import decode
 from raylaunch.core.system.linux import open_files
 from raylaunch.plugins.status.coordinator import RunStatus
@@ -85,7 +85,7 @@ def test_a_script_resumes_from_memory_and_saves_when_it_is_stopped(one_node, com
     assert (status.step, saved.snapshot_step, saved.checkpoint_step, saved.steps_at_risk) == (last, last, last, 0)
     assert 0 < saved.overhead < 1
     assert status.costs.repeated_steps in (10 - step, 11 - step), "rank 0 may have finished step 10"
-    assert f"checkpoint of step {last}" in details(status, time.time())
+    assert f"checkpoint of step {last}" in format_details(status, time.time())
     assert History(status.journal).runs[-1].saved == saved
 
 

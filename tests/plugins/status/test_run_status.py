@@ -10,7 +10,7 @@ import story_driver
 from story_driver import SIGKILL, Story
 
 from raylaunch.cli.logs import LogSelection
-from raylaunch.cli.status import details, table
+from raylaunch.cli.status import format_details, format_table
 from raylaunch.core.coordinator.journal import decode, encode
 from raylaunch.core.protocol import events as e
 from raylaunch.plugins.hangs.events import Collective, RankIdle
@@ -54,14 +54,14 @@ def test_512_ranks_fit_on_a_page(monkeypatch):
     now = EPOCH + story.now
     began = time.thread_time()
     status = status_of(story.coordinator, EPOCH)
-    lines = details(status, now).splitlines()
-    list_of_runs = table([status] * 3, now).splitlines()
+    lines = format_details(status, now).splitlines()
+    list_of_runs = format_table([status] * 3, now).splitlines()
     assert time.thread_time() - began < 1
     assert len(lines) <= 24
     text = "\n".join(lines)
-    assert "41250 of 100000 (41 %)" in text
+    assert "41250/100000 (41 %)" in text
     assert "ranks 0-99, 101-511 waiting in all_reduce (train.py:118)" in text
-    assert "rank 100 still works" in text
+    assert "rank 100 still active" in text
     assert "64 nodes" in text
     assert len(list_of_runs) == 4
     assert "rank 25" in list_of_runs[1]
@@ -69,13 +69,13 @@ def test_512_ranks_fit_on_a_page(monkeypatch):
 
 def test_logs_are_those_of_the_failed_rank():
     story = Story(4, spares=1).run("a", "a", "b", "b")
-    assert LogSelection().of(status_of(story.coordinator, 0.0)) == (1, [0])
+    assert LogSelection().resolve(status_of(story.coordinator, 0.0)) == (1, [0])
     story.send(e.WorkerLost, story.rank(2), SIGKILL)
-    assert LogSelection().of(status_of(story.coordinator, 0.0)) == (1, [2])
+    assert LogSelection().resolve(status_of(story.coordinator, 0.0)) == (1, [2])
     story.start()
     story.join()
     status = status_of(story.coordinator, 0.0)
-    assert LogSelection().of(status) == (2, [0])
-    assert LogSelection(generation=1).of(status) == (1, [2])
-    assert LogSelection(ranks=[3, 1]).of(status) == (2, [1, 3])
-    assert LogSelection().of(replace(status, failed=None)) == (2, [0])
+    assert LogSelection().resolve(status) == (2, [0])
+    assert LogSelection(generation=1).resolve(status) == (1, [2])
+    assert LogSelection(ranks=[3, 1]).resolve(status) == (2, [1, 3])
+    assert LogSelection().resolve(replace(status, failed=None)) == (2, [0])
