@@ -1,30 +1,68 @@
-"""`State` saves and restores the state of a training run (ADR 32). This package runs in the ranks.
+"""`raylaunch.State`, which saves the state of a training run and restores it after a failure (ADR 32).
 
-    state.py        the public class
+All code in this package runs in the ranks. The user's program gives `State` its *entries*: named objects such as the
+model and the optimizer. After a failure, new processes run the program again from the beginning. The program builds its
+objects as usual, and the constructor of `State` overwrites their contents with the saved contents. The worst outcome
+would be a resume that is silently wrong, so State raises an error or warns when it finds that it can't restore an entry
+exactly.
+
+The state is saved in two places:
+
+- A *snapshot* is a copy in the memory of the nodes. Snapshots are cheap enough to take every few steps. The node agents
+  keep the memory open (`plugins/snapshots/agent.py`), so a snapshot outlives the ranks, but not the run.
+- A *checkpoint* is a directory on shared storage, in the format of `torch.distributed.checkpoint` (DCP). Checkpoints
+  are slower and less frequent, but they outlive the run.
+
+Both contain the same two kinds of data. The *structure* is a pickled tree of everything except the values of the
+tensors. The *chunks* are those values: a chunk is either a whole tensor or one rank's shard of a DTensor. A *key*, such
+as "model.layers.0.weight", identifies a value by its path through the entries. Tensors that are equal on all ranks,
+such as the parameters under DDP, are called *replicated*, and the ranks divide the work of saving them. All other
+tensors are *rank-local*.
+
+Many functions in this package use collectives. Where a docstring says that all ranks must call a function, a rank that
+skips the call blocks the other ranks.
+
+The public API and the training loop (start reading here):
+
+    state.py        the public class `State`
+    loader.py       the public class `Loader`
+    arguments.py    validation of the public arguments
+    driven.py       a subclass of `State` for frameworks that control the loop
     loop.py         counts steps, epochs and samples, and finds the points at which the state can be saved
-    driven.py       a State for an integration whose framework ends the loop
-    loader.py       the public loader
-    data.py         chooses and loads the batches
-    saver.py        loads the state, and decides when to take a snapshot or write a checkpoint
-    sources.py      finds the snapshots and checkpoints, and looks into them without loading tensors
-    pace.py         the number of steps between two snapshots
+    data.py         selects and loads the batches
+    saver.py        restores the state, and decides when to take a snapshot or write a checkpoint
+    sources.py      lists the available snapshots and checkpoints
+    candidates.py   decides which snapshot or checkpoint to load, and which snapshots to free
+    timing.py       measures the cost of snapshots, and computes the interval between them
 
-    contents.py     the user's entries, and the checks that they are restored exactly
-    capture.py      turns the entries into a tree and a list of tensors
-    restore.py      applies a tree to the entries
-    tree.py         the nodes of that tree, and its pickling
-    objects.py      the special cases of modules and optimizers
+Converting between the program's objects and the saved data:
+
+    contents.py     owns the entries, and checks that they are restored exactly
+    capture.py      converts the entries to a tree and a list of chunks
+    restore.py      applies a saved tree to the entries
+    tree.py         defines and pickles the tree
+    objects.py      handles the special cases of modules and optimizers
     tensors.py      describes, allocates and compares tensors
-    generators.py   the global random generators
+    generators.py   saves and seeds the global random generators
 
-    memory.py       snapshots in the memory of this node and of the next node
-    parts.py        the layout of a snapshot's memfds
-    gpus.py         copies from a GPU into those memfds
-    storage.py      checkpoints in a folder or at a URL
-    files.py        the file system of the checkpoints
-    peers.py        collectives that don't touch the training's process group
+Snapshots:
 
-The node's agent holds the memfds (`plugins/snapshots/agent.py`). `state/candidates.py` chooses among the snapshots.
+    memory.py       writes, mirrors and loads snapshots
+    parts.py        the format of the in-memory files that make up a snapshot
+    gpus.py         copies tensors from a GPU into those files
+
+Checkpoints:
+
+    storage.py      writes and loads checkpoints
+    directories.py  names, commits and deletes checkpoint directories
+    files.py        file operations, and the adapter for DCP
+    checksums.py    detects damaged files
+    urls.py         parses URLs, and hides their passwords
+
+Communication:
+
+    peers.py        collectives in a process group that is separate from the training's
+    messages.py     messages for the user
 """
 
 from raylaunch.state.loader import Loader

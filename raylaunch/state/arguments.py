@@ -1,4 +1,4 @@
-"""Checks the arguments of `State`."""
+"""Validation of the arguments that the user passes to `State`, its methods and the integrations built on it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from raylaunch.errors import StateUsageError
 
-#: The arguments of `DataLoader` that would interfere with the State's position, and what to do instead.
+#: The `DataLoader` arguments that would invalidate the saved position in the data, each with advice for the user.
 _REFUSED_LOADER_OPTIONS = {
     "batch_size": "pass global_batch_size, which is the size on all ranks together",
     "sampler": "the loader shuffles and divides the samples itself; for another sampler, use a StatefulDataLoader",
@@ -25,15 +25,17 @@ def check_arguments(
     entries: Any, *, path: Any, per_rank: Any, skip_frozen: Any, save_every: Any, overhead: Any
 ) -> None:
     """Raise `StateUsageError` if an argument of `State` is invalid."""
-    for name, some in (("entries", entries), ("per_rank", per_rank)):
-        if not isinstance(some, Mapping) or not all(isinstance(key, str) and key != "raylaunch" for key in some):
-            raise StateUsageError(f"{name}: must be a dict by name, such as {{'model': model}}, without 'raylaunch'")
-    if both := entries.keys() & per_rank.keys():
-        raise StateUsageError(f"{min(both)!r} is in both entries and per_rank")
+    _check_entry_names("entries", entries)
+    _check_entry_names("per_rank", per_rank)
+    duplicate_names = entries.keys() & per_rank.keys()
+    if duplicate_names:
+        raise StateUsageError(f"{min(duplicate_names)!r} is in both entries and per_rank")
+
     is_list = isinstance(skip_frozen, list | tuple | set | frozenset)
     prefixes = tuple(f"{name}." for name in entries)
     if not is_list or not all(isinstance(name, str) and f"{name}.".startswith(prefixes) for name in skip_frozen):
         raise StateUsageError(f"skip_frozen={skip_frozen!r}: must be a list of names of entries, such as ['model']")
+
     check_path(path)
     if not (isinstance(save_every, int | float) and save_every >= 0):
         raise StateUsageError(f"save_every={save_every!r}: must be a number of seconds")
@@ -41,15 +43,26 @@ def check_arguments(
         raise StateUsageError(f"overhead={overhead!r}: must be a share of the training time, from 0 to 1")
 
 
+def _check_entry_names(argument: str, entries: Any) -> None:
+    if not isinstance(entries, Mapping) or not all(map(_is_entry_name, entries)):
+        raise StateUsageError(
+            f"{argument}: must be a dict with string keys, such as {{'model': model}}. The key 'raylaunch' is reserved"
+        )
+
+
+def _is_entry_name(name: Any) -> bool:
+    return isinstance(name, str) and name != "raylaunch"
+
+
 def check_path(path: Any) -> None:
-    """Raise `StateUsageError` if this isn't a valid path of a State."""
+    """Raise `StateUsageError` unless `path` is None, or a non-empty string or path-like object."""
     if path is not None and not (isinstance(path, str | os.PathLike) and os.fspath(path)):
-        raise StateUsageError(f"path={path!r}: must be a folder, a URL or None")
+        raise StateUsageError(f"path={path!r}: must be a directory, a URL or None")
 
 
 def check_name(name: Any) -> None:
-    """Raise `StateUsageError` if this isn't a valid name of an entry."""
-    if not isinstance(name, str) or name == "raylaunch":
+    """Raise `StateUsageError` unless `name` is a valid name for an entry."""
+    if not _is_entry_name(name):
         raise StateUsageError(f"state[{name!r}]: the name of an entry must be a string other than 'raylaunch'")
 
 
@@ -57,12 +70,14 @@ def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
     """Raise `StateUsageError` if the data set or an option of `State.loader` is invalid."""
     if isinstance(dataset, DataLoader):
         raise StateUsageError("state.loader takes a data set, and creates the DataLoader itself. Pass loader.dataset")
+
     has_indices = hasattr(dataset, "__len__") and (hasattr(dataset, "__getitem__") or hasattr(dataset, "__getitems__"))
     if isinstance(dataset, IterableDataset) or not has_indices:
         raise StateUsageError(
-            f"state.loader needs a data set with a length and indices, but has got a {type(dataset).__name__}. For"
+            f"state.loader needs a data set with a length and indices, but received a {type(dataset).__name__}. For"
             " iterable data, put a StatefulDataLoader into per_rank, and use state.steps"
         )
+
     for name, advice in _REFUSED_LOADER_OPTIONS.items():
         if name in options:
             raise StateUsageError(f"state.loader doesn't take {name}: {advice}")
@@ -74,9 +89,9 @@ def check_loader_arguments(dataset: Any, options: Mapping[str, Any]) -> None:
         raise StateUsageError("in_order=False: the position in the data can only be saved if batches arrive in order")
 
 
-def integer(name: str, value: Any, least: int) -> int:
-    """Return an argument as an int. Raises `StateUsageError`."""
+def integer(name: str, value: Any, minimum: int) -> int:
+    """Return the argument `name` as an int. Raise `StateUsageError` unless it is an integer of at least `minimum`."""
     with contextlib.suppress(TypeError):
-        if not isinstance(value, bool) and operator.index(value) >= least:
+        if not isinstance(value, bool) and operator.index(value) >= minimum:
             return operator.index(value)
-    raise StateUsageError(f"{name}={value!r}: must be a whole number, at least {least}")
+    raise StateUsageError(f"{name}={value!r}: must be a whole number, at least {minimum}")

@@ -1,7 +1,8 @@
-"""Decides which snapshot or checkpoint a generation of `State` loads, and which snapshots it frees (ADR 32).
+"""Decides which snapshot or checkpoint a new generation loads, and which snapshots may be freed (ADR 32).
 
-All ranks call these pure functions with the same arguments, so they load the same step. A committed snapshot is freed
-only when a newer snapshot or checkpoint has been committed.
+These functions are pure, so the simulator in the tests can call them too. When a State is restored, all ranks call them
+with the same arguments and therefore load the same step. The main rule is that a committed snapshot is freed only after
+a newer snapshot or checkpoint has been committed. `memory.py` explains parts, mirrors and buffers.
 """
 
 from __future__ import annotations
@@ -13,37 +14,50 @@ from typing import NamedTuple, TypeVar
 
 T = TypeVar("T")
 
+#: The value of `PartLabel.node_rank` that marks a rank part, which doesn't belong to any particular node.
+RANK_PART = -1
 
-class Snapshot(NamedTuple):
-    """Identifies a snapshot. A later generation's is newer at any step: it has abandoned what it didn't load."""
+
+class SnapshotId(NamedTuple):
+    """Identifies a snapshot. Newer snapshots compare as greater.
+
+    The generation is compared before the step. If a generation resumes from an early step, it abandons the later steps
+    of its predecessors, so its snapshots are newer even though their steps are lower.
+    """
 
     generation: int
     step: int
     world_size: int
-    #: Orders the snapshots of one step: the program may change its state between two loops.
+    #: Orders snapshots of the same step. They can differ, because the program may change its entries outside a loop.
     serial: int = 0
 
 
-class Checkpoint(NamedTuple):
-    """A committed folder in storage."""
+class CheckpointId(NamedTuple):
+    """Identifies a committed checkpoint by its step and the name of its directory."""
 
     step: int
     name: str
 
 
-class Label(NamedTuple):
-    """Identifies a part of a snapshot.
+class PartLabel(NamedTuple):
+    """Identifies one part of a snapshot.
 
-    Each rank writes two. One has what only this rank has, and is mirrored to the next node: `node_rank` is -1, and
-    `index` is the rank. The other has a share of the replicated tensors, which each node keeps once: `index` counts the
-    node's ranks.
+    Each rank writes two parts. Its *rank part* contains its structure and its rank-local tensors. Its *replica part*
+    contains a share of the replicated tensors, such that the replica parts of one node form a full replica.
     """
 
-    snapshot: Snapshot
+    snapshot: SnapshotId
+    #: For a replica part, the rank of the node that wrote it. For a rank part, `RANK_PART`.
     node_rank: int
-    index: int  # type: ignore[assignment]  # hides a method of tuple
-    #: The number of parts with this `node_rank`.
-    parts: int
+    #: For a replica part, the writer's position among the ranks of its node. For a rank part, the writer's rank.
+    index: int  # type: ignore[assignment]  # This field hides `tuple.index`.
+    #: The total number of parts in the snapshot that have the same `node_rank`.
+    part_count: int
+
+    @classmethod
+    def for_rank_part(cls, snapshot: SnapshotId, rank: int) -> PartLabel:
+        """Return the label of the rank part that `rank` writes for a snapshot."""
+        return cls(snapshot=snapshot, node_rank=RANK_PART, index=rank, part_count=snapshot.world_size)
 
 
 class SaveResult(enum.Enum):
@@ -51,43 +65,51 @@ class SaveResult(enum.Enum):
 
     SNAPSHOT_COMMITTED = enum.auto()
     SNAPSHOT_FAILED = enum.auto()
-    #: Snapshots have stopped, and a checkpoint has superseded the last of them.
+    #: No more snapshots are being taken, and a checkpoint has superseded the last snapshot.
     CHECKPOINT_COMMITTED = enum.auto()
 
 
-def is_complete(labels: Collection[Label]) -> bool:
-    """Return whether these parts of one snapshot have all ranks' own state, and one node's replicated tensors."""
-    whole = _whole(labels)
-    return -1 in whole and len(whole) > 1
+def is_complete(labels: Collection[PartLabel]) -> bool:
+    """Return whether the given parts of one snapshot are sufficient to load the snapshot."""
+    complete_node_ranks = _node_ranks_with_all_parts(labels)
+    has_all_rank_parts = RANK_PART in complete_node_ranks
+    has_full_replica = any(node_rank != RANK_PART for node_rank in complete_node_ranks)
+    return has_all_rank_parts and has_full_replica
 
 
-def _whole(labels: Collection[Label]) -> set[int]:
-    """Return the values of `node_rank` for which all parts are there."""
-    found: dict[tuple[int, int], set[int]] = defaultdict(set)
+def _node_ranks_with_all_parts(labels: Collection[PartLabel]) -> set[int]:
+    """Return the values of `PartLabel.node_rank` for which no part is missing."""
+    present_indices: dict[tuple[int, int], set[int]] = defaultdict(set)
     for label in labels:
-        found[label.node_rank, label.parts].add(label.index)
-    return {node_rank for (node_rank, parts), indices in found.items() if len(indices) == parts}
+        present_indices[label.node_rank, label.part_count].add(label.index)
+    return {node_rank for (node_rank, part_count), indices in present_indices.items() if len(indices) == part_count}
 
 
-def candidates(labels: Collection[Label], checkpoints: Collection[Checkpoint]) -> list[Snapshot | Checkpoint]:
-    """Return what can be loaded, in the order in which to try it. At the same step, memory comes first."""
-    parts: dict[Snapshot, list[Label]] = defaultdict(list)
+def candidates(labels: Collection[PartLabel], checkpoints: Collection[CheckpointId]) -> list[SnapshotId | CheckpointId]:
+    """Return the complete snapshots and the checkpoints, in the order in which to try loading them.
+
+    The newest candidate comes first. A snapshot is preferred to a checkpoint of the same step.
+    """
+    labels_by_snapshot: dict[SnapshotId, list[PartLabel]] = defaultdict(list)
     for label in labels:
-        parts[label.snapshot].append(label)
-    stored = sorted(checkpoints)
-    order: list[Snapshot | Checkpoint] = []
-    for snapshot in sorted((one for one in parts if is_complete(parts[one])), reverse=True):
-        while stored and stored[-1].step > snapshot.step:
-            order.append(stored.pop())
+        labels_by_snapshot[label.snapshot].append(label)
+    complete_snapshots = [snapshot for snapshot in labels_by_snapshot if is_complete(labels_by_snapshot[snapshot])]
+
+    remaining_checkpoints = sorted(checkpoints)
+    order: list[SnapshotId | CheckpointId] = []
+    for snapshot in sorted(complete_snapshots, reverse=True):
+        while remaining_checkpoints and remaining_checkpoints[-1].step > snapshot.step:
+            order.append(remaining_checkpoints.pop())
         order.append(snapshot)
-    return [*order, *reversed(stored)]
+    return [*order, *reversed(remaining_checkpoints)]
 
 
-def snapshots_to_keep(labels: Collection[Label], loaded: Snapshot | None) -> set[Snapshot]:
+def snapshots_to_keep(labels: Collection[PartLabel], loaded: SnapshotId | None) -> set[SnapshotId]:
     """Return the earlier snapshots that a generation keeps until it has committed a snapshot of its own.
 
-    That is usually the loaded snapshot. But if its ranks failed before they had mirrored it, it wouldn't survive the
-    loss of a node, so the snapshot before it is kept. The result has at most one snapshot of each generation.
+    Usually only the loaded snapshot is kept. However, its writers may have failed before they mirrored it. Such a
+    snapshot wouldn't survive the loss of a node, so the newest mirrored snapshot is kept. The result contains at most
+    one snapshot per generation, and within a generation a mirrored snapshot is preferred.
 
     Args:
         labels: The labels of the parts on all nodes. The label of a mirrored part occurs twice.
@@ -95,21 +117,23 @@ def snapshots_to_keep(labels: Collection[Label], loaded: Snapshot | None) -> set
     """
     if loaded is None:
         return set()
-    parts: dict[Snapshot, list[Label]] = defaultdict(list)
+
+    labels_by_snapshot: dict[SnapshotId, list[PartLabel]] = defaultdict(list)
     for label in labels:
         if label.snapshot <= loaded:
-            parts[label.snapshot].append(label)
-    kept: dict[int, Snapshot] = {}
-    for snapshot in sorted(parts, reverse=True):
-        if not is_complete(parts[snapshot]):
+            labels_by_snapshot[label.snapshot].append(label)
+
+    kept_by_generation: dict[int, SnapshotId] = {}
+    for snapshot in sorted(labels_by_snapshot, reverse=True):
+        if not is_complete(labels_by_snapshot[snapshot]):
             continue
-        copies = Counter(label for label in parts[snapshot] if label.node_rank == -1)
+        copies = Counter(label for label in labels_by_snapshot[snapshot] if label.node_rank == RANK_PART)
         is_mirrored = min(copies.values()) > 1
         if is_mirrored:
-            kept[snapshot.generation] = snapshot
+            kept_by_generation[snapshot.generation] = snapshot
             break
-        kept.setdefault(snapshot.generation, snapshot)
-    return set(kept.values())
+        kept_by_generation.setdefault(snapshot.generation, snapshot)
+    return set(kept_by_generation.values())
 
 
 def parts_to_free(
@@ -120,26 +144,36 @@ def parts_to_free(
     Args:
         result: The result of the attempt.
         inherited: The parts of the snapshots that `snapshots_to_keep` has chosen.
-        committed: The parts in the slot that was committed before the attempt.
-        attempted: The parts in the other slot.
+        committed: The parts in the buffer that was committed before the attempt.
+        attempted: The parts in the other buffer, to which the attempt wrote.
     """
     if result is SaveResult.SNAPSHOT_FAILED:
-        # The cause may be the death of an agent, after which the next generation needs the parts on the other nodes.
+        # The attempt may have failed because an agent died. The next generation then needs the older parts that survive
+        # on the other nodes.
         return [*attempted]
     if result is SaveResult.SNAPSHOT_COMMITTED:
-        return [*inherited]  # The next snapshot reuses the memory of the older slot.
+        return [*inherited]  # The older buffer stays allocated, because the next snapshot reuses it.
     return [*inherited, *committed, *attempted]
 
 
 def mirror_targets(node_ranks: Sequence[int]) -> list[int]:
-    """Return, for each rank, the rank on the next node that keeps its mirror; nothing if there is only one node.
+    """Return, for each rank, the rank on the next node that stores its mirror. With one node, the list is empty.
 
-    `node_ranks`: each rank's node. The nodes form a ring, so there may be any number of them, of any sizes.
+    The nodes form a ring, which works for any number of nodes and any number of ranks per node.
+
+    Args:
+        node_ranks: The node rank of each rank.
     """
-    ranks: dict[int, list[int]] = defaultdict(list)
-    for rank, node in enumerate(node_ranks):
-        ranks[node].append(rank)
-    nodes, targets = list(ranks.values()), {}
-    for own, following in zip(nodes, [*nodes[1:], *nodes[:1]], strict=True):
-        targets.update({rank: following[position % len(following)] for position, rank in enumerate(own)})
-    return [targets[rank] for rank in range(len(node_ranks))] if len(nodes) > 1 else []
+    ranks_by_node: dict[int, list[int]] = defaultdict(list)
+    for rank, node_rank in enumerate(node_ranks):
+        ranks_by_node[node_rank].append(rank)
+    ring = list(ranks_by_node.values())
+    if len(ring) <= 1:
+        return []
+
+    targets = {}
+    for node_index, senders in enumerate(ring):
+        receivers = ring[(node_index + 1) % len(ring)]
+        for position, rank in enumerate(senders):
+            targets[rank] = receivers[position % len(receivers)]
+    return [targets[rank] for rank in range(len(node_ranks))]

@@ -1,7 +1,8 @@
-"""Streams that compute and verify a CRC-32 for each block of a file.
+"""Streams that compute and verify a CRC-32 for each block of a checkpoint file.
 
-A rank reads only the parts of a checkpoint that it needs. With a checksum for each block, these parts are verified
-while they are read, and no byte reaches an unpickler before it has been verified.
+`files.py` passes these streams to DCP. A rank reads only the byte ranges that it needs, so it couldn't verify a
+checksum of the whole file. With one checksum per block, each range is verified as it is read, and no unverified byte
+reaches an unpickler.
 """
 
 from __future__ import annotations
@@ -13,14 +14,14 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 BLOCK_BYTES = 1 << 20
-#: The largest number of blocks that are requested at once. An object store takes long to answer each request.
+#: The maximum number of blocks per read request. Requests are large because object stores have a high latency.
 BLOCKS_PER_REQUEST = 32
 #: The number of verified blocks that a reader keeps. `torch.load` seeks to the end of each tensor, and back.
 CACHED_BLOCKS = 4
 
 
 class UnreadableError(Exception):
-    """A snapshot or a checkpoint is damaged, so an older one is tried."""
+    """A snapshot or checkpoint is damaged. The caller should try the next older candidate."""
 
 
 class ChecksumError(Exception):
@@ -41,25 +42,27 @@ class CommitMarker(NamedTuple):
     files: dict[str, FileChecksums]
 
     def encode(self) -> bytes:
-        """Return the manifest as a line of JSON, after a line with the checksum of that line."""
+        """Serialize the marker as two lines: the checksum of the JSON body, and then the body."""
         body = json.dumps({"step": self.step, "files": self.files}).encode()
         return b"%08x\n%b" % (zlib.crc32(body), body)
 
     @classmethod
     def decode(cls, data: bytes) -> CommitMarker:
-        """Return an encoded manifest. Raises `ChecksumError` if it is damaged."""
+        """Parse the result of `encode`. Raise `ChecksumError` if the data is damaged."""
         checksum, _, body = data.partition(b"\n")
         if not body or checksum != b"%08x" % zlib.crc32(body):
             raise ChecksumError("the checksum of the commit marker is wrong")
         fields = json.loads(body)
-        return cls(step=fields["step"], files={name: FileChecksums(*file) for name, file in fields["files"].items()})
+        files = {name: FileChecksums(*size_and_blocks) for name, size_and_blocks in fields["files"].items()}
+        return cls(step=fields["step"], files=files)
 
 
 class ChecksumWriter:
-    """Writes to a file, and computes its checksums. The owner of the file flushes and closes it.
+    """Writes to a file and computes its checksums. The caller is responsible for flushing and closing the file.
 
     Attributes:
-        error: The first error of the file. `torch.save` replaces this error with one that doesn't name the cause.
+        error: The first error that a write raised. It is kept because `torch.save` replaces it with an error that
+            doesn't mention the cause.
     """
 
     def __init__(self, file: Any) -> None:
@@ -69,22 +72,23 @@ class ChecksumWriter:
         self._blocks: list[int] = []
 
     def write(self, data: Any) -> int:
-        """Append bytes to the file, and return their number."""
+        """Append data to the file, and return the number of bytes written."""
         view = memoryview(data)
         if not view.nbytes:
             return 0
         view = view.cast("B")
         try:
             self._file.write(view)
-        except Exception as error:  # Each file system has errors of its own.
+        except Exception as error:  # The exception types depend on the file system.
             self.error = self.error or error
             raise
+
         remaining = view
         while remaining:
-            used = self._size % BLOCK_BYTES
-            if not used:
+            offset_in_block = self._size % BLOCK_BYTES
+            if not offset_in_block:
                 self._blocks.append(0)
-            piece = remaining[: BLOCK_BYTES - used]
+            piece = remaining[: BLOCK_BYTES - offset_in_block]
             self._blocks[-1] = zlib.crc32(piece, self._blocks[-1])
             self._size += len(piece)
             remaining = remaining[len(piece) :]
@@ -111,10 +115,11 @@ class VerifyingReader(io.RawIOBase):
     Args:
         name: The name of the file, for errors.
         checksums: The checksums that were computed when the file was written.
-        read_range: A function that returns the bytes of the file from a start to an end.
+        read_range: A function that takes a start and an end offset, and returns that range of the file.
 
     Attributes:
-        error: The first error of a read. `torch.load` may replace this error with one that doesn't name the cause.
+        error: The first error that a read raised. It is kept because `torch.load` may replace it with an error that
+            doesn't mention the cause.
     """
 
     def __init__(self, name: str, checksums: FileChecksums, read_range: Callable[[int, int], bytes]) -> None:
@@ -142,32 +147,37 @@ class VerifyingReader(io.RawIOBase):
         return self._position
 
     def readinto(self, buffer: Any) -> int:
-        """Fill a buffer, unless the file ends before, and return the number of bytes."""
+        """Read until the buffer is full or the file ends, and return the number of bytes read."""
         target = memoryview(buffer)
         start = self._position
         end = min(start + target.nbytes, self._checksums.size)
         while self._position < end:
             index, offset = divmod(self._position, BLOCK_BYTES)
             if index not in self._cache:
+                last_needed_block = (end - 1) // BLOCK_BYTES
                 try:
-                    self._fetch(first=index, last=min((end - 1) // BLOCK_BYTES, index + BLOCKS_PER_REQUEST - 1))
-                except Exception as error:  # Each file system has errors of its own.
+                    self._fetch(first=index, last=min(last_needed_block, index + BLOCKS_PER_REQUEST - 1))
+                except Exception as error:  # The exception types depend on the file system.
                     self.error = self.error or error
                     raise
-            self._cache[index] = self._cache.pop(index)
+
+            self._cache[index] = self._cache.pop(index)  # Mark the block as the most recently used.
             piece = self._cache[index][offset : offset + end - self._position]
-            filled = self._position - start
-            target.cast("B")[filled : filled + len(piece)] = piece
+            bytes_read = self._position - start
+            target.cast("B")[bytes_read : bytes_read + len(piece)] = piece
             self._position += len(piece)
         return self._position - start
 
     def _fetch(self, *, first: int, last: int) -> None:
-        self._cache = dict(list(self._cache.items())[-CACHED_BLOCKS:])
+        """Read, verify and cache the blocks from index `first` to index `last`, inclusive."""
+        recent_blocks = list(self._cache.items())[-CACHED_BLOCKS:]
+        self._cache = dict(recent_blocks)
         start = first * BLOCK_BYTES
         end = min((last + 1) * BLOCK_BYTES, self._checksums.size)
         data = memoryview(self._read_range(start, end))
         if len(data) != end - start:
             raise ChecksumError(f"{self._name} is shorter than the {self._checksums.size} bytes that were written")
+
         for index in range(first, last + 1):
             offset = (index - first) * BLOCK_BYTES
             block = data[offset : offset + BLOCK_BYTES]

@@ -1,11 +1,12 @@
-"""Chooses and loads the batches of `State.loader`.
+"""Selects and loads the batches of `State.loader`. The training loop in `loop.py` requests them.
 
-The position in the data is an epoch and a number of samples. The order of an epoch depends only on the seed and the
-epoch, and each rank takes its part of a global batch by its rank. So the position is valid at any world size, and the
-`DataLoader` needs no state of its own: after a resume, a new iterator starts at the saved position.
+A position in the data consists of an epoch and the number of samples consumed in that epoch. The order of the samples
+depends only on the seed and the epoch, and each rank takes a slice of each global batch. A position is therefore valid
+at any world size, and the `DataLoader` has no state to save: after a resume, a new iterator simply starts at the saved
+position.
 
-Each batch has its own seed for the random generators. Augmentation therefore doesn't depend on which worker loads a
-batch, or on how many batches that worker has loaded before.
+The random generators are seeded separately for each batch. Random augmentation therefore doesn't depend on which
+DataLoader worker loads a batch, or on how many batches that worker has loaded before.
 """
 
 from __future__ import annotations
@@ -32,13 +33,13 @@ class DataOrder:
     shuffle: bool
     seed: int
 
-    def steps_left(self, samples: int) -> int:
-        """Return the number of complete steps in an epoch of which this many samples have been used."""
+    def remaining_steps(self, samples: int) -> int:
+        """Return the number of complete steps that remain in an epoch after `samples` samples have been consumed."""
         return max(0, self.length - samples) // (self.global_batch_size * self.batches_per_step)
 
-    def batches_left(self, samples: int) -> int:
-        """Return the number of batches in those steps."""
-        return self.steps_left(samples) * self.batches_per_step
+    def remaining_batches(self, samples: int) -> int:
+        """Return the number of batches that remain in an epoch, counting only complete steps."""
+        return self.remaining_steps(samples) * self.batches_per_step
 
     def indices(self, epoch: int) -> torch.Tensor:
         """Return the indices of an epoch's samples, in the order in which they are used."""
@@ -49,7 +50,7 @@ class DataOrder:
 
 
 class BatchRequest(NamedTuple):
-    """The task of loading one rank's part of a global batch."""
+    """Tells a DataLoader worker which samples form this rank's slice of a global batch, and which seed to use."""
 
     indices: list[int]
     seed: int
@@ -72,17 +73,17 @@ class BatchSource:
         self.dataset = dataset
         self.order = order
         self._rank = rank
-        self._requests = _Requests(order=order, rank=rank, world_size=world_size)
-        # Each iterator draws a seed for its workers. Without a generator, it would draw from the training's generator.
+        self._requests = _RequestSampler(order=order, rank=rank, world_size=world_size)
+        # Each iterator draws a seed for its workers. A separate generator keeps that draw from affecting the training.
         self._generator = torch.Generator(torch.get_default_device())
         collate = options.get("collate_fn") or default_collate
-        own_options = {"batch_size": None, "collate_fn": _unchanged, "generator": self._generator}
-        self._loader = DataLoader(_Batches(dataset, collate), sampler=self._requests, **{**options, **own_options})
+        loader_options = {**options, "batch_size": None, "collate_fn": _identity, "generator": self._generator}
+        self._loader = DataLoader(_BatchDataset(dataset, collate), sampler=self._requests, **loader_options)
 
     def start(self, *, epoch: int, samples: int, count: int | None) -> Iterator[Any]:
-        """Return an iterator of `count` batches, which begins after this many samples of an epoch.
+        """Return an iterator over `count` batches that starts after the first `samples` samples of an epoch.
 
-        If `count` is None, the iterator has no end, and a batch at the end of an epoch is filled from the next epoch.
+        If `count` is None, the iterator is infinite, and fills the last batch of each epoch from the next epoch.
         """
         self._requests.epoch = epoch
         self._requests.samples = samples
@@ -92,7 +93,7 @@ class BatchSource:
 
 
 @dataclass(kw_only=True)
-class _Requests:
+class _RequestSampler:
     """The sampler of the `DataLoader`. It runs in the rank, and sends one request for each batch to a worker."""
 
     order: DataOrder
@@ -107,7 +108,7 @@ class _Requests:
         return itertools.islice(self._requests_from(position), self.count)
 
     def _requests_from(self, position: int) -> Iterator[BatchRequest]:
-        """Yield requests without end. `position` counts the samples since the beginning of epoch 0."""
+        """Yield requests indefinitely, starting `position` samples after the beginning of epoch 0."""
         size = self.order.global_batch_size
         first_epoch, offset = divmod(position, self.order.length)
         epochs = map(self.order.indices, itertools.count(first_epoch))
@@ -121,18 +122,19 @@ class _Requests:
             position += size
 
 
-class _Batches:
-    """The data set of the `DataLoader`, whose items are whole batches.
+class _BatchDataset:
+    """Wraps the user's data set, so that indexing with a `BatchRequest` returns a collated batch.
 
-    Other attributes are those of the user's data set, because a `worker_init_fn` may use `get_worker_info().dataset`.
+    Attribute access is forwarded to the user's data set, because a `worker_init_fn` may read or set attributes of
+    `get_worker_info().dataset`.
     """
 
     def __init__(self, dataset: Any, collate: Callable[[Any], Any]) -> None:
-        vars(self).update(_dataset=dataset, _collate=collate)
+        vars(self).update(_dataset=dataset, _collate=collate)  # Bypass the forwarding in `__setattr__`.
 
     def __getitem__(self, request: BatchRequest) -> Any:
-        shares_generators = get_worker_info() is None
-        with preserve_cpu_generators() if shares_generators else contextlib.nullcontext():
+        runs_in_rank_process = get_worker_info() is None
+        with preserve_cpu_generators() if runs_in_rank_process else contextlib.nullcontext():
             seed_cpu_generators(request.seed)
             if getattr(self._dataset, "__getitems__", None):
                 samples = self._dataset.__getitems__(request.indices)
@@ -152,5 +154,5 @@ class _Batches:
         setattr(self._dataset, name, value)
 
 
-def _unchanged(batch: Any) -> Any:
+def _identity(batch: Any) -> Any:
     return batch

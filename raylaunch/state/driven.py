@@ -1,4 +1,4 @@
-"""A `State` for an integration whose framework decides when the training ends. It isn't part of the public API."""
+"""An internal subclass of `State` for frameworks, such as Lightning, that decide themselves when training ends."""
 
 from __future__ import annotations
 
@@ -23,7 +23,11 @@ class DrivenState(State):
         self._contents.restored_properties = restored_properties
 
     def steps_until_closed(self, *, expected_total: int | None) -> Iterator[int]:
-        """Like `steps`, but only `close` ends the loop, and a complete loop continues. The total is only reported."""
+        """Yield step numbers, like `steps`, until `close` is called.
+
+        Unlike `steps`, this method continues a saved loop that was marked as complete. `expected_total` is used only to
+        report progress.
+        """
         return self._loop.start_open_ended(expected_total)
 
     def abort(self) -> None:

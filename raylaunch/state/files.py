@@ -1,10 +1,11 @@
-"""The files at the path of a `State`, and the adapter through which DCP reads and writes the files of one checkpoint.
+"""File operations under the path of a `State`, and the adapter through which DCP accesses a checkpoint's files.
 
-DCP's own choice for a URL (torch 2.13) creates a bucket that is missing, calls `os.sync()` for the whole machine after
-each file, and fetches s3fs's block of 50 MB for a read of a few bytes. For a folder, DCP syncs a file without flushing
-it first, and never syncs a directory.
+`storage.py` uses the adapter because DCP's built-in file systems have several problems (torch 2.13). For a URL, DCP
+creates the bucket if it is missing, calls the machine-wide `os.sync()` after each file, and fetches a 50 MB block
+through s3fs to read a few bytes. For a local path, DCP syncs files without flushing them first, and never syncs a
+directory.
 
-This module avoids `rm`, `mv`, `cp` and `cat` of fsspec, because those methods treat a path as a glob pattern.
+This module avoids fsspec's `rm`, `mv`, `cp` and `cat`, because those methods treat a path as a glob pattern.
 """
 
 from __future__ import annotations
@@ -31,19 +32,19 @@ RETRY_SECONDS = (0.1, 0.4, 1.5)
 METADATA = ".metadata"
 
 
-class FolderEntry(NamedTuple):
-    """An entry of a folder. A symbolic link never counts as a folder."""
+class DirectoryEntry(NamedTuple):
+    """An item in a directory listing. A symbolic link never counts as a directory."""
 
     name: str
-    is_folder: bool
+    is_directory: bool
     is_link: bool
 
 
-class Files:
-    """The files below a folder or a URL. The paths that the methods take are relative to that root.
+class StorageRoot:
+    """Accesses the files under a root directory or URL. The methods take paths relative to that root.
 
-    On a local or mounted file system, each method that creates something returns only when the result is on the disk.
-    An object store gives that guarantee itself.
+    On a local or mounted file system, the methods sync each new file or directory to disk before they return. Object
+    stores provide that guarantee themselves.
     """
 
     def __init__(self, url: str) -> None:
@@ -53,7 +54,7 @@ class Files:
 
     @contextlib.contextmanager
     def hiding_password(self) -> Iterator[None]:
-        """Replace an error by one without the URL's password. DCP logs the errors that pass through it."""
+        """Remove the URL's password from any error raised in the block, because DCP logs the errors that it sees."""
         try:
             yield
         except Exception as error:
@@ -61,65 +62,70 @@ class Files:
                 raise
             raise OSError(describe_error(error, self._url)) from None
 
-    def entries(self, folder: str = "") -> list[FolderEntry]:
-        """Return the entries of a folder. A missing folder has none, because an object store has no empty folders."""
-        path = self._absolute(folder)
+    def entries(self, directory: str = "") -> list[DirectoryEntry]:
+        """List a directory. A missing directory counts as empty, because object stores don't distinguish the two."""
+        path = self._absolute_path(directory)
         if self.is_local:  # fsspec fails at a symbolic link that it can't follow.
-            with contextlib.suppress(FileNotFoundError), os.scandir(path) as found:
+            with contextlib.suppress(FileNotFoundError), os.scandir(path) as listing:
                 return [
-                    FolderEntry(
+                    DirectoryEntry(
                         name=item.name,
-                        is_folder=item.is_dir(follow_symlinks=False),
+                        is_directory=item.is_dir(follow_symlinks=False),
                         is_link=item.is_symlink(),
                     )
-                    for item in found
+                    for item in listing
                 ]
             return []
+
         try:
             details = self._fs.ls(path, detail=True)
         except FileNotFoundError:
             return []
+
         entries = []
         for detail in details:
-            if detail["name"].strip("/") == path.strip("/"):  # Some tools create an object for the folder itself.
+            # Some tools create an object for the directory itself.
+            if detail["name"].strip("/") == path.strip("/"):
                 continue
             is_link = bool(detail.get("islink")) or detail["type"] == "link"
             name = posixpath.basename(detail["name"].rstrip("/"))
-            entries.append(
-                FolderEntry(name=name, is_folder=detail["type"] == "directory" and not is_link, is_link=is_link)
-            )
+            is_directory = detail["type"] == "directory" and not is_link
+            entries.append(DirectoryEntry(name=name, is_directory=is_directory, is_link=is_link))
         return entries
 
     def exists(self, path: str) -> bool:
-        """Return whether a file exists. Unlike fsspec, raise other errors: an unreachable file must not look absent."""
+        """Return whether a file exists.
+
+        Unlike fsspec's `exists`, this method propagates I/O errors, so that an unreachable file doesn't look absent.
+        """
         try:
-            self._fs.info(self._absolute(path))
+            self._fs.info(self._absolute_path(path))
         except (FileNotFoundError, NotADirectoryError):
             return False
         return True
 
     def read(self, path: str, start: int | None = None, end: int | None = None) -> bytes:
-        """Return the contents of a file, or a range of them. A read that fails is repeated a few times."""
-        attempt = functools.partial(self._fs.cat_file, self._absolute(path), start=start, end=end)
+        """Return the contents of a file, or a byte range of it. A failed read is retried a few times."""
+        attempt = functools.partial(self._fs.cat_file, self._absolute_path(path), start=start, end=end)
         for pause in RETRY_SECONDS:
             try:
                 return bytes(attempt())
             except FileNotFoundError:
                 raise
-            except Exception:  # Each file system has errors of its own.
+            except Exception:  # The exception types depend on the file system.
                 time.sleep(pause)
         return bytes(attempt())
 
     @contextlib.contextmanager
     def create(self, path: str) -> Iterator[Any]:
         """Open a new file for writing."""
-        absolute = self._absolute(path)
-        with self._fs.open(absolute, "wb") as file:
+        absolute_path = self._absolute_path(path)
+        with self._fs.open(absolute_path, "wb") as file:
             yield file
             if self.is_local:
                 file.flush()
                 os.fsync(file.fileno())
-        self._sync_parent(absolute)
+        self._sync_parent(absolute_path)
 
     def write(self, path: str, data: bytes) -> None:
         """Create a file."""
@@ -127,74 +133,77 @@ class Files:
             file.write(data)
 
     def write_atomically(self, path: str, data: bytes) -> None:
-        """Create a file that appears with all of its contents, or not at all, as every object in a store does."""
+        """Create a file that appears either completely or not at all. In an object store, every write is atomic."""
         if not self.is_local:
             self.write(path, data)
             return
-        absolute = self._absolute(path)
+        absolute_path = self._absolute_path(path)
         self.write(f"{path}.tmp", data)
-        os.replace(f"{absolute}.tmp", absolute)
-        self._sync_parent(absolute)
+        os.replace(f"{absolute_path}.tmp", absolute_path)
+        self._sync_parent(absolute_path)
 
-    def make_folder(self, folder: str = "") -> None:
-        """Create a folder and its parents, except in an object store, whose paths begin with a bucket."""
-        path = self._absolute(folder)
-        if not posixpath.isabs(path):
+    def make_directory(self, directory: str = "") -> None:
+        """Create a directory and its parents. In an object store, do nothing, so that no bucket is created."""
+        path = self._absolute_path(directory)
+        if not posixpath.isabs(path):  # A path in an object store starts with the bucket's name.
             return
-        missing = []
+
+        missing_paths = []
         ancestor = path
         while self.is_local and not os.path.exists(ancestor):
-            missing.append(ancestor)
+            missing_paths.append(ancestor)
             ancestor = os.path.dirname(ancestor)
         self._fs.makedirs(path, exist_ok=True)
-        for created in missing:
-            self._sync_parent(created)
+        for created_path in missing_paths:
+            self._sync_parent(created_path)
 
     def remove_file(self, path: str) -> None:
         """Remove a file or a symbolic link, if it exists."""
         with contextlib.suppress(FileNotFoundError):
-            self._fs.rm_file(self._absolute(path))
+            self._fs.rm_file(self._absolute_path(path))
 
-    def remove_folder(self, folder: str, *, first: str = "", last: str = "") -> None:
-        """Remove a folder with its contents, without following symbolic links.
+    def remove_directory(self, directory: str, *, first: str | None = None, last: str | None = None) -> None:
+        """Remove a directory with its contents, without following symbolic links.
 
         Args:
-            folder: The folder, which must not be a symbolic link itself.
+            directory: The directory, which must not be a symbolic link itself.
             first: The name of a file that is removed before all others.
             last: The name of a file that is removed only if all others are gone.
         """
-        for entry in sorted(self.entries(folder), key=lambda entry: (entry.name != first, entry.name == last)):
-            path = f"{folder}/{entry.name}"
-            if entry.is_folder:
-                self.remove_folder(path)
+        for entry in sorted(self.entries(directory), key=lambda entry: (entry.name != first, entry.name == last)):
+            path = f"{directory}/{entry.name}"
+            if entry.is_directory:
+                self.remove_directory(path)
             else:
                 self.remove_file(path)
             if entry.name == first:
-                self._sync_parent(self._absolute(path))
-        if self.exists(folder):
-            self._fs.rmdir(self._absolute(folder))
+                self._sync_parent(self._absolute_path(path))
+        if self.exists(directory):
+            self._fs.rmdir(self._absolute_path(directory))
 
-    def _absolute(self, path: str) -> str:
-        return f"{self.root}/{path}" if path else self.root or "/"
+    def _absolute_path(self, path: str) -> str:
+        if path:
+            return f"{self.root}/{path}"
+        return self.root or "/"
 
-    def _sync_parent(self, absolute: str) -> None:
-        """Write the folder that contains a path to the disk. Syncing a file doesn't make its name durable."""
+    def _sync_parent(self, absolute_path: str) -> None:
+        """Sync the directory that contains a path. Syncing only a file doesn't make its directory entry durable."""
         if not self.is_local:
             return
         try:
-            descriptor = os.open(os.path.dirname(absolute), os.O_RDONLY)
+            descriptor = os.open(os.path.dirname(absolute_path), os.O_RDONLY)
             try:
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
         except OSError as error:
-            # Some network file systems can't sync a folder, and a parent of the root may be unreadable.
+            # Some network file systems can't sync a directory, and a parent of the root may be unreadable.
             if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.EACCES):
                 raise
 
 
 class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
-    """The file system that DCP uses for one checkpoint. It computes checksums when writing, and verifies them on reads.
+    """The file system through which DCP accesses one checkpoint. Writes compute checksums, and reads verify them.
 
     DCP sees only relative paths, so neither the root nor a password gets into the checkpoint's metadata.
 
@@ -206,29 +215,29 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
         checksums: The given checksums, and those of the files that this rank has written.
     """
 
-    def __init__(self, files: Files, checksums: Mapping[str, FileChecksums] | None = None) -> None:
+    def __init__(self, files: StorageRoot, checksums: Mapping[str, FileChecksums] | None = None) -> None:
         self.checksums = dict(checksums or {})
         self._files = files
         self._metadata: bytes | None = None
         #: DCP's temporary files stay in memory until they are renamed, because an object store can't rename a file.
-        self._temporary: dict[str, io.BytesIO] = {}
+        self._temporary_files: dict[str, io.BytesIO] = {}
 
-    def attach(self, reader_or_writer: Any, folder: str) -> Any:
+    def attach(self, reader_or_writer: Any, directory: str) -> Any:
         """Make a `FileSystemReader` or a `FileSystemWriter` use this file system, and return it."""
         reader_or_writer.fs = self
-        reader_or_writer.path = folder
+        reader_or_writer.path = directory
         return reader_or_writer
 
-    def preload_metadata(self, folder: str) -> None:
-        """Read and verify DCP's metadata. DCP would read it again for each load, and would hide the cause of errors."""
-        with self._open(f"{folder}/{METADATA}") as stream:
+    def preload_metadata(self, directory: str) -> None:
+        """Read, verify and cache DCP's metadata. DCP would reread it for each load, and hide the cause of errors."""
+        with self._open(f"{directory}/{METADATA}") as stream:
             self._metadata = stream.read(self.checksums[METADATA].size)
 
     def create_stream(self, path: str, mode: str) -> Any:
         """Return a context manager that opens a file."""
         if path.endswith(".tmp"):
-            self._temporary[path] = io.BytesIO()
-            return contextlib.nullcontext(self._temporary[path])
+            self._temporary_files[path] = io.BytesIO()
+            return contextlib.nullcontext(self._temporary_files[path])
         if mode != "rb":
             return self._create(path)
         if self._metadata is not None and posixpath.basename(path) == METADATA:
@@ -260,12 +269,12 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
     def rename(self, path: str, new_path: str) -> None:
         """Write a temporary file under its final name."""
         with self._create(new_path) as stream:
-            stream.write(self._temporary.pop(path).getvalue())
+            stream.write(self._temporary_files.pop(path).getvalue())
 
     def mkdir(self, path: str) -> None:
-        """Create a folder."""
+        """Create a directory."""
         with self._files.hiding_password():
-            self._files.make_folder(path)
+            self._files.make_directory(path)
 
     def exists(self, path: str) -> bool:
         """Return whether a file exists."""
@@ -278,7 +287,7 @@ class CheckpointFiles(FileSystemBase):  # type: ignore[misc]
             self._files.remove_file(path)
 
     def concat_path(self, path: str, suffix: str) -> str:
-        """Return the path of a file in a folder."""
+        """Return the path of a file in a directory."""
         return f"{path}/{suffix}"
 
     def init_path(self, path: str) -> str:

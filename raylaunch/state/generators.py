@@ -1,4 +1,8 @@
-"""Saves, restores and seeds the global random generators of Python, numpy, torch and the rank's GPU."""
+"""Saves, restores and seeds the global random generators of Python, numpy, torch and the rank's GPU.
+
+The training loop, the loader and the framework integrations use these functions so that a resumed run draws the same
+random numbers as an uninterrupted run.
+"""
 
 from __future__ import annotations
 
@@ -16,35 +20,36 @@ import torch
 
 
 def get_generators(*, cuda: bool = True) -> dict[str, Any]:
-    """Return the states of the generators that this process has."""
-    states = {"python": random.getstate(), "torch": _bytes(torch.get_rng_state())}
+    """Return the states of the global generators. numpy and CUDA are included only if they are already in use."""
+    states = {"python": random.getstate(), "torch": _to_bytes(torch.get_rng_state())}
     if "numpy.random" in sys.modules:
         states["numpy"] = sys.modules["numpy.random"].get_state(legacy=False)
     if cuda and torch.cuda.is_initialized():
-        states["cuda"] = _bytes(torch.cuda.get_rng_state())
+        states["cuda"] = _to_bytes(torch.cuda.get_rng_state())
     return states
 
 
 def set_generators(states: dict[str, Any]) -> None:
     """Restore the result of `get_generators`."""
     random.setstate(states["python"])
-    torch.set_rng_state(_tensor(states["torch"]))
+    torch.set_rng_state(_to_tensor(states["torch"]))
     if "numpy" in states:
         importlib.import_module("numpy.random").set_state(states["numpy"])
     if "cuda" in states and torch.cuda.is_available():
-        torch.cuda.set_rng_state(_tensor(states["cuda"]))
+        torch.cuda.set_rng_state(_to_tensor(states["cuda"]))
 
 
 def derive_seed(*parts: int | bytes) -> int:
-    """Return a 32-bit seed that is the same in every process for the same parts."""
+    """Hash the arguments to a 32-bit seed. Equal arguments give the same seed in every process."""
     return int.from_bytes(hashlib.sha256(repr(parts).encode()).digest()[:4], "little")
 
 
 def reseed_generators(salt: int) -> None:
-    """Give each generator a new seed, which depends on its present state and on the salt.
+    """Reseed each generator with a hash of its current state and the salt.
 
-    This is used at another world size, where the saved states don't fit. Generators that the program has seeded alike
-    on several ranks remain alike, so that decisions such as dropping a layer stay the same on those ranks.
+    The loop calls this after the world size has changed, when the saved states no longer correspond to the ranks.
+    Generators that the program has seeded identically on several ranks remain identical, so those ranks still agree on
+    random decisions such as dropping a layer.
     """
     states = get_generators()
     random.seed(derive_seed(salt, repr(states["python"]).encode()))
@@ -76,9 +81,9 @@ def preserve_cpu_generators() -> Iterator[None]:
         set_generators(states)
 
 
-def _bytes(state: torch.Tensor) -> bytes:
+def _to_bytes(state: torch.Tensor) -> bytes:
     return ctypes.string_at(state.data_ptr(), state.numel())
 
 
-def _tensor(state: bytes) -> torch.Tensor:
+def _to_tensor(state: bytes) -> torch.Tensor:
     return torch.frombuffer(bytearray(state), dtype=torch.uint8)

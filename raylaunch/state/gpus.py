@@ -1,6 +1,7 @@
-"""Copies tensors from GPUs into pinned memory, on a side stream. It has only run on simulated GPUs.
+"""Copies tensors from GPUs into the pinned memory of a snapshot part, on a separate CUDA stream.
 
-Training waits before and during a copy: only that is safe whichever streams the program uses (ADR 32).
+Training is blocked until the GPU's pending work and the copy have finished. This is the only approach that is safe
+regardless of which streams the program uses (ADR 32). This module has only been run on simulated GPUs.
 """
 
 from __future__ import annotations
@@ -22,17 +23,23 @@ def wait_for_gpus(gpus: Iterable[torch.device]) -> None:
         torch.cuda.synchronize(gpu)
 
 
-class Copier:
-    """Copies into `memory`. That is pinned at the first copy from a GPU, and until this object is freed."""
+class HostCopier:
+    """Copies tensors into a block of host memory.
+
+    The memory is pinned at the first copy from a GPU, and stays pinned until this object is freed.
+    """
 
     def __init__(self, memory: torch.Tensor) -> None:
         self._memory = memory
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
-        #: CUDA's error code if the memory couldn't be pinned. Copies are slower then.
+        #: CUDA's error code from pinning the memory, or 0 (cudaSuccess). Copies into unpinned memory are slower.
         self.pin_error = 0
 
     def copy(self, targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
-        """Copy tensors into views of the memory, and wait for that. No work on the sources may be pending."""
+        """Copy each source to its target, which is a view of the host memory, and wait for the copies to finish.
+
+        The caller must first wait for all pending GPU work on the sources.
+        """
         pairs = list(zip(targets, sources, strict=True))
         try:
             for gpu in {source.device for source in sources if source.is_cuda}:
@@ -40,7 +47,9 @@ class Copier:
                     for target, source in pairs:
                         if source.device == gpu and source.stride() == target.stride():
                             target.copy_(source, non_blocking=True)
-            # A tensor with gaps needs a temporary copy, and torch 2.14 reuses GPU memory only on the same stream.
+
+            # Copy the remaining tensors on the current stream. A non-dense tensor needs a temporary copy on the GPU,
+            # and torch 2.14 reuses GPU memory only within a stream.
             for target, source in pairs:
                 if not (source.is_cuda and source.stride() == target.stride()):
                     target.copy_(source)
@@ -49,12 +58,16 @@ class Copier:
                 stream.synchronize()
 
     def _stream(self, gpu: torch.device) -> torch.cuda.Stream:
+        """Return the copy stream for a GPU. The first call also pins the host memory."""
         if not self._streams:
-            # CUDA keeps a thread's last error, and torch 2.14 would raise it at that thread's next kernel.
-            with ThreadPoolExecutor(1, "raylaunch-pin") as thread:
-                self.pin_error = thread.submit(_pin, self._memory, gpu).result()
-            if not self.pin_error:  # the finalizer's reference keeps the memory mapped until it is unpinned
-                weakref.finalize(self, _unpin, self._memory, gpu, os.getpid()).atexit = False
+            # Pin in a temporary thread. CUDA remembers each thread's last error, so after a failure torch 2.14 would
+            # raise that error at the thread's next kernel launch.
+            with ThreadPoolExecutor(max_workers=1, thread_name_prefix="raylaunch-pin") as executor:
+                self.pin_error = executor.submit(_pin, self._memory, gpu).result()
+            if not self.pin_error:
+                # The finalizer's reference keeps the memory mapped until it has been unpinned.
+                finalizer = weakref.finalize(self, _unpin, self._memory, gpu, os.getpid())
+                finalizer.atexit = False
         if gpu not in self._streams:
             self._streams[gpu] = torch.cuda.Stream(gpu)
         return self._streams[gpu]
@@ -65,7 +78,7 @@ def _pin(memory: torch.Tensor, gpu: torch.device) -> int:
     return int(torch.cuda.cudart().cudaHostRegister(memory.data_ptr(), memory.nbytes, _PORTABLE))
 
 
-def _unpin(memory: torch.Tensor, gpu: torch.device, pinned_by: int) -> None:
-    if os.getpid() == pinned_by:  # a forked child, such as a loader's worker, can't use CUDA
+def _unpin(memory: torch.Tensor, gpu: torch.device, owner_pid: int) -> None:
+    if os.getpid() == owner_pid:  # A forked child, such as a DataLoader worker, can't use CUDA.
         with torch.cuda.device(gpu):
             torch.cuda.cudart().cudaHostUnregister(memory.data_ptr())

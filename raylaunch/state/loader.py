@@ -1,4 +1,4 @@
-"""`Loader`: the public face of the batches that `State.loader` returns."""
+"""The public class `Loader`. It delegates to `loop.py`, which tracks the position and takes batches from `data.py`."""
 
 from __future__ import annotations
 
@@ -6,58 +6,77 @@ from collections.abc import Iterator
 from typing import Any
 
 from raylaunch.state.data import BatchSource
-from raylaunch.state.loop import Loop
+from raylaunch.state.loop import TrainingLoop
 
 
 class Loader:
-    """The batches of a training, whose position is saved by its State. `State.loader` creates it.
+    """A data loader whose position is saved and restored by a State. Create it with `State.loader`.
 
-    Inside of a loop over `State.epochs`, iterate the loader itself. It yields the index of each batch in its epoch, and
-    the batch. After a resume, the index continues where it was, whereas `enumerate` would begin at 0.
+    Inside a loop over `State.epochs`, iterate over the loader once per epoch. It yields `(index, batch)` pairs, where
+    `index` is the batch's position in the epoch. After a resume, the index continues from the saved position, whereas
+    `enumerate` would restart at 0. In a loop over `State.steps`, use `endless` instead.
 
-        for epoch in state.epochs(90):
-            for index, batch in loader:
-                train_step(batch)
+    Each batch is this rank's slice of a global batch. With the default `collate_fn`, its tensors have the shape
+    `(global_batch_size / world_size, ...)`. `len(loader)` is the number of batches in a full epoch. Samples at the end
+    of an epoch that don't fill a whole step are dropped.
 
-    `len(loader)` is the number of batches in a whole epoch. An epoch drops its incomplete last step.
+    Example:
+        ::
+
+            loader = state.loader(dataset, global_batch_size=512)
+            for epoch in state.epochs(90):
+                for index, batch in loader:
+                    train_step(batch)
 
     Attributes:
-        dataset: The data set.
+        dataset: The data set that was passed to `State.loader`.
     """
 
-    def __init__(self, source: BatchSource, loop: Loop) -> None:
+    def __init__(self, source: BatchSource, loop: TrainingLoop) -> None:
         self.dataset = source.dataset
         self._order = source.order
         self._loop = loop
 
     def __len__(self) -> int:
-        return self._order.batches_left(0)
+        """Return the number of batches in a full epoch, regardless of the current position."""
+        return self._order.remaining_batches(0)
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
-        # A generator begins only at its first batch. `tqdm.auto` creates an iterator that it never uses.
+        """Yield an `(index, batch)` pair for each remaining batch of the current epoch.
+
+        Raises:
+            PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
+            StateUsageError: The loader is iterated outside a loop over `State.epochs`, or twice in one epoch.
+            StateError: An entry can't be saved.
+        """
+        # As a generator, this method does nothing until the first batch is requested. That matters because `tqdm.auto`
+        # creates an extra iterator that it never uses.
         yield from self._loop.epoch_batches()
 
     def endless(self) -> Iterator[Any]:
-        """Return an iterator of the batches of all epochs, for a loop over `State.steps`.
+        """Return an infinite iterator over the batches of all epochs, for use in a loop over `State.steps`.
 
-            batches = state.loader(dataset, global_batch_size=128).endless()
-            for step in state.steps(100_000):
-                train_step(next(batches))
+        The iterator yields batches without indices. A step may take any number of batches, but all ranks must take the
+        same number. No sample is dropped, because the last batch of an epoch is filled from the next epoch.
 
-        A step may take any number of batches, but all ranks must take the same number. No sample is dropped: the last
-        batch of an epoch is filled from the next epoch.
+        Example:
+            ::
+
+                batches = state.loader(dataset, global_batch_size=128).endless()
+                for step in state.steps(100_000):
+                    train_step(next(batches))
 
         Raises:
-            StateUsageError: The iterator raises this error if a batch is taken outside of the loop.
+            StateUsageError: Raised by the iterator if a batch is requested outside a loop over `State.steps`.
         """
-        self._loop.raise_planned_exit_again()
+        self._loop.reraise_planned_exit()
         return _EndlessBatches(self._loop)
 
 
 class _EndlessBatches:
-    """Unlike a generator, this iterator can still be used after the program has caught one of its exceptions."""
+    """The iterator of `Loader.endless`. Unlike a generator, it remains usable after it has raised an exception."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: TrainingLoop) -> None:
         self._loop = loop
 
     def __iter__(self) -> _EndlessBatches:

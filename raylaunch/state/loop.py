@@ -1,13 +1,30 @@
-"""The training loop of a `State`: it counts steps, epochs and samples, and saves the state between two steps.
+"""The training loop of a `State`, which counts steps, epochs and samples, and saves the state between steps.
 
-A snapshot is only correct at a *boundary*: a point from which the program continues in the same way, whether it gets
-there by the loop or by a new start. The loop's iterators run at exactly these points.
+The public classes `State` and `Loader` delegate to `TrainingLoop`, in the thread that runs the user's training code.
 
-- In `steps`, the beginning of each iteration is a boundary.
-- In `epochs`, the beginning of each epoch is a boundary. The beginning of each later step is a boundary too.
-  There is no boundary between an epoch's last step and the code at its end. So that code takes effect exactly once.
+State can save the program's objects, but not its call stack. A restarted program runs its setup code and then enters
+the loop from the top. Saving is therefore correct only at a *boundary*: a point from which the program behaves the same
+whether it arrived there from the previous iteration or from a restart. The loop's iterators regain control at exactly
+these points. In `State.steps`, the start of each iteration is a boundary. `State.epochs` has two kinds::
 
-Steps are counted by iterations and batches, so all ranks have the same boundaries without any communication.
+    for epoch in state.epochs(90):      # a boundary before each epoch
+        ...                             # the epoch's prologue
+        for index, batch in loader:     # a boundary before each step except the first
+            train_step(batch)
+        scheduler.step()                # the epoch's epilogue
+
+There is no boundary between an epoch's last step and its epilogue. A saved state includes either both or neither, so
+the epilogue takes effect exactly once. The prologue is different: after a resume in the middle of an epoch, the program
+has to run it again to reach the inner loop. The loop replays the prologue with the same random numbers as the first
+time, and warns if it sees the replay change an entry.
+
+Steps are counted by iterations and batches, so all ranks reach the same boundaries without communicating. At each
+boundary, the loop lets the `Saver` take a snapshot if one is due, and checks for a notice from the coordinator. If the
+notice asks the ranks to exit, the loop saves the state and raises `PlannedExit`.
+
+A loop that runs to its end writes a final checkpoint. If the program exits the loop early, the iterator only receives
+`GeneratorExit`, and can't tell a `break` from an exception in the middle of a step. It therefore saves nothing, and
+leaves the decision to `close` or `save`, which can see whether an exception is being handled.
 """
 
 from __future__ import annotations
@@ -26,34 +43,40 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from raylaunch import torch_private
 from raylaunch.context import STEPS_LIMIT, Context
 from raylaunch.errors import PlannedExit, StateError, StateUsageError
-from raylaunch.state.contents import Contents
+from raylaunch.state.contents import StateContents
 from raylaunch.state.data import BatchSource, DataOrder
 from raylaunch.state.generators import derive_seed, get_generators, reseed_generators, set_generators
 from raylaunch.state.messages import Messages
-from raylaunch.state.pace import Meter
-from raylaunch.state.peers import Peers
-from raylaunch.state.saver import START_ANEW, Saver
+from raylaunch.state.peers import PeerGroup
+from raylaunch.state.saver import FRESH_START_ADVICE, Saver
+from raylaunch.state.timing import CostMeter
 from raylaunch.state.tree import Structure
 
-#: How long a rank waits for the others to leave the loop or to call `save`, in seconds. It is long enough for one rank
-#: to write a log or a small model first.
-MEETING_SECONDS = 120.0
+#: How long a rank waits for the other ranks to break out of the loop or to call `save`, in seconds. This leaves enough
+#: time for one rank to write a log or a small model first.
+PEER_TIMEOUT = 120.0
+#: The value of `Position.loop` before a loop has started.
+NO_LOOP = ""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Position:
-    """A boundary of the training loop. It is saved with each snapshot."""
+    """The progress of the training loop at a boundary. It is pickled into each snapshot and checkpoint."""
 
-    #: "steps" or "epochs", or "" if no loop has begun.
-    loop: str = ""
-    #: The number of finished steps and epochs, and the number of samples that the current epoch has used.
+    #: The kind of loop: "steps", "epochs" or `NO_LOOP`.
+    loop: str = NO_LOOP
+    #: The number of finished steps.
     step: int = 0
+    #: The number of finished epochs.
     epoch: int = 0
+    #: The number of samples that all ranks together have consumed in the current epoch.
     samples: int = 0
+    #: The arguments of the State's loader, or None if the State has no loader.
     order: DataOrder | None = None
-    #: The total of the loop, once the loop is complete.
+    #: The `total` argument with which the loop completed, or None if the loop is incomplete.
     completed_total: int | None = None
-    #: The number of calls of `save`, between which the program may have changed the entries.
+    #: The number of `save` calls. The program may change its entries between two calls at the same step, so each call
+    #: must result in a distinct position.
     saves: int = 0
     #: The random generators at the beginning of the current epoch.
     epoch_generators: dict[str, Any] | None = field(default=None, compare=False)
@@ -64,47 +87,47 @@ class LoopPhase(enum.Enum):
 
     SETTING_UP = enum.auto()
     RUNNING = enum.auto()
-    #: The program has left the loop, by `break` or by an exception.
-    LEFT = enum.auto()
+    #: The program has exited the loop through `break` or an exception.
+    EXITED_EARLY = enum.auto()
     COMPLETE = enum.auto()
     #: The loop has raised an error, so the state isn't saved again.
     FAILED = enum.auto()
     CLOSED = enum.auto()
 
 
-class EpochPart(enum.Enum):
-    """The parts of an epoch's body, relative to the loop over the loader."""
+class EpochSection(enum.Enum):
+    """The section of an epoch's body that is running: before, inside or after the loop over the loader."""
 
-    ABOVE = enum.auto()
-    INSIDE = enum.auto()
-    BELOW = enum.auto()
+    PROLOGUE = enum.auto()
+    BATCHES = enum.auto()
+    EPILOGUE = enum.auto()
 
 
 @dataclass
 class StepRecord:
-    """What has happened since the last boundary."""
+    """Records whether an optimizer has stepped in the current step, and how many samples the step has consumed."""
 
-    has_optimized: bool = False
+    optimizer_has_stepped: bool = False
     samples: int = 0
 
     def after_optimizer_step(self, _optimizer: object) -> None:
         """Record the step of an optimizer."""
-        self.has_optimized = True
+        self.optimizer_has_stepped = True
 
 
-class Loop:
-    """The loop of one State. `State` and `Loader` document its methods."""
+class TrainingLoop:
+    """Implements the loop of one State. The docstrings of `State` and `Loader` describe the public behavior."""
 
     def __init__(
         self,
         saved: Structure | None,
         *,
         first_step: int,
-        contents: Contents,
+        contents: StateContents,
         saver: Saver,
-        peers: Peers,
+        peers: PeerGroup,
         context: Context,
-        meter: Meter,
+        meter: CostMeter,
         messages: Messages,
         at_boundary: Callable[[Position], None] | None,
     ) -> None:
@@ -118,38 +141,42 @@ class Loop:
         self._meter = meter
         self._messages = messages
         self._at_boundary = at_boundary
-        self._saved_generators = saved.generators if saved is not None and self.position.loop else None
+        has_saved_loop = self.position.loop != NO_LOOP
+        self._saved_generators = saved.generators if saved is not None and has_saved_loop else None
         self._is_resized = saved is not None and saved.world_size != peers.size
         if self._is_resized:
             self.position = replace(self.position, epoch_generators=None)
 
         self._phase = LoopPhase.SETTING_UP
-        self._kind = ""
+        #: The kind of loop that this process has started. In contrast, `position.loop` may come from the saved state.
+        self._kind = NO_LOOP
         self._total = 0
         self._planned_steps: int | None = None
         self._source: BatchSource | None = None
         self._endless_batches: Iterator[Any] | None = None
-        self._epoch_part = EpochPart.BELOW
-        #: After a resume in the middle of an epoch: the generators and the small values at the resumed step.
+        self._epoch_section = EpochSection.EPILOGUE
+        #: While an epoch's prologue is replayed, these hold the generator states and the value fingerprints from before
+        #: the replay.
         self._resumed_generators: dict[str, Any] | None = None
         self._resumed_values: dict[str, Any] = {}
-        self._record = StepRecord()
+        self._current_step = StepRecord()
         self._optimizer_hook: Any = None
-        #: If `save` has been called since the last boundary, its timeout.
-        self._requested_save: float | None = None
+        #: The timeout of a `save` call that is deferred to the next boundary, or None if there is no such call.
+        self._deferred_save_timeout: float | None = None
         self._has_planned_exit = False
+        #: The exception that was already being handled when the loop started, if any.
         self._outer_exception: BaseException | None = None
         self._unsaved_warning: weakref.finalize[Any, Any] | None = None
 
-    def raise_planned_exit_again(self) -> None:
-        """Raise `PlannedExit` if the program has swallowed it."""
+    def reraise_planned_exit(self) -> None:
+        """Raise `PlannedExit` again if the loop has raised it before and the program has caught it."""
         if self._has_planned_exit:
             raise PlannedExit
 
     # -- the loader --------------------------------------------------------------------------------------------------
 
     def attach(self, source: BatchSource) -> None:
-        """Make a source of batches the loop's loader. All ranks call this method."""
+        """Register the source of the loop's batches. All ranks must call this method."""
         self._require_open()
         if self._source is not None:
             raise StateUsageError(
@@ -158,24 +185,30 @@ class Loop:
             )
         if self._phase is not LoopPhase.SETTING_UP:
             raise StateUsageError("state.loader must be called before the loop begins")
-        first, *others = self._peers.gather(source.order)
-        for rank, order in enumerate(others, 1):
-            if order != first:
+
+        rank_0_order, *other_orders = self._peers.gather(source.order)
+        for rank, order in enumerate(other_orders, start=1):
+            if order != rank_0_order:
                 raise StateUsageError(
-                    f"the loaders of rank 0 and rank {rank} differ: {_changes(first, order)}. Give state.loader the"
-                    " whole data set and the same seed on all ranks; it divides the samples itself"
+                    f"the loaders of rank 0 and rank {rank} differ: {_describe_differences(rank_0_order, order)}. Give"
+                    " state.loader the whole data set and the same seed on all ranks; it divides the samples itself"
                 )
-        saved = self.position.order
-        if saved is not None and saved != source.order:
-            is_reordered = (saved.length, saved.shuffle, saved.seed) != (first.length, first.shuffle, first.seed)
-            consequence = (
-                "The order of the samples changes, so the current epoch may repeat or skip some"
-                if is_reordered
-                else "The data continues at the same sample, but a step now has another number of samples"
-            )
-            self._messages.warn(f"the loader differs from the saved one: {_changes(saved, first)}. {consequence}")
+
+        saved_order = self.position.order
+        if saved_order is not None and saved_order != source.order:
+            self._warn_about_changed_order(saved_order, rank_0_order)
+
         self._source = source
         self.position = replace(self.position, order=source.order)
+
+    def _warn_about_changed_order(self, saved: DataOrder, current: DataOrder) -> None:
+        is_reordered = (saved.length, saved.shuffle, saved.seed) != (current.length, current.shuffle, current.seed)
+        if is_reordered:
+            consequence = "The order of the samples changes, so the current epoch may repeat or skip some"
+        else:
+            consequence = "The data continues at the same sample, but a step now has a different number of samples"
+        differences = _describe_differences(saved, current)
+        self._messages.warn(f"the loader differs from the saved one: {differences}. {consequence}")
 
     def next_batch(self) -> Any:
         """Return the next batch of `Loader.endless`."""
@@ -187,11 +220,13 @@ class Loop:
                 "a batch was taken outside of the loop over state.steps, so a resume couldn't repeat it. Call next() in"
                 " the loop's body, or put state.steps first in zip(). Use a plain DataLoader for other purposes"
             )
+
         assert self._source is not None
         if self._endless_batches is None:
             position = self.position
             self._endless_batches = self._source.start(epoch=position.epoch, samples=position.samples, count=None)
-        self._record.samples += self._source.order.global_batch_size  # A batch that fails to load is used up too.
+        # Count the samples first, because a batch that fails to load is consumed too.
+        self._current_step.samples += self._source.order.global_batch_size
         return next(self._endless_batches)
 
     def epoch_batches(self) -> Iterator[tuple[int, Any]]:
@@ -202,49 +237,56 @@ class Loop:
                 "the loader can only be iterated inside of a loop over state.epochs. With state.steps, take the batches"
                 " from loader.endless(). Use a plain DataLoader for other purposes"
             )
-        if self._epoch_part is not EpochPart.ABOVE:
+        if self._epoch_section is not EpochSection.PROLOGUE:
             raise StateUsageError("the loader can only be iterated once in an epoch. Evaluate with a plain DataLoader")
-        self._epoch_part = EpochPart.INSIDE
+        self._epoch_section = EpochSection.BATCHES
         return self._epoch_batches()
 
     def _epoch_batches(self) -> Iterator[tuple[int, Any]]:
         assert self._source is not None
-        self._rejoin_resumed_epoch()
+        self._end_prologue_replay()
         order = self._source.order
         epoch = self.position.epoch
-        count = order.batches_left(self.position.samples)
+        count = order.remaining_batches(self.position.samples)
         batches = self._source.start(epoch=epoch, samples=self.position.samples, count=count)
-        first_index = order.batches_left(0) - count
+        first_index = order.remaining_batches(0) - count
+
         for index in range(first_index, first_index + count):
-            if index > first_index and index % order.batches_per_step == 0:
-                self._boundary()
+            starts_step = index % order.batches_per_step == 0
+            if starts_step and index > first_index:
+                self._handle_boundary()
             batch = next(batches)
-            self._record.samples += order.global_batch_size
-            self._record.has_optimized = False  # The optimizer must step after the last batch of a step.
+            self._current_step.samples += order.global_batch_size
+            self._current_step.optimizer_has_stepped = False  # The optimizer must step after the last batch of a step.
             try:
                 yield index, batch
             except GeneratorExit:
                 if self._phase is LoopPhase.RUNNING and self.position.epoch == epoch:
-                    self._settle_interrupted_step()
+                    self._count_or_discard_interrupted_step()
                 raise
-            if (index + 1) % order.batches_per_step == 0:
+            ends_step = (index + 1) % order.batches_per_step == 0
+            if ends_step:
                 self._finish_step()
-        self._epoch_part = EpochPart.BELOW
+        self._epoch_section = EpochSection.EPILOGUE
 
     # -- the loops ---------------------------------------------------------------------------------------------------
 
     def start(self, kind: str, total: int) -> Iterator[int]:
         """Return the iterator of `State.steps` or `State.epochs`."""
         self._require_open()
-        if self._kind:
+        if self._kind != NO_LOOP:
             raise StateUsageError(
                 f"this State already has a loop over state.{self._kind}, and a resume couldn't tell two loops apart."
                 " Use one loop and choose the phase by its number, or state.epochs with state.loader, or another State"
             )
-        if self.position.loop not in ("", kind):
-            raise StateError(f"the saved training used state.{self.position.loop}, and not state.{kind}. {START_ANEW}")
-        if kind == "epochs" and self.position.step and not self.position.loop:
+        if self.position.loop not in (NO_LOOP, kind):
+            raise StateError(
+                f"the saved training used state.{self.position.loop}, and not state.{kind}. {FRESH_START_ADVICE}"
+            )
+        uses_first_step = self.position.step > 0 and self.position.loop == NO_LOOP
+        if kind == "epochs" and uses_first_step:
             raise StateUsageError("first_step doesn't determine an epoch. Use it with state.steps")
+
         self._kind = kind
         self._total = total
         return self._run()
@@ -256,20 +298,24 @@ class Loop:
         return self.start("steps", STEPS_LIMIT)
 
     def _run(self) -> Iterator[int]:
+        """Yield the remaining step or epoch numbers, and record how the loop ends."""
         self._begin()
         try:
-            finished = self.position.step if self._kind == "steps" else self.position.epoch
-            if self.position.completed_total == self._total or finished > self._total:
+            progress = self.position.step if self._kind == "steps" else self.position.epoch
+            if self.position.completed_total == self._total or progress > self._total:
                 self._messages.warn(
-                    f"the training is already complete, after {finished} {self._kind}, so the loop is skipped. To train"
-                    f" longer, pass a larger total than {max(finished, self._total)} to state.{self._kind}"
+                    f"the training is already complete, after {progress} {self._kind}, so the loop is skipped. To train"
+                    f" longer, pass a larger total than {max(progress, self._total)} to state.{self._kind}"
                 )
             else:
                 self.position = replace(self.position, completed_total=None)
-                yield from self._steps() if self._kind == "steps" else self._epochs()
+                if self._kind == "steps":
+                    yield from self._steps()
+                else:
+                    yield from self._epochs()
             self._complete()
         except GeneratorExit:
-            self._after_leaving()
+            self._handle_early_exit()
             raise
         except BaseException:
             self._phase = LoopPhase.FAILED
@@ -284,11 +330,13 @@ class Loop:
             steps = self._total * self._steps_per_epoch()
         if steps < STEPS_LIMIT:
             self._planned_steps = steps
-        self._restore_generators()  # Only now, because the program's set-up may draw random numbers.
+
+        # The generators are restored this late because the program's setup code may draw random numbers.
+        self._restore_generators()
         self.position = replace(self.position, loop=self._kind)
         self._phase = LoopPhase.RUNNING
         self._outer_exception = sys.exc_info()[1]
-        hook = torch_private.hidden_from_dynamo(self._record.after_optimizer_step)
+        hook = torch_private.hidden_from_dynamo(self._current_step.after_optimizer_step)
         self._optimizer_hook = register_optimizer_step_post_hook(hook)
         self._meter.begin(self.position.step, self._planned_steps)
 
@@ -299,12 +347,12 @@ class Loop:
                 " data, use state.steps"
             )
         order = self._source.order
-        if not order.steps_left(0):
+        if not order.remaining_steps(0):
             raise StateUsageError(
                 f"the data set has {order.length} samples, but one step needs"
                 f" {order.global_batch_size * order.batches_per_step}. Choose a smaller global_batch_size"
             )
-        return order.steps_left(0)
+        return order.remaining_steps(0)
 
     def _restore_generators(self) -> None:
         if self._saved_generators is None:
@@ -316,162 +364,184 @@ class Loop:
 
     def _steps(self) -> Iterator[int]:
         while self.position.step < self._total:
-            self._boundary()
+            self._handle_boundary()
             yield self.position.step
             self._finish_step()
 
     def _epochs(self) -> Iterator[int]:
         while self.position.epoch < self._total:
-            self._boundary()
+            self._handle_boundary()
             if self.position.samples:
-                self._replay_start_of_epoch()
+                self._begin_prologue_replay()
             else:
                 self.position = replace(self.position, epoch_generators=get_generators())
-            self._epoch_part = EpochPart.ABOVE
+            self._epoch_section = EpochSection.PROLOGUE
             yield self.position.epoch
-            if self._epoch_part is EpochPart.ABOVE:
+
+            if self._epoch_section is EpochSection.PROLOGUE:
                 raise StateUsageError(
                     f"epoch {self.position.epoch} hasn't iterated the State's loader, so its steps weren't counted."
                     " Write `for index, batch in loader`, or use state.steps with other sources of data"
                 )
-            self._settle_interrupted_step()
+            self._count_or_discard_interrupted_step()
             self._finish_epoch()
 
-    def _replay_start_of_epoch(self) -> None:
-        """Prepare for the code above the inner loop, which runs a second time after a resume in the middle."""
+    def _begin_prologue_replay(self) -> None:
+        """Prepare to run an epoch's prologue a second time, after a resume in the middle of the epoch."""
         self._resumed_generators = get_generators()
-        self._resumed_values = self._contents.small_values()
+        self._resumed_values = self._contents.value_fingerprints()
         if self.position.epoch_generators is not None:
             set_generators(self.position.epoch_generators)
 
-    def _rejoin_resumed_epoch(self) -> None:
+    def _end_prologue_replay(self) -> None:
+        """After a replayed prologue, return the generators to the resumed step, and warn if an entry has changed."""
         if self._resumed_generators is None:
             return
         set_generators(self._resumed_generators)
         self._resumed_generators = None
-        if changed := self._contents.small_values().items() ^ self._resumed_values.items():
+        changes = self._contents.value_fingerprints().items() ^ self._resumed_values.items()
+        if changes:
+            key, _ = min(changes)
             self._messages.warn(
-                f"the code above the loop over the loader has run again after the resume, and has changed"
-                f" {min(changed)[0]}. Move such code, as a reset of sums or scheduler.step(), to the end of the epoch"
+                f"the code above the loop over the loader has run again after the resume, and has changed {key}."
+                " Move such code, for example resetting sums or scheduler.step(), to the end of the epoch"
             )
 
-    def _boundary(self) -> None:
-        """Save the state if that is due, and leave the loop before a planned change."""
+    def _handle_boundary(self) -> None:
+        """Save the state if a save is due, and raise `PlannedExit` if a notice asks the ranks to exit."""
         self._require_open()
         try:
             self._contents.seed_loaders(self.position.step)
-            if self._requested_save is not None:
-                self._meet("call state.save()", self._requested_save)
-                self._requested_save = None
+            if self._deferred_save_timeout is not None:
+                self._require_same_step("call state.save()", self._deferred_save_timeout)
+                self._deferred_save_timeout = None
                 self._save_between_steps()
             self._saver.save_if_due(self.position.step, self.position)
         except BaseException:
             self._phase = LoopPhase.FAILED
             raise
+
         if self._at_boundary is not None:
             self._at_boundary(self.position)
-        if not self._context.between_steps(self.position.step, self._planned_steps, save=self._save_between_steps):
+        should_continue = self._context.between_steps(
+            self.position.step, self._planned_steps, save=self._save_between_steps
+        )
+        if not should_continue:
             self._has_planned_exit = True
             raise PlannedExit
 
     def _save_between_steps(self) -> None:
-        with self._meter.blocking():  # An outage of the storage must not turn this into a failure.
+        """Save the state immediately. A storage outage causes only a warning, so that it doesn't fail the rank."""
+        with self._meter.blocking():
             self._saver.save_now(self.position.step, self.position, must_succeed=False)
 
     def _finish_step(self) -> None:
+        """Advance the position past the current step."""
         self._require_open()
-        if not self._record.has_optimized:
+        if not self._current_step.optimizer_has_stepped:
             self._contents.warn_about_pending_gradients()
+
         epoch = self.position.epoch
-        samples = self.position.samples + self._record.samples
+        samples = self.position.samples + self._current_step.samples
         if self._kind == "steps" and self._source is not None:
             finished_epochs, samples = divmod(samples, self._source.order.length)
             epoch += finished_epochs
         self.position = replace(self.position, step=self.position.step + 1, epoch=epoch, samples=samples)
-        self._record.has_optimized = False
-        self._record.samples = 0
-        self._contents.has_stepped = True
-        self._meter.stepped()
 
-    def _settle_interrupted_step(self) -> None:
-        """Decide about the step that the program has left by `break`. It counts if an optimizer has stepped in it."""
-        is_in_step = self._kind == "steps" or self._epoch_part is EpochPart.INSIDE
-        if is_in_step and self._record.has_optimized:
+        self._current_step.optimizer_has_stepped = False
+        self._current_step.samples = 0
+        self._contents.has_stepped = True
+        self._meter.record_step()
+
+    def _count_or_discard_interrupted_step(self) -> None:
+        """Count a step that `break` has interrupted as finished if an optimizer has stepped. Otherwise discard it."""
+        is_in_step = self._kind == "steps" or self._epoch_section is EpochSection.BATCHES
+        if is_in_step and self._current_step.optimizer_has_stepped:
             self._finish_step()
-        self._record.samples = 0
+        self._current_step.samples = 0
         self._contents.has_stepped = True
 
     def _finish_epoch(self) -> None:
         self.position = replace(self.position, epoch=self.position.epoch + 1, samples=0, epoch_generators=None)
-        self._epoch_part = EpochPart.ABOVE
+        self._epoch_section = EpochSection.PROLOGUE
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
     def _complete(self) -> None:
+        """Mark the loop as complete, and write the final checkpoint."""
         if self.position.completed_total is None:
             self.position = replace(self.position, completed_total=self._total)
         self._context.progress(self.position.step)
-        self._requested_save = None
+        self._deferred_save_timeout = None
         self._saver.save_now(self.position.step, self.position, must_succeed=True)
         self._phase = LoopPhase.COMPLETE
         if self._at_boundary is not None:
             self._at_boundary(self.position)
 
-    def _after_leaving(self) -> None:
-        """Handle the end of the loop's iterator. It can't tell `break` from an exception, so nothing is saved here."""
+    def _handle_early_exit(self) -> None:
+        """Handle an early exit from the loop. Nothing is saved, because the cause may be an exception in mid-step."""
         if self._phase is not LoopPhase.RUNNING or self._has_planned_exit:
             return
-        self._phase = LoopPhase.LEFT
-        self._settle_interrupted_step()
+
+        self._phase = LoopPhase.EXITED_EARLY
+        self._count_or_discard_interrupted_step()
         with contextlib.suppress(RuntimeError, ValueError):  # A peer may have died, or the groups may be destroyed.
-            self._peers.announce(self.position.step)
+            self._peers.start_step_exchange(self.position.step)
         self._saver.wait_briefly()
         if self._saver.has_storage and self._peers.rank == 0 and not self.is_in_with_block:
             self._unsaved_warning = weakref.finalize(self, _warn_about_unsaved_steps, self.position.step)
 
     def _complete_after_break(self, timeout: float) -> None:
         """Complete a loop that the program has left by `break`. An epoch counts if its inner loop has begun."""
-        self._settle_interrupted_step()
-        if self._kind == "epochs" and self._epoch_part is not EpochPart.ABOVE:
+        self._count_or_discard_interrupted_step()
+        if self._kind == "epochs" and self._epoch_section is not EpochSection.PROLOGUE:
             self._finish_epoch()
-        self._meet("leave the loop", timeout)
+        self._require_same_step("leave the loop", timeout)
         self._complete()
 
-    def _meet(self, action: str, timeout: float) -> None:
-        """Raise an error unless the other ranks do the same at this step. A collective would wait for them forever."""
+    def _require_same_step(self, action: str, timeout: float) -> None:
+        """Wait for the neighboring ranks to take the same action at this step, or raise `StateUsageError`.
+
+        Without this check, a rank that saves on its own would hang in a collective. `action` is used in the message.
+        """
         if not self._peers.is_usable():
             raise StateUsageError(
                 "the process group was destroyed before the State was saved. Destroy it after close()"
             )
+
         step = self.position.step
         try:
-            other_step = self._peers.meet(step, timeout)
+            other_step = self._peers.exchange_step(step, timeout)
         except TimeoutError:
             problem = f"another rank hasn't done so within {timeout:g} s"
         else:
-            problem = "" if other_step == step else f"another rank does so at step {other_step}"
-        if problem:
-            raise StateUsageError(
-                f"rank {self._peers.rank} wants to {action} at step {step}, but {problem}. All ranks must do that"
-                " together: base the decision on a value that is all-reduced or broadcast. If the other rank is only"
-                " busy, call dist.barrier() first, or pass a longer timeout to close or save"
-            )
+            if other_step == step:
+                return
+            problem = f"another rank does so at step {other_step}"
+        raise StateUsageError(
+            f"rank {self._peers.rank} wants to {action} at step {step}, but {problem}. All ranks must do that"
+            " together: base the decision on a value that is all-reduced or broadcast. If the other rank is only"
+            " busy, call dist.barrier() first, or pass a longer timeout to close or save"
+        )
 
     def save(self, timeout: float) -> None:
-        """See `State.save`."""
+        """Implement `State.save`: write a checkpoint now or, inside the loop, at the next boundary."""
         self._require_open()
         if not self._saver.has_storage and self._at_boundary is None:
             self._messages.warn_once("save() writes no checkpoint, because the State has no path", topic="save")
         self.position = replace(self.position, saves=self.position.saves + 1)
+
         if self._is_interrupted():
             self._messages.warn("save() writes nothing after an exception in the loop, because a step may be half done")
         elif self._phase is LoopPhase.RUNNING:
-            self._requested_save = timeout
-        elif self._phase is LoopPhase.LEFT:
+            self._deferred_save_timeout = timeout
+        elif self._phase is LoopPhase.EXITED_EARLY:
             self._complete_after_break(timeout)
             self._cancel_unsaved_warning()
         else:
-            self._meet("call state.save()", timeout)
+            self._require_same_step("call state.save()", timeout)
+            # Before the loop starts, the saved generator states haven't been applied yet. Apply them temporarily, so
+            # that the new checkpoint preserves them.
             generators = get_generators()
             if self._phase is LoopPhase.SETTING_UP:
                 self._restore_generators()
@@ -479,15 +549,17 @@ class Loop:
             set_generators(generators)
 
     def close(self, timeout: float) -> None:
-        """See `State.close`."""
-        self.raise_planned_exit_again()
+        """Implement `State.close`: save a loop that was exited by `break`, and release all resources."""
+        self.reraise_planned_exit()
         if self._phase is LoopPhase.CLOSED:
             return
-        is_unfinished = self._phase in (LoopPhase.RUNNING, LoopPhase.LEFT)
+
+        is_unfinished = self._phase in (LoopPhase.RUNNING, LoopPhase.EXITED_EARLY)
         if self._is_interrupted() or (is_unfinished and self._is_handling_exception()):
             self._messages.warn("close() saves nothing after an exception in the loop, because a step may be half done")
             self.abort()
             return
+
         try:
             if is_unfinished:
                 self._complete_after_break(timeout)
@@ -496,13 +568,14 @@ class Loop:
         self._saver.release_groups()
 
     def abort(self) -> None:
-        """Close the State without saving. The process groups stay, because other ranks may be using them."""
+        """Close the State without saving. Keep the process groups, because other ranks may still be using them."""
         if self._phase is LoopPhase.RUNNING and not self._has_planned_exit:
             self._saver.wait_briefly()
-        if self._requested_save is not None:
+        if self._deferred_save_timeout is not None:
             self._messages.warn("save() has written nothing, because the program has ended before the end of the step")
+
         self._phase = LoopPhase.CLOSED
-        self._endless_batches = None  # This ends the loader's workers.
+        self._endless_batches = None  # Dropping the iterator shuts down the DataLoader's workers.
         self._source = None
         if self._optimizer_hook is not None:
             self._optimizer_hook.remove()
@@ -515,23 +588,28 @@ class Loop:
 
     def _is_interrupted(self) -> bool:
         """Return whether an exception is known to have ended the loop."""
-        return self._phase is LoopPhase.FAILED or (self._phase is LoopPhase.LEFT and self._is_handling_exception())
+        return self._phase is LoopPhase.FAILED or (
+            self._phase is LoopPhase.EXITED_EARLY and self._is_handling_exception()
+        )
 
     def _is_handling_exception(self) -> bool:
-        """Return whether the caller is in a `finally` or `except` clause, for an exception newer than the loop."""
+        """Return whether the caller is handling an exception that was raised after the loop started."""
         return sys.exc_info()[1] not in (None, self._outer_exception)
 
     def _require_open(self) -> None:
-        self.raise_planned_exit_again()
+        self.reraise_planned_exit()
         if self._phase is LoopPhase.CLOSED:
             raise StateUsageError("this State has been closed. Move this call into its `with` block")
 
 
-def _changes(before: DataOrder, after: DataOrder) -> str:
-    values = asdict(after)
-    return ", ".join(
-        f"{name} {value} and {values[name]}" for name, value in asdict(before).items() if value != values[name]
-    )
+def _describe_differences(before: DataOrder, after: DataOrder) -> str:
+    """List the fields in which two data orders differ, with both values of each field."""
+    new_values = asdict(after)
+    differences = []
+    for name, old_value in asdict(before).items():
+        if old_value != new_values[name]:
+            differences.append(f"{name} {old_value} and {new_values[name]}")
+    return ", ".join(differences)
 
 
 def _warn_about_unsaved_steps(step: int) -> None:

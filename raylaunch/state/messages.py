@@ -1,4 +1,8 @@
-"""Shows the messages of a `State` to the user."""
+"""Shows the messages of a `State` to the user.
+
+In a run, rank 0 sends each message to its node agent, and the message appears on the driver's console. The other ranks
+stay silent, because they would usually repeat the same message.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import logging
 
 from raylaunch.core.protocol.agent_socket import SHOW_MESSAGE, SHOW_MESSAGE_ONCE, ask_agent
 
-#: How long the agent may take to accept a message, in seconds. Afterwards, the message is logged instead.
+#: The timeout for the agent to accept a message, in seconds. After a timeout, the rank logs the message itself.
 DELIVERY_TIMEOUT = 10.0
 
 
@@ -16,18 +20,19 @@ class Messages:
 
     Args:
         rank: The rank of this process. The messages of the other ranks are dropped.
-        agent: The folder of the node's agent, or "" outside of a run.
+        agent: The directory of the node agent. It is None or empty outside a run.
         is_muted: Whether all messages are dropped.
     """
 
-    def __init__(self, *, rank: int, agent: str, is_muted: bool = False) -> None:
+    def __init__(self, *, rank: int, agent: str | None, is_muted: bool = False) -> None:
         self._is_muted = is_muted or rank > 0
         self._agent = agent
         self._topics: set[str] = set()
 
     def warn(self, text: str) -> None:
         """Show a message."""
-        self._send(f"{SHOW_MESSAGE} {json.dumps(f'State: {text}')}", text)
+        message = f"State: {text}"
+        self._send(f"{SHOW_MESSAGE} {json.dumps(message)}", text)
 
     def warn_once_per_run(self, text: str, *, topic: str) -> None:
         """Show a message, unless this generation or an earlier one has shown a message on this topic."""
@@ -37,11 +42,14 @@ class Messages:
     def _send(self, request: str, text: str) -> None:
         if self._is_muted:
             return
-        if not (self._agent and ask_agent(self._agent, request, DELIVERY_TIMEOUT)):
+        is_delivered = False
+        if self._agent:
+            is_delivered = ask_agent(self._agent, request, DELIVERY_TIMEOUT)
+        if not is_delivered:
             logging.getLogger("raylaunch").warning("State: %s", text)
 
     def warn_once(self, text: str, *, topic: str) -> None:
-        """Show a message, unless a message on this topic has been shown."""
+        """Show a message, unless this object has already shown a message on the same topic."""
         if topic not in self._topics:
             self._topics.add(topic)
             self.warn(text)

@@ -1,7 +1,9 @@
-"""Reads and loads the state dicts of modules, optimizers and other objects.
+"""Special cases in reading and loading the state dicts of modules and optimizers.
 
-Most objects need nothing but their own `state_dict` and `load_state_dict`. This module has the exceptions: the names in
-a module's state dict depend on its wrappers, and `Optimizer.load_state_dict` doesn't restore exactly what was saved.
+For most objects, `capture.py` and `restore.py` simply call `state_dict` and `load_state_dict`. Modules need more work,
+because wrappers such as DDP and `torch.compile` add prefixes to the names in a state dict. State saves the *unwrapped*
+names, so that a checkpoint can be loaded with different wrappers. Optimizers need more work because
+`Optimizer.load_state_dict` doesn't restore exactly the state that was saved.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from raylaunch.errors import StateError
 from raylaunch.state.tensors import Leaf
-from raylaunch.state.tree import SavedContainer, SavedObject
+from raylaunch.state.tree import UNNAMED_PARAMETER, SavedContainer, SavedObject
 
 #: The attributes in which `torch.compile` and the activation checkpoint wrapper keep their module (torch 2.13).
 _WRAPPED_MODULES = ("_orig_mod.", "_checkpoint_wrapped_module.")
@@ -25,7 +27,8 @@ _WRAPPED_MODULES = ("_orig_mod.", "_checkpoint_wrapped_module.")
 
 def is_stateful(value: Any) -> bool:
     """Return whether a value has the methods `state_dict` and `load_state_dict`."""
-    # A dict with attribute access may raise any error for an unknown name, or create an item.
+    # For a dict, inspect the class. A dict with attribute access may react to an unknown attribute by raising an
+    # arbitrary error or by creating an item.
     owner = type(value) if isinstance(value, dict) else value
     has_methods = all(callable(getattr(owner, name, None)) for name in ("state_dict", "load_state_dict"))
     return has_methods and not isinstance(value, type)
@@ -33,9 +36,8 @@ def is_stateful(value: Any) -> bool:
 
 def is_loader(value: Any) -> bool:
     """Return whether a stateful object is a source of data, such as a `StatefulDataLoader`, a sampler or a stream."""
-    return hasattr(type(value), "__iter__") and not isinstance(
-        value, (nn.Module, Optimizer, LRScheduler, Mapping, Sequence)
-    )
+    is_iterable = hasattr(type(value), "__iter__")
+    return is_iterable and not isinstance(value, (nn.Module, Optimizer, LRScheduler, Mapping, Sequence))
 
 
 def is_zero_optimizer(value: Any) -> bool:
@@ -48,12 +50,14 @@ def is_zero_optimizer(value: Any) -> bool:
 
 
 def unwrapped_names(module: nn.Module) -> Callable[[str], str]:
-    """Return a function that removes the traces of DDP and `torch.compile` from the name of a module's tensor."""
+    """Return a function that strips the prefixes of wrappers, such as DDP, from the name of a module's tensor."""
     wrappers = (nn.parallel.DistributedDataParallel, nn.DataParallel)
-    modules = module.named_modules(remove_duplicate=False)
-    prefixes = [f"{name}." if name else "" for name, child in modules if isinstance(child, wrappers)]
+    prefixes = []
+    for path, child in module.named_modules(remove_duplicate=False):
+        if isinstance(child, wrappers):
+            prefixes.append(f"{path}." if path else "")
 
-    def unwrapped(name: str) -> str:
+    def unwrap(name: str) -> str:
         for prefix in reversed(prefixes):  # Inner wrappers come first, because their prefixes contain the outer ones.
             if name.startswith(f"{prefix}module."):
                 name = prefix + name.removeprefix(f"{prefix}module.")
@@ -61,20 +65,20 @@ def unwrapped_names(module: nn.Module) -> Callable[[str], str]:
             name = name.replace(attribute, "")
         return name
 
-    return unwrapped
+    return unwrap
 
 
 def find_owner(module: nn.Module, name: str) -> tuple[nn.Module | None, str]:
-    """Return the submodule that has the tensor with this unwrapped name, or None, and the tensor's attribute."""
-    unwrapped = unwrapped_names(module)
-    # A wrapper and its module have the same unwrapped name, and the module comes later.
-    owners = {unwrapped(f"{path}.").strip("."): child for path, child in module.named_modules(remove_duplicate=False)}
+    """Resolve a tensor's unwrapped name to its submodule and attribute. The submodule is None if it doesn't exist."""
+    unwrap = unwrapped_names(module)
+    # A wrapper and the wrapped module have the same unwrapped name. The wrapped module is listed later, so it wins.
+    owners = {unwrap(f"{path}.").strip("."): child for path, child in module.named_modules(remove_duplicate=False)}
     path, _, attribute = name.rpartition(".")
     return owners.get(path), attribute
 
 
 def replace_tensor(module: nn.Module, name: str, tensor: torch.Tensor) -> None:
-    """Give a parameter or a buffer new memory, as a program does that assigns to `.data` or to the buffer."""
+    """Replace a parameter's `data` or a buffer with a new tensor, which may have a different shape or dtype."""
     owner, attribute = find_owner(module, name)
     current = getattr(owner, attribute, None)
     if isinstance(current, nn.Parameter):
@@ -84,18 +88,18 @@ def replace_tensor(module: nn.Module, name: str, tensor: torch.Tensor) -> None:
 
 
 def unsaved_metrics(module: nn.Module) -> list[str]:
-    """Return the names of the metrics of torchmetrics in a module whose state isn't in their state dict."""
+    """Return the names of a module's torchmetrics metrics whose state is missing from their state dict."""
     metrics = [(name, child) for name, child in module.named_modules() if hasattr(type(child), "metric_state")]
     return [name for name, metric in metrics if metric.metric_state.keys() - metric.state_dict().keys()]
 
 
 def load_module(module: nn.Module, state: Mapping[str, Any]) -> None:
-    """Load a state dict with unwrapped names. The tensors that it lacks, which are frozen, keep their values."""
-    own = module.state_dict()
-    unwrapped = unwrapped_names(module)
-    for name, value in own.items():
-        own[name] = state.get(unwrapped(name), value)
-    module.load_state_dict(own)
+    """Load a state dict with unwrapped names. Frozen parameters that `state` omits keep their current values."""
+    state_dict = module.state_dict()
+    unwrap = unwrapped_names(module)
+    for name, value in state_dict.items():
+        state_dict[name] = state.get(unwrap(name), value)
+    module.load_state_dict(state_dict)
 
 
 # -- optimizers ------------------------------------------------------------------------------------------------------
@@ -108,72 +112,86 @@ def zero_state_dict(optimizer: Any) -> dict[str, Any]:
 
 
 def load_zero_optimizer(optimizer: Any, state: Mapping[str, Any]) -> None:
-    """Load the result of `zero_state_dict`. The local optimizer has been restored as an object of its own."""
+    """Load the result of `zero_state_dict`. The caller has already restored the local optimizer separately."""
     for group, saved in zip(optimizer.param_groups, state["param_groups"], strict=True):
         group.update(saved)
 
 
 def parameter_states(saved: SavedObject) -> dict[Any, Any]:
-    """Return the saved states of an optimizer by the index of their parameter, or nothing for another format."""
-    state = saved.state.items if isinstance(saved.state, SavedContainer) else None
-    by_index = state.get("state") if isinstance(state, dict) and "param_groups" in state else None
-    return by_index.items if isinstance(by_index, SavedContainer) and isinstance(by_index.items, dict) else {}
+    """Return an optimizer's saved per-parameter states by index, or an empty dict if its format is non-standard."""
+    if not isinstance(saved.state, SavedContainer):
+        return {}
+    state_dict = saved.state.items
+    if not isinstance(state_dict, dict) or "param_groups" not in state_dict:
+        return {}
+    states = state_dict.get("state")
+    if not isinstance(states, SavedContainer) or not isinstance(states.items, dict):
+        return {}
+    return states.items
 
 
-def align_parameters(saved: SavedObject, own_groups: list[list[Leaf]]) -> None:
-    """Renumber the saved states of an optimizer, so that each parameter gets its own state.
+def align_parameters(saved: SavedObject, current_groups: list[list[Leaf]]) -> None:
+    """Renumber an optimizer's saved states in place, to match the current order of its parameters.
 
-    torch pairs states and parameters by their positions. These differ if the program has taken the names of the
-    parameters from a set, for example.
+    torch matches states to parameters by position. The positions can differ between processes, for example if the
+    program iterates over a set of parameter names.
 
     Raises:
-        StateError: The optimizer has other parameters than the saved one.
+        StateError: The optimizer's parameters differ from the saved parameters.
     """
     assert saved.parameters is not None
     saved_sizes = [len(group) for group in saved.parameters]
-    own_sizes = [len(group) for group in own_groups]
-    if saved_sizes != own_sizes:
+    current_sizes = [len(group) for group in current_groups]
+    if saved_sizes != current_sizes:
         raise StateError(
-            f"{saved.key} had groups of {saved_sizes} parameters, and has groups of {own_sizes} now. Give the optimizer"
-            " all of its groups before you create the State"
+            f"{saved.key} had groups of {saved_sizes} parameters, and has groups of {current_sizes} now."
+            " Give the optimizer all of its groups before you create the State"
         )
+
     saved_indices: list[int] = []
-    for number, (saved_group, own_group) in enumerate(zip(saved.parameters, own_groups, strict=True)):
-        order = _saved_positions(saved.key, saved_group, own_group)
+    for group_index, (saved_group, current_group) in enumerate(zip(saved.parameters, current_groups, strict=True)):
+        order = _saved_positions(saved.key, saved_group, current_group)
         saved_indices += [len(saved_indices) + position for position in order]
         if order != sorted(order):
             saved_group[:] = [saved_group[position] for position in order]
-            names = saved.state.items["param_groups"].items[number].items.get("param_names")
+            group_node = saved.state.items["param_groups"].items[group_index]
+            names = group_node.items.get("param_names")
             if names is not None:
                 names.items = [names.items[position] for position in order]
+
     states = parameter_states(saved)
-    own_indices = {saved_index: own_index for own_index, saved_index in enumerate(saved_indices)}
-    renumbered = {own_indices.get(index, index): state for index, state in states.items()}
+    current_indices = {saved_index: current_index for current_index, saved_index in enumerate(saved_indices)}
+    renumbered = {current_indices.get(index, index): state for index, state in states.items()}
     states.clear()
     states.update(renumbered)
 
 
-def _saved_positions(key: str, saved_group: list[Leaf], own_group: list[Leaf]) -> list[int]:
+def _saved_positions(key: str, saved_group: list[Leaf], current_group: list[Leaf]) -> list[int]:
     """Return, for each parameter of a group, its position in the saved group."""
     positions = {leaf.key: position for position, leaf in enumerate(saved_group)}
-    own_names = [leaf.key for leaf in own_group]
-    if "" in positions or "" in own_names or len(positions) < len(saved_group):
-        return list(range(len(own_group)))
-    if different := positions.keys() ^ set(own_names):
-        raise StateError(f"the groups of {key} differ from the saved groups in the parameter {min(different)}")
-    return [positions[name] for name in own_names]
+    current_names = [leaf.key for leaf in current_group]
+    has_unnamed_parameter = UNNAMED_PARAMETER in positions or UNNAMED_PARAMETER in current_names
+    has_duplicate_names = len(positions) < len(saved_group)
+    if has_unnamed_parameter or has_duplicate_names:
+        return list(range(len(current_group)))  # Match by position, as torch does.
+
+    mismatches = positions.keys() ^ set(current_names)
+    if mismatches:
+        raise StateError(f"the groups of {key} differ from the saved groups in the parameter {min(mismatches)}")
+    return [positions[name] for name in current_names]
 
 
 def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters: list[list[Leaf]]) -> None:
     """Load the state dict of an optimizer, and undo the changes that torch (2.13) makes to it while loading."""
     groups = optimizer.param_groups
-    states = getattr(optimizer, "state", {})  # A wrapper of several optimizers may have none.
+    states = getattr(optimizer, "state", {})  # A wrapper around several optimizers may lack this attribute.
     groups_before = [dict(group) for group in groups]
-    # An object that overrides the method may link its own attributes to the new containers.
+    # A subclass that overrides `load_state_dict` may keep references to the new containers, so they must stay.
     has_standard_loading = type(optimizer).load_state_dict is Optimizer.load_state_dict
     optimizer.load_state_dict(state)
 
-    # torch replaces the containers, although the program or a wrapping optimizer may refer to them.
+    # torch replaces `param_groups` and `state` with new containers. Put the original containers back, because the
+    # program or a wrapping optimizer may refer to them.
     if has_standard_loading:
         for group, loaded in zip(groups, optimizer.param_groups, strict=True):
             _replace_items(group, loaded)
@@ -181,10 +199,13 @@ def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters
         optimizer.param_groups = groups
         optimizer.state = states
 
-    # torch copies a learning rate that is a tensor, although a compiled step or a CUDA graph reads the original.
-    for group, before, saved in zip(optimizer.param_groups, groups_before, state.get("param_groups", ()), strict=False):
-        for name, value in saved.items():
-            if isinstance(value, torch.Tensor) and value is before.get(name):
+    # If the learning rate is a tensor, torch replaces it with a copy. Put the original tensor back, because a compiled
+    # step or a CUDA graph reads it.
+    for group, original_group, saved_group in zip(
+        optimizer.param_groups, groups_before, state.get("param_groups", ()), strict=False
+    ):
+        for name, value in saved_group.items():
+            if isinstance(value, torch.Tensor) and value is original_group.get(name):
                 group[name] = value
 
     # torch casts all state to the dtype of its parameter, which would destroy fp32 master weights.
@@ -210,10 +231,11 @@ def _undo_casts(loaded: dict[str, Any], saved: dict[str, Any]) -> None:
 
 
 def _was_cast(loaded: Any, saved: Any) -> bool:
+    """Return whether loading has changed the dtype of a tensor, or corrupted a string, anywhere in a value."""
     if isinstance(saved, torch.Tensor) and isinstance(loaded, torch.Tensor):
         return bool(loaded.dtype != saved.dtype)
     if isinstance(saved, dict) and isinstance(loaded, dict):
         return any(_was_cast(loaded.get(name), value) for name, value in saved.items())
     if isinstance(saved, (list, tuple)) and isinstance(loaded, (list, tuple)):
         return any(map(_was_cast, loaded, saved))
-    return isinstance(saved, str) and loaded != saved  # torch takes a string for a sequence, and garbles it.
+    return isinstance(saved, str) and loaded != saved  # torch treats a string as a sequence, which corrupts it.

@@ -1,9 +1,12 @@
-"""A part of a snapshot: a memfd with raw bytes.
+"""The binary format of a snapshot part. `memory.py` creates the parts, and explains how they form a snapshot.
 
-    header | the tensors' bytes | the pickled table of chunks, and the structure
+A part is a memfd, so its size isn't limited by /dev/shm. It has four sections::
 
-The header is cleared before anything else is written, and sealed last. Its checksum covers everything, so a part is
-either whole or recognised as damaged, whenever its writer was killed. A memfd doesn't depend on the size of /dev/shm.
+    header | tensor data | pickled table of chunks | pickled structure
+
+The writer first clears the header, then writes the other sections, and finally *seals* the part by writing the header.
+The header includes a checksum of all sections. No matter when the writer is killed, a reader therefore either sees a
+complete part or can tell that the part is unusable.
 """
 
 from __future__ import annotations
@@ -20,56 +23,82 @@ from typing import NamedTuple
 
 import torch
 
-from raylaunch.state.candidates import Label, Snapshot
-from raylaunch.state.gpus import Copier
+from raylaunch.state.candidates import PartLabel, SnapshotId
+from raylaunch.state.gpus import HostCopier
 from raylaunch.state.tensors import Chunk, Leaf
 
 HEADER_BYTES = 128
-#: The label, the position of the table, and the size. Then the checksum.
-_FIELDS, _CHECKSUM = struct.Struct("9q"), struct.Struct("q")
+#: The header starts with nine integers: the seven of the label, the offset of the table, and the used size in bytes.
+_FIELDS = struct.Struct("9q")
+#: The checksum follows those fields.
+_CHECKSUM = struct.Struct("q")
 _ALIGNMENT = 64
 
 
 class StoredChunk(NamedTuple):
-    """Where a chunk lies in its tensor, and in its part."""
+    """A row in a part's table, which locates a chunk both in the full tensor and in the part."""
 
     leaf: Leaf
+    #: The index in the full tensor at which the chunk starts.
     offsets: tuple[int, ...]
+    #: The shape of the chunk.
     sizes: tuple[int, ...]
+    #: The offset of the chunk's data in the part, in bytes.
     position: int
 
 
-class Layout:
-    """Where chunks lie in a part. `previous` saves pickling the table if that hasn't changed."""
+class PartMetadata(NamedTuple):
+    """The table of a part, and its pickled structure. The structure of a replica part is empty."""
 
-    def __init__(self, chunks: list[Chunk], previous: Layout | None) -> None:
+    chunks: list[StoredChunk]
+    structure: bytes
+
+
+class PartLayout:
+    """Assigns each chunk a position in a part.
+
+    Args:
+        chunks: The chunks to store.
+        previous: The layout of the previous snapshot, whose pickled table is reused if no row has changed.
+    """
+
+    def __init__(self, chunks: list[Chunk], previous: PartLayout | None) -> None:
         self.rows: list[StoredChunk] = []
-        self.table_at = HEADER_BYTES
+        position = HEADER_BYTES
         for chunk in chunks:
-            self.rows.append(StoredChunk(chunk.leaf, chunk.offsets, tuple(chunk.tensor.shape), self.table_at))
-            self.table_at += -(-chunk.tensor.nbytes // _ALIGNMENT) * _ALIGNMENT
-        self.table: bytes = previous.table if previous and previous.rows == self.rows else pickle.dumps(self.rows)
+            sizes = tuple(chunk.tensor.shape)
+            self.rows.append(StoredChunk(leaf=chunk.leaf, offsets=chunk.offsets, sizes=sizes, position=position))
+            padding = -chunk.tensor.nbytes % _ALIGNMENT
+            position += chunk.tensor.nbytes + padding
+        self.table_offset = position
+
+        self.table: bytes
+        if previous is not None and previous.rows == self.rows:
+            self.table = previous.table
+        else:
+            self.table = pickle.dumps(self.rows)
 
     def size(self, structure: bytes) -> int:
         """Return the size of a part with this structure, in bytes."""
-        return self.table_at + len(self.table) + len(structure)
+        return self.table_offset + len(self.table) + len(structure)
 
 
-class Part:
-    """A mapped memfd. It stays mapped while this object or one of its tensors exists."""
+class SnapshotPart:
+    """A snapshot part that is mapped into this process. The mapping lasts as long as this object or a view of it."""
 
     def __init__(self, descriptor: int) -> None:
         self._map = mmap.mmap(descriptor, 0)
         self.bytes = torch.frombuffer(self._map, dtype=torch.uint8)
-        self.copier = Copier(self.bytes)
+        self.copier = HostCopier(self.bytes)
         self._views: list[torch.Tensor] = []
         self._table = b""
-        #: Where the table begins and the contents end, after `fill`.
-        self._table_at = self.size = 0
+        self._table_offset = 0
+        #: The number of bytes in use after the last `fill`. The memfd itself may be larger.
+        self.size = 0
 
     @classmethod
-    def open(cls, path: Path) -> Part:
-        """Map a part that the agent holds. Raises OSError."""
+    def open(cls, path: Path) -> SnapshotPart:
+        """Map a part that the agent holds open. Raise `OSError` if the part is no longer accessible."""
         descriptor = os.open(path, os.O_RDWR)
         try:
             return cls(descriptor)
@@ -77,50 +106,58 @@ class Part:
             os.close(descriptor)
 
     def view(self, row: StoredChunk) -> torch.Tensor:
-        """Return a chunk, without a copy."""
+        """Return a stored chunk as a tensor that shares the part's memory."""
         size = math.prod(row.sizes) * row.leaf.dtype.itemsize
-        return (
-            self.bytes[row.position : row.position + size].view(row.leaf.dtype).as_strided(row.sizes, row.leaf.strides)
-        )
+        chunk_bytes = self.bytes[row.position : row.position + size]
+        return chunk_bytes.view(row.leaf.dtype).as_strided(row.sizes, row.leaf.strides)
 
     def clear(self) -> None:
-        """Mark the part as unfinished."""
+        """Clear the header, which marks the part as unsealed."""
         self._map[:HEADER_BYTES] = bytes(HEADER_BYTES)
 
-    def fill(self, chunks: list[Chunk], layout: Layout, structure: bytes) -> list[Chunk]:
-        """Copy chunks into the part, which must be large enough. Returns the copies."""
+    def fill(self, chunks: list[Chunk], layout: PartLayout, structure: bytes) -> list[Chunk]:
+        """Copy chunks and a structure into the part, and return the copied chunks. The part must be large enough."""
         self.clear()
         if layout.table != self._table:
-            self._table, self._views = layout.table, [self.view(row) for row in layout.rows]
+            self._table = layout.table
+            self._views = [self.view(row) for row in layout.rows]
         self.copier.copy(self._views, [chunk.tensor for chunk in chunks])
-        self._table_at, self.size = layout.table_at, layout.size(structure)
-        self._map[self._table_at : self.size] = layout.table + structure
+
+        self._table_offset = layout.table_offset
+        self.size = layout.size(structure)
+        self._map[self._table_offset : self.size] = layout.table + structure
         return [chunk._replace(tensor=view) for view, chunk in zip(self._views, chunks, strict=True)]
 
-    def seal(self, label: Label) -> None:
-        """Mark the filled part as finished."""
-        fields = _FIELDS.pack(*label.snapshot, *label[1:], self._table_at, self.size)
+    def seal(self, label: PartLabel) -> None:
+        """Write the header, which marks the filled part as finished."""
+        fields = _FIELDS.pack(
+            *label.snapshot, label.node_rank, label.index, label.part_count, self._table_offset, self.size
+        )
         header = fields + _CHECKSUM.pack(self._checksum(fields, self.size))
         self._map[: len(header)] = header
 
-    def label(self) -> Label | None:
-        """Return the label of a sealed part, or None."""
-        *snapshot, node_rank, index, parts, _, size = _FIELDS.unpack_from(self._map)
-        return Label(Snapshot(*snapshot), node_rank, index, parts) if size else None
+    def label(self) -> PartLabel | None:
+        """Return the part's label, or None if the part isn't sealed."""
+        *snapshot_fields, node_rank, index, part_count, _, size = _FIELDS.unpack_from(self._map)
+        if size == 0:
+            return None
+        return PartLabel(snapshot=SnapshotId(*snapshot_fields), node_rank=node_rank, index=index, part_count=part_count)
 
-    def read(self) -> tuple[list[StoredChunk], bytes] | None:
-        """Return the table and the structure, or None if the part is damaged."""
+    def read(self) -> PartMetadata | None:
+        """Verify the checksum, and return the part's metadata. Return None if the part is damaged."""
         fields = self._map[: _FIELDS.size]
-        size = _FIELDS.unpack(fields)[-1]
-        if _CHECKSUM.unpack_from(self._map, _FIELDS.size) != (self._checksum(fields, size),):
+        *_, size = _FIELDS.unpack(fields)
+        (stored_checksum,) = _CHECKSUM.unpack_from(self._map, _FIELDS.size)
+        if stored_checksum != self._checksum(fields, size):
             return None
         return self.read_unchecked()
 
-    def read_unchecked(self) -> tuple[list[StoredChunk], bytes]:
-        """Return the table and the structure of a sealed part, without the checksum, which reads all tensors."""
-        table_at, size = _FIELDS.unpack_from(self._map)[-2:]
-        rest = io.BytesIO(self._map[table_at:size])
-        return pickle.load(rest), rest.read()  # noqa: S301 - by a rank of this run
+    def read_unchecked(self) -> PartMetadata:
+        """Return a sealed part's metadata without verifying the checksum, which would read all tensor data."""
+        *_, table_offset, size = _FIELDS.unpack_from(self._map)
+        stream = io.BytesIO(self._map[table_offset:size])
+        chunks = pickle.load(stream)  # noqa: S301 - a rank of this run wrote the data
+        return PartMetadata(chunks=chunks, structure=stream.read())
 
     def _checksum(self, fields: bytes, size: int) -> int:
         return zlib.crc32(memoryview(self._map)[HEADER_BYTES:size], zlib.crc32(fields))

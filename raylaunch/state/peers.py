@@ -1,4 +1,9 @@
-"""Collectives of `State`, in a gloo group of their own. Only one thread at a time may call the collectives."""
+"""Communication between the ranks for `State`.
+
+State runs collectives in background threads while the program trains. It uses separate gloo process groups, so that its
+collectives can't interleave with the training's. A State has one `PeerGroup` for its loop and its snapshots, and a
+second for its checkpoints. Only one thread at a time may run collectives on a `PeerGroup`.
+"""
 
 from __future__ import annotations
 
@@ -14,34 +19,53 @@ from raylaunch.core.rank.step_loop import AGREEMENT_GROUP, AGREEMENT_TIMEOUT
 
 T = TypeVar("T")
 
-#: The tag of the messages of `meet`. The transfers of snapshots count their tags from 0.
-_MEETING_TAG = 1 << 30
+#: The message tag of `exchange_step`. It is far above the tags of snapshot transfers, which count up from 0.
+_EXCHANGE_TAG = 1 << 30
 
 
-class _Meeting(NamedTuple):
+class _StepExchange(NamedTuple):
+    """A step exchange in progress: the tensor that receives the previous rank's step, and the pending transfers."""
+
     received: torch.Tensor
     transfers: list[Any]
 
 
-class Peers:
-    """All ranks of the default group. They must create it together. Without other ranks, nothing is sent."""
+class PeerGroup:
+    """A gloo process group of all ranks. All ranks must call the constructor together.
+
+    With a single rank, no process group is created, and the collectives return the local values.
+    """
 
     def __init__(self) -> None:
-        joined = dist.is_available() and dist.is_initialized()
-        self.rank: int = dist.get_rank() if joined else 0
-        self.size: int = dist.get_world_size() if joined else 1
+        is_distributed = dist.is_available() and dist.is_initialized()
+        self.rank: int = dist.get_rank() if is_distributed else 0
+        self.size: int = dist.get_world_size() if is_distributed else 1
         self.group: Any = None
-        self._meeting: _Meeting | None = None
-        if self.size > 1:  # with this description, hang detection doesn't take its timeout for the program's
+        self._pending_exchange: _StepExchange | None = None
+        if self.size > 1:
+            # The description tells hang detection that this timeout wasn't chosen by the user's program.
             timeout = dt.timedelta(seconds=AGREEMENT_TIMEOUT)
             self.group = dist.new_group(backend="gloo", timeout=timeout, group_desc=AGREEMENT_GROUP)
 
     def gather(self, value: T) -> list[T]:
-        """Return each rank's value."""
+        """All-gather a picklable value, and return the values in rank order."""
         values = [value] * self.size
         if self.size > 1:
             dist.all_gather_object(values, value, group=self.group)
         return values
+
+    def gather_texts(self, text: str | None) -> list[str]:
+        """All-gather an optional text, such as an error message, and return the non-empty texts in rank order."""
+        return [rank_text for rank_text in self.gather(text) if rank_text]
+
+    def is_true_on_any_rank(self, condition: bool) -> bool:
+        """Return whether at least one rank has passed True."""
+        (result,) = self.maximum([condition])
+        return bool(result)
+
+    def barrier(self) -> None:
+        """Wait until all ranks have called this method."""
+        self.maximum([0])
 
     def maximum(self, numbers: Sequence[float]) -> list[float]:
         """Return the element-wise maximum over all ranks."""
@@ -51,39 +75,47 @@ class Peers:
         return list(tensor.tolist())
 
     def extremes(self, numbers: Sequence[float]) -> tuple[list[float], list[float]]:
-        """Return the element-wise minimum and maximum over all ranks, by one collective."""
-        combined = self.maximum([*numbers, *(-number for number in numbers)])
-        return [-number for number in combined[len(numbers) :]], combined[: len(numbers)]
+        """Return the element-wise minimum and maximum over all ranks, using a single all-reduce."""
+        negated_numbers = [-number for number in numbers]
+        results = self.maximum([*numbers, *negated_numbers])
+        maxima = results[: len(numbers)]
+        minima = [-number for number in results[len(numbers) :]]
+        return minima, maxima
 
-    def announce(self, value: int) -> None:
-        """Begin `meet` without waiting, so that the neighbors needn't wait for this rank's call of `meet`."""
-        if self.size > 1 and self._meeting is None:
+    def start_step_exchange(self, step: int) -> None:
+        """Start `exchange_step` without blocking, so that the neighbors can finish it before this rank calls it."""
+        if self.size > 1 and self._pending_exchange is None:
+            next_rank = (self.rank + 1) % self.size
+            previous_rank = (self.rank - 1) % self.size
             received = torch.tensor([0], device="cpu")
-            sending = self.send(torch.tensor([value], device="cpu"), (self.rank + 1) % self.size, _MEETING_TAG)
-            receiving = dist.irecv(received, (self.rank - 1) % self.size, group=self.group, tag=_MEETING_TAG)
-            self._meeting = _Meeting(received=received, transfers=[receiving, sending])
+            send_work = self.send(torch.tensor([step], device="cpu"), next_rank, _EXCHANGE_TAG)
+            receive_work = dist.irecv(received, previous_rank, group=self.group, tag=_EXCHANGE_TAG)
+            self._pending_exchange = _StepExchange(received=received, transfers=[receive_work, send_work])
 
-    def meet(self, value: int, timeout: float) -> int:
-        """Send a number to the next rank, and return the number of the previous rank.
+    def exchange_step(self, step: int, timeout: float) -> int:
+        """Send this rank's step to the next rank in a ring, and return the previous rank's step.
 
-        Unlike a collective, this can't be confused with a collective of a rank that is doing something else. If only
-        some of the ranks call this method, at least one of them raises `TimeoutError` after `timeout` seconds.
+        The exchange uses tagged point-to-point messages, because a collective could be matched with an unrelated
+        collective on a rank that is still training. If only some ranks call this method, at least one of them raises
+        `TimeoutError` after `timeout` seconds.
         """
-        self.announce(value)
-        meeting = self._meeting
-        self._meeting = None
-        if meeting is None:
-            return value
+        self.start_step_exchange(step)
+        exchange = self._pending_exchange
+        self._pending_exchange = None
+        if exchange is None:
+            return step
+
         deadline = time.monotonic() + timeout
         try:
-            for transfer in meeting.transfers:
+            for transfer in exchange.transfers:
                 seconds_left = max(0.0, deadline - time.monotonic())
-                transfer.wait(dt.timedelta(seconds=seconds_left + 0.01))  # gloo rounds down, and 0 means no limit.
+                # Add a margin, because gloo rounds the timeout down and treats 0 as no timeout.
+                transfer.wait(dt.timedelta(seconds=seconds_left + 0.01))
         except RuntimeError as error:
             if time.monotonic() < deadline:  # A peer has died.
                 raise
             raise TimeoutError from error
-        return int(meeting.received)
+        return int(exchange.received)
 
     def is_usable(self) -> bool:
         """Return False if the program has destroyed its process groups."""
@@ -95,16 +127,16 @@ class Peers:
         return True
 
     def close(self) -> None:
-        """Destroy the group. All of this rank's collectives must have ended."""
+        """Destroy the process group. All of this rank's collectives must have finished."""
         if self.group is not None and self.is_usable():
             dist.destroy_process_group(self.group)
         self.group = None
 
     def send(self, tensor: torch.Tensor, rank: int, tag: int = 0) -> Any:
-        """Start to send a tensor, and return the work to wait for."""
+        """Start sending a tensor to a rank, and return the `Work` handle of the transfer."""
         return dist.isend(tensor, rank, group=self.group, tag=tag)
 
     def receive(self, tensor: torch.Tensor, rank: int, tag: int = 0) -> torch.Tensor:
-        """Fill a tensor with what a rank sends, and return it."""
+        """Receive data from a rank into a tensor, and return the tensor."""
         dist.recv(tensor, rank, group=self.group, tag=tag)
         return tensor

@@ -1,10 +1,13 @@
-"""Applies a saved tree to the objects of the program.
+"""Applies a saved tree to the program's objects. This is the inverse of `capture.py`, and `contents.py` calls it.
 
-Restoring has three phases, because the values of all tensors are read in one operation, which may fail:
+The values of all tensors are read in a single operation, which may fail. Restoring therefore has three phases:
 
-1. The constructor of `Restoration` chooses a target for each saved tensor: the program's own tensor, or a new one.
-2. The caller fills `targets` from a snapshot or a checkpoint.
-3. `apply` updates the containers, and calls each object's `load_state_dict`.
+1. The constructor of `Restoration` checks that the saved tree matches the program, and chooses a *target* for each
+   saved tensor. The target is the program's existing tensor if possible, and otherwise a newly allocated tensor.
+2. The caller fills the targets from a snapshot or a checkpoint.
+3. `Restoration.apply` updates the containers, and calls each object's `load_state_dict`.
+
+In this module, a *node* is a node of the saved tree. Its *live* object is the corresponding object in this process.
 """
 
 from __future__ import annotations
@@ -20,144 +23,175 @@ from torch import nn
 
 from raylaunch.errors import StateError
 from raylaunch.state import objects, tree
-from raylaunch.state.capture import Walk, is_array
-from raylaunch.state.tensors import Describer, Leaf, digest, is_sharded, local_part, memory_of
+from raylaunch.state.capture import EntryTraversal, is_array
+from raylaunch.state.tensors import Leaf, TensorDescriber, digest, is_sharded, local_part, memory_key
 from raylaunch.state.tree import Property, SavedContainer, SavedObject, SavedValue, Structure
 
 
 class Restoration:
-    """The restoring of one snapshot or checkpoint on one rank.
+    """Restores one snapshot or checkpoint on one rank.
 
     Args:
         structure: The saved tree.
-        initial: The first walk through the program's entries.
-        describer: The describer of that walk, which knows the program's meshes.
-        settings: The program's counterpart of `Structure.settings`.
+        initial: The traversal of the program's entries from when the State was created.
+        describer: The describer that the traversal used, which has recorded the program's device meshes.
+        settings: The program's current settings, in the format of `Structure.settings`.
 
     Attributes:
-        targets: The tensors to fill, by their keys in the snapshot or the checkpoint.
-        loader_states: A copy of the state dict that each loader has got, by key.
+        targets: The tensors to fill, by their keys in the snapshot or checkpoint.
+        loader_states: A copy of the state dict that was loaded into each stateful loader, by key.
 
     Raises:
-        StateError: The saved state doesn't fit the program.
+        StateError: The saved state doesn't match the program.
     """
 
-    def __init__(self, structure: Structure, initial: Walk, describer: Describer, settings: Mapping[str, Any]) -> None:
+    def __init__(
+        self, structure: Structure, initial: EntryTraversal, describer: TensorDescriber, settings: Mapping[str, Any]
+    ) -> None:
         self.structure = structure
         self.targets: dict[str, torch.Tensor] = {}
         self.loader_states: dict[str, Any] = {}
-        self._initial = initial
+        self._initial_traversal = initial
         self._describer = describer
         self._settings = settings
-        #: All leaves, and the program's object for each node that has one. The keys are the nodes' ids.
-        self._leaves: dict[int, Leaf] = {}
-        self._restored: dict[int, Any] = {}
-        self._prepared: set[int] = set()
-        #: For optimizer state that had the layout of its parameter, the program's parameter, by the leaf's id.
-        self._templates: dict[int, torch.Tensor] = {}
-        #: For each leaf of a module, the module and the tensor's name, by the leaf's id.
-        self._in_module: dict[int, tuple[nn.Module, str]] = {}
+        #: The digest of each target after it has been filled, by key.
         self._digests: dict[str, int] = {}
+
+        # The following collections are indexed by the `id` of a node.
+        self._leaves: dict[int, Leaf] = {}
+        self._prepared_ids: set[int] = set()
+        #: The live object of each node, once that object has been chosen or created.
+        self._restored_objects: dict[int, Any] = {}
+        #: For optimizer state that was saved with the same layout as its parameter: the live parameter.
+        self._templates: dict[int, torch.Tensor] = {}
+        #: For a tensor that belongs to a module: the live module, and the tensor's name in the module.
+        self._module_locations: dict[int, tuple[nn.Module, str]] = {}
+
         for node in (*structure.entries.values(), *structure.per_rank.values()):
             self._prepare(node)
         self._choose_targets()
 
-    # -- phase 1 -----------------------------------------------------------------------------------------------------
+    # -- phase 1: checking the tree and choosing the targets ---------------------------------------------------------
 
     def _prepare(self, node: Any) -> None:
+        """Check a node and its descendants against the program's objects, and collect the leaves."""
         if isinstance(node, Leaf):
             self._leaves[id(node)] = node
-        elif isinstance(node, (SavedObject, SavedContainer, SavedValue)) and id(node) not in self._prepared:
-            self._prepared.add(id(node))
+        elif isinstance(node, (SavedObject, SavedContainer, SavedValue)) and id(node) not in self._prepared_ids:
+            self._prepared_ids.add(id(node))
             if isinstance(node, SavedObject):
                 self._prepare_object(node)
                 self._prepare(node.state)
                 return
-            self._check_original(node)
-            for _, child in tree.children(node) if isinstance(node, SavedContainer) else ():
-                self._prepare(child)
+            self._check_live_object(node)
+            if isinstance(node, SavedContainer):
+                for _, child in tree.children(node):
+                    self._prepare(child)
 
     def _prepare_object(self, node: SavedObject) -> None:
-        own = self._initial.stateful.get(node.key)
-        if own is None:
-            raise StateError(f"it has the object {node.key}, but this State doesn't")
-        if isinstance(own, nn.Module):
-            self._prepare_module(node, own)
-        elif node.parameters is not None and node.key in self._initial.optimizer_parameters:
-            objects.align_parameters(node, self._initial.optimizer_parameters[node.key])
-            self._find_templates(node, own)
+        live_object = self._initial_traversal.stateful.get(node.key)
+        if live_object is None:
+            raise StateError(f"the saved state has the object {node.key}, but this State doesn't")
+        if isinstance(live_object, nn.Module):
+            self._prepare_module(node, live_object)
+        elif node.parameters is not None and node.key in self._initial_traversal.optimizer_parameters:
+            objects.align_parameters(node, self._initial_traversal.optimizer_parameters[node.key])
+            self._find_templates(node, live_object)
 
     def _prepare_module(self, node: SavedObject, module: nn.Module) -> None:
+        """Check that a saved module has the same keys and parameter shapes as the live module."""
         items = dict(node.state.items) if isinstance(node.state, SavedContainer) else {}
-        own_keys = self._initial.module_keys[node.key]
-        unsaved = own_keys - {f"{node.key}.{name}" for name in items} - self.structure.frozen.keys()
-        if unsaved:
-            raise StateError(f"it is of another model: it lacks {min(unsaved)}")
+        live_keys = self._initial_traversal.module_keys[node.key]
+        saved_keys = {f"{node.key}.{name}" for name in items}
+        unsaved_keys = live_keys - saved_keys - self.structure.frozen.keys()
+        if unsaved_keys:
+            raise StateError(f"it was saved from another model: the saved model lacks {min(unsaved_keys)}")
+
         for name, leaf in items.items():
             key = f"{node.key}.{name}"
             was_parameter = Property("shape", key) in self.structure.properties
-            if key not in own_keys:
+            if key not in live_keys:
+                # A buffer that is None until training assigns it doesn't appear in the live state dict.
                 owner, attribute = objects.find_owner(module, name)
                 is_empty_buffer = not was_parameter and getattr(owner, attribute, False) is None
                 if not is_empty_buffer:
-                    raise StateError(f"it is of another model: the program's model lacks {key}")
+                    raise StateError(f"it was saved from another model: the program's model lacks {key}")
             if not isinstance(leaf, Leaf):
                 continue
-            self._in_module[id(leaf)] = (module, name)
-            if key in self._initial.parameter_keys and leaf.shape != tuple(self._initial.tensors[key].shape):
-                own_shape = tuple(self._initial.tensors[key].shape)
-                raise StateError(f"it is of another model: {key} had the shape {leaf.shape}, and has {own_shape} now")
+
+            self._module_locations[id(leaf)] = (module, name)
+            if key in self._initial_traversal.parameter_keys and leaf.shape != tuple(
+                self._initial_traversal.tensors[key].shape
+            ):
+                live_shape = tuple(self._initial_traversal.tensors[key].shape)
+                raise StateError(
+                    f"it was saved from another model: {key} had the shape {leaf.shape}, and has {live_shape} now"
+                )
 
     def _find_templates(self, node: SavedObject, optimizer: torch.optim.Optimizer) -> None:
-        """Let optimizer state follow its parameter, which may have another memory format, device or sharding now."""
+        """Find the optimizer state that should be allocated with the same layout as its live parameter.
+
+        The parameter's memory format, device or sharding may have changed since the state was saved.
+        """
         saved_parameters = [leaf for group in node.parameters or () for leaf in group]
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         states = objects.parameter_states(node)
         for index, (saved, parameter) in enumerate(zip(saved_parameters, parameters, strict=True)):
             for _, leaf in tree.flatten({"state": states.get(index)}):
-                if isinstance(leaf, Leaf) and _layout(leaf) == _layout(saved) and leaf.shape == tuple(parameter.shape):
+                had_parameter_layout = isinstance(leaf, Leaf) and _layout(leaf) == _layout(saved)
+                if had_parameter_layout and leaf.shape == tuple(parameter.shape):
                     self._templates[id(leaf)] = parameter
 
-    def _check_original(self, node: SavedContainer | SavedValue) -> None:
-        """Raise `StateError` if the program's object can't take the saved contents."""
-        own = self._original(node)
-        if own is None:
+    def _check_live_object(self, node: SavedContainer | SavedValue) -> None:
+        """Raise `StateError` if a node's live object has a different type, or is an array of a different format."""
+        live_object = self._live_object(node)
+        if live_object is None:
             return
         saved_class = node.cls if isinstance(node, SavedContainer) else type(node.copy)
-        if type(own) is not saved_class:
-            raise StateError(f"{node.origin} was a {saved_class.__name__}, and is a {type(own).__name__} now")
-        if isinstance(node, SavedValue) and is_array(node.copy):
-            array: Any = own
-            before = f"{node.copy.dtype} and {node.copy.shape}"
-            now = f"{array.dtype} and {array.shape}"
-            if before != now:
-                raise StateError(f"the dtype and the shape of {node.origin} were {before}, and are {now} now")
+        if type(live_object) is not saved_class:
+            raise StateError(f"{node.origin} was a {saved_class.__name__}, and is a {type(live_object).__name__} now")
 
-    def _original(self, node: SavedContainer | SavedValue | Leaf) -> Any:
+        if isinstance(node, SavedValue) and is_array(node.copy):
+            array: Any = live_object
+            saved_format = f"{node.copy.dtype} and {node.copy.shape}"
+            live_format = f"{array.dtype} and {array.shape}"
+            if saved_format != live_format:
+                raise StateError(
+                    f"the dtype and the shape of {node.origin} were {saved_format}, and are {live_format} now"
+                )
+
+    def _live_object(self, node: SavedContainer | SavedValue | Leaf) -> Any:
         """Return the program's object into which a node is restored, or None."""
         if node.origin is None:
             return None
-        in_module = id(node) in self._in_module
-        return (self._initial.tensors if in_module else self._initial.mutable).get(node.origin)
+        in_module = id(node) in self._module_locations
+        live_objects = self._initial_traversal.tensors if in_module else self._initial_traversal.mutable
+        return live_objects.get(node.origin)
 
     def _choose_targets(self) -> None:
+        """Choose the tensor into which each saved tensor is read, reusing the live tensors where possible."""
         leaves = list(self._leaves.values())
-        originals = {id(leaf): self._original(leaf) for leaf in leaves}
-        saved_shards = [originals[id(leaf)] for leaf in leaves if leaf.sharding is not None]
-        is_unsharded_now = any(isinstance(own, torch.Tensor) and not is_sharded(own) for own in saved_shards)
+        live_tensors = {id(leaf): self._live_object(leaf) for leaf in leaves}
+        formerly_sharded = [live_tensors[id(leaf)] for leaf in leaves if leaf.sharding is not None]
+        is_unsharded_now = any(
+            isinstance(tensor, torch.Tensor) and not is_sharded(tensor) for tensor in formerly_sharded
+        )
         may_shard = torch.distributed.is_initialized() and not is_unsharded_now
 
-        # The program's own tensors come first, so that an alias of such a tensor becomes an alias again.
+        # Assign the live tensors first, starting with the modules' tensors. A saved alias of such a tensor has the same
+        # key, so it shares the target and becomes an alias again.
         keys_by_memory: dict[Any, str] = {}
-        for leaf in sorted(leaves, key=lambda leaf: id(leaf) not in self._in_module):
-            own = originals[id(leaf)]
-            if not self._fits(leaf, own):
+        for leaf in sorted(leaves, key=lambda leaf: id(leaf) not in self._module_locations):
+            live_tensor = live_tensors[id(leaf)]
+            if not self._can_load_in_place(leaf, live_tensor):
                 continue
-            # Two tensors may share their memory in the set-up and be separated later, as in `teacher.data = student`.
-            memory = memory_of(own)
+            # Two tensors may share memory after the setup, as with `teacher.data = student`, but have been saved
+            # separately. Only the first of them can then use that memory as its target.
+            memory = memory_key(live_tensor)
             if memory is None or keys_by_memory.setdefault(memory, leaf.key) == leaf.key:
-                self._restored[id(leaf)] = own
-                self.targets.setdefault(leaf.key, own.detach())
+                self._restored_objects[id(leaf)] = live_tensor
+                self.targets.setdefault(leaf.key, live_tensor.detach())
+
         for leaf in leaves:
             if leaf.key in self.targets:
                 continue
@@ -166,83 +200,103 @@ class Restoration:
             else:
                 self.targets[leaf.key] = self._describer.allocate(leaf, may_shard=may_shard)
 
-    def _fits(self, leaf: Leaf, own: Any) -> bool:
-        if not isinstance(own, torch.Tensor) or tuple(own.shape) != leaf.shape:
+    def _can_load_in_place(self, leaf: Leaf, live_tensor: Any) -> bool:
+        """Return whether a saved tensor can be read directly into the live tensor."""
+        if not isinstance(live_tensor, torch.Tensor) or tuple(live_tensor.shape) != leaf.shape:
             return False
-        # As in `load_state_dict`, a module keeps the dtype that the program has chosen. `differences` reports that.
-        keeps_dtype = id(leaf) in self._in_module and not self._is_replaceable(leaf)
-        return own.dtype == leaf.dtype or keeps_dtype
+        # As with `load_state_dict`, a module keeps the dtype that the program has chosen. The method `differences`
+        # reports the mismatch afterwards.
+        keeps_dtype = id(leaf) in self._module_locations and not self._is_replaceable(leaf)
+        return live_tensor.dtype == leaf.dtype or keeps_dtype
 
     def _is_replaceable(self, leaf: Leaf) -> bool:
-        """Return whether the program begins with the same kind of tensor as before, which training may have changed."""
+        """Return whether a module's buffer may be replaced by a saved tensor with a different dtype or shape.
+
+        Replacing is correct if the buffer started with the same dtype and shape in the saved run as in this process.
+        Any difference then arose during training, and not because the user edited the program.
+        """
         assert leaf.origin is not None
-        is_parameter = leaf.origin in self._initial.parameter_keys
+        is_parameter = leaf.origin in self._initial_traversal.parameter_keys
         return not is_parameter and self._settings.get(leaf.origin) == self.structure.settings.get(leaf.origin)
 
-    # -- phase 3 -----------------------------------------------------------------------------------------------------
+    # -- phase 3: updating the program's objects ---------------------------------------------------------------------
 
     def apply(self, entries: dict[str, Any], per_rank: dict[str, Any]) -> None:
-        """Restore the entries, after the targets have been filled. Raises `StateError`."""
+        """Restore the entries from the filled targets. Raise `StateError` if an object rejects its saved state."""
         self._digests = {key: digest(local_part(target)) for key, target in self.targets.items()}
         with torch.no_grad():
             for leaf in self._leaves.values():
-                self._restored[id(leaf)] = self._restore_tensor(leaf)
+                self._restored_objects[id(leaf)] = self._restore_tensor(leaf)
             entries.update({name: self._restore(node) for name, node in self.structure.entries.items()})
             per_rank.update({name: self._restore(node) for name, node in self.structure.per_rank.items()})
 
     def _restore_tensor(self, leaf: Leaf) -> torch.Tensor:
+        """Return the tensor that takes a leaf's place in the restored entries."""
         target = self.targets[leaf.key]
-        if id(leaf) in self._restored:
-            own = self._restored[id(leaf)]
-            if memory_of(own) != memory_of(target):  # The saved tensors shared their memory, but these don't.
-                own.copy_(target)
-            return own
-        if id(leaf) in self._in_module:
-            if leaf.origin in self._initial.parameter_keys or self._is_replaceable(leaf):
-                objects.replace_tensor(*self._in_module[id(leaf)], target)
+        if id(leaf) in self._restored_objects:
+            live_tensor = self._restored_objects[id(leaf)]
+            if memory_key(live_tensor) != memory_key(target):
+                # This tensor was saved as an alias of another tensor, but has separate memory in this process.
+                live_tensor.copy_(target)
+            return live_tensor
+
+        if id(leaf) in self._module_locations:
+            if leaf.origin in self._initial_traversal.parameter_keys or self._is_replaceable(leaf):
+                module, name = self._module_locations[id(leaf)]
+                objects.replace_tensor(module, name, target)
             return target
-        own = self._original(leaf)
-        if isinstance(own, torch.Tensor) and not (is_sharded(own) or is_sharded(target)):
-            own.data = target.to(own.device)  # The program has changed the shape or the dtype in the same way.
-            return own
+
+        live_tensor = self._live_object(leaf)
+        if isinstance(live_tensor, torch.Tensor) and not (is_sharded(live_tensor) or is_sharded(target)):
+            # Training changed this tensor's shape or dtype by assigning to `data`, so repeat that assignment.
+            live_tensor.data = target.to(live_tensor.device)
+            return live_tensor
+
         if leaf.is_parameter:
             return nn.Parameter(target, requires_grad=leaf.requires_grad)
         return target.detach().requires_grad_(leaf.requires_grad)
 
     def _restore(self, node: Any) -> Any:
+        """Restore a node, and return its live object. A node that occurs several times is restored only once."""
         if not isinstance(node, (Leaf, SavedObject, SavedContainer, SavedValue)):
             return node
-        if id(node) not in self._restored:
+        if id(node) not in self._restored_objects:
             if isinstance(node, SavedObject):
-                self._restored[id(node)] = self._restore_object(node)
+                self._restored_objects[id(node)] = self._restore_object(node)
             elif isinstance(node, SavedContainer):
-                self._restored[id(node)] = self._restore_container(node)
+                self._restored_objects[id(node)] = self._restore_container(node)
             elif isinstance(node, SavedValue):
-                self._restored[id(node)] = _restore_value(self._original(node), node.copy)
-        return self._restored[id(node)]
+                self._restored_objects[id(node)] = _restore_value(self._live_object(node), node.copy)
+        return self._restored_objects[id(node)]
 
     def _restore_object(self, node: SavedObject) -> Any:
-        own = self._initial.stateful[node.key]
+        live_object = self._initial_traversal.stateful[node.key]
         state = self._restore(node.state)
         try:
-            if isinstance(own, nn.Module):
-                objects.load_module(own, state)
-            elif objects.is_zero_optimizer(own):
-                objects.load_zero_optimizer(own, state)
-            elif node.parameters is not None and isinstance(own, torch.optim.Optimizer) and isinstance(state, dict):
-                objects.load_optimizer(own, state, node.parameters)
-            elif not objects.is_loader(own):
-                own.load_state_dict(state)
-            elif state is not None:  # Otherwise, the loader hadn't been used yet.
+            if isinstance(live_object, nn.Module):
+                objects.load_module(live_object, state)
+            elif objects.is_zero_optimizer(live_object):
+                objects.load_zero_optimizer(live_object, state)
+            elif (
+                node.parameters is not None
+                and isinstance(live_object, torch.optim.Optimizer)
+                and isinstance(state, dict)
+            ):
+                objects.load_optimizer(live_object, state, node.parameters)
+            elif not objects.is_loader(live_object):
+                live_object.load_state_dict(state)
+            elif state is not None:  # The state is None if the loader hadn't been used when it was saved.
                 self.loader_states[node.key] = copy.deepcopy(state)
-                own.load_state_dict(state)
-        except (torch.AcceleratorError, torch.OutOfMemoryError):  # Another node may cure these errors.
+                live_object.load_state_dict(state)
+        except (torch.AcceleratorError, torch.OutOfMemoryError):
+            # These errors don't mean that the saved state is wrong, and a restart on another host may succeed.
             raise
         except Exception as error:  # The user's `load_state_dict` may raise anything.
             raise StateError(f"{node.key} doesn't accept its saved state: {error!r}") from error
-        return own
+        return live_object
 
     def _restore_container(self, node: SavedContainer) -> Any:
+        """Refill the live container. Create a new container if there is none, or if it is immutable."""
         cls: Any = node.cls
         if issubclass(cls, tuple):
             items = [self._restore(item) for item in node.items]
@@ -250,15 +304,17 @@ class Restoration:
             container = cls._make(items) if is_named_tuple else cls(items)
         else:
             is_frozen = hasattr(cls, "__dataclass_params__") and cls.__dataclass_params__.frozen
-            container = None if is_frozen else self._original(node)
+            container = None if is_frozen else self._live_object(node)
             if container is None:
                 container = _empty_container(node)
             self._restore_items(container, node)
+
         for name, value in node.attributes.items():
             object.__setattr__(container, name, self._restore(value))
         return container
 
     def _restore_items(self, container: Any, node: SavedContainer) -> None:
+        """Replace a container's items, bypassing any methods that a subclass overrides."""
         base: Any
         if isinstance(container, dict):
             base = tree.dict_base(container)
@@ -272,53 +328,58 @@ class Restoration:
 
     # -- verification ------------------------------------------------------------------------------------------------
 
-    def differences(self, walk: Walk) -> list[str]:
-        """Compare a walk through the restored entries with the saved tree. Return a description of each difference."""
+    def differences(self, traversal: EntryTraversal) -> list[str]:
+        """Compare a traversal of the restored entries with the saved tree, and describe each difference."""
         saved_values = tree.flatten({**self.structure.entries, **self.structure.per_rank})
-        values = dict(tree.flatten({**walk.entries, **walk.per_rank}))
+        values = dict(tree.flatten({**traversal.entries, **traversal.per_rank}))
         differences = []
         for key, saved in saved_values:
             if isinstance(saved, Leaf):
-                difference = self._tensor_difference(saved, walk.tensors.get(key), key in values)
+                difference = self._tensor_difference(saved, traversal.tensors.get(key), has_key=key in values)
             elif key not in values:
                 difference = "is missing"
             elif is_comparable(saved) and not is_same(saved, values[key]):
-                difference = f"was {brief(saved)}, and is {brief(values[key])}"
+                difference = f"was {short_repr(saved)}, and is {short_repr(values[key])}"
             else:
-                difference = ""
-            if difference:
+                difference = None
+            if difference is not None:
                 differences.append(f"{key} {difference}")
         return differences
 
-    def _tensor_difference(self, saved: Leaf, own: torch.Tensor | None, has_key: bool) -> str:
-        if own is None:  # A tensor in a container that occurs twice is compared under its first key.
-            return "" if has_key else "is missing"
-        if own.dtype != saved.dtype:
-            return f"had the dtype {saved.dtype}, and has {own.dtype}"
-        if tuple(own.shape) != saved.shape:
-            return f"had the shape {saved.shape}, and has {tuple(own.shape)}"
-        local = local_part(own)
+    def _tensor_difference(self, saved: Leaf, live_tensor: torch.Tensor | None, *, has_key: bool) -> str | None:
+        """Describe how a restored tensor differs from the saved tensor, or return None if they are equal."""
+        if live_tensor is None:
+            # If a container occurs twice in the entries, its tensors are compared only under their first keys.
+            return None if has_key else "is missing"
+        if live_tensor.dtype != saved.dtype:
+            return f"had the dtype {saved.dtype}, and has {live_tensor.dtype}"
+        if tuple(live_tensor.shape) != saved.shape:
+            return f"had the shape {saved.shape}, and has {tuple(live_tensor.shape)}"
+
+        local = local_part(live_tensor)
         target = local_part(self.targets[saved.key])
         if local.shape != target.shape:
             return "is sharded differently"
         if local.stride() != target.stride():
             local = torch.empty_like(target).copy_(local)
-        return "" if digest(local) == self._digests[saved.key] else "has other values"
+        return None if digest(local) == self._digests[saved.key] else "has other values"
 
 
 def is_comparable(value: Any) -> bool:
-    """Return whether `==` tells if a plain value from `tree.flatten` has changed."""
+    """Return whether `==` can reliably detect a change in a non-tensor value from `tree.flatten`."""
     if type(value) in (list, tuple):
         return all(map(is_comparable, value))
     return tree.is_immutable(value)
 
 
 def is_same(first: Any, second: Any) -> bool:
-    """Return whether a comparable value equals another value. NaN equals NaN."""
-    return is_comparable(second) and (repr(first) == repr(second) or (first == second) is True)
+    """Return whether two values are equal, treating NaN as equal to NaN. `first` must satisfy `is_comparable`."""
+    if not is_comparable(second):
+        return False
+    return repr(first) == repr(second) or (first == second) is True
 
 
-def brief(value: Any) -> str:
+def short_repr(value: Any) -> str:
     """Return the `repr` of a value, shortened for a message."""
     text = repr(value)
     return text if len(text) <= 60 else f"{text[:57]}..."
@@ -341,22 +402,23 @@ def _empty_container(node: SavedContainer) -> Any:
     return container
 
 
-def _restore_value(own: Any, saved: Any) -> Any:
-    """Give the program's set, array or random generator the contents of its saved copy."""
-    if own is None:
+def _restore_value(live_object: Any, saved: Any) -> Any:
+    """Copy the saved contents into a live set, array or random generator, and return the restored object."""
+    if live_object is None:
         return saved
-    if isinstance(own, set):
-        own.clear()
-        own.update(saved)
-    elif is_array(own):
-        if own.flags.writeable:
-            own[...] = saved
-    elif isinstance(own, torch.Generator):
-        own.set_state(saved.get_state())
-    elif isinstance(own, random.Random):
-        own.setstate(saved.getstate())
-    elif hasattr(own, "bit_generator"):  # Unlike the attribute `state`, this includes the counter of `spawn`.
-        own.bit_generator.__setstate__(saved.bit_generator.__getstate__())
+    if isinstance(live_object, set):
+        live_object.clear()
+        live_object.update(saved)
+    elif is_array(live_object):
+        if live_object.flags.writeable:
+            live_object[...] = saved
+    elif isinstance(live_object, torch.Generator):
+        live_object.set_state(saved.get_state())
+    elif isinstance(live_object, random.Random):
+        live_object.setstate(saved.getstate())
+    elif hasattr(live_object, "bit_generator"):
+        # Unlike numpy's `state` attribute, the pickle state includes the counter that `spawn` uses.
+        live_object.bit_generator.__setstate__(saved.bit_generator.__getstate__())
     else:
-        own.set_state(saved.get_state(legacy=False))
-    return own
+        live_object.set_state(saved.get_state(legacy=False))
+    return live_object

@@ -1,8 +1,27 @@
-"""Loads the newest snapshot or checkpoint of a `State`, and takes new ones between the steps.
+"""Restores a `State` when it is created, and schedules its snapshots and checkpoints during training.
 
-Training waits only while the tensors are copied. A thread then completes the snapshot: the ranks vote on whether it is
-usable, mirror it to the next node, and commit it. The same vote decides when the next snapshot and the next checkpoint
-are due, so all ranks take them at the same steps. A second thread writes the checkpoints.
+Each rank has one `Saver` per State. The constructor of `State` calls `restore`, which tries the snapshots and
+checkpoints from newest to oldest. A damaged candidate is skipped. A candidate that is intact but doesn't match the
+program is an error, because an older candidate wouldn't match either.
+
+During training, the loop calls `save_if_due` between steps. All ranks must save at the same steps, but their clocks and
+measurements differ, and a blocking collective in every step would slow down training. So the ranks agree in the
+background, and act on the result one snapshot later:
+
+1. The training thread copies the state into memory, and then continues with the next step.
+2. A background thread holds a *vote*, which is a single all-reduce. Each rank reports whether its copy is usable, how
+   long its steps and snapshots take, and whether its clock says that a checkpoint is due.
+3. If all copies are usable, the thread seals, mirrors and commits the snapshot (see `memory.py`). A snapshot with NaN
+   or infinity in its trained parameters or optimizer state is dropped, so that a restart returns to an earlier step.
+4. When the next snapshot is due, the training thread collects the result of the vote. All ranks have the same result,
+   so they compute the same interval to the following snapshot, and agree on whether to start a checkpoint now.
+
+If snapshots are disabled or unavailable, as under torchrun, the ranks skip the copy but still vote, in order to
+schedule checkpoints.
+
+A second background thread writes the checkpoints, one at a time. It has its own copy of the tensors and its own process
+group, so snapshots continue while a slow checkpoint is being written. If there isn't enough memory for that copy,
+training waits for the checkpoint.
 """
 
 from __future__ import annotations
@@ -17,101 +36,136 @@ import torch
 
 from raylaunch.core.rank.progress import wait_until
 from raylaunch.errors import CheckpointError, StateError
-from raylaunch.state.candidates import Checkpoint, Snapshot
+from raylaunch.state.candidates import CheckpointId, SnapshotId
 from raylaunch.state.checksums import UnreadableError
-from raylaunch.state.contents import DIFFERENT_TENSORS, Capture, Contents, differs_between_ranks
+from raylaunch.state.contents import DIFFERENT_TENSORS_MESSAGE, CapturedState, StateContents, replica_mismatch_error
 from raylaunch.state.gpus import wait_for_gpus
-from raylaunch.state.memory import Memory, NoMemoryError, require_memory
+from raylaunch.state.memory import NoMemoryError, SnapshotStore, require_memory
 from raylaunch.state.messages import Messages
-from raylaunch.state.pace import Meter, Pace, Times, interval
-from raylaunch.state.peers import Peers
+from raylaunch.state.peers import PeerGroup
 from raylaunch.state.sources import find_sources, read_on_all_ranks
-from raylaunch.state.tensors import Chunk, digest
+from raylaunch.state.tensors import Chunk, NotFiniteError, digest, not_finite_message
+from raylaunch.state.timing import NOT_SAVED, UNMEASURED, CostMeter, Durations, RecentDurations, snapshot_interval
 from raylaunch.state.tree import Structure
 
 if TYPE_CHECKING:
-    from raylaunch.state.storage import Storage
+    from raylaunch.state.storage import CheckpointStore
 
-#: How long a loop that is left early waits for the threads, in seconds. A peer may be hanging.
-LEAVING_SECONDS = 10.0
-START_ANEW = "To begin at step 0, choose another path"
+#: How long to wait for the background threads after an early exit from the loop, in seconds. The wait is bounded
+#: because another rank may be hanging.
+BACKGROUND_WORK_TIMEOUT = 10.0
+FRESH_START_ADVICE = "To begin at step 0, choose another path"
 
 
-class Vote(NamedTuple):
-    """The view of one rank after it has copied a snapshot. The ranks compute the extremes of each field."""
+class SnapshotVote(NamedTuple):
+    """One rank's contribution to the vote on a snapshot. All fields are numbers, so that they fit into one tensor."""
 
     out_of_memory: float = False
     non_finite: float = False
     checkpoint_is_due: float = False
     #: CUDA's error code if memory couldn't be pinned.
     pin_error: float = 0
-    #: See `Capture.signature`.
+    #: See `CapturedState.signature`.
     signature: float = 0
-    #: The digest of one of the replicated tensors. Each snapshot takes the next tensor.
+    #: The digest of one replicated tensor, as a spot check that the ranks are in sync. The tensors take turns.
     sample_digest: float = 0
-    step_seconds: float = 0.0
-    copy_seconds: float = 0.0
-    background_seconds: float = 0.0
+    step_seconds: float = UNMEASURED
+    copy_seconds: float = UNMEASURED
+    background_seconds: float = UNMEASURED
+
+    def combine(self, peers: PeerGroup) -> VoteResult:
+        """Combine this vote with the votes of the other ranks. All ranks must call this method."""
+        minima, maxima = peers.extremes(self)
+        minimum = SnapshotVote(*minima)
+        maximum = SnapshotVote(*maxima)
+        any_non_finite = bool(maximum.non_finite)
+        is_due_on_all_ranks = bool(minimum.checkpoint_is_due)
+        longest_durations = Durations(
+            step=maximum.step_seconds, copy=maximum.copy_seconds, background=maximum.background_seconds
+        )
+        return VoteResult(
+            signatures_differ=minimum.signature != maximum.signature,
+            samples_differ=minimum.sample_digest != maximum.sample_digest,
+            any_out_of_memory=bool(maximum.out_of_memory),
+            any_non_finite=any_non_finite,
+            pin_error=int(maximum.pin_error),
+            durations=longest_durations,
+            checkpoint_is_due=is_due_on_all_ranks and not any_non_finite,
+        )
 
 
 class VoteResult(NamedTuple):
-    """The result of a vote."""
+    """The result of a vote, which is the same on all ranks. The defaults apply if no vote is pending."""
 
-    times: Times = Times()
+    signatures_differ: bool = False
+    samples_differ: bool = False
+    any_out_of_memory: bool = False
+    any_non_finite: bool = False
+    #: CUDA's error code if some rank couldn't pin its memory, or 0 (cudaSuccess).
+    pin_error: int = 0
+    #: The longest durations that any rank has reported.
+    durations: Durations = Durations()
     checkpoint_is_due: bool = False
 
 
 class Saver:
-    """Saves and restores the contents of one State. All ranks call each method together.
+    """Saves and restores the contents of one State. All ranks must restore and save together.
 
-    The methods take the `step` and the `position` of the training loop. The position is saved as it is, and two equal
-    positions must imply equal states.
+    The saving methods take the `step` and the `position` of the training loop. The position is opaque to this class,
+    and is saved along with the entries. Equal positions must imply equal states, because `save_now` doesn't write a
+    second checkpoint for the same position.
     """
 
     def __init__(
         self,
-        contents: Contents,
+        contents: StateContents,
         *,
-        memory: Memory | None,
-        storage: Storage | None,
-        peers: Peers,
-        meter: Meter,
+        snapshot_store: SnapshotStore | None,
+        checkpoint_store: CheckpointStore | None,
+        peers: PeerGroup,
+        meter: CostMeter,
         messages: Messages,
         local_world_size: int,
         save_every: float,
         overhead: float,
     ) -> None:
         self._contents = contents
-        self._memory = memory
-        self._storage = storage
+        self._snapshot_store = snapshot_store
+        self._checkpoint_store = checkpoint_store
         self._peers = peers
         self._meter = meter
         self._messages = messages
         self._local_world_size = local_world_size
         self._save_every = save_every
         self._overhead = overhead
-        self._pace = Pace()
-        self._threads = ThreadPoolExecutor(2, "raylaunch-state", _gpu_selector())
-        self._voting: Future[VoteResult] | None = None
-        self._writing: Future[None] | None = None
-        #: The memory of a node that had no room for a new snapshot. It keeps the last one until a checkpoint is newer.
-        self._full_memory: Memory | None = None
+        self._durations = RecentDurations()
+        self._threads = ThreadPoolExecutor(
+            max_workers=2, thread_name_prefix="raylaunch-state", initializer=_gpu_selector()
+        )
+        self._pending_vote: Future[VoteResult] | None = None
+        self._pending_checkpoint: Future[None] | None = None
+        #: If snapshots have stopped for lack of memory, the store moves here. It keeps the last committed snapshot
+        #: until a newer checkpoint has been written.
+        self._stopped_snapshots: SnapshotStore | None = None
         self._next_snapshot_step = 0
         self._snapshot_step: int | None = None
         self._snapshot_count = 0
+        #: The monotonic time at which training continued after the last snapshot.
         self._resumed_at = time.monotonic()
-        #: The signature of the replicated tensors at their last comparison between the ranks, and at the last vote.
+        #: The signature of the replicated tensors when they were last compared in full between the ranks.
         self._checked_signature: float | None = None
+        #: The signature of the replicated tensors in the last snapshot that passed the vote.
         self._agreed_signature: float | None = None
-        #: When the last checkpoint was begun, in seconds since the epoch. A restart doesn't postpone the next one.
+        #: The Unix time at which the last checkpoint was started. Snapshots carry the time of the last checkpoint, so
+        #: resuming from a snapshot doesn't postpone the next checkpoint.
         self._checkpoint_at = contents.saved_at
-        #: The position of the last checkpoint that was loaded or begun, unless that has failed.
+        #: The position of the last checkpoint that was loaded or started. It is reset to None if writing fails.
         self._checkpoint_position: Any = None
 
     # -- restoring ---------------------------------------------------------------------------------------------------
 
     def restore(self, *, first_step: int, may_reset_per_rank: bool) -> Structure | None:
-        """Load the newest snapshot or checkpoint that is intact, and return its structure. None: nothing is saved.
+        """Load the newest intact snapshot or checkpoint, and return its structure, or None if nothing was saved.
 
         Snapshots and checkpoints of steps before `first_step` are ignored.
 
@@ -119,10 +173,10 @@ class Saver:
             CheckpointError: The storage can't be used.
             StateError: No checkpoint can be loaded, or the saved state doesn't fit the program.
         """
-        sources = find_sources(self._memory, self._storage, first_step=first_step)
+        sources = find_sources(self._snapshot_store, self._checkpoint_store, first_step=first_step)
         source = None
         structure = None
-        problem = ""
+        problem = None
         for candidate in sources.candidates:
             try:
                 structure = self._load(candidate, may_reset_per_rank=may_reset_per_rank)
@@ -134,249 +188,307 @@ class Saver:
                 break
 
         if sources.outage is not None:
-            # A run that has a snapshot outlives an outage. Without regular snapshots, a checkpoint may be much newer.
+            # A run that has loaded a snapshot can continue during a storage outage. The exception is a run without
+            # regular snapshots (overhead=0), because an unreachable checkpoint may be much newer than its snapshot.
             if source is None or not self._overhead:
                 raise sources.outage
             self._messages.warn(f"{sources.outage}. The next checkpoint tries again")
         if source is None and sources.checkpoints:
-            raise StateError(f"{problem}, nor can any newer one. {START_ANEW}")
+            raise StateError(f"{problem}, nor can any newer one. {FRESH_START_ADVICE}")
+
         step = first_step if structure is None else structure.step
         newest_snapshot_step = sources.newest_snapshot_step
-        if newest_snapshot_step > step and not (isinstance(source, Snapshot) or problem):
+        is_fallback_unexplained = not isinstance(source, SnapshotId) and problem is None
+        if newest_snapshot_step > step and is_fallback_unexplained:
             self._messages.warn(
                 f"parts of the snapshot of step {newest_snapshot_step} are missing; training continues at step {step}"
             )
-        if self._memory:
-            self._memory.keep_only(source if isinstance(source, Snapshot) else None)
+
+        if self._snapshot_store:
+            self._snapshot_store.free_obsolete_parts(source if isinstance(source, SnapshotId) else None)
         if source is not None and structure is not None:
             is_resized = structure.world_size != self._peers.size
             sizes = f", with {self._peers.size} instead of {structure.world_size} ranks" if is_resized else ""
             self._messages.warn(f"continuing from {self._describe(source)}{sizes}")
-        if isinstance(source, Snapshot):
+
+        if isinstance(source, SnapshotId):
             self._meter.record_snapshot(step)
         elif structure is not None:
             self._checkpoint_position = structure.position
             self._contents.saved_at = time.time()
         checkpoint_steps = [checkpoint.step for checkpoint in sources.checkpoints if checkpoint.step <= step]
-        self._meter.record_checkpoint(max(checkpoint_steps, default=-1))
+        self._meter.record_checkpoint(max(checkpoint_steps, default=NOT_SAVED))
         self._checkpoint_at = self._contents.saved_at
         self._contents.finish_restoring()
         return structure
 
-    def _load(self, candidate: Snapshot | Checkpoint, *, may_reset_per_rank: bool) -> Structure:
-        """Load a snapshot or a checkpoint. Raises `UnreadableError` before any object has got its state dict."""
+    def _load(self, candidate: SnapshotId | CheckpointId, *, may_reset_per_rank: bool) -> Structure:
+        """Load a snapshot or checkpoint into the entries, and return its structure.
+
+        Raises:
+            UnreadableError: The candidate is damaged. Tensors may have been overwritten, but no `load_state_dict`
+                method has been called, so the caller can try another candidate.
+            CheckpointError: The storage is unreachable.
+            StateError: The candidate doesn't match the program.
+        """
         try:
-            pickled, fill = read_on_all_ranks(lambda: self._open(candidate), self._peers)
-            structure = read_on_all_ranks(lambda: self._contents.unpickle(pickled), self._peers)
+            pickled_structure, fill = read_on_all_ranks(lambda: self._open(candidate), self._peers)
+            structure = read_on_all_ranks(lambda: self._contents.unpickle(pickled_structure), self._peers)
             restoration = self._contents.prepare(structure, may_reset_per_rank=may_reset_per_rank)
             with torch.no_grad():
-                if isinstance(candidate, Snapshot):  # This uses collectives, whose errors don't mean damage.
+                if isinstance(candidate, SnapshotId):
+                    # The snapshot has been verified already. An error in the transfers must not be treated as damage.
                     fill(restoration.targets)
                 else:
                     read_on_all_ranks(lambda: fill(restoration.targets), self._peers)
-            self._contents.apply(restoration, is_same_run=isinstance(candidate, Snapshot))
+            self._contents.apply(restoration, is_same_run=isinstance(candidate, SnapshotId))
         except CheckpointError:
             raise
-        except StateError as error:  # An older one wouldn't fit either.
-            advice = f". {START_ANEW}" if self._storage else ""
+        except StateError as error:  # An older candidate wouldn't match the program either.
+            advice = f". {FRESH_START_ADVICE}" if self._checkpoint_store else ""
             raise StateError(f"{self._describe(candidate)} doesn't fit this program: {error}{advice}") from error
         return structure
 
-    def _open(self, candidate: Snapshot | Checkpoint) -> tuple[bytes, Callable[[dict[str, torch.Tensor]], None]]:
-        if isinstance(candidate, Checkpoint):
-            assert self._storage is not None
-            return self._storage.loader(candidate)
-        assert self._memory is not None
-        loader = self._memory.loader(candidate, self._contents.describer)
-        if loader is None:
-            raise UnreadableError("its checksum is wrong")
-        return loader
+    def _open(self, candidate: SnapshotId | CheckpointId) -> tuple[bytes, Callable[[dict[str, torch.Tensor]], None]]:
+        """Return a candidate's pickled structure, and a function that fills tensors from the candidate."""
+        if isinstance(candidate, CheckpointId):
+            assert self._checkpoint_store is not None
+            return self._checkpoint_store.open_checkpoint(candidate)
+        assert self._snapshot_store is not None
+        return self._snapshot_store.open_snapshot(candidate, self._contents.describer)
 
-    def _describe(self, candidate: Snapshot | Checkpoint) -> str:
-        if isinstance(candidate, Checkpoint) and self._storage is not None:
-            return f"the checkpoint {self._storage.url(candidate.name)}"
+    def _describe(self, candidate: SnapshotId | CheckpointId) -> str:
+        if isinstance(candidate, CheckpointId) and self._checkpoint_store is not None:
+            return f"the checkpoint {self._checkpoint_store.url(candidate.name)}"
         return f"the snapshot of step {candidate.step} in memory"
 
-    # -- the training loop's side ------------------------------------------------------------------------------------
+    # -- methods that the training loop calls ------------------------------------------------------------------------
 
     def save_if_due(self, step: int, position: Any) -> None:
         """Take a snapshot and begin a checkpoint, if they are due at this step."""
         if step < self._next_snapshot_step:
             return
         if self._takes_snapshots:
-            wait_for_gpus(self._contents.gpus)  # This time belongs to the steps. Afterwards, the GPUs are idle.
+            # Pending GPU work belongs to the training steps, so wait for it before measuring the snapshot's cost.
+            wait_for_gpus(self._contents.gpus)
+
         with self._meter.blocking():
             if self._snapshot_step is not None:
-                steps_made = max(1, step - self._snapshot_step)
-                self._pace.steps.append((time.monotonic() - self._resumed_at) / steps_made)
-            plan = self._wait_for_vote()
-            if plan.checkpoint_is_due:
+                elapsed_steps = max(1, step - self._snapshot_step)
+                self._durations.steps.append((time.monotonic() - self._resumed_at) / elapsed_steps)
+
+            previous_vote = self._wait_for_vote()
+            if previous_vote.checkpoint_is_due:
                 self._begin_checkpoint(step, position, in_background=True)
-            steps = interval(plan.times, self._overhead if self._takes_snapshots else 0.0)
-            self._begin_snapshot(step, position, copies=self._takes_snapshots, next_vote_in=steps * plan.times.step)
-            self._next_snapshot_step = step + steps
+
+            overhead = self._overhead if self._takes_snapshots else 0.0
+            interval_steps = snapshot_interval(previous_vote.durations, overhead)
+            interval_seconds = interval_steps * previous_vote.durations.step
+            self._begin_snapshot(
+                step, position, copy_state=self._takes_snapshots, seconds_to_next_vote=interval_seconds
+            )
+            self._next_snapshot_step = step + interval_steps
             self._resumed_at = time.monotonic()
 
     def save_now(self, step: int, position: Any, *, must_succeed: bool) -> None:
         """Take a snapshot, then write a checkpoint, and wait for both.
 
         Raises:
-            CheckpointError: The checkpoint can't be written, and `must_succeed` is set. Otherwise that is a warning.
+            CheckpointError: The checkpoint can't be written. If `must_succeed` is False, a warning is shown instead.
         """
         self._wait_for_vote()
-        if self._memory is not None:
-            self._begin_snapshot(step, position, copies=True)
+        if self._snapshot_store is not None:
+            self._begin_snapshot(step, position, copy_state=True)
             self._wait_for_vote()
+
         self._wait_for_checkpoint(must_succeed=False)
-        if self._storage is not None and self._checkpoint_position != position:
+        if self._checkpoint_store is not None and self._checkpoint_position != position:
             self._begin_checkpoint(step, position, in_background=False)
             self._wait_for_checkpoint(must_succeed=must_succeed)
 
     def wait_briefly(self) -> None:
-        """Give the threads a moment to finish. A program that has left its loop may destroy its process groups next."""
-        jobs: list[Future[Any]] = [job for job in (self._voting, self._writing) if job is not None]
-        wait(jobs, LEAVING_SECONDS)
+        """Wait a limited time for the background work, before the program can destroy the process groups it uses."""
+        jobs: list[Future[Any]] = [job for job in (self._pending_vote, self._pending_checkpoint) if job is not None]
+        wait(jobs, timeout=BACKGROUND_WORK_TIMEOUT)
 
     def release_threads(self) -> None:
-        """Let the threads end after their current work, and unmap the snapshots. The agent keeps the snapshots."""
+        """Let the threads exit after their current work, and unmap the snapshots, which the agent continues to hold."""
         self._threads.shutdown(wait=False)
-        self._memory = None
+        self._snapshot_store = None
 
     def release_groups(self) -> None:
         """Destroy the process groups. No work may be pending."""
         self._peers.close()
-        if self._storage is not None:
-            self._storage.peers.close()
+        if self._checkpoint_store is not None:
+            self._checkpoint_store.peers.close()
 
     @property
     def has_storage(self) -> bool:
         """Whether checkpoints are written."""
-        return self._storage is not None
+        return self._checkpoint_store is not None
 
     @property
     def _takes_snapshots(self) -> bool:
-        return self._memory is not None and self._overhead > 0
+        return self._snapshot_store is not None and self._overhead > 0
 
     # -- snapshots ---------------------------------------------------------------------------------------------------
 
-    def _begin_snapshot(self, step: int, position: Any, *, copies: bool, next_vote_in: float = 0.0) -> None:
-        """Copy the state to memory, and leave the rest to a thread. Without `copies`, the ranks only vote."""
-        vote = Vote()
-        problem = ""
-        sample_key = ""
-        began = time.monotonic()
-        # Without snapshots, one capture still reports invalid entries long before the first checkpoint.
+    def _begin_snapshot(self, step: int, position: Any, *, copy_state: bool, seconds_to_next_vote: float = 0.0) -> None:
+        """Copy the state into memory, and start the vote in a background thread.
+
+        If `copy_state` is False, no snapshot is taken, and the vote only schedules the next checkpoint.
+        """
+        vote = SnapshotVote()
+        memory_problem = None
+        sample_key = None
+        started_at = time.monotonic()
+
+        # Even without snapshots, capture the state once, to report invalid entries long before the first checkpoint.
         needs_first_check = self._contents.has_stepped and self._checked_signature is None
-        if copies or needs_first_check:
+        if copy_state or needs_first_check:
             capture = self._contents.capture(step, position)
             has_new_tensors = self._agreed_signature not in (None, self._checked_signature)
-            checks = self._contents.has_stepped and (needs_first_check or has_new_tensors)
-            if checks:
+            needs_full_check = self._contents.has_stepped and (needs_first_check or has_new_tensors)
+            if needs_full_check:
                 self._check_tensors(capture)
             vote = vote._replace(signature=capture.signature())
-        if copies and self._memory is not None:
+
+        if copy_state and self._snapshot_store is not None:
             if self._contents.has_stepped and self._peers.size > 1 and capture.replicated:
                 sample = capture.replicated[self._snapshot_count % len(capture.replicated)]
                 sample_key = sample.leaf.key
                 vote = vote._replace(sample_digest=digest(sample.tensor))
             try:
-                reuses_memory = self._memory.copy(capture)
-                if reuses_memory and not checks:
-                    self._pace.copies.append(time.monotonic() - began)
+                reuses_memory = self._snapshot_store.copy(capture)
+                # Allocations and full checks are rare, so they must not count towards the typical duration of a copy.
+                if reuses_memory and not needs_full_check:
+                    self._durations.copies.append(time.monotonic() - started_at)
             except NoMemoryError as error:
-                problem = str(error)
+                memory_problem = str(error)
 
-        if self._writing is not None and self._writing.done():
+        if self._pending_checkpoint is not None and self._pending_checkpoint.done():
             self._wait_for_checkpoint(must_succeed=False)
-        is_time = time.time() + next_vote_in >= self._checkpoint_at + self._save_every
+        is_due_by_next_vote = time.time() + seconds_to_next_vote >= self._checkpoint_at + self._save_every
         vote = vote._replace(
-            out_of_memory=bool(problem),
-            checkpoint_is_due=self._storage is not None and is_time and self._writing is None,
+            out_of_memory=bool(memory_problem),
+            checkpoint_is_due=self._checkpoint_store is not None
+            and is_due_by_next_vote
+            and self._pending_checkpoint is None,
         )
+
         self._snapshot_step = step
         self._snapshot_count += 1
-        self._voting = self._threads.submit(
+        self._pending_vote = self._threads.submit(
             self._complete_snapshot,
             step,
             vote,
-            memory=self._memory if copies else None,
-            problem=problem,
+            snapshot_store=self._snapshot_store if copy_state else None,
+            memory_problem=memory_problem,
             sample_key=sample_key,
         )
 
     def _complete_snapshot(
-        self, step: int, vote: Vote, *, memory: Memory | None, problem: str, sample_key: str
+        self,
+        step: int,
+        vote: SnapshotVote,
+        *,
+        snapshot_store: SnapshotStore | None,
+        memory_problem: str | None,
+        sample_key: str | None,
     ) -> VoteResult:
-        """Vote with the other ranks, and commit the copy in `memory`. This runs in a thread, during the next step."""
-        began = time.monotonic()
-        non_finite_key = memory.non_finite() if memory is not None and not problem else ""
-        times = self._pace.medians()
+        """Hold the vote, and commit the snapshot if it passes. This runs in a background thread during training.
+
+        Args:
+            step: The step of the snapshot.
+            vote: The fields of this rank's vote that the training thread has filled in.
+            snapshot_store: The store that contains the new copy, or None if the ranks only vote.
+            memory_problem: The reason why this rank couldn't copy its state, or None.
+            sample_key: The key of the tensor whose digest is in the vote, or None.
+        """
+        started_at = time.monotonic()
+        non_finite_key = None
+        if snapshot_store is not None and not memory_problem:
+            non_finite_key = snapshot_store.non_finite_key()
+        durations = self._durations.medians()
         vote = vote._replace(
             non_finite=bool(non_finite_key),
-            pin_error=0 if memory is None else memory.pin_error(),
-            step_seconds=times.step,
-            copy_seconds=times.copy,
-            background_seconds=times.background,
+            pin_error=0 if snapshot_store is None else snapshot_store.pin_error(),
+            step_seconds=durations.step,
+            copy_seconds=durations.copy,
+            background_seconds=durations.background,
         )
-        lowest, highest = map(Vote._make, self._peers.extremes(vote))
+        result = vote.combine(self._peers)
 
-        if lowest.signature != highest.signature:
-            raise StateError(DIFFERENT_TENSORS)
-        if lowest.sample_digest != highest.sample_digest and not highest.non_finite:
-            raise differs_between_ranks(sample_key, "the ranks")
-        if highest.pin_error:
-            text = f"memory can't be pinned (CUDA error {highest.pin_error:.0f}), so snapshots are slower"
+        if result.signatures_differ:
+            raise StateError(DIFFERENT_TENSORS_MESSAGE)
+        if result.samples_differ and not result.any_non_finite:
+            raise replica_mismatch_error(sample_key or "a tensor", "the ranks")
+        if result.pin_error:
+            text = f"memory can't be pinned (CUDA error {result.pin_error}), so snapshots are slower"
             self._messages.warn_once(text, topic="pinning")
-        if highest.out_of_memory:
-            self._stop_taking_snapshots(max(self._peers.gather(problem)))
-        elif highest.non_finite:
-            self._messages.warn_once(_not_finite(max(self._peers.gather(non_finite_key)), step), topic="non-finite")
-        elif memory is not None:
-            self._agreed_signature = highest.signature
-            self._commit_snapshot(memory, step)
-            self._pace.backgrounds.append(time.monotonic() - began)
-        return VoteResult(
-            times=Times(step=highest.step_seconds, copy=highest.copy_seconds, background=highest.background_seconds),
-            checkpoint_is_due=bool(lowest.checkpoint_is_due and not highest.non_finite),
-        )
 
-    def _commit_snapshot(self, memory: Memory, step: int) -> None:
-        memory.seal(step)
+        # Several ranks may report a problem. `max` picks the same report on all ranks.
+        if result.any_out_of_memory:
+            reason = max(self._peers.gather_texts(memory_problem))
+            self._stop_taking_snapshots(reason)
+        elif result.any_non_finite:
+            key = max(self._peers.gather_texts(non_finite_key))
+            self._messages.warn_once(not_finite_message(key, step), topic="non-finite")
+        elif snapshot_store is not None:
+            self._agreed_signature = vote.signature
+            self._commit_snapshot(snapshot_store, step)
+            self._durations.backgrounds.append(time.monotonic() - started_at)
+        return result
+
+    def _commit_snapshot(self, snapshot_store: SnapshotStore, step: int) -> None:
+        snapshot_store.seal(step)
         try:
-            memory.mirror()
+            snapshot_store.mirror()
         except NoMemoryError as error:
             self._stop_taking_snapshots(str(error))
             return
-        self._peers.maximum([0])  # Afterwards, all ranks have sealed their parts and have received their mirrors.
-        memory.commit()
+
+        # The previous snapshot may be given up only when all ranks have sealed their parts and received their mirrors.
+        self._peers.barrier()
+        snapshot_store.commit()
         self._meter.record_snapshot(step)
 
     def _stop_taking_snapshots(self, reason: str) -> None:
-        assert self._memory is not None
-        self._memory.abandon()
-        self._full_memory = self._memory
-        self._memory = None
-        consequence = "a failure now costs the steps since the last checkpoint" if self._storage else "set State's path"
+        """Disable snapshots for the rest of this State's life, but keep the last committed snapshot."""
+        assert self._snapshot_store is not None
+        self._snapshot_store.abandon()
+        self._stopped_snapshots = self._snapshot_store
+        self._snapshot_store = None
+        if self._checkpoint_store:
+            consequence = "a failure now costs the steps since the last checkpoint"
+        else:
+            consequence = "set State's path to save checkpoints instead"
         self._messages.warn(f"no more snapshots are taken: {reason}; {consequence}")
 
     def _wait_for_vote(self) -> VoteResult:
-        voting = self._voting
-        self._voting = None
-        return VoteResult() if voting is None else voting.result()
+        """Wait for the pending vote and its snapshot, and return the result. Errors of the thread are raised here."""
+        pending_vote = self._pending_vote
+        self._pending_vote = None
+        return VoteResult() if pending_vote is None else pending_vote.result()
 
-    def _check_tensors(self, capture: Capture) -> None:
+    def _check_tensors(self, capture: CapturedState) -> None:
         self._contents.check_tensors(capture)
         self._checked_signature = capture.signature()
 
     # -- checkpoints -------------------------------------------------------------------------------------------------
 
     def _begin_checkpoint(self, step: int, position: Any, *, in_background: bool) -> None:
-        """Write a checkpoint in a thread. Unless it is written `in_background`, the caller must wait for it."""
-        assert self._storage is not None
+        """Start writing a checkpoint in a thread.
+
+        If `in_background` is False, the thread reads the live tensors, so the caller must wait for the checkpoint
+        before training continues.
+        """
+        assert self._checkpoint_store is not None
         capture = self._contents.capture(step, position)
         if self._contents.has_stepped:  # Before the first step, the ranks may not have synchronized their weights.
             self._check_tensors(capture)
-        chunks = [*capture.own, *capture.share(self._peers.rank, self._peers.size)]
+
+        chunks = [*capture.rank_local, *capture.share(self._peers.rank, self._peers.size)]
         lacks_memory = False
         if in_background:
             try:
@@ -385,30 +497,42 @@ class Saver:
                 capture = capture.without_tensors()
             except NoMemoryError:
                 lacks_memory = True
+
         self._checkpoint_position = position
         self._checkpoint_at = time.time()
-        self._writing = self._threads.submit(self._write, self._storage, capture, chunks, self._full_memory)
+        self._pending_checkpoint = self._threads.submit(
+            self._write, self._checkpoint_store, capture, chunks, self._stopped_snapshots
+        )
         if lacks_memory:
-            wait_until(self._writing.done)
+            wait_until(self._pending_checkpoint.done)
 
-    def _write(self, storage: Storage, capture: Capture, chunks: list[Chunk], full_memory: Memory | None) -> None:
-        if key := storage.write(capture, chunks):
-            raise NotFiniteError(_not_finite(key, capture.step))
+    def _write(
+        self,
+        checkpoint_store: CheckpointStore,
+        capture: CapturedState,
+        chunks: list[Chunk],
+        stopped_snapshots: SnapshotStore | None,
+    ) -> None:
+        """Write a checkpoint, and free any stopped snapshots that it supersedes. This runs in a background thread."""
+        checkpoint_store.write(capture, chunks)
         self._contents.saved_at = self._checkpoint_at
         self._meter.record_checkpoint(capture.step)
-        if full_memory is not None:
-            full_memory.release()
-            self._full_memory = None
-            self._meter.record_snapshot(-1)
+
+        if stopped_snapshots is not None:
+            stopped_snapshots.release()
+            self._stopped_snapshots = None
+            self._meter.record_snapshot(NOT_SAVED)
 
     def _wait_for_checkpoint(self, *, must_succeed: bool) -> None:
-        writing = self._writing
-        self._writing = None
-        if writing is None:
+        """Wait for the pending checkpoint. A `CheckpointError` becomes a warning unless `must_succeed` is True."""
+        pending_checkpoint = self._pending_checkpoint
+        self._pending_checkpoint = None
+        if pending_checkpoint is None:
             return
-        wait_until(writing.done)  # A rank that waits in this function doesn't count as hung.
+
+        wait_until(pending_checkpoint.done)  # Unlike `result`, `wait_until` keeps the rank from counting as hung.
         try:
-            writing.result()
+            pending_checkpoint.result()
         except CheckpointError as error:
             self._checkpoint_position = None
             if must_succeed:
@@ -419,16 +543,8 @@ class Saver:
                 self._messages.warn(f"a checkpoint has failed: {error}")
 
 
-class NotFiniteError(CheckpointError):
-    """A checkpoint wasn't written because training has diverged. A restart continues before that happened."""
-
-
-def _not_finite(key: str, step: int) -> str:
-    return f"{key} has NaN or infinity after {step} steps, so the state isn't saved"
-
-
 def _gpu_selector() -> Callable[[], None] | None:
-    """Return a function that selects this thread's GPU in another thread, which would otherwise use GPU 0."""
+    """Return a thread initializer that selects the caller's GPU, or None without CUDA. Threads default to GPU 0."""
     if not torch.cuda.is_initialized():
         return None
     return functools.partial(torch.cuda.set_device, torch.cuda.current_device())

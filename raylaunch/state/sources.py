@@ -1,4 +1,7 @@
-"""Finds the snapshots and checkpoints from which a `State` can continue, and looks into the newest of them."""
+"""Lists the snapshots and checkpoints from which a `State` can resume.
+
+`saver.py` uses the list to restore a State. `State.peek` uses it to read the newest saved values without any tensors.
+"""
 
 from __future__ import annotations
 
@@ -9,21 +12,29 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state import tree
-from raylaunch.state.candidates import Checkpoint, Snapshot, candidates
+from raylaunch.state.candidates import CheckpointId, SnapshotId, candidates
 from raylaunch.state.checksums import UnreadableError
-from raylaunch.state.memory import Memory
-from raylaunch.state.peers import Peers
+from raylaunch.state.memory import SnapshotStore
+from raylaunch.state.peers import PeerGroup
 from raylaunch.state.tensors import Leaf
 
 if TYPE_CHECKING:
-    from raylaunch.state.storage import Storage
+    from raylaunch.state.storage import CheckpointStore
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
 class SavedState:
-    """The result of `State.peek`: a snapshot or a checkpoint, without its tensors."""
+    """A summary of a snapshot or checkpoint, without its tensors. `State.peek` returns it.
+
+    Example:
+        ::
+
+            saved = raylaunch.State.peek("/shared/run-7")
+            if saved is not None and not saved.is_complete:
+                print(f"resuming after {saved.step} steps")
+    """
 
     #: The number of finished steps.
     step: int
@@ -31,43 +42,48 @@ class SavedState:
     world_size: int
     #: Whether the training loop has run to its end, or has been closed after a `break`.
     is_complete: bool
-    #: Whether the state is a snapshot that this run has taken, and not a checkpoint.
+    #: True for a snapshot of the current run, and False for a checkpoint.
     in_memory: bool
-    #: The values of the entries other than tensors. A key joins the names by dots, as in "scheduler.last_epoch".
+    #: The non-tensor values of the entries, by dotted key, such as "scheduler.last_epoch".
     values: Mapping[str, Any]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sources:
+class ResumeSources:
     """The snapshots and checkpoints that exist when a State is created."""
 
     #: The complete snapshots and the checkpoints, in the order in which to try them.
-    candidates: list[Snapshot | Checkpoint]
-    checkpoints: list[Checkpoint]
-    #: The step of the newest snapshot of which any part is left, or 0.
+    candidates: list[SnapshotId | CheckpointId]
+    checkpoints: list[CheckpointId]
+    #: The highest step of any surviving snapshot part, even if its snapshot is incomplete. It is 0 without parts.
     newest_snapshot_step: int
-    #: The reason why the checkpoints can't be listed.
+    #: The error that prevented listing the checkpoints, or None.
     outage: CheckpointError | None
 
 
-def find_sources(memory: Memory | None, storage: Storage | None, *, first_step: int = 0) -> Sources:
-    """List the snapshots and checkpoints of `first_step` and later steps. All ranks call this function."""
-    labels = memory.labels() if memory else []
+def find_sources(
+    snapshot_store: SnapshotStore | None, checkpoint_store: CheckpointStore | None, *, first_step: int = 0
+) -> ResumeSources:
+    """List the snapshots and checkpoints of `first_step` and later steps. All ranks must call this function."""
+    labels = snapshot_store.gather_labels() if snapshot_store else []
     newest_snapshot_step = max((label.snapshot.step for label in labels), default=0)
-    checkpoints: list[Checkpoint] = []
+
+    checkpoints: list[CheckpointId] = []
     outage = None
-    if storage is not None:
+    if checkpoint_store is not None:
         try:
-            checkpoints = storage.checkpoints()
+            checkpoints = checkpoint_store.checkpoints()
         except CheckpointError as error:
             outage = error
-        if labels:  # The newer checkpoints of a concurrent run belong to another training.
+        if labels:
+            # This run has its own progress, and must not jump ahead to a checkpoint that a concurrent run has written.
             checkpoints = [
                 checkpoint
                 for checkpoint in checkpoints
-                if checkpoint.step <= newest_snapshot_step or storage.is_own(checkpoint)
+                if checkpoint.step <= newest_snapshot_step or checkpoint_store.is_from_this_run(checkpoint)
             ]
-    return Sources(
+
+    return ResumeSources(
         candidates=[candidate for candidate in candidates(labels, checkpoints) if candidate.step >= first_step],
         checkpoints=[checkpoint for checkpoint in checkpoints if checkpoint.step >= first_step],
         newest_snapshot_step=newest_snapshot_step,
@@ -75,9 +91,13 @@ def find_sources(memory: Memory | None, storage: Storage | None, *, first_step: 
     )
 
 
-def read_on_all_ranks(read: Callable[[], T], peers: Peers) -> T:
-    """Return the result of a function that reads saved data. If it fails on any rank, raise `UnreadableError`."""
-    problem = ""
+def read_on_all_ranks(read: Callable[[], T], peers: PeerGroup) -> T:
+    """Call a function that reads saved data, and return its result. All ranks must call this function.
+
+    If reading fails on any rank, all ranks raise `UnreadableError`, so that they skip the same candidate. A
+    `StateError` doesn't indicate damage, and propagates unchanged.
+    """
+    problem = None
     try:
         result = read()
     except StateError:
@@ -86,17 +106,23 @@ def read_on_all_ranks(read: Callable[[], T], peers: Peers) -> T:
         problem = str(error)
     except Exception as error:  # A damaged file may cause any error.
         problem = f"{error!r} on rank {peers.rank}"
-    if first_problem := next(filter(None, peers.gather(problem)), ""):
-        raise UnreadableError(first_problem)
+
+    problems = peers.gather_texts(problem)
+    if problems:
+        raise UnreadableError(problems[0])
     return result
 
 
-def peek(memory: Memory | None, storage: Storage | None, peers: Peers) -> SavedState | None:
-    """Implement `State.peek`. All ranks call this function."""
-    sources = find_sources(memory, storage)
+def peek(
+    snapshot_store: SnapshotStore | None, checkpoint_store: CheckpointStore | None, peers: PeerGroup
+) -> SavedState | None:
+    """Implement `State.peek`. All ranks must call this function."""
+    sources = find_sources(snapshot_store, checkpoint_store)
     for candidate in sources.candidates:
         try:
-            return read_on_all_ranks(functools.partial(_read_values, candidate, memory, storage), peers)
+            return read_on_all_ranks(
+                functools.partial(_read_values, candidate, snapshot_store, checkpoint_store), peers
+            )
         except UnreadableError:  # The constructor of the State reports the damage.
             continue
     if sources.outage is not None:
@@ -104,19 +130,22 @@ def peek(memory: Memory | None, storage: Storage | None, peers: Peers) -> SavedS
     return None
 
 
-def _read_values(candidate: Snapshot | Checkpoint, memory: Memory | None, storage: Storage | None) -> SavedState:
-    if isinstance(candidate, Snapshot):
-        assert memory is not None
-        pickled = memory.structure(candidate)
+def _read_values(
+    candidate: SnapshotId | CheckpointId, snapshot_store: SnapshotStore | None, checkpoint_store: CheckpointStore | None
+) -> SavedState:
+    if isinstance(candidate, SnapshotId):
+        assert snapshot_store is not None
+        pickled_structure = snapshot_store.read_structure(candidate)
     else:
-        assert storage is not None
-        pickled, _ = storage.loader(candidate)
-    structure = tree.loads_without_definitions(pickled)
+        assert checkpoint_store is not None
+        pickled_structure, _ = checkpoint_store.open_checkpoint(candidate)
+
+    structure = tree.loads_without_definitions(pickled_structure)
     values = tree.flatten(structure.entries)
     return SavedState(
         step=structure.step,
         world_size=structure.world_size,
         is_complete=structure.position.completed_total is not None,
-        in_memory=isinstance(candidate, Snapshot),
+        in_memory=isinstance(candidate, SnapshotId),
         values={key: value for key, value in values if not isinstance(value, (Leaf, tree.Placeholder))},
     )

@@ -1,4 +1,8 @@
-"""`State`: the public class. It checks its arguments, and connects the entries, the saver and the loop."""
+"""The public class `State`, which the user's training code creates in each rank.
+
+The class validates its arguments and delegates to three objects. `StateContents` owns the entries, `Saver` saves and
+restores them, and `TrainingLoop` finds the points at which saving is safe.
+"""
 
 from __future__ import annotations
 
@@ -14,75 +18,82 @@ import torch.distributed as dist
 from raylaunch.context import Context, get_context
 from raylaunch.errors import StateUsageError
 from raylaunch.state.arguments import check_arguments, check_loader_arguments, check_name, check_path, integer
-from raylaunch.state.contents import Contents
+from raylaunch.state.contents import StateContents
 from raylaunch.state.data import BatchSource, DataOrder
 from raylaunch.state.loader import Loader
-from raylaunch.state.loop import MEETING_SECONDS, Loop, Position
-from raylaunch.state.memory import Memory
+from raylaunch.state.loop import PEER_TIMEOUT, Position, TrainingLoop
+from raylaunch.state.memory import SnapshotStore
 from raylaunch.state.messages import Messages
-from raylaunch.state.pace import Meter
-from raylaunch.state.peers import Peers
+from raylaunch.state.peers import PeerGroup
 from raylaunch.state.saver import Saver
 from raylaunch.state.sources import SavedState, peek
+from raylaunch.state.timing import CostMeter
 
 if TYPE_CHECKING:
-    from raylaunch.state.storage import Storage
+    from raylaunch.state.storage import CheckpointStore
 
-ONLY_IN_MEMORY = (
-    "it is kept only in memory. It is lost when the run ends, or when a drain or a failure takes the only nodes that"
-    " hold a part of it"
+ONLY_IN_MEMORY_MESSAGE = (
+    "the state is kept only in memory. It is lost when the run ends, or when a drain or a failure removes all nodes"
+    " that hold some part of it"
 )
-#: `raylaunch.testing.check_resume` sets this variable in its ranks. Each State then ignores its path, takes a snapshot
-#: at every step, and gets a function from the observer, which it calls at each boundary of its loop.
-observer: Callable[[Contents, Saver], Callable[[Position], None]] | None = None
+#: A hook that `raylaunch.testing.check_resume` sets in its ranks. While it is set, each State ignores its path and
+#: takes a snapshot at every step. The State calls the hook once, and calls the returned function at each loop boundary.
+observer: Callable[[StateContents, Saver], Callable[[Position], None]] | None = None
 
 
 class State:
-    """Saves and restores the state of a training run. The constructor loads the newest snapshot or checkpoint.
+    """Saves and restores the state of a training run.
 
-        with raylaunch.State({"model": model, "optimizer": optimizer}, path="s3://bucket/run-7") as state:
-            loader = state.loader(dataset, global_batch_size=512)
-            for epoch in state.epochs(90):
-                for index, batch in loader:
-                    train_step(batch)
-        export(model)
+    The constructor loads the newest snapshot or checkpoint, if one exists, even if the world size has changed. All
+    ranks must create their State together, after they have joined the process group.
 
-    A State has one loop, over `epochs` or `steps`, and at most one `loader`. Before a planned change or a stop, the
-    loop saves everything and raises `PlannedExit`. So the code after the loop runs only when training is complete.
+    Under raylaunch, State takes frequent *snapshots*. Each rank's data is kept in the memory of its node and of one
+    other node, so a snapshot survives the failure of the ranks or of one node. State also writes less frequent
+    *checkpoints* to `path`, which outlive the run. Under torchrun or in a single process, it writes only checkpoints.
 
-    Under raylaunch, snapshots are kept in the memory of each node and of the next node, where they outlive the ranks.
-    Checkpoints are written to `path`. The newer of both is loaded, at any world size. Under torchrun and in a single
-    process, there are only checkpoints. All ranks create their State together, after they have joined the process
-    group.
+    A State has one training loop, over either `epochs` or `steps`, and at most one `loader`. Before a planned change or
+    a stop, the loop saves the state and raises `PlannedExit`. The code after the loop therefore runs only when training
+    is complete.
+
+    Example:
+        ::
+
+            with raylaunch.State({"model": model, "optimizer": optimizer}, path="s3://bucket/run-7") as state:
+                loader = state.loader(dataset, global_batch_size=512)
+                for epoch in state.epochs(90):
+                    for index, batch in loader:
+                        train_step(batch)
+            export(model)
 
     Args:
         entries: The objects to save, by name. They are restored in place. An entry may be an object with `state_dict`
             and `load_state_dict`, a tensor, a numpy array, a random generator, an immutable value, or a dict, list,
-            tuple, deque or dataclass of these. Tensors must be DTensors or equal on all ranks, except for the buffers
-            of modules. The global random generators of Python, numpy, torch and CUDA are always saved. `state[name]`
-            reads and sets an entry.
-        path: A folder that all nodes share, or an fsspec URL. Checkpoints are unpickled, so the path must be trusted.
-            With None, the state ends with the run.
-        per_rank: Entries that differ between the ranks, such as a `StatefulDataLoader`. They can't be restored at
-            another world size.
-        skip_frozen: The names of the entries whose frozen parameters aren't saved, such as `["model"]` for LoRA. The
-            program must load these parameters before it creates the State. Their checksums are verified at each load
-            and at each checkpoint. A dotted name, such as "model.backbone", selects a submodule.
-        save_every: The time between two checkpoints, in seconds. They are written in the background.
-        keep: The number of checkpoints to keep.
-        overhead: The share of the training time for which snapshots may block training, from 0 to 1. With 1, a
-            snapshot is taken after every step, whatever it costs.
-        first_step: The step at which `steps` begins, for a program that has loaded a checkpoint of its own. Snapshots
-            and checkpoints of earlier steps are ignored. The position of a `loader` still begins at the first sample.
+            tuple, deque or dataclass of these. Except for module buffers, each tensor must either be a DTensor or be
+            equal on all ranks. Use `state[name]` to read or set an entry, such as a number. The global random
+            generators of Python, numpy, torch and CUDA are always saved.
+        path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Checkpoints are unpickled,
+            so use only a path that you trust. If None, the state is lost when the run ends.
+        per_rank: Entries that differ between the ranks, such as a `StatefulDataLoader`. They can't be restored at a
+            different world size.
+        skip_frozen: The names of the entries whose frozen parameters aren't saved, such as `["model"]` for LoRA. A
+            dotted name, such as "model.backbone", selects a submodule. The program must load these parameters before it
+            creates the State. Their checksums are verified at each resume and at each checkpoint.
+        save_every: The interval between checkpoints, in seconds. Checkpoints are written in the background.
+        keep: The number of most recent checkpoints to keep.
+        overhead: The fraction of the training time for which snapshots may block training, from 0 to 1. The value 0
+            disables regular snapshots. The value 1 takes a snapshot after every step, regardless of the cost.
+        first_step: The step at which `steps` starts, for a program that has loaded a checkpoint in its own format.
+            Snapshots and checkpoints of earlier steps are ignored. A `loader` still starts at the first sample.
 
     Raises:
-        StateUsageError: An argument is invalid.
-        CheckpointError: `path` can't be used.
-        StateError: An entry can't be restored in place, no checkpoint can be loaded, or the saved state doesn't fit the
-            program.
+        StateUsageError: An argument is invalid, or the run has several ranks but no process group.
+        CheckpointError: `path` is inaccessible, or isn't shared by all ranks.
+        StateError: An entry can't be restored in place, all existing checkpoints are damaged, or the saved state
+            doesn't match the program.
     """
 
-    #: The number of States that this process has created. A State without a path finds its snapshots by its number.
+    #: The number of States that this process has created. A State without a path identifies its snapshots by its
+    #: position in the order of creation.
     _count = 0
 
     def __init__(
@@ -101,26 +112,32 @@ class State:
         check_arguments(
             entries, path=path, per_rank=per_rank, skip_frozen=skip_frozen, save_every=save_every, overhead=overhead
         )
-        keep = integer("keep", keep, 1)
-        first_step = integer("first_step", first_step, 0)
+        keep = integer("keep", keep, minimum=1)
+        first_step = integer("first_step", first_step, minimum=0)
         if observer is not None:
             path = None
             overhead = 1.0
+
         context = get_context()
-        peers = _join_peers(context)
-        agent = _agent_folder(context)
+        peers = _create_peer_group(context)
+        agent_directory = _agent_directory(context)
         ordinal = State._count
         State._count += 1
 
         self._peers = peers
-        messages = Messages(rank=peers.rank, agent=agent)
-        meter = Meter(context.rank_file)
-        self._contents = Contents(entries, per_rank=per_rank, skip_frozen=skip_frozen, peers=peers, messages=messages)
-        self._contents.capture(0, None)  # This refuses a state dict that can't be pickled.
+        messages = Messages(rank=peers.rank, agent=agent_directory)
+        meter = CostMeter(context.rank_file)
+        self._contents = StateContents(
+            entries, per_rank=per_rank, skip_frozen=skip_frozen, peers=peers, messages=messages
+        )
+        self._contents.capture(step=0, position=None)  # Fail early if a state dict can't be pickled.
+
         saver = Saver(
             self._contents,
-            memory=_open_memory(agent, path, ordinal, context, peers) if agent else None,
-            storage=None if path is None else _open_storage(os.fspath(path), keep, context, messages),
+            snapshot_store=_open_snapshot_store(agent_directory, path, ordinal, context, peers)
+            if agent_directory
+            else None,
+            checkpoint_store=None if path is None else _open_checkpoint_store(path, context, messages, keep=keep),
             peers=peers,
             meter=meter,
             messages=messages,
@@ -128,10 +145,10 @@ class State:
             save_every=save_every,
             overhead=overhead,
         )
-        is_elastic = bool(per_rank) and len(context.world_sizes) > 1
-        saved = saver.restore(first_step=first_step, may_reset_per_rank=is_elastic)
+        may_reset_per_rank = bool(per_rank) and len(context.world_sizes) > 1
+        saved = saver.restore(first_step=first_step, may_reset_per_rank=may_reset_per_rank)
 
-        self._loop = Loop(
+        self._loop = TrainingLoop(
             saved,
             first_step=first_step,
             contents=self._contents,
@@ -146,9 +163,10 @@ class State:
         is_first_start = saved is None and not context.restart_count
         if is_first_start:
             if path is None and observer is None:
-                messages.warn(f"without a path, {ONLY_IN_MEMORY if agent else 'nothing is saved'}")
-            self._contents.give_first_advice()
-        if is_elastic and (is_first_start or context.generation == 1):
+                consequence = ONLY_IN_MEMORY_MESSAGE if agent_directory else "nothing is saved"
+                messages.warn(f"without a path, {consequence}")
+            self._contents.warn_about_entries()
+        if may_reset_per_rank and (is_first_start or context.generation == 1):
             messages.warn(
                 f"the size of this run can change, and the entries {sorted(per_rank)} of per_rank then return to their"
                 " initial values. To avoid that, give the run a fixed size, or use state.loader for the data"
@@ -156,69 +174,121 @@ class State:
 
     @staticmethod
     def peek(path: str | os.PathLike[str] | None = None) -> SavedState | None:
-        """Return the step and the plain values of the newest snapshot or checkpoint, without loading any tensor.
+        """Return the step and the non-tensor values of the newest snapshot or checkpoint, without loading tensors.
 
-            saved = raylaunch.State.peek("s3://bucket/run-7")
-            width = 256 if saved is None else saved.values["config.width"]
+        Use this method if the program needs saved values in order to build its objects. All ranks must call it
+        together, after they have joined the process group.
 
-        This is for a program that needs saved values in order to build its objects. All ranks call this method
-        together, after they have joined the process group. Tensors aren't verified here. If the State finds them
-        damaged, it loads an older step, so compare `state.step` with `saved.step` if that matters.
+        The tensors aren't verified. If the State later finds that they are damaged, it loads an older step. Compare
+        `state.step` with `saved.step` to detect that case.
+
+        Example:
+            ::
+
+                saved = raylaunch.State.peek("s3://bucket/run-7")
+                width = 256 if saved is None else saved.values["config.width"]
 
         Args:
-            path: The path of the State. With None, the result belongs to the next State that this process creates.
+            path: The `path` that the State will use. If None, the method reads the snapshots of the next State that
+                this process creates, which must have no path either.
 
         Returns:
-            The saved state, or None if nothing has been saved.
+            A summary of the saved state, or None if no readable state exists.
 
         Raises:
             StateUsageError: `path` is invalid.
-            CheckpointError: `path` can't be used, and there is no snapshot.
+            CheckpointError: `path` is inaccessible, and there is no snapshot.
         """
         check_path(path)
         if observer is not None:
             path = None
+
         context = get_context()
-        peers = _join_peers(context)
-        agent = _agent_folder(context)
-        messages = Messages(rank=peers.rank, agent=agent, is_muted=True)  # The State gives the same messages.
-        memory = _open_memory(agent, path, State._count, context, peers) if agent else None
-        storage = None if path is None else _open_storage(os.fspath(path), 1, context, messages)
-        saved = peek(memory, storage, peers)
+        peers = _create_peer_group(context)
+        agent_directory = _agent_directory(context)
+        # The constructor of the State will show the same warnings, so mute them here.
+        messages = Messages(rank=peers.rank, agent=agent_directory, is_muted=True)
+        snapshot_store = (
+            _open_snapshot_store(agent_directory, path, State._count, context, peers) if agent_directory else None
+        )
+        checkpoint_store = None if path is None else _open_checkpoint_store(path, context, messages, keep=1)
+
+        saved = peek(snapshot_store, checkpoint_store, peers)
         peers.close()
-        if storage is not None:
-            storage.peers.close()
+        if checkpoint_store is not None:
+            checkpoint_store.peers.close()
         return saved
 
     @property
     def step(self) -> int:
-        """The number of finished steps."""
+        """The number of finished steps, including the steps before a resume.
+
+        Example:
+            ::
+
+                if state.step > 0:
+                    print(f"resuming after {state.step} steps")
+        """
         return self._loop.position.step
 
     @property
     def epoch(self) -> int:
-        """The number of finished epochs of the State's loader."""
+        """The number of finished passes over the data set of the State's `loader`, or 0 without a loader.
+
+        Example:
+            ::
+
+                for step in state.steps(100_000):
+                    loss = train_step(next(batches))
+                    print(f"epoch {state.epoch}, step {step}: {loss}")
+        """
         return self._loop.position.epoch
 
     def __getitem__(self, name: str) -> Any:
-        return self._entries_with(name)[name]
+        """Return the current value of an entry, which may be in `entries` or in `per_rank`.
+
+        Immutable values, such as numbers, can't be restored in place, so read them from the State.
+
+        Example:
+            ::
+
+                state = raylaunch.State({"model": model, "best_loss": math.inf})
+                print(state["best_loss"])
+
+        Raises:
+            KeyError: The State has no entry with this name.
+        """
+        return self._dict_for_entry(name)[name]
 
     def __setitem__(self, name: str, value: Any) -> None:
+        """Replace or add an entry. The value is validated when the state is next saved.
+
+        Example:
+            ::
+
+                state["best_loss"] = min(state["best_loss"], validation_loss)
+
+        Raises:
+            StateUsageError: `name` isn't a string, or is the reserved name "raylaunch".
+        """
         check_name(name)
-        self._entries_with(name)[name] = value
+        self._dict_for_entry(name)[name] = value
 
     def __contains__(self, name: str) -> bool:
-        return name in self._entries_with(name)
+        """Return whether the State has an entry with this name, as in `"best_loss" in state`."""
+        return name in self._dict_for_entry(name)
 
     def __enter__(self) -> State:  # noqa: PYI034 - Self needs Python 3.11
-        self._loop.raise_planned_exit_again()
+        """Return the State, which is closed at the end of the `with` block."""
+        self._loop.reraise_planned_exit()
         self._loop.is_in_with_block = True
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc_value: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is None:
+        """Call `close`. If the block has raised an exception, release the State's threads without saving instead."""
+        if exc_type is None:
             self.close()
         else:
             self._loop.abort()
@@ -234,46 +304,57 @@ class State:
         group: Any = None,
         **options: Any,
     ) -> Loader:
-        """Return the loader of the training data. All ranks call this method once, before the loop.
+        """Create the loader for the training data. All ranks must call this method once, before the loop.
 
-            loader = state.loader(dataset, global_batch_size=512, num_workers=8, pin_memory=True)
+        The loader divides each global batch among the ranks, and the State saves the number of consumed samples. A
+        resume therefore neither repeats nor skips samples, even at a different world size. If the global batch size
+        isn't divisible by the world size, the ranks' batch sizes differ by at most one sample.
 
-        The loader divides each global batch among the ranks, and State saves how many samples it has handed to the
-        program. So no sample is repeated or skipped after a resume, at any world size. If the world size doesn't divide
-        the global batch, the ranks' parts differ by one sample.
+        While a batch is loaded and collated, the CPU generators of Python, numpy and torch are seeded specifically for
+        that batch and rank. Random augmentation is therefore reproduced after a resume at the same world size, with any
+        `num_workers`. The random numbers of the training code aren't affected.
 
-        While a batch is loaded and collated, the CPU generators of Python, numpy and torch have a seed that belongs to
-        that batch and that rank. So augmentation is the same after a resume at the same world size, with any number of
-        workers. The training's own generators aren't affected.
+        Example:
+            ::
+
+                # With 8 ranks, each rank receives batches of 64 samples.
+                loader = state.loader(dataset, global_batch_size=512, num_workers=8, pin_memory=True)
 
         Args:
-            dataset: A map-style data set with a length, such as a `torch.utils.data.Dataset`.
-            global_batch_size: The number of samples in one batch, on all ranks together.
-            batches_per_step: The number of batches whose gradients are accumulated, in a loop over `epochs`.
-            shuffle: Whether each epoch has another order of the samples.
-            seed: The seed of those orders and of the augmentation. It must be the same on all ranks.
-            group: The data-parallel process group, if that isn't the default group. With tensor parallelism, pass
-                `mesh["dp"].get_group()`. Processes that have the same rank in their groups get the same batches.
-            options: Keyword arguments of `torch.utils.data.DataLoader`, such as `num_workers`, `collate_fn` and
-                `pin_memory`. The samplers, `batch_size` and `generator` aren't allowed.
+            dataset: The whole data set. It must be map-style and have a length, like a `torch.utils.data.Dataset`.
+            global_batch_size: The number of samples in one batch, summed over all data-parallel ranks. It must be at
+                least the number of those ranks.
+            batches_per_step: The number of batches whose gradients are accumulated in one step of a loop over `epochs`.
+            shuffle: Whether to reshuffle the samples for each epoch.
+            seed: The seed for shuffling and augmentation. It must be the same on all ranks.
+            group: The data-parallel process group, or None for the default process group. With tensor parallelism, pass
+                `mesh["dp"].get_group()`. Processes with the same rank in their groups receive the same batches.
+            options: Keyword arguments for `torch.utils.data.DataLoader`, such as `num_workers`, `collate_fn` and
+                `pin_memory`. The arguments `batch_size`, `sampler`, `batch_sampler`, `generator`, `drop_last=False` and
+                `in_order=False` aren't allowed.
+
+        Returns:
+            The loader. Iterate over it inside `epochs`, or use `Loader.endless` with `steps`.
 
         Raises:
             StateUsageError: An argument is invalid or differs between the ranks, the State already has a loader, or the
-                loop has begun.
+                loop has already started.
         """
-        self._loop.raise_planned_exit_again()
+        self._loop.reraise_planned_exit()
         check_loader_arguments(dataset, options)
         rank = self._peers.rank if group is None else dist.get_rank(group)
         world_size = self._peers.size if group is None else dist.get_world_size(group)
         if rank < 0:
             raise StateUsageError(f"group: rank {self._peers.rank} isn't a member. Pass each rank's own group")
+
         order = DataOrder(
-            length=integer("len(dataset)", len(dataset), 1),
-            global_batch_size=integer("global_batch_size", global_batch_size, world_size),
-            batches_per_step=integer("batches_per_step", batches_per_step, 1),
+            length=integer("len(dataset)", len(dataset), minimum=1),
+            global_batch_size=integer("global_batch_size", global_batch_size, minimum=world_size),
+            batches_per_step=integer("batches_per_step", batches_per_step, minimum=1),
             shuffle=bool(shuffle),
-            seed=integer("seed", seed, 0),
+            seed=integer("seed", seed, minimum=0),
         )
+
         options.pop("drop_last", None)
         try:
             source = BatchSource(dataset, order=order, rank=rank, world_size=world_size, options=options)
@@ -283,104 +364,153 @@ class State:
         return Loader(source, self._loop)
 
     def steps(self, total: int) -> Iterator[int]:
-        """Yield the numbers of the remaining steps, counted from 0. The state is saved between two iterations.
+        """Iterate over the remaining step numbers, like `range(state.step, total)`, and save between iterations.
 
-            for step in state.steps(100_000):
-                for _ in range(4):
-                    loss(model, next(batches)).backward()
-                optimizer.step()
-                optimizer.zero_grad()
+        Gradients aren't saved, so each iteration must be a whole step that ends with the optimizer's update. A
+        checkpoint is written after the last iteration. If the saved loop was already complete, the iterator is empty,
+        unless `total` has changed and exceeds the number of finished steps.
 
-        Each iteration must be a whole step, because gradients aren't saved. After the last iteration, a checkpoint is
-        written. If the saved loop is complete, nothing is yielded, unless `total` has changed.
+        Example:
+            ::
+
+                for step in state.steps(100_000):
+                    for _ in range(4):
+                        loss(model, next(batches)).backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
 
         Args:
-            total: The number of steps of the whole training.
+            total: The total number of steps to train, including the steps before a resume.
 
         Raises:
-            PlannedExit: The loop ends for a planned change or a stop, after everything has been saved.
-            StateUsageError: `total` is invalid, or the State already has a loop.
-            CheckpointError: The last checkpoint can't be written.
-            StateError: An entry can't be saved.
+            PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
+            StateUsageError: `total` isn't a non-negative integer, or the State is closed or already has a loop.
+            CheckpointError: The final checkpoint can't be written.
+            StateError: An entry can't be saved, or the saved training used `epochs`.
         """
-        return self._loop.start("steps", integer("total", total, 0))
+        return self._loop.start("steps", integer("total", total, minimum=0))
 
     def epochs(self, total: int) -> Iterator[int]:
-        """Yield the numbers of the remaining epochs, counted from 0. Each epoch must iterate the State's `loader`.
+        """Iterate over the remaining epoch numbers, like `range(state.epoch, total)`.
 
-            for epoch in state.epochs(90):
-                for index, batch in loader:
-                    train_step(batch)
-                scheduler.step()
+        Each epoch must iterate once over the State's `loader`. The state is saved between the steps of that inner loop
+        and between epochs, and a checkpoint is written after the last epoch. As with `steps`, a saved loop that was
+        already complete is skipped.
 
-        The state is saved between two steps of the inner loop, and between two epochs. The code below the inner loop
-        takes effect exactly once. The code above the inner loop runs again after a resume in the middle of an epoch, so
-        reset sums at the end of an epoch, and not at its beginning. In all other respects, this method is like `steps`.
+        The code after the inner loop takes effect exactly once per epoch. The code before the inner loop runs again
+        after a resume in the middle of an epoch. Therefore, reset running sums at the end of an epoch, not at its
+        start.
 
-        Args:
-            total: The number of epochs of the whole training.
-        """
-        return self._loop.start("epochs", integer("total", total, 0))
+        Example:
+            ::
 
-    def save(self, timeout: float = MEETING_SECONDS) -> None:
-        """Write a checkpoint, regardless of `save_every`. All ranks call this method.
-
-        Outside of the loop, the method returns when the checkpoint is complete. Inside of the loop, the checkpoint is
-        written as soon as the current step has ended, or the current epoch if its last step has begun. A checkpoint
-        from the middle of a step couldn't be resumed exactly. A failure to write is then a warning. After a
-        `break`, the checkpoint marks the loop as complete, as that of `close` does.
+                for epoch in state.epochs(90):
+                    for index, batch in loader:
+                        train_step(batch)
+                    scheduler.step()
 
         Args:
-            timeout: How long to wait for the other ranks, in seconds.
+            total: The total number of epochs to train, including the epochs before a resume.
 
         Raises:
-            CheckpointError: The checkpoint can't be written.
-            StateUsageError: Another rank hasn't called this method, or the State has been closed.
+            PlannedExit: The rank must exit for a planned change or a stop. The state has been saved.
+            StateUsageError: `total` isn't a non-negative integer; the State is closed, already has a loop, has no
+                loader or starts at a `first_step`; the data set is too small for one step; or an epoch didn't iterate
+                over the loader.
+            CheckpointError: The final checkpoint can't be written.
+            StateError: An entry can't be saved, or the saved training used `steps`.
+        """
+        return self._loop.start("epochs", integer("total", total, minimum=0))
+
+    def save(self, timeout: float = PEER_TIMEOUT) -> None:
+        """Write a checkpoint, regardless of `save_every`. All ranks must call this method at the same step.
+
+        Outside the loop, the method blocks until the checkpoint is complete. After a `break`, it also marks the loop as
+        complete, as `close` does.
+
+        Inside the loop, the method returns immediately, because training couldn't resume exactly from the middle of a
+        step. The checkpoint is written at the end of the current step or, if the epoch's last step has started, at the
+        end of the epoch. If this deferred checkpoint fails, State shows a warning and training continues.
+
+        Example:
+            ::
+
+                for step in state.steps(100_000):
+                    train_step(next(batches))
+                    if step + 1 == warmup_steps:
+                        state.save()
+
+        Args:
+            timeout: How long to wait for the other ranks to call this method, in seconds.
+
+        Raises:
+            CheckpointError: The method was called outside the loop, and the checkpoint can't be written.
+            StateUsageError: Another rank hasn't called this method within the timeout, or the State is closed.
+            StateError: An entry can't be saved.
         """
         self._loop.save(timeout)
 
-    def close(self, timeout: float = MEETING_SECONDS) -> None:
-        """Write the last checkpoint, mark the loop as complete, and release the State's threads and process groups.
+    def close(self, timeout: float = PEER_TIMEOUT) -> None:
+        """Write the final checkpoint, mark the loop as complete, and release the State's threads and process groups.
 
-        The end of a `with` block calls this method. It is needed after a `break`, since a loop that runs to its end has
-        already been saved. Nothing is saved while an exception is being handled, because a step may be half done. The
-        entries can still be read afterwards.
+        A `with` block calls this method automatically. Without a `with` block, call it on all ranks after a `break`. A
+        loop that runs to its end writes the final checkpoint itself. If an exception has interrupted the loop and is
+        still being handled, nothing is saved, because a step may be half done. The entries remain readable after the
+        State is closed.
+
+        Example:
+            ::
+
+                for step in state.steps(100_000):
+                    train_step(next(batches))
+                    if has_converged():  # This must be the same on all ranks.
+                        break
+                state.close()
 
         Args:
             timeout: How long to wait for the other ranks after a `break`, in seconds.
 
         Raises:
             CheckpointError: The checkpoint can't be written.
-            StateUsageError: The other ranks haven't left the loop at the same step.
+            StateUsageError: The other ranks haven't exited the loop at the same step, or the process group was
+                destroyed before the state could be saved.
+            StateError: An entry can't be saved.
         """
         self._loop.close(timeout)
 
-    def _entries_with(self, name: str) -> dict[str, Any]:
-        self._loop.raise_planned_exit_again()
+    def _dict_for_entry(self, name: str) -> dict[str, Any]:
+        """Return the dict in which the entry `name` belongs: `per_rank` if it is there, and otherwise `entries`."""
+        self._loop.reraise_planned_exit()
         return self._contents.per_rank if name in self._contents.per_rank else self._contents.entries
 
 
-def _join_peers(context: Context) -> Peers:
-    peers = Peers()
-    if peers.size == 1 < context.world_size:
+def _create_peer_group(context: Context) -> PeerGroup:
+    peers = PeerGroup()
+    if peers.size == 1 and context.world_size > 1:
         raise StateUsageError("State needs the process group: call init_process_group before you create it")
     if peers.size > 1 and importlib.util.find_spec("numpy") is None:
         raise StateUsageError("State needs numpy, as torch's checkpoints and object collectives do: install it")
     return peers
 
 
-def _agent_folder(context: Context) -> str:
-    return "" if context.rank_file is None else str(context.rank_file.parent)
+def _agent_directory(context: Context) -> str | None:
+    """Return the directory of the node agent, or None if raylaunch didn't start this process."""
+    return None if context.rank_file is None else str(context.rank_file.parent)
 
 
-def _open_memory(
-    agent: str, path: str | os.PathLike[str] | None, ordinal: int, context: Context, peers: Peers
-) -> Memory:
+def _open_snapshot_store(
+    agent_directory: str, path: str | os.PathLike[str] | None, ordinal: int, context: Context, peers: PeerGroup
+) -> SnapshotStore:
+    """Open a State's snapshots, which are identified by its path or, without a path, by its order of creation."""
     name = str(ordinal) if path is None else hashlib.sha256(os.fsencode(path)).hexdigest()[:16]
-    return Memory(agent, name, ordinal, context, peers)
+    return SnapshotStore(directory=agent_directory, name=name, ordinal=ordinal, context=context, peers=peers)
 
 
-def _open_storage(path: str, keep: int, context: Context, messages: Messages) -> Storage:
-    from raylaunch.state.storage import Storage  # DCP takes a second to import.
+def _open_checkpoint_store(
+    path: str | os.PathLike[str], context: Context, messages: Messages, *, keep: int
+) -> CheckpointStore:
+    from raylaunch.state.storage import CheckpointStore  # DCP takes a second to import.
 
-    return Storage(path, keep, context.run_id, context.is_current, messages)
+    return CheckpointStore(
+        os.fspath(path), keep=keep, run_id=context.run_id, is_current=context.is_current, messages=messages
+    )

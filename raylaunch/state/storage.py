@@ -1,8 +1,15 @@
-"""Checkpoints in a folder or at an fsspec URL, in the plain format of `torch.distributed.checkpoint` (DCP).
+"""Writes and loads checkpoints in the standard format of `torch.distributed.checkpoint` (DCP).
 
-A checkpoint is written in four phases. Rank 0 creates a new folder. All ranks write and sync their files, and compute
-checksums on the way. Rank 0 commits the folder with a marker that contains the checksums, unless its generation has
-been replaced. Only then does rank 0 delete older checkpoints. The module `folders` explains which ones it may delete.
+The checkpoints are stored in a shared directory or at an fsspec URL. `saver.py` loads them when a State is created, and
+writes them from a background thread. Writing has four phases, so that a failure at any point leaves the previous
+checkpoint intact:
+
+1. Rank 0 creates a new directory.
+2. All ranks write and sync their files, and compute checksums as they write.
+3. Unless its generation has been replaced, rank 0 commits the directory by writing a marker with the checksums.
+4. Rank 0 deletes older checkpoints. `directories.py` explains which checkpoints it may delete.
+
+To detect a path that isn't shared between the nodes, rank 0 first writes a *probe* file, which all ranks must see.
 """
 
 from __future__ import annotations
@@ -27,47 +34,49 @@ from torch.distributed.checkpoint.storage import WriteResult
 
 from raylaunch.core.rank.progress import wait_until
 from raylaunch.errors import CheckpointError, StateError, StateUsageError
-from raylaunch.state.candidates import Checkpoint
+from raylaunch.state.candidates import CheckpointId
 from raylaunch.state.capture import rank_key
 from raylaunch.state.checksums import CommitMarker, FileChecksums, UnreadableError
-from raylaunch.state.contents import DIFFERENT_TENSORS, Capture
-from raylaunch.state.files import CheckpointFiles, Files
-from raylaunch.state.folders import COMMITTED, OWNER, Folders
+from raylaunch.state.contents import DIFFERENT_TENSORS_MESSAGE, CapturedState
+from raylaunch.state.directories import COMMIT_MARKER, OWNER_MARKER, DirectoryManager
+from raylaunch.state.files import CheckpointFiles, StorageRoot
 from raylaunch.state.messages import Messages
-from raylaunch.state.peers import Peers
-from raylaunch.state.tensors import Chunk, Leaf, first_non_finite
+from raylaunch.state.peers import PeerGroup
+from raylaunch.state.tensors import Chunk, Leaf, NotFiniteError, first_non_finite, not_finite_message
 from raylaunch.state.urls import describe_error, without_password
 
 T = TypeVar("T")
 
 #: How long a file that rank 0 has written may take to appear on other nodes, in seconds.
 VISIBLE_SECONDS = 10.0
-#: Ray 2.60 unpacks each `working_dir` below this part of its session folder.
+#: Ray 2.60 unpacks each `working_dir` below this part of its session directory.
 _WORKING_DIR_COPIES = "/runtime_resources/working_dir_files/"
 
 
-class Storage:
-    """The checkpoints at one path. All ranks call each method together, unless its documentation says otherwise.
+class CheckpointStore:
+    """Writes and loads the checkpoints under one path. Unless noted otherwise, all ranks must call each method.
 
-    The errors of libraries may contain the password of a URL. So they are converted to text, and never chained.
+    An error from a storage library may contain the URL's password. This class therefore converts such errors to
+    redacted text, and raises its own error outside the `except` block, so that the original error isn't chained to it.
 
     Attributes:
-        path: The path in a form that may be printed.
-        peers: The ranks, in a group that only the thread that writes checkpoints uses during training.
+        path: The path without any password, for use in messages.
+        peers: The process group for checkpoints. During training, only the thread that writes checkpoints uses it.
 
     Raises:
-        StateUsageError: The URL is invalid, or needs a package that is missing.
+        StateUsageError: The URL is invalid, or requires a package that isn't installed.
         CheckpointError: The server can't be reached.
     """
 
     def __init__(self, path: str, keep: int, run_id: str, is_current: Callable[[], bool], messages: Messages) -> None:
-        self.peers = Peers()
+        self.peers = PeerGroup()
         self._is_current = is_current
         self._messages = messages
         self._describe = functools.partial(describe_error, url=path)
         self._run_tag = f"_{zlib.crc32(run_id.encode()):08x}"
         #: Whether all ranks have seen a file that rank 0 has written.
-        self._is_checked = False
+        self._is_path_verified = False
+
         self._files = _open_files(path)
         self.path = self._files.root if self._files.is_local else without_password(path).rstrip("/")
         if self._files.is_local and _WORKING_DIR_COPIES in os.path.realpath(self.path):
@@ -77,58 +86,61 @@ class Storage:
                 " shared storage, or a URL",
                 topic=f"copy of working_dir {path}",
             )
-        self._folders = Folders(
+
+        self._directories = DirectoryManager(
             self._files, keep=keep, run_tag=self._run_tag, messages=messages, url=self.url, describe=self._describe
         )
-        warnings.filterwarnings("ignore", "torch.distributed is disabled")  # DCP says so for each `no_dist=True`.
+        # DCP emits this warning for each call with `no_dist=True`.
+        warnings.filterwarnings("ignore", "torch.distributed is disabled")
 
     def url(self, name: str) -> str:
-        """Return the location of a checkpoint in a form that may be printed. Any rank may call this method."""
+        """Return a checkpoint's location without any password. A rank may call this method on its own."""
         return f"{self.path}/{name}"
 
-    def is_own(self, checkpoint: Checkpoint) -> bool:
-        """Return whether a run with this run's id has written a checkpoint. Any rank may call this method."""
+    def is_from_this_run(self, checkpoint: CheckpointId) -> bool:
+        """Return whether a checkpoint was written under this run's id. A rank may call this method on its own."""
         return checkpoint.name.endswith(self._run_tag)
 
     # -- loading -----------------------------------------------------------------------------------------------------
 
-    def checkpoints(self) -> list[Checkpoint]:
-        """Return the committed checkpoints.
+    def checkpoints(self) -> list[CheckpointId]:
+        """Check that all ranks can use the path, and return the committed checkpoints.
 
         Raises:
-            CheckpointError: The path can't be read, the ranks see different folders, or the path has no checkpoint and
-                can't be written.
+            CheckpointError: The path can't be read, the ranks see different directories, or the path has no checkpoint
+                and can't be written.
             StateUsageError: The path is a checkpoint itself.
         """
-        checkpoints = self._on_rank_0(self._folders.checkpoints)
-        if not checkpoints and self._on_rank_0(lambda: self._files.exists(COMMITTED)):
+        checkpoints = self._on_rank_0(self._directories.checkpoints)
+        if not checkpoints and self._on_rank_0(lambda: self._files.exists(COMMIT_MARKER)):
             raise StateUsageError(
-                f"path={self.path!r} is a checkpoint, but must be a folder that contains checkpoints. To continue from"
-                " this checkpoint, copy or link it into an empty folder, and pass that folder"
+                f"path={self.path!r} is a checkpoint, but must be a directory that contains checkpoints. To continue"
+                " from this checkpoint, copy or link it into an empty directory, and pass that directory"
             )
+
         try:
             probe = self._on_rank_0(self._create_probe)
         except CheckpointError as error:
             if not checkpoints:
                 raise
-            self._require_visible(f"{checkpoints[-1].name}/{COMMITTED}")
+            self._require_visible(f"{checkpoints[-1].name}/{COMMIT_MARKER}")
             self._messages.warn(f"{error}. Checkpoints can be loaded, but new ones will fail until this is fixed")
         else:
             self._check_probe(probe)
         return checkpoints
 
-    def loader(self, checkpoint: Checkpoint) -> tuple[bytes, Callable[[dict[str, torch.Tensor]], None]]:
-        """Return the pickled structure, and a function that fills tensors. Each rank reads on its own.
+    def open_checkpoint(self, checkpoint: CheckpointId) -> tuple[bytes, Callable[[dict[str, torch.Tensor]], None]]:
+        """Return a checkpoint's pickled structure, and a function that fills tensors from the checkpoint.
 
-        This method and the function raise the same errors.
+        Each rank reads independently, without collectives. The returned function raises the same errors as this method.
 
         Raises:
             UnreadableError: The checkpoint is damaged.
             CheckpointError: The whole path has become unreachable.
         """
         name = checkpoint.name
-        manifest = self._read(lambda: CommitMarker.decode(self._files.read(f"{name}/{COMMITTED}")))
-        files = CheckpointFiles(self._files, manifest.files)
+        marker = self._read(lambda: CommitMarker.decode(self._files.read(f"{name}/{COMMIT_MARKER}")))
+        files = CheckpointFiles(self._files, marker.files)
         self._read(lambda: files.preload_metadata(name))
 
         def fill(targets: dict[str, Any]) -> None:
@@ -140,54 +152,69 @@ class Storage:
             fill(values)
             return values[key]
 
-        rank = self.peers.rank if read_value("raylaunch.world_size") == self.peers.size else 0
-        return read_value(rank_key(rank, "structure")), fill
+        # After a change of the world size, all ranks use the structure that rank 0 saved.
+        is_same_size = read_value("raylaunch.world_size") == self.peers.size
+        saved_rank = self.peers.rank if is_same_size else 0
+        structure = read_value(rank_key(saved_rank, "structure"))
+        return structure, fill
 
     def _read(self, read: Callable[[], T]) -> T:
-        """Return the result of a function that reads a checkpoint, and tell damage from an outage if it fails."""
+        """Call a function that reads from a checkpoint, and return its result.
+
+        Raises:
+            UnreadableError: Reading failed although the path can still be listed, so the checkpoint is damaged.
+            CheckpointError: The path can't be listed either, so the storage has an outage.
+        """
         try:
             return read()
-        except dcp.CheckpointException as error:  # This isn't an `Exception`.
+        except dcp.CheckpointException as error:  # This class derives from `BaseException`.
             cause, _ = next(iter(error.failures.values()))
             problem = self._describe(cause)
-        except Exception as error:  # Each file system has errors of its own.
+        except Exception as error:  # The exception types depend on the file system.
             problem = self._describe(error)
+
         try:
             self._files.entries()
         except Exception as error:
-            outage = self._explain(error)
+            outage = self._error_message(error)
         else:
             raise UnreadableError(f"{problem} (on rank {self.peers.rank})")
         raise CheckpointError(outage)
 
     # -- writing -----------------------------------------------------------------------------------------------------
 
-    def write(self, capture: Capture, chunks: list[Chunk]) -> str:
-        """Write a checkpoint with each rank's chunks, and return "". If a chunk isn't finite, return its key instead.
+    def write(self, capture: CapturedState, chunks: list[Chunk]) -> None:
+        """Write and commit a checkpoint, to which this rank contributes `chunks`. All ranks raise the same errors.
 
         Raises:
-            CheckpointError: The checkpoint can't be written. All ranks raise this error.
+            NotFiniteError: A trained parameter or optimizer state contains NaN or infinity.
+            CheckpointError: The checkpoint can't be written.
             StateError: The ranks have different tensors.
         """
-        if len(set(self.peers.gather(capture.signature()))) > 1:
-            raise StateError(DIFFERENT_TENSORS)
-        if key := max(self.peers.gather(first_non_finite(chunks))):
-            return key
-        name = ""
-        try:
-            if not self._is_checked:
-                self._check_probe(self._on_rank_0(self._create_probe))
-            name = self._on_rank_0(lambda: self._folders.new_name(capture.step))
-            self._on_rank_0(lambda: self._folders.create(name))
-            manifest = CommitMarker(step=capture.step, files=self._write_files(name, capture, chunks))
-            self._on_rank_0(lambda: self._commit(name, manifest))
-        except CheckpointError:
-            self._on_rank_0(lambda: self._clean_up(name))
-            raise
-        self._on_rank_0(lambda: self._folders.prune(Checkpoint(capture.step, name)))
-        return ""
+        signatures = set(self.peers.gather(capture.signature()))
+        if len(signatures) > 1:
+            raise StateError(DIFFERENT_TENSORS_MESSAGE)
+        non_finite_keys = self.peers.gather_texts(first_non_finite(chunks))
+        if non_finite_keys:
+            raise NotFiniteError(not_finite_message(max(non_finite_keys), capture.step))
 
-    def _write_files(self, name: str, capture: Capture, chunks: list[Chunk]) -> dict[str, FileChecksums]:
+        name_to_discard = None
+        try:
+            if not self._is_path_verified:
+                self._check_probe(self._on_rank_0(self._create_probe))
+            name = self._on_rank_0(lambda: self._directories.new_name(capture.step))
+            name_to_discard = name
+            self._on_rank_0(lambda: self._directories.create(name))
+            checksums = self._write_files(name, capture, chunks)
+            marker = CommitMarker(step=capture.step, files=checksums)
+            self._on_rank_0(lambda: self._commit(name, marker))
+        except CheckpointError:
+            self._on_rank_0(lambda: self._clean_up(name_to_discard))
+            raise
+
+        self._on_rank_0(lambda: self._directories.prune(CheckpointId(step=capture.step, name=name)))
+
+    def _write_files(self, name: str, capture: CapturedState, chunks: list[Chunk]) -> dict[str, FileChecksums]:
         """Write and sync the files of all ranks, and return their checksums."""
         values: dict[str, Any] = {rank_key(self.peers.rank, "structure"): capture.structure}
         aliases = {}
@@ -199,12 +226,13 @@ class Storage:
                     aliases[key] = value.key
             values["raylaunch.step"] = capture.step
             values["raylaunch.world_size"] = self.peers.size
+
         files = CheckpointFiles(self._files)
         try:
             dcp.save(
                 {},
-                storage_writer=files.attach(_Writer(name, aliases), name),
-                planner=_Planner(chunks, values),
+                storage_writer=files.attach(_AliasWriter(name, aliases), name),
+                planner=_ChunkPlanner(chunks, values),
                 process_group=self.peers.group,
                 no_dist=self.peers.group is None,
             )
@@ -213,30 +241,35 @@ class Storage:
             cause, _ = error.failures[rank]
             problem = f"rank {rank} can't write to {self.url(name)}: {self._describe(cause)}"
         else:
-            return {file: sums for of_rank in self.peers.gather(files.checksums) for file, sums in of_rank.items()}
+            checksums = {}
+            for rank_checksums in self.peers.gather(files.checksums):
+                checksums.update(rank_checksums)
+            return checksums
         raise CheckpointError(problem)
 
-    def _commit(self, name: str, manifest: CommitMarker) -> None:
+    def _commit(self, name: str, marker: CommitMarker) -> None:
         if not self._is_current():
             raise CheckpointError("this generation has been replaced")
-        self._folders.commit(name, manifest)
+        self._directories.commit(name, marker)
 
-    def _clean_up(self, failed_name: str) -> None:
-        if failed_name:
-            self._folders.discard(failed_name)
-        if self._is_current():  # A replaced generation may have inherited the folder that its successor is writing.
-            self._folders.discard_unfinished()
+    def _clean_up(self, failed_name: str | None) -> None:
+        """Delete the directory of a failed checkpoint, and any unfinished directories of earlier attempts."""
+        if failed_name is not None:
+            self._directories.discard(failed_name)
+        # A replaced generation must not delete other unfinished directories, because its successor may be writing one.
+        if self._is_current():
+            self._directories.discard_unfinished()
 
     # -- checking the path -------------------------------------------------------------------------------------------
 
     def _create_probe(self) -> str:
         """Create a file that the other ranks look for, and return its name."""
-        probe = f"{OWNER}-{secrets.token_hex(4)}"
-        self._files.make_folder()
+        probe = f"{OWNER_MARKER}-{secrets.token_hex(4)}"
+        self._files.make_directory()
         try:
             self._files.write(probe, b"raylaunch.State checks that all ranks see this file\n")
         except OSError:
-            self._remove_probe(probe)  # A full disk may have room for the name, but not for the contents.
+            self._remove_probe(probe)  # On a full disk, the failed write may leave an empty file.
             raise
         return probe
 
@@ -246,47 +279,51 @@ class Storage:
         finally:
             if self.peers.rank == 0:
                 self._remove_probe(probe)
-        self._is_checked = True
+        self._is_path_verified = True
 
     def _remove_probe(self, probe: str) -> None:
-        with contextlib.suppress(Exception):  # A path at which nothing can be deleted is still usable.
+        with contextlib.suppress(Exception):  # A path that doesn't permit deletion is still usable.
             self._files.remove_file(probe)
 
     def _require_visible(self, file: str) -> None:
         """Raise `CheckpointError` on all ranks unless all ranks see a file that rank 0 sees."""
-        problem = ""
+        problem = None
         try:
             if not wait_until(lambda: self._files.exists(file), VISIBLE_SECONDS):
                 problem = f"rank {self.peers.rank} doesn't see rank 0's files in {self.path}: use shared storage"
-        except Exception as error:  # Each file system has errors of its own.
-            problem = self._explain(error)
-        if first_problem := next(filter(None, self.peers.gather(problem)), ""):
-            raise CheckpointError(first_problem)
+        except Exception as error:  # The exception types depend on the file system.
+            problem = self._error_message(error)
+
+        problems = self.peers.gather_texts(problem)
+        if problems:
+            raise CheckpointError(problems[0])
 
     def _on_rank_0(self, call: Callable[[], T]) -> T:
         """Call a function on rank 0. Return its result on all ranks, or raise `CheckpointError` on all ranks."""
         result: Any = None
-        problem = ""
+        problem = None
         if self.peers.rank == 0:
             try:
                 result = call()
-            except Exception as error:  # Each file system has errors of its own.
-                problem = self._explain(error)
+            except Exception as error:  # The exception types depend on the file system.
+                problem = self._error_message(error)
+
         result, problem = self.peers.gather((result, problem))[0]
         if problem:
             raise CheckpointError(problem)
         return result  # type: ignore[no-any-return]
 
-    def _explain(self, error: Exception) -> str:
+    def _error_message(self, error: Exception) -> str:
+        """Return the message for a storage error, with setup advice if a remote path hasn't worked yet."""
         problem = f"rank {self.peers.rank} can't use {self.path}: {self._describe(error)}"
         advice = "The bucket must exist, and each rank needs credentials: from its node, or through env or copy_env"
-        return problem if self._files.is_local or self._is_checked else f"{problem}. {advice}"
+        return problem if self._files.is_local or self._is_path_verified else f"{problem}. {advice}"
 
 
-def _open_files(path: str) -> Files:
+def _open_files(path: str) -> StorageRoot:
     failure: StateError
     try:
-        return Files(path)
+        return StorageRoot(path)
     except (ImportError, ValueError, TypeError) as error:  # fsspec names the package that a URL needs.
         failure = StateUsageError(f"path={without_password(path)!r}: {describe_error(error, path)}")
     except Exception as error:  # Some file systems connect to their server at once.
@@ -294,12 +331,14 @@ def _open_files(path: str) -> Files:
     raise failure
 
 
-class _Writer(dcp.FileSystemWriter):  # type: ignore[misc]
-    """Lists a tensor that is stored once, such as a tied weight, under all of its keys, as `dcp.load` expects.
+class _AliasWriter(dcp.FileSystemWriter):  # type: ignore[misc]
+    """A DCP writer that lists a shared tensor, such as a tied weight, under all of its keys.
+
+    The tensor's data is stored only once, but `dcp.load` expects to find every key in the metadata.
 
     Args:
         name: The name of the checkpoint.
-        aliases: For each further key of a tensor, the key under which the tensor is stored.
+        aliases: Maps each additional key of a tensor to the key under which the tensor is stored.
     """
 
     def __init__(self, name: str, aliases: dict[str, str]) -> None:
@@ -307,26 +346,29 @@ class _Writer(dcp.FileSystemWriter):  # type: ignore[misc]
         self._aliases = aliases
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
-        stored: dict[str, list[WriteResult]] = {}
+        results_by_key: dict[str, list[WriteResult]] = {}
         for results_of_rank in results:
             for result in results_of_rank:
-                stored.setdefault(result.index.fqn, []).append(result)
-        added = []
+                results_by_key.setdefault(result.index.fqn, []).append(result)
+
+        alias_results = []
         for alias, key in self._aliases.items():
-            if key in stored and alias not in stored:  # A skipped frozen parameter isn't stored under any key.
+            # A frozen parameter that `skip_frozen` omits isn't stored under any key.
+            if key in results_by_key and alias not in results_by_key:
                 metadata.state_dict_metadata[alias] = metadata.state_dict_metadata[key]
-                for result in stored[key]:
+                for result in results_by_key[key]:
                     index = MetadataIndex(alias, result.index.offset, result.index.index)
-                    added.append(dataclasses.replace(result, index=index))
-        super().finish(metadata, [*results, added])
+                    alias_results.append(dataclasses.replace(result, index=index))
+        super().finish(metadata, [*results, alias_results])
 
 
-class _Planner(dcp.DefaultSavePlanner):  # type: ignore[misc]
-    """Writes chunks and values instead of a state dict, because the copy of a shard isn't a DTensor."""
+class _ChunkPlanner(dcp.DefaultSavePlanner):  # type: ignore[misc]
+    """A DCP planner that writes chunks. The default planner needs DTensors, but a copied shard is a plain tensor."""
 
     def __init__(self, chunks: list[Chunk], values: dict[str, Any]) -> None:
         super().__init__(flatten_state_dict=False)
-        # Empty shards have the offsets of others. An empty tensor still needs an entry.
+        # Drop empty shards, whose offsets may collide with those of other shards. Keep a tensor that is empty as a
+        # whole, because its key must appear in the checkpoint.
         chunks = [chunk for chunk in chunks if chunk.tensor.numel() or 0 in chunk.leaf.shape]
         self._chunks = {chunk.leaf.key: chunk for chunk in chunks}
         self._values = values
@@ -350,7 +392,9 @@ class _Planner(dcp.DefaultSavePlanner):  # type: ignore[misc]
 def _write_item(chunk: Chunk) -> WriteItem:
     leaf = chunk.leaf
     offsets = torch.Size(chunk.offsets)
-    place = ChunkStorageMetadata(offsets, chunk.tensor.shape)
-    data = TensorWriteData(place, TensorProperties(dtype=leaf.dtype), torch.Size(leaf.shape))
+    chunk_metadata = ChunkStorageMetadata(offsets=offsets, sizes=chunk.tensor.shape)
+    data = TensorWriteData(
+        chunk=chunk_metadata, properties=TensorProperties(dtype=leaf.dtype), size=torch.Size(leaf.shape)
+    )
     kind = WriteItemType.SHARD if leaf.sharding else WriteItemType.TENSOR
     return WriteItem(index=MetadataIndex(leaf.key, offsets), type=kind, tensor_data=data)

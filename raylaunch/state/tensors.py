@@ -1,7 +1,9 @@
-"""Describes, allocates and compares the tensors of a `State`.
+"""Describes, allocates and compares tensors, for the modules that capture and restore a `State`.
 
-A snapshot must be loadable without a template in the program, because a new process lacks many of the saved tensors:
-the state of a new optimizer is empty, for example. So each saved tensor has a `Leaf`, which says how to allocate it.
+Many saved tensors don't exist yet in a restarted process. For example, a new optimizer's state is empty. Each saved
+tensor is therefore described by a `Leaf`, which contains enough information to allocate the tensor.
+
+`Leaf`, `Sharding` and `Mesh` are pickled into checkpoints, so their names and fields are part of the checkpoint format.
 """
 
 from __future__ import annotations
@@ -17,19 +19,23 @@ import torch
 import torch.distributed as dist
 
 from raylaunch import torch_private
-from raylaunch.errors import StateError
+from raylaunch.errors import CheckpointError, StateError
 
 PLAIN_TYPES = (torch.Tensor, torch.nn.Parameter)
-#: The width of the matrix that `digest` sums, in 64-bit words. It is a prime, so that it divides few tensors' rows.
+#: The width of the matrix that `digest` sums, in 64-bit words. A prime rarely lines up with a tensor's own row length.
 _DIGEST_COLUMNS = 1021
-#: `element_sum` widens this many elements at a time, which limits its temporary memory to 32 MB.
+#: `element_sum` converts this many elements to int64 at a time, which limits its temporary memory to 32 MB.
 _SUM_BLOCK = 1 << 22
-_CACHED_LAYOUTS = 10_000
+_MAX_CACHED_LAYOUTS = 10_000
 _INTEGER_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
 
 
+class NotFiniteError(CheckpointError):
+    """A checkpoint wasn't written because training has diverged. A restart resumes from an earlier, finite state."""
+
+
 class Mesh(NamedTuple):
-    """A description of a `DeviceMesh` that is independent of the process."""
+    """A picklable description of a `DeviceMesh`."""
 
     shape: tuple[int, ...]
     dim_names: tuple[str, ...] | None
@@ -38,11 +44,11 @@ class Mesh(NamedTuple):
 
 
 class Sharding(NamedTuple):
-    """A description of the distribution of a DTensor."""
+    """A picklable description of how a DTensor is distributed over the ranks."""
 
     mesh: Mesh
-    #: For each dimension of the mesh: the sharded dimension of the tensor, None for a replica, or else the `repr` of
-    #: the placement. The placements themselves aren't saved, because their pickles depend on the release of torch.
+    #: One item per mesh dimension: `dim` for `Shard(dim)`, None for `Replicate()`, and the `repr` of any other
+    #: placement. The placement objects aren't saved, because their pickles depend on the version of torch.
     placements: tuple[int | str | None, ...]
 
 
@@ -52,9 +58,9 @@ class Leaf(NamedTuple):
     #: The name under which the values are stored. Tensors that share their memory have the same key.
     key: str
     dtype: torch.dtype
-    #: The shape of the whole tensor, also if the tensor is sharded.
+    #: The shape of the full tensor, even if the tensor is sharded.
     shape: tuple[int, ...]
-    #: The strides of a dense tensor that has the same order of dimensions in memory as this rank's part.
+    #: The strides of this rank's shard, with any gaps removed (see `dense_strides`).
     strides: tuple[int, ...]
     sharding: Sharding | None
     on_gpu: bool
@@ -65,17 +71,18 @@ class Leaf(NamedTuple):
 
 
 class Chunk(NamedTuple):
-    """The part of a tensor that one rank has."""
+    """One rank's data for a tensor: either the full tensor or the local shard of a DTensor."""
 
     leaf: Leaf
+    #: The index in the full tensor at which the chunk starts.
     offsets: tuple[int, ...]
     tensor: torch.Tensor
-    #: True for trained parameters and optimizer state. Masks and a best loss may well be infinite.
+    #: True for trained parameters and optimizer state. Other tensors, such as masks, may legitimately be infinite.
     must_be_finite: bool = False
 
 
 class TensorLayout:
-    """The facts about a tensor that don't depend on its values or its address. Equal layouts are the same object."""
+    """A tensor's metadata, without its values or address. Layouts are cached, and are compared by identity."""
 
     def __init__(self, tensor: torch.Tensor, sharding: Sharding | None) -> None:
         local = local_part(tensor)
@@ -85,7 +92,7 @@ class TensorLayout:
         self.sharding = sharding
         self.on_gpu = local.is_cuda
         self.is_empty = local.numel() == 0
-        #: The index in the whole tensor at which this rank's part begins.
+        #: The index in the full tensor at which this rank's shard starts.
         self.offsets = (0,) * len(self.shape) if sharding is None else torch_private.shard_offsets(tensor)
 
     def leaf(
@@ -105,10 +112,11 @@ class TensorLayout:
         )
 
 
-class Describer:
-    """Describes tensors, and allocates tensors by their descriptions.
+class TensorDescriber:
+    """Describes tensors, and allocates tensors from their descriptions.
 
-    Training waits while a snapshot describes thousands of tensors. These have few different layouts, which are cached.
+    A snapshot may describe thousands of tensors while training is blocked. Most of these tensors share a few layouts,
+    so the layouts are cached.
     """
 
     def __init__(self) -> None:
@@ -117,22 +125,27 @@ class Describer:
         self._layouts: dict[Hashable, TensorLayout] = {}
 
     def layout(self, tensor: torch.Tensor, local: torch.Tensor) -> TensorLayout:
-        """Return the layout of a dense tensor or a DTensor. `local` is this rank's part of the tensor."""
+        """Return the layout of a dense tensor or a DTensor. `local` must be `local_part(tensor)`."""
         sharded = is_sharded(tensor)
         distribution = (tensor.placements, tensor.device_mesh) if sharded else None
-        facts = (local.dtype, tensor.shape, local.stride(), local.device, local.is_conj(), distribution)
-        layout = self._layouts.get(facts)
+        cache_key = (local.dtype, tensor.shape, local.stride(), local.device, local.is_conj(), distribution)
+        layout = self._layouts.get(cache_key)
         if layout is None:
-            layout = self._layouts[facts] = TensorLayout(tensor, self._sharding(tensor) if sharded else None)
+            sharding = self._sharding(tensor) if sharded else None
+            layout = TensorLayout(tensor, sharding)
+            self._layouts[cache_key] = layout
         return layout
 
     def trim_cache(self) -> None:
-        """Limit the cache, which a tensor that grows in every step would fill. Call this only between two walks."""
-        if len(self._layouts) > _CACHED_LAYOUTS:
+        """Clear the layout cache if it is too large, which happens if a tensor changes its shape in every step.
+
+        Don't call this method during a traversal, which relies on equal layouts being the same object.
+        """
+        if len(self._layouts) > _MAX_CACHED_LAYOUTS:
             self._layouts.clear()
 
     def offsets(self, tensor: torch.Tensor) -> tuple[int, ...]:
-        """Return the index in the whole tensor at which this rank's part begins."""
+        """Return the index in the full tensor at which this rank's shard starts."""
         return self.layout(tensor, local_part(tensor)).offsets
 
     def allocate(self, leaf: Leaf, *, may_shard: bool) -> torch.Tensor:
@@ -154,21 +167,24 @@ class Describer:
 
         mesh = self._find_mesh(leaf.key, leaf.sharding.mesh, device)
         placements = [self._find_placement(leaf.key, placement) for placement in leaf.sharding.placements]
+
         shard = dtensor.empty(leaf.shape, dtype=leaf.dtype, device_mesh=mesh, placements=placements).to_local()
-        shard = torch.empty_strided(
-            shard.shape, dense_strides(shard.shape, leaf.strides), dtype=leaf.dtype, device=device
-        )
+        shard_strides = dense_strides(shard.shape, leaf.strides)
+        shard = torch.empty_strided(shard.shape, shard_strides, dtype=leaf.dtype, device=device)
+
         strides = dense_strides(leaf.shape, leaf.strides)
         tensor = dtensor.DTensor.from_local(shard, mesh, placements, shape=torch.Size(leaf.shape), stride=strides)
         return tensor.to(device)  # `from_local` has moved an offloaded shard to the device of the mesh.
 
     def _sharding(self, tensor: torch.Tensor) -> Sharding:
+        """Describe a DTensor's sharding, and remember its mesh and placements for later calls of `allocate`."""
         from torch.distributed.tensor import Replicate, Shard
 
         mesh = tensor.device_mesh
         if mesh not in self._meshes:
             ranks = tuple(mesh.mesh.flatten().tolist())
             self._meshes[mesh] = Mesh(shape=tuple(mesh.shape), dim_names=mesh.mesh_dim_names, ranks=ranks)
+
         descriptions = []
         for placement in tensor.placements:
             description: int | str | None
@@ -183,15 +199,17 @@ class Describer:
         return Sharding(mesh=self._meshes[mesh], placements=tuple(descriptions))
 
     def _find_mesh(self, key: str, saved: Mesh, device: str) -> Any:
-        """Return the mesh of the program that corresponds to a saved mesh, or else a new mesh."""
-        similar = [
+        """Return the program's mesh that best matches a saved mesh. Create a mesh if the program has no match."""
+        similar_meshes = [
             mesh
             for mesh, description in self._meshes.items()
             if description.dim_names == saved.dim_names and len(description.shape) == len(saved.shape)
         ]
-        identical = [mesh for mesh in similar if self._meshes[mesh] == saved]
-        if identical or similar:
-            return (identical or similar)[0]
+        for mesh in similar_meshes:
+            if self._meshes[mesh] == saved:
+                return mesh
+        if similar_meshes:
+            return similar_meshes[0]
 
         world_size = dist.get_world_size()
         if len(saved.ranks) == world_size:
@@ -223,7 +241,8 @@ def is_sharded(tensor: Any) -> bool:
     """Return whether an object is a DTensor."""
     if type(tensor) in PLAIN_TYPES:
         return False
-    module = sys.modules.get("torch.distributed.tensor")  # Importing it takes long, and without it no DTensor exists.
+    # Avoid the slow import. If the program hasn't imported the module, no DTensor can exist.
+    module = sys.modules.get("torch.distributed.tensor")
     return module is not None and isinstance(tensor, module.DTensor)
 
 
@@ -232,8 +251,8 @@ def local_part(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.detach().to_local() if is_sharded(tensor) else tensor.detach()
 
 
-def memory_of(tensor: torch.Tensor) -> Hashable | None:
-    """Return a value that is equal for tensors that are the same view of the same memory, or None if it is empty."""
+def memory_key(tensor: torch.Tensor) -> Hashable | None:
+    """Return a key that is equal for identical views of the same memory. Return None for an empty tensor."""
     local = local_part(tensor)
     if not local.numel():
         return None
@@ -249,10 +268,10 @@ def memory_of(tensor: torch.Tensor) -> Hashable | None:
 
 
 def dense_strides(shape: Sequence[int], strides: Sequence[int]) -> tuple[int, ...]:
-    """Return the strides of a tensor of this shape without gaps, whose dimensions are ordered as `strides` are.
+    """Return gap-free strides for `shape` that keep the dimensions in the same memory order as `strides`.
 
-    The strides of a dense tensor are returned unchanged. That includes those of dimensions of size 1, by which torch
-    tells a 1x1 convolution in the format `channels_last` from a contiguous one.
+    Strides that are already dense are returned unchanged. The strides of dimensions of size 1 are always preserved,
+    because torch uses them to distinguish a `channels_last` 1x1 convolution weight from a contiguous weight.
     """
     result = list(strides)
     elements = 1
@@ -274,17 +293,19 @@ def raw_bytes(tensor: torch.Tensor) -> torch.Tensor:
 def digest(tensor: torch.Tensor) -> int:
     """Return a 32-bit checksum of a plain tensor's memory.
 
-    Copying a large tensor from its GPU would take too long. So the tensor's device views the memory as a matrix and
-    sums its rows and its columns. Unlike a single sum, these sums change when values swap their places.
+    Copying a large tensor from the GPU would be too slow. Instead, the memory is viewed as a matrix whose rows and
+    columns are summed on the device, and only the sums are copied. Unlike a single sum, they detect swapped values.
     """
     data = raw_bytes(tensor)
     if data.storage_offset() % 8:
         data = data.clone()
+
     rows = len(data) // (8 * _DIGEST_COLUMNS)
     matrix_bytes = rows * 8 * _DIGEST_COLUMNS
     checksum = _crc32(data[matrix_bytes:])
     if not rows:
         return checksum
+
     matrix = data[:matrix_bytes].view(torch.int64).view(rows, _DIGEST_COLUMNS)
     sums = torch.zeros(rows + _DIGEST_COLUMNS, dtype=torch.int64, device="cpu").to(data.device)
     torch.sum(matrix, dim=1, out=sums[:rows])
@@ -293,22 +314,34 @@ def digest(tensor: torch.Tensor) -> int:
 
 
 def element_sum(tensor: torch.Tensor) -> int:
-    """Return the sum of a plain tensor's bit patterns. The sums of a tensor's shards add up to that of the whole."""
-    integers = raw_bytes(tensor).view(_INTEGER_TYPES[math.gcd(tensor.element_size(), 4)])
+    """Sum a plain tensor's bit patterns as integers. The sums of all shards add up to the sum of the full tensor."""
+    integer_size = math.gcd(tensor.element_size(), 4)
+    integers = raw_bytes(tensor).view(_INTEGER_TYPES[integer_size])
     return sum(int(block.sum(dtype=torch.int64)) for block in integers.split(_SUM_BLOCK))
 
 
-def first_non_finite(chunks: Iterable[Chunk]) -> str:
-    """Return the key of a trained parameter or of optimizer state that contains NaN or infinity, or ""."""
+def first_non_finite(chunks: Iterable[Chunk]) -> str | None:
+    """Return the key of the first chunk that must be finite but contains NaN or infinity, or None."""
     for chunk in chunks:
-        tensor = chunk.tensor
-        if chunk.must_be_finite and tensor.numel() and (tensor.is_floating_point() or tensor.is_complex()):
-            if tensor.element_size() == 1:  # The fp8 types have neither of the following operations.
-                tensor = tensor.float()
-            # A sum needs no memory. It may overflow, so only the second test is conclusive.
-            if not tensor.sum().isfinite() and not tensor.isfinite().all():
-                return chunk.leaf.key
-    return ""
+        if chunk.must_be_finite and not _is_finite(chunk.tensor):
+            return chunk.leaf.key
+    return None
+
+
+def not_finite_message(key: str, step: int) -> str:
+    """Return the message for a snapshot or checkpoint that is dropped because of NaN or infinity."""
+    return f"{key} has NaN or infinity after {step} steps, so the state isn't saved"
+
+
+def _is_finite(tensor: torch.Tensor) -> bool:
+    can_hold_nan = tensor.is_floating_point() or tensor.is_complex()
+    if not can_hold_nan or tensor.numel() == 0:
+        return True
+    if tensor.element_size() == 1:  # The fp8 types support neither `sum` nor `isfinite`.
+        tensor = tensor.float()
+    # Try the sum first, because it needs no temporary memory. A sum of finite values may overflow, so a non-finite sum
+    # must be confirmed element by element.
+    return bool(tensor.sum().isfinite() or tensor.isfinite().all())
 
 
 def _crc32(tensor: torch.Tensor, start: int = 0) -> int:

@@ -1,11 +1,17 @@
-"""The saved form of a State's entries: a tree that has everything except the values of the tensors.
+"""The saved form of a State's entries: a tree that contains everything except the values of the tensors.
 
-In the tree, a `Leaf` replaces each tensor, a `SavedContainer` each container and dataclass, and a `SavedObject` each
-object that has a `state_dict`. Immutable values, sets, arrays and random generators are in the tree as they are.
-`capture.py` builds the tree, and `restore.py` applies it to the program's objects.
+`capture.py` builds the tree, and `restore.py` applies it to the program's objects. Immutable values appear in the tree
+unchanged. Other values are represented by four kinds of nodes:
 
-The tree is pickled. Unlike cloudpickle, `dumps` refers to the classes of the user's script by their names. A class that
-was pickled by value would be another class after loading, and its instances would be unequal to those of the program.
+- A `Leaf` represents a tensor.
+- A `SavedContainer` represents a container or a dataclass.
+- A `SavedObject` represents an object that has a `state_dict`.
+- A `SavedValue` represents a set, a numpy array or a random generator.
+
+The tree is pickled, so the names and fields of these classes are part of the checkpoint format. The tree may refer to
+*definitions*, that is, classes and functions, in the user's script. `dumps` pickles these by name, whereas cloudpickle
+would pickle them by value. A class that is pickled by value becomes a different class when it is loaded, and its
+instances don't compare equal to the program's instances.
 """
 
 from __future__ import annotations
@@ -35,7 +41,7 @@ import torch
 from raylaunch.errors import StateError
 from raylaunch.state.tensors import Leaf
 
-#: The most common immutable types. A container that has only these is copied without a look at each item.
+#: The most common immutable types. A sequence that contains only these types is copied without visiting each item.
 SCALAR_TYPES = frozenset({type(None), bool, int, float, complex, str, bytes, range})
 _IMMUTABLE_TYPES = (
     *SCALAR_TYPES,
@@ -53,10 +59,12 @@ _IMMUTABLE_TYPES = (
 )
 #: Classes and functions by their module and qualified name.
 Definitions = Mapping[tuple[str, str], Any]
+#: The `Leaf.key` of an optimizer's parameter whose name is unknown.
+UNNAMED_PARAMETER = ""
 
 
 class Property(NamedTuple):
-    """Names a fact about an object, such as the "class" of "optimizer"."""
+    """Identifies a fact that a state dict doesn't restore, such as `Property(name="class", key="optimizer")`."""
 
     name: str
     key: str
@@ -79,7 +87,7 @@ class SavedContainer:
 
 @dataclass(eq=False)
 class SavedValue:
-    """A set, an array or a random generator. The pickled copy provides the contents of the program's own object."""
+    """A set, an array or a random generator. Restoring transfers the contents of `copy` to the program's object."""
 
     copy: Any
     #: See `SavedContainer.origin`.
@@ -93,7 +101,7 @@ class SavedObject:
     key: str
     #: The tree of the state dict.
     state: Any
-    #: For an optimizer, the parameters of each group. A leaf's key is empty if its parameter has no known name.
+    #: For an optimizer, the parameters of each group. Each leaf's key is the parameter's name or `UNNAMED_PARAMETER`.
     parameters: list[list[Leaf]] | None = None
 
 
@@ -109,20 +117,20 @@ class Structure:
     object_keys: frozenset[str]
     #: The states of the global random generators.
     generators: dict[str, Any]
-    #: When the last checkpoint was written, or else when training began, in seconds since the epoch.
+    #: The Unix time of the last checkpoint, or of the start of training if there is no checkpoint yet.
     saved_at: float
-    #: The position of the training loop. Only `State` interprets it.
+    #: The `Position` of the training loop (see `loop.py`).
     position: Any
     #: The plain values with which the training began, such as the initial learning rate.
     settings: dict[str, Any]
     #: The facts about the objects that a state dict doesn't restore, such as `requires_grad`.
     properties: dict[Property, str]
-    #: The checksums of the frozen parameters that were left out.
+    #: The checksums of the frozen parameters that `skip_frozen` omitted, by key.
     frozen: dict[str, int]
 
 
 def is_immutable(value: Any) -> bool:
-    """Return whether a copy of a value is as good as the value itself. Tuples count as containers instead."""
+    """Return whether a value has a known immutable type. Tuples are excluded, because their items may be mutable."""
     numpy = sys.modules.get("numpy")
     is_numpy_scalar = numpy is not None and isinstance(value, (numpy.number, numpy.bool_, numpy.dtype))
     return isinstance(value, _IMMUTABLE_TYPES) or is_numpy_scalar
@@ -153,14 +161,15 @@ def attributes_of(container: Any) -> dict[str, Any]:
         attributes.update(_namespace(container))
     for cls in type(container).__mro__:
         slots = vars(cls).get("__slots__", ())
-        for name in {slots} if isinstance(slots, str) else set(slots) - {"__dict__", "__weakref__"}:
+        slot_names = {slots} if isinstance(slots, str) else set(slots) - {"__dict__", "__weakref__"}
+        for name in slot_names:
             with contextlib.suppress(AttributeError):
                 attributes[name] = object.__getattribute__(container, name)
     return dict(sorted(attributes.items()))
 
 
 def is_own_namespace(container: Any) -> bool:
-    """Return whether a dict has attribute access by the common recipe `self.__dict__ = self`."""
+    """Return whether a dict exposes its items as attributes through the idiom `self.__dict__ = self`."""
     return type(container) is not dict and _namespace(container) is container
 
 
@@ -172,18 +181,24 @@ def _namespace(container: Any) -> Any:
 
 
 def dict_base(container: dict[Any, Any]) -> Any:
-    """Return the standard class whose methods keep a dict consistent. An OrderedDict has an order of its own."""
+    """Return the base class whose methods can safely access a dict while bypassing a subclass's overrides.
+
+    An `OrderedDict` tracks its order separately, so the methods of `dict` would corrupt it.
+    """
     return collections.OrderedDict if isinstance(container, collections.OrderedDict) else dict
 
 
 def children(node: SavedContainer) -> Iterator[tuple[Any, Any]]:
     """Yield the name and the value of each item and each attribute of a saved container."""
-    yield from node.items.items() if isinstance(node.items, dict) else enumerate(node.items)
+    if isinstance(node.items, dict):
+        yield from node.items.items()
+    else:
+        yield from enumerate(node.items)
     yield from node.attributes.items()
 
 
 def flatten(entries: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yield the leaves and the plain values of saved entries, under the keys that DCP gives to a nested state dict."""
+    """Yield `(key, value)` for each leaf and each non-tensor value, with the dotted keys that DCP would use."""
     for name, node in entries.items():
         yield from _flatten(name, node)
 
@@ -193,25 +208,27 @@ def _flatten(key: str, node: Any) -> Iterator[tuple[str, Any]]:
         yield from _flatten(key, node.state)
     elif isinstance(node, SavedContainer) and not _is_plain_sequence(node):
         for name, child in children(node):
-            if name != "_metadata":  # The copy of a module's state dict has this attribute, with an item per submodule.
+            # Skip torch's bookkeeping attribute on a module's state dict, which has an item for each submodule.
+            if name != "_metadata":
                 yield from _flatten(f"{key}.{name}", child)
     else:
-        yield key, _plain(node)
+        yield key, _to_plain_value(node)
 
 
 def _is_plain_sequence(node: SavedContainer) -> bool:
-    """Return whether DCP stores a container as one value, which it does with sequences without tensors and dicts."""
+    """Return whether a container is a sequence without tensors or dicts, which DCP stores as a single value."""
     if isinstance(node.items, dict) or node.attributes:
         return False
     nested = [item for item in node.items if isinstance(item, (Leaf, SavedObject, SavedContainer))]
     return all(isinstance(item, SavedContainer) and _is_plain_sequence(item) for item in nested)
 
 
-def _plain(node: Any) -> Any:
+def _to_plain_value(node: Any) -> Any:
+    """Convert a `SavedValue` or a saved sequence to an ordinary value. Return any other node unchanged."""
     if isinstance(node, SavedValue):
         return node.copy
     if isinstance(node, SavedContainer):
-        items = [_plain(item) for item in node.items]
+        items = [_to_plain_value(item) for item in node.items]
         return tuple(items) if issubclass(node.cls, tuple) else items
     return node
 
@@ -232,17 +249,19 @@ def is_importable(definition: Any) -> bool:
 
 
 def find_definition(module: str, qualname: str, known: Definitions | None = None) -> Any:
-    """Return the class or the function with this name. Raises `StateError` if the program has none."""
+    """Look up a class or function in `known`, or else import it. Raise `StateError` if it doesn't exist."""
     if known is not None and (module, qualname) in known:
         return known[module, qualname]
     try:
         return functools.reduce(getattr, qualname.split("."), importlib.import_module(module))
     except (ImportError, AttributeError):
-        raise StateError(f"it refers to {module}.{qualname}, which must be defined before the State") from None
+        raise StateError(
+            f"the saved state refers to {module}.{qualname}, which must be defined before the State is created"
+        ) from None
 
 
 def dumps(structure: Structure, known: Definitions) -> bytes:
-    """Pickle a structure. `known` has the definitions that the entries used when the State was created."""
+    """Pickle a structure. `known` contains the non-importable definitions that the initial entries used."""
 
     class StructurePickler(cloudpickle.Pickler):  # type: ignore[misc]
         def reducer_override(self, value: Any) -> Any:
@@ -259,12 +278,12 @@ def dumps(structure: Structure, known: Definitions) -> bytes:
 
 
 def loads(data: bytes, known: Definitions) -> Structure:
-    """Unpickle the result of `dumps`. Raises `StateError` if it refers to a class that the program lacks."""
+    """Unpickle the result of `dumps`. Raise `StateError` if it refers to a class that the program doesn't define."""
     return _unpickle(data, find=functools.partial(find_definition, known=known))
 
 
 class Placeholder:
-    """Replaces a class or a function that can't be found by its name, and each instance of such a class."""
+    """Stands in for a class or function that `State.peek` can't import, and for the instances of such a class."""
 
     def __init__(self, *_: Any) -> None:
         pass
@@ -274,7 +293,10 @@ class Placeholder:
 
 
 def loads_without_definitions(data: bytes) -> Structure:
-    """Unpickle the result of `dumps` before the program has created its entries, which bring their own classes."""
+    """Unpickle the result of `dumps`, substituting `Placeholder` for definitions that can't be imported.
+
+    `State.peek` needs this because it runs before the entries exist, so it can't look up local classes in them.
+    """
 
     def find(module: str, qualname: str) -> Any:
         try:
@@ -286,10 +308,12 @@ def loads_without_definitions(data: bytes) -> Structure:
 
 
 def _unpickle(data: bytes, *, find: Callable[[str, str], Any]) -> Structure:
+    """Unpickle a structure, calling `find` wherever the pickle refers to `find_definition`."""
+
     class StructureUnpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
-            found = super().find_class(module, name)
-            return find if found is find_definition else found
+            definition = super().find_class(module, name)
+            return find if definition is find_definition else definition
 
     structure: Structure = StructureUnpickler(io.BytesIO(data)).load()
     return structure

@@ -1,7 +1,8 @@
-"""Opens the file system of a path or a URL, and keeps the password of a URL out of messages.
+"""Opens the file system for a checkpoint path or URL, and keeps a URL's password out of messages.
 
-fsspec gives a meaning to `::`, `?` and `#`, which are ordinary characters in the name of a folder. So fsspec parses
-only the protocol and the host of a URL, and the rest is used literally.
+`files.py` and `storage.py` use these functions. fsspec treats `::`, `?` and `#` as special, although they are valid in
+a directory name. This module therefore lets fsspec parse only the protocol and the host, and uses the rest of the URL
+literally.
 """
 
 from __future__ import annotations
@@ -16,43 +17,50 @@ import fsspec
 
 _LOCAL_PROTOCOL = re.compile(r"(file|local):(//)?")
 _PROTOCOL = r"(?:\w+::)*[A-Za-z][\w+.-]*://"
-#: A password may contain "@" or "/". Digits before a "/" are a port.
+#: Splits a URL. The password may contain "@" or "/", but digits between ":" and "/" are interpreted as a port.
 _URL = re.compile(
-    rf"(?P<protocol>{_PROTOCOL})(?:(?P<user>[^/:]*):(?P<password>[^/]*|(?!\d+/).*?)@)?(?P<host>[^/]*)(?P<folder>.*)",
+    rf"(?P<protocol>{_PROTOCOL})"
+    r"(?:(?P<user>[^/:]*):(?P<password>[^/]*|(?!\d+/).*?)@)?"
+    r"(?P<host>[^/]*)"
+    r"(?P<directory>.*)",
     re.DOTALL,
 )
 #: A chain of several URLs, such as "dir://run::s3://bucket".
 _CHAIN = re.compile(rf"://.*::{_PROTOCOL}")
-#: If a URL can be read in several ways, each possible password is hidden.
+#: The end of a password can be ambiguous. These patterns match each interpretation, so that all of them are hidden.
 _PASSWORDS = [re.compile(rf"://[^/:]*:({password})@", re.DOTALL) for password in (".+", ".+?", "[^/]+")]
-_PLACEHOLDER = "raylaunch-folder"
+_PLACEHOLDER = "raylaunch-directory"
 HIDDEN = "***"
 
 
 def open_file_system(url: str) -> tuple[Any, str]:
-    """Return the fsspec file system of a folder or a URL, and the path of the folder in that file system."""
+    """Return the fsspec file system for a directory or URL, and the directory's path within that file system."""
     local_protocol = _LOCAL_PROTOCOL.match(url)
     parts = _URL.fullmatch(url)
     if local_protocol or parts is None:
-        folder = url[local_protocol.end() :] if local_protocol else url
-        # The path is absolute, in case the program changes its working directory.
-        return fsspec.filesystem("file"), str(Path(os.path.expanduser(folder)).absolute())
+        directory = url[local_protocol.end() :] if local_protocol else url
+        # Make the path absolute, in case the program later changes its working directory.
+        return fsspec.filesystem("file"), str(Path(os.path.expanduser(directory)).absolute())
 
-    # A forked loader worker that uses fsspec would close cached instances, and with them the rank's connections.
+    # Don't use fsspec's instance cache. A forked DataLoader worker that uses fsspec would close the cached instances,
+    # and with them the rank's connections.
     options: dict[str, Any] = {"use_listings_cache": False, "skip_instance_cache": True}
     if _CHAIN.search(url):
         file_system, root = fsspec.url_to_fs(url, **options)
         return file_system, root.rstrip("/")
-    server = url[: parts.start("folder")]
+
+    server = url[: parts.start("directory")]
     if re.search(r"[/?#\[\]]|::", parts["password"] or ""):  # A parser of URLs would split this password.
         server = f"{parts['protocol']}{parts['user']}@{parts['host']}"
         options["password"] = parts["password"]
+
     file_system, root = fsspec.url_to_fs(f"{server}/{_PLACEHOLDER}", **options)
-    return file_system, (root.removesuffix(_PLACEHOLDER) + parts["folder"].lstrip("/")).rstrip("/")
+    root = root.removesuffix(_PLACEHOLDER) + parts["directory"].lstrip("/")
+    return file_system, root.rstrip("/")
 
 
 def without_password(url: str) -> str:
-    """Return a URL in a form that may be printed."""
+    """Return a URL with its password replaced by asterisks."""
     for password in _passwords(url):
         url = url.replace(f":{password}@", f":{HIDDEN}@")
     return url
@@ -71,5 +79,6 @@ def describe_error(error: BaseException, url: str) -> str:
 
 
 def _passwords(url: str) -> list[str]:
+    """Return every substring of a URL that could be its password, longest first."""
     passwords = {password for pattern in _PASSWORDS for password in pattern.findall(url)}
     return sorted(passwords, key=len, reverse=True)

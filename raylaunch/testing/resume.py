@@ -21,7 +21,7 @@ from raylaunch.errors import ConfigError
 from raylaunch.state import state as state_module
 from raylaunch.state.arguments import integer
 from raylaunch.state.capture import is_array
-from raylaunch.state.contents import Contents
+from raylaunch.state.contents import StateContents
 from raylaunch.state.loop import Position
 from raylaunch.state.restore import is_comparable, is_same
 from raylaunch.state.saver import Saver
@@ -143,7 +143,7 @@ def _train_and_record(
     state_indices = itertools.count()
     records = {}
 
-    def observe(contents: Contents, saver: Saver) -> Callable[[Position], None]:
+    def observe(contents: StateContents, saver: Saver) -> Callable[[Position], None]:
         state_index = next(state_indices)
 
         def at_boundary(position: Position) -> None:

@@ -93,7 +93,8 @@ for step in state.steps(4):
     if RANK == "0":
         say(f"enqueued-{step}")
 page = state._loop._meter._page
-say(f"times-{RANK}", {**state._loop._saver._pace.medians()._asdict(), "training": page.loop_seconds - page.blocked})
+medians = state._loop._saver._durations.medians()
+say(f"times-{RANK}", {**medians._asdict(), "training": page.loop_seconds - page.blocked})
 wait_for(f"times-{1 - int(RANK)}")
 sys.exit(1)
 """

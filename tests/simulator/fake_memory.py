@@ -10,9 +10,9 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from raylaunch.state.candidates import (
-    Label,
+    PartLabel,
     SaveResult,
-    Snapshot,
+    SnapshotId,
     candidates,
     mirror_targets,
     parts_to_free,
@@ -26,7 +26,7 @@ PHASE_SECONDS = 0.2
 SNAPSHOTS = 2
 
 #: A node, and the label of a part that its agent holds.
-Part = tuple[str, Label]
+Part = tuple[str, PartLabel]
 
 
 @dataclass
@@ -48,12 +48,12 @@ class FakeMemory:
 
     def __init__(self, clock: FakeClock) -> None:
         self._clock = clock
-        self._parts: dict[str, set[Label]] = defaultdict(set)
+        self._parts: dict[str, set[PartLabel]] = defaultdict(set)
         self._dead_agents: set[str] = set()
         self._newest: FakeGeneration | None = None
         self._saving: Saving | None = None
         #: The snapshot that must survive, its nodes, and those of its nodes that have been lost since.
-        self._committed: Snapshot | None = None
+        self._committed: SnapshotId | None = None
         self._holders: set[str] = set()
         self._lost: set[str] = set()
 
@@ -88,7 +88,7 @@ class FakeMemory:
         parts = [(node, label) for node in set(nodes) for label in self._parts[node]]
         labels = [label for _, label in parts]
         loaded = next(iter(candidates(labels, [])), None)
-        assert loaded is None or isinstance(loaded, Snapshot)
+        assert loaded is None or isinstance(loaded, SnapshotId)
 
         self._lost |= self._holders - set(nodes)
         must_survive = len(self._lost) <= 1 and self._lost != self._holders
@@ -111,21 +111,21 @@ class FakeMemory:
         if not self._is_running(saving.generation):
             return
         self._drop(saving.attempted)
-        snapshot = Snapshot(saving.generation.number, saving.step, len(saving.nodes))
+        snapshot = SnapshotId(saving.generation.number, saving.step, len(saving.nodes))
         saving.attempted = []
         if self._dead_agents.intersection(saving.nodes):
             self._free(saving, SaveResult.SNAPSHOT_FAILED)
             return
         for rank, node in enumerate(saving.nodes):
-            own = Label(snapshot, -1, rank, len(saving.nodes))
-            shared = Label(
+            own = PartLabel(snapshot, -1, rank, len(saving.nodes))
+            shared = PartLabel(
                 snapshot, saving.nodes.index(node), saving.nodes[:rank].count(node), saving.nodes.count(node)
             )
             saving.attempted += [(node, own), (node, shared)]
         self._hold(saving.attempted)
         self._clock.after(PHASE_SECONDS, self._commit, saving, snapshot)
 
-    def _commit(self, saving: Saving, snapshot: Snapshot) -> None:
+    def _commit(self, saving: Saving, snapshot: SnapshotId) -> None:
         """Mirror the copy, and commit it."""
         if not self._is_running(saving.generation):
             return
@@ -136,7 +136,8 @@ class FakeMemory:
             return
         targets = mirror_targets([saving.nodes.index(node) for node in saving.nodes])
         mirrors = [
-            (saving.nodes[target], Label(snapshot, -1, rank, len(saving.nodes))) for rank, target in enumerate(targets)
+            (saving.nodes[target], PartLabel(snapshot, -1, rank, len(saving.nodes)))
+            for rank, target in enumerate(targets)
         ]
         self._hold(mirrors)
         saving.attempted += mirrors

@@ -36,8 +36,8 @@ def train(total):
 
 
 def train_and_lose_agent(total, *, method, call=1):
-    """Train, and let the last rank lose its agent before this call of a method of `Memory`."""
-    original = getattr(memory.Memory, method)
+    """Train, and let the last rank lose its agent before this call of a method of `SnapshotStore`."""
+    original = getattr(memory.SnapshotStore, method)
     calls = 0
 
     def with_fault(*args, **kwargs):
@@ -47,7 +47,7 @@ def train_and_lose_agent(total, *, method, call=1):
             lose_agent()
         return original(*args, **kwargs)
 
-    setattr(memory.Memory, method, with_fault)
+    setattr(memory.SnapshotStore, method, with_fault)
     return train(total)
 
 
@@ -61,8 +61,8 @@ def lose_agent():
 @pytest.mark.parametrize(
     ("method", "call", "last_committed"),
     [
-        pytest.param("_open_earlier", 1, 2, id="before loading"),
-        pytest.param("keep_only", 1, 2, id="after loading"),
+        pytest.param("_open_earlier_parts", 1, 2, id="before loading"),
+        pytest.param("free_obsolete_parts", 1, 2, id="after loading"),
         pytest.param("mirror", 1, 2, id="first mirror"),
         pytest.param("copy", 2, 2, id="second snapshot"),
         pytest.param("copy", 3, GROWS_IN_STEP, id="before a part grows"),
@@ -77,7 +77,7 @@ def test_the_last_committed_snapshot_survives(cluster, method, call, last_commit
 
 def test_a_nodes_ranks_load_although_only_some_have_opened_its_parts(cluster):
     def train_while_the_agent_dies():
-        original = memory.Memory._open_earlier
+        original = memory.SnapshotStore._open_earlier_parts
 
         def open_earlier(self):
             if dist.get_rank() == 2:
@@ -88,7 +88,7 @@ def test_a_nodes_ranks_load_although_only_some_have_opened_its_parts(cluster):
             dist.barrier()
             return parts
 
-        memory.Memory._open_earlier = open_earlier
+        memory.SnapshotStore._open_earlier_parts = open_earlier
         return train(3)
 
     cluster.run("abb", train, 2)
@@ -97,7 +97,7 @@ def test_a_nodes_ranks_load_although_only_some_have_opened_its_parts(cluster):
 
 def test_a_snapshot_without_mirrors_does_not_replace_the_committed_snapshot(cluster):
     def train_until_step_3_is_sealed():
-        original = memory.Memory.seal
+        original = memory.SnapshotStore.seal
 
         def seal(self, step):
             original(self, step)
@@ -105,10 +105,10 @@ def test_a_snapshot_without_mirrors_does_not_replace_the_committed_snapshot(clus
                 dist.barrier()
                 os.kill(os.getpid(), signal.SIGKILL)
 
-        memory.Memory.seal = seal
+        memory.SnapshotStore.seal = seal
         train(3)
 
     assert cluster.run("ab", train_until_step_3_is_sealed) == [None, None]
-    assert cluster.run("ab", train_and_lose_agent, 4, method="keep_only") == [3, 3]
+    assert cluster.run("ab", train_and_lose_agent, 4, method="free_obsolete_parts") == [3, 3]
     cluster.lose("b")
     assert cluster.run("ac", train, 0) == [2, 2]

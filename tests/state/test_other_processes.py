@@ -19,7 +19,8 @@ from raylaunch.state import parts, storage
 
 
 @pytest.mark.parametrize(
-    ("owner", "method"), [(raylaunch.State, "__init__"), (parts.Part, "fill"), (storage._Planner, "resolve_data")]
+    ("owner", "method"),
+    [(raylaunch.State, "__init__"), (parts.SnapshotPart, "fill"), (storage._ChunkPlanner, "resolve_data")],
 )
 def test_a_frozen_rank_that_wakes_alters_no_snapshot_and_commits_nothing(cluster, tmp_path, owner, method):
     def add(amount, total):

@@ -24,7 +24,7 @@ def train_at(bucket, *args, **options):
 
 def test_new_runs_continue_at_any_size_and_ignore_a_half_written_checkpoint(cluster, bucket):
     def dies_before_the_commit():
-        storage.Storage._commit = lambda *_: die()
+        storage.CheckpointStore._commit = lambda *_: die()
         train_at(bucket, 9)
 
     saved = cluster.run("ab", train_at, bucket, 2, agents=False)[0].weights

@@ -5,17 +5,24 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylaunch.state.candidates import Checkpoint, Label, Snapshot, candidates, mirror_targets, snapshots_to_keep
+from raylaunch.state.candidates import (
+    CheckpointId,
+    PartLabel,
+    SnapshotId,
+    candidates,
+    mirror_targets,
+    snapshots_to_keep,
+)
 
 #: How far a rank has got with a snapshot.
 NOT_BEGUN, COPYING, SEALED, MIRRORING, MIRRORED = range(5)
 
 
-def parts_of(nodes: list[int], step: int, rank: int, *, own: bool, mirror: bool) -> list[tuple[int, Label]]:
+def parts_of(nodes: list[int], step: int, rank: int, *, own: bool, mirror: bool) -> list[tuple[int, PartLabel]]:
     """Return a rank's sealed parts, each with the node that holds it."""
-    snapshot, node = Snapshot(1, step, len(nodes)), nodes[rank]
-    shared = Label(snapshot, node, nodes[:rank].count(node), nodes.count(node))
-    label = Label(snapshot, -1, rank, len(nodes))
+    snapshot, node = SnapshotId(1, step, len(nodes)), nodes[rank]
+    shared = PartLabel(snapshot, node, nodes[:rank].count(node), nodes.count(node))
+    label = PartLabel(snapshot, -1, rank, len(nodes))
     return [(node, label), (node, shared)] * own + ([(nodes[mirror_targets(nodes)[rank]], label)] if mirror else [])
 
 
@@ -52,7 +59,7 @@ def test_the_snapshot_that_a_new_generation_keeps_survives_the_loss_of_any_node(
 
 
 def test_the_newest_generation_comes_first_unless_storage_is_further():
-    abandoned, current = Snapshot(1, 90, 1), Snapshot(2, 50, 1)
-    labels = [Label(snapshot, node, 0, 1) for snapshot in (abandoned, current) for node in (-1, 0)]
-    older, same, newer = (Checkpoint(step, "") for step in (40, 50, 60))
+    abandoned, current = SnapshotId(1, 90, 1), SnapshotId(2, 50, 1)
+    labels = [PartLabel(snapshot, node, 0, 1) for snapshot in (abandoned, current) for node in (-1, 0)]
+    older, same, newer = (CheckpointId(step, "") for step in (40, 50, 60))
     assert candidates(labels, [same, newer, older]) == [newer, current, abandoned, same, older]

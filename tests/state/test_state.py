@@ -24,10 +24,10 @@ from raylaunch.context import step_loop
 from raylaunch.core.protocol.control_page import read_steps
 from raylaunch.core.rank.progress import StepCounter
 from raylaunch.state import memory, parts, storage
-from raylaunch.state.contents import Contents
+from raylaunch.state.contents import StateContents
 from raylaunch.state.messages import Messages
-from raylaunch.state.pace import Times, interval
-from raylaunch.state.peers import Peers
+from raylaunch.state.peers import PeerGroup
+from raylaunch.state.timing import Durations, snapshot_interval
 
 
 def first_step(outcomes) -> int:
@@ -43,7 +43,7 @@ def error_of(outcomes) -> str:
 
 
 def steps_in(path: Path) -> list[int]:
-    return sorted(int(one.parent.name.split("-")[1]) for one in path.glob(f"*/{storage.COMMITTED}"))
+    return sorted(int(one.parent.name.split("-")[1]) for one in path.glob(f"*/{storage.COMMIT_MARKER}"))
 
 
 def killed_in(owner, method: str, call: int, kind: str, **options):
@@ -61,12 +61,12 @@ def test_a_killed_rank_changes_no_bit(cluster, tmp_path, kind):
     options = {"total": 20, "path": tmp_path / "run", "save_every": 0}
     cluster.run("ab", train, kind, during=dies_at(4), **options)
     phases = [
-        (parts.Part, "fill", 4),
-        (parts.Part, "seal", 4),
-        (memory.Memory, "mirror", 2),
-        (memory.Memory, "commit", 2),
+        (parts.SnapshotPart, "fill", 4),
+        (parts.SnapshotPart, "seal", 4),
+        (memory.SnapshotStore, "mirror", 2),
+        (memory.SnapshotStore, "commit", 2),
     ]
-    for phase in [*phases, (storage._Planner, "resolve_data", 2), (memory.Memory, "_fill", 1)]:
+    for phase in [*phases, (storage._ChunkPlanner, "resolve_data", 2), (memory.SnapshotStore, "_fill", 1)]:
         assert cluster.run("ab", killed_in, *phase, kind, **options)[1] is None
     outcomes = cluster.run("ab", train, kind, **options | {"total": 30})
     assert first_step(outcomes) > 0
@@ -250,7 +250,7 @@ def test_slow_or_full_storage_stops_no_step_and_fails_only_at_the_end(cluster, t
             if step == 30:
                 released.set()
 
-        storage._Planner.resolve_data = resolve_data
+        storage._ChunkPlanner.resolve_data = resolve_data
         with pytest.raises(StateError, match="No space"):
             train("ddp", 40, during=during, path=tmp_path / "run", save_every=0)
         return len(steps)
@@ -285,16 +285,16 @@ def test_checkpoints_are_plain_and_damaged_ones_are_skipped(cluster, tmp_path):
 @pytest.mark.parametrize(
     ("times", "overhead", "steps"),
     [
-        (Times(step=0.01, copy=0.5, background=2.0), 1.0, 1),
-        (Times(1.0, 0.02, 0.5), 0.03, 1),
-        (Times(1.0, 0.1, 0.5), 0.03, 4),
-        (Times(1.0, 0.02, 13.0), 0.03, 13),
-        (Times(), 0.03, 1),
-        (Times(0.25), 0.0, 4),
+        (Durations(step=0.01, copy=0.5, background=2.0), 1.0, 1),
+        (Durations(1.0, 0.02, 0.5), 0.03, 1),
+        (Durations(1.0, 0.1, 0.5), 0.03, 4),
+        (Durations(1.0, 0.02, 13.0), 0.03, 13),
+        (Durations(), 0.03, 1),
+        (Durations(0.25), 0.0, 4),
     ],
 )
 def test_snapshots_are_as_frequent_as_the_overhead_allows(times, overhead, steps):
-    assert interval(times, overhead) == steps
+    assert snapshot_interval(times, overhead) == steps
 
 
 def timed(overhead: float, snapshots: int):
@@ -303,8 +303,8 @@ def timed(overhead: float, snapshots: int):
     Returns the steps of the snapshots, the seconds in and between all steps, and what State has measured.
     """
     state = raylaunch.State({}, per_rank={"weight": torch.zeros(4_000_000)}, overhead=overhead)
-    taken, seal = [], memory.Memory.seal
-    memory.Memory.seal = lambda self, step: (taken.append(step), seal(self, step))
+    taken, seal = [], memory.SnapshotStore.seal
+    memory.SnapshotStore.seal = lambda self, step: (taken.append(step), seal(self, step))
     inside, between, ended = [], [], time.monotonic()
     for _ in state.steps(10**6):
         began, enough = time.monotonic(), torch.tensor([len(taken) >= snapshots], dtype=torch.int32)
@@ -392,7 +392,7 @@ def test_two_snapshots_of_one_step_are_never_mixed(cluster):
             return state.step, state["phase"].item()
         list(state.steps(2))
         state["phase"] += 1
-        seal = memory.Memory.seal
+        seal = memory.SnapshotStore.seal
 
         def seal_on_rank_0(self, step):
             if dist.get_rank() == 0:
@@ -400,7 +400,7 @@ def test_two_snapshots_of_one_step_are_never_mixed(cluster):
             dist.barrier()
             die()
 
-        memory.Memory.seal = seal_on_rank_0
+        memory.SnapshotStore.seal = seal_on_rank_0
         return state.save()
 
     assert cluster.run("aa", saves_again, True) == [None, None]
@@ -422,10 +422,10 @@ def test_a_concurrent_run_at_the_same_path_is_reported_and_neither_loaded_nor_de
 
     def another_run_writes(steps):
         messages = Messages(rank=0, agent="")
-        other = storage.Storage(str(path), 9, "another", lambda: True, messages)
+        other = storage.CheckpointStore(str(path), 9, "another", lambda: True, messages)
         for step in steps:
-            capture = Contents(
-                {"count": torch.tensor([-1.0])}, per_rank={}, skip_frozen=(), peers=Peers(), messages=messages
+            capture = StateContents(
+                {"count": torch.tensor([-1.0])}, per_rank={}, skip_frozen=(), peers=PeerGroup(), messages=messages
             ).capture(step, None)
             other.write(capture, capture.replicated)
 

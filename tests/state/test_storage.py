@@ -283,7 +283,7 @@ def test_ranks_that_see_different_folders_are_an_error(cluster, tmp_path, writab
 
         storage.VISIBLE_SECONDS = 0.1
         if not writable:
-            files.Files.write = refuse
+            files.StorageRoot.write = refuse
         with pytest.raises(CheckpointError, match="shared storage"):
             new_state(tmp_path / f"of-rank-{dist.get_rank()}")
         return True

@@ -1,0 +1,126 @@
+"""Measures how long `State` blocks training, and computes the number of steps between snapshots.
+
+`saver.py` uses the measurements to keep the cost of snapshots within the user's `overhead`. `CostMeter` publishes the
+cost for the run's status. All durations are in seconds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import statistics
+import time
+from collections import deque
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from raylaunch.context import step_loop
+from raylaunch.core.protocol.control_page import ControlPage
+
+#: The number of recent measurements from which a median is computed.
+MEDIAN_WINDOW = 5
+#: If snapshots are disabled, the ranks still vote at about this interval on whether a checkpoint is due.
+POLL_INTERVAL = 1.0
+#: The duration of an operation that hasn't been measured yet. It must be a number, because the ranks all-reduce it.
+UNMEASURED = 0.0
+#: The step on the control page if there is no snapshot or checkpoint.
+NOT_SAVED = -1
+
+
+class Durations(NamedTuple):
+    """The typical durations that determine the interval between snapshots."""
+
+    #: One training step.
+    step: float = UNMEASURED
+    #: Copying a snapshot, which blocks training.
+    copy: float = UNMEASURED
+    #: Voting on, mirroring and committing a snapshot, which overlap with training.
+    background: float = UNMEASURED
+
+
+class RecentDurations:
+    """One rank's most recent measurements of each field of `Durations`."""
+
+    def __init__(self) -> None:
+        self.steps: deque[float] = deque(maxlen=MEDIAN_WINDOW)
+        self.copies: deque[float] = deque(maxlen=MEDIAN_WINDOW)
+        self.backgrounds: deque[float] = deque(maxlen=MEDIAN_WINDOW)
+
+    def medians(self) -> Durations:
+        """Return the median of each kind of measurement."""
+        return Durations(
+            step=statistics.median_low(self.steps or [UNMEASURED]),
+            copy=statistics.median_low(self.copies or [UNMEASURED]),
+            background=statistics.median_low(self.backgrounds or [UNMEASURED]),
+        )
+
+
+class CostMeter:
+    """Writes the last saved steps and the time spent on saving to the rank's control page, which the agent reads."""
+
+    def __init__(self, control_page: Path | None) -> None:
+        self._loop = None if control_page is None else step_loop(control_page)
+        self._page = ControlPage() if self._loop is None else self._loop.page
+        self._snapshot_step = NOT_SAVED
+        self._checkpoint_step = NOT_SAVED
+        self._last_step_ended_at = 0.0
+        #: How long saving has blocked training since the last step ended.
+        self._blocked_seconds = 0.0
+
+    def begin(self, step: int, total: int | None) -> None:
+        """Record that a loop starts at `step`, overwriting any saved steps that an earlier State has published."""
+        self._page.snapshot = self._snapshot_step
+        self._page.checkpoint = self._checkpoint_step
+        self._page.saves = 1
+        self._last_step_ended_at = time.monotonic()
+        self._blocked_seconds = 0.0
+        if self._loop is not None and self._loop.is_rank_process:
+            self._loop.loaded(step, total)
+
+    def record_snapshot(self, step: int) -> None:
+        """Record the step of the last committed snapshot, or `NOT_SAVED`."""
+        self._snapshot_step = step
+        self._page.snapshot = step
+
+    def record_checkpoint(self, step: int) -> None:
+        """Record the step of the last committed checkpoint, or `NOT_SAVED`."""
+        self._checkpoint_step = step
+        self._page.checkpoint = step
+
+    @contextlib.contextmanager
+    def blocking(self) -> Iterator[None]:
+        """Count the time in the `with` block as blocked training. The time is published when the next step ends."""
+        started_at = time.monotonic()
+        yield
+        self._blocked_seconds += time.monotonic() - started_at
+
+    def record_step(self) -> None:
+        """Record that a step has finished."""
+        now = time.monotonic()
+        self._page.loop_seconds += now - self._last_step_ended_at
+        self._page.blocked += self._blocked_seconds
+        self._last_step_ended_at = now
+        self._blocked_seconds = 0.0
+
+
+def snapshot_interval(durations: Durations, overhead: float) -> int:
+    """Return the smallest number of steps between snapshots that keeps their cost within `overhead`.
+
+    Args:
+        durations: The measured durations.
+        overhead: The maximum ratio of blocked time to training time. The value 1 requests a snapshot at every step,
+            so that the number of lost steps doesn't depend on the machine's speed. The value 0 disables snapshots, and
+            the result is then the number of steps between votes.
+    """
+    if durations.step == UNMEASURED or overhead == 1:
+        return 1
+    if overhead == 0:
+        return max(1, int(POLL_INTERVAL / durations.step))
+
+    # After t seconds of training, a snapshot waits for the previous snapshot's background work and then copies. It
+    # blocks for max(0, background - t) + copy seconds, which must not exceed overhead * t. That gives two bounds on t.
+    copy_bound = durations.copy / overhead
+    background_bound = (durations.copy + durations.background) / (1 + overhead)
+    training_seconds = max(copy_bound, background_bound)
+    return max(1, math.ceil(training_seconds / durations.step))
