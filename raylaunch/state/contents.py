@@ -406,8 +406,8 @@ class StateContents:
 
         if changes:
             self._messages.warn_once(
-                f"{_summarize(changes)}. State doesn't restore such a change, so a restart would lose it. Create all"
-                " parameters and parameter groups before you create the State. If you call requires_grad_ during"
+                f"{_summarize(changes)}. State doesn't restore such a change, so a new process would lack it. Create"
+                " all parameters and parameter groups before you create the State. If you call requires_grad_ during"
                 " training, repeat the call after you create the State, depending on state.step",
                 topic="properties",
             )
