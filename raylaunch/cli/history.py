@@ -29,7 +29,7 @@ CURVE_POINTS = 2000
 
 
 class Stage(str, enum.Enum):
-    """What a run is doing, as reports show it."""
+    """The stages into which the HTML report divides the time of a run."""
 
     WAITING = "waiting for resources"
     STARTING = "starting workers"

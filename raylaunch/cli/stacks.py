@@ -59,7 +59,7 @@ def show_stacks(run: str | None, *, as_json: bool) -> str:
 
 
 def _ask_nodes(workers_by_node: dict[str, dict[int, Process]]) -> dict[int, Inspection | None]:
-    """Return the inspections by rank, without those of nodes that don't answer in time."""
+    """Return the inspections by rank. Nodes that do not answer in time are left out."""
     task: Any = ray.remote(stacks_here)
     calls = []
     for node, processes in workers_by_node.items():

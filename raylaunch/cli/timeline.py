@@ -115,12 +115,28 @@ def _bars(generation: GenerationRecord, x: Callable[[float], float]) -> Iterator
     if x(until) - x(generation.began) >= MIN_BAR_WIDTH / 4:
         before = {stage: seconds for stage, seconds in generation.spent.items() if stage not in _IN_PROGRAM}
         longest = max(before, key=lambda stage: before[stage], default=Stage.STARTING)
-        yield Bar(x(generation.began), x(until), longest, 0, generation, generation)
+        yield Bar(
+            left=x(generation.began), right=x(until), stage=longest, world_size=0, first=generation, last=generation
+        )
     if x(generation.training_began) - x(generation.formed) >= MIN_BAR_WIDTH / 4:
-        yield Bar(x(generation.formed), x(generation.training_began), Stage.SETUP, 0, generation, generation)
+        yield Bar(
+            left=x(generation.formed),
+            right=x(generation.training_began),
+            stage=Stage.SETUP,
+            world_size=0,
+            first=generation,
+            last=generation,
+        )
     if generation.formed:
         size = generation.world_size
-        yield Bar(x(generation.training_began), x(generation.ended), Stage.TRAINING, size, generation, generation)
+        yield Bar(
+            left=x(generation.training_began),
+            right=x(generation.ended),
+            stage=Stage.TRAINING,
+            world_size=size,
+            first=generation,
+            last=generation,
+        )
 
 
 def _merge_narrow_bars(bars: Iterable[Bar]) -> list[Bar]:
