@@ -246,7 +246,7 @@ def summary_of_frameworks(samples: Sequence[Sample]) -> str:
     """Return the table of the project's README that shows the integrations: one line of medians for each framework."""
     lines = [
         "Seconds from `kill -9` of a rank until the step count is back, and the steps that were repeated. Under",
-        "raylaunch, the same programs have [the one line](docs/how-to/frameworks.md). Under torchrun, they save their own",
+        "raylaunch, the same programs use [State](docs/how-to/frameworks.md). Under torchrun, they save their own",
         f"checkpoints as often as the same budget allows, {OVERHEAD * 100:g} % of the time.",
         "",
         "| | seconds: `raylaunch run` | `torchrun` | repeated steps: `raylaunch run` | `torchrun` |",

@@ -85,7 +85,7 @@ class EndKind(str, enum.Enum):
     NODE_LOST = "node_lost"
     #: The process is alive, but sent no heartbeat for `timeouts.unresponsive`.
     UNRESPONSIVE = "unresponsive"
-    #: The process is alive, but no rank is making progress (see docs/hangs.md).
+    #: The process is alive, but no rank is making progress (see docs/how-to/hangs.md).
     HUNG = "hung"
     #: A phase of the run exceeded its timeout.
     TIMED_OUT = "timed_out"

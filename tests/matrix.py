@@ -9,9 +9,9 @@ Without arguments, all rows run. A row is one of these:
     FOLDER      an existing virtual environment that has raylaunch with the extras `test`, `examples` and
                 `frameworks`
 
-The program prints the table of docs/reference/releases.md row by row, and the output of failures to stderr. A new environment
-takes some gigabytes of a temporary folder (TMPDIR), and is removed before the next one is made. If `uv` is on PATH, it
-installs the packages, which is several times faster than pip.
+The program prints the table of docs/reference/releases.md row by row, and the output of failures to stderr. A new
+environment takes some gigabytes of a temporary folder (TMPDIR), and is removed before the next one is made. If `uv` is
+on PATH, it installs the packages, which is several times faster than pip.
 """
 
 from __future__ import annotations

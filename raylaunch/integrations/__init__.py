@@ -12,5 +12,5 @@ contains the same data on storage. A framework checkpoint is written by the fram
 doesn't support a program, for example because the program uses DeepSpeed, the integration warns and uses only framework
 checkpoints. This mode is called the fallback.
 
-Importing this package imports neither framework. docs/frameworks.md is the user's guide.
+Importing this package imports neither framework. docs/how-to/frameworks.md is the user's guide.
 """

@@ -39,7 +39,7 @@ class Snapshots(Callback):  # type: ignore[misc]
     `fit` therefore runs only when training is complete.
 
     If State doesn't support the program, as with DeepSpeed, the callback warns and resumes from Lightning's own
-    checkpoints instead. See docs/frameworks.md for details.
+    checkpoints instead. See docs/how-to/frameworks.md for details.
 
     Args:
         path: Where to write checkpoints: a directory that all nodes share, or an fsspec URL. Use a separate path for
