@@ -231,7 +231,7 @@ class Simulation:
         for where, name, new in (
             (placement, "create_group", self._create_group),
             (placement, "nodes_of", lambda group: group.placed),
-            (placement, "survey", lambda _: survey),
+            (placement, "survey", lambda _spec, _unhealthy: survey),
             (executor, "remove_placement_group", lambda _: None),
             (nodes.Nodes, "_is_reachable", _is_reachable),
             (nodes, "ACK_TIMEOUT", 600.0),  # hundreds of agents share a process here

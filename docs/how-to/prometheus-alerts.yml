@@ -12,7 +12,7 @@ groups:
     expr: ray_raylaunch_phase{phase="waiting"} == 1
     for: 30m
     annotations:
-      summary: Run {{ $labels.run_id }} has waited for room in the cluster for 30 minutes
+      summary: Run {{ $labels.run_id }} has waited for capacity in the cluster for 30 minutes
   - alert: RaylaunchSetsUp
     expr: ray_raylaunch_phase{phase="setting-up"} == 1
     for: 30m
