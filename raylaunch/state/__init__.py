@@ -6,6 +6,10 @@ objects as usual, and the constructor of `State` overwrites their contents with 
 would be a resume that is silently wrong, so State raises an error or warns when it finds that it can't restore an entry
 exactly.
 
+A *generation* is the lifetime of one process group. The run's *coordinator* starts a new generation, with new ranks,
+after a failure or for a planned change such as growth. Before a planned change, it sends the ranks a *notice*, which
+asks them to save their state and exit between two steps.
+
 The state is saved in two places:
 
 - A *snapshot* is a copy in the memory of the nodes. Snapshots are cheap enough to take every few steps. The node agents

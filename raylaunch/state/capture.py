@@ -47,16 +47,17 @@ class InitialInventory:
     """Remembers which objects the entries contained when the State was created, without keeping them alive."""
 
     def __init__(self, traversal: EntryTraversal) -> None:
-        self.object_keys = frozenset(traversal.stateful)
+        #: The keys of all objects that have a state dict.
+        self.stateful_keys = frozenset(traversal.stateful)
         #: The keys of the stateful objects that aren't part of another object's state dict.
         self.required_keys = frozenset(traversal.required_keys)
         self.definitions = traversal.definitions
         self._keys = {(id(value), type(value)): key for key, value in reversed(traversal.mutable.items())}
 
-        # Python may reuse the id of a freed object, and the weak references detect that. This matters for tensors,
-        # because a freed tensor may have been a view of data that is still in use. Lists and dicts don't support weak
-        # references, but a mix-up is harmless for them: the contents are restored into a container that the program no
-        # longer uses.
+        # Python may reuse the id of a freed object, and the weak references detect that. Otherwise, a new tensor could
+        # be mistaken for a freed view, and restoring into that view would overwrite data that is still in use. Lists
+        # and dicts don't support weak references, but a mix-up is harmless for them: the contents are restored into a
+        # container that the program no longer uses.
         self._references: dict[str, weakref.ref[Any]] = {}
         for key in self._keys.values():
             with contextlib.suppress(TypeError):
@@ -257,7 +258,7 @@ class EntryTraversal:
 
     def _visit_stateful(self, key: str, value: Any, scope: VisitScope) -> Any:
         """Build the tree node for a stateful object. Except for modules, its state dict is visited later."""
-        if self._inventory is not None and key not in self._inventory.object_keys:
+        if self._inventory is not None and key not in self._inventory.stateful_keys:
             if scope.in_state_dict:
                 return value
             raise StateError(

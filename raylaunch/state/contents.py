@@ -4,10 +4,12 @@
 restored exactly and in place, or the user is told that this is impossible. Problems that can be detected in advance are
 reported by the first save, so that the user doesn't discover them only after a failure.
 
-Two kinds of information are saved for these checks. *Settings* are the initial values that may be hyperparameters, such
-as the learning rate. They reveal that the user has edited a value which loading then overwrites. *Properties* are facts
-that a state dict doesn't restore, such as `requires_grad`. They reveal changes during training that a resume would
-lose.
+Two kinds of information are saved for these checks:
+
+- *Settings* are the initial values that may be hyperparameters, such as the learning rate. If the user edits such a
+  value and then resumes, loading overwrites the edit. State detects this by comparing the settings, and warns.
+- *Properties* are facts that a state dict doesn't restore, such as `requires_grad`. State warns if a property changes
+  during training, because a resume would lose the change.
 """
 
 from __future__ import annotations
@@ -52,8 +54,8 @@ DIFFERENT_TENSORS_MESSAGE = (
 MAX_LISTED_DIFFERENCES = 4
 #: A sequence with more items than this counts as data, and not as a setting.
 MAX_SETTING_LENGTH = 64
-#: A checkpoint also lists an entry's non-tensor values under individual keys, unless the entry has more values than
-#: this. DCP takes 0.3 ms to write each value. The pickled structure always contains all values.
+#: State restores non-tensor values from the pickled structure. For users of `dcp.load`, a checkpoint also stores each
+#: value under its own key. DCP takes 0.3 ms per value, so these copies are omitted if an entry has more than this many.
 MAX_FLAT_VALUES = 1000
 #: `StateContents.value_fingerprints` includes tensors with at most this many elements.
 MAX_FINGERPRINT_ELEMENTS = 1024
@@ -89,7 +91,8 @@ class CapturedState:
     def signature(self) -> int:
         """Return a checksum of the keys and shapes of the replicated tensors.
 
-        All ranks must have the same signature. Otherwise their results of `share` wouldn't add up to a full replica.
+        All ranks must have the same signature, because each rank computes on its own which replicated tensors it
+        saves. If the ranks had different lists of tensors, some tensors might not be saved by any rank.
         """
         keys_and_shapes = [(chunk.leaf.key, chunk.leaf.shape) for chunk in self.replicated]
         return zlib.crc32(repr(keys_and_shapes).encode())
@@ -370,7 +373,7 @@ class StateContents:
         return traversal
 
     def _checksums(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
-        """Return a checksum of each full tensor that is independent of sharding. All ranks must call this method."""
+        """Return each full tensor's checksum, which doesn't depend on the sharding. All ranks must call this method."""
         checksums = {key: element_sum(local_part(tensor)) for key, tensor in tensors.items()}
         sharded = {key: tensor for key, tensor in tensors.items() if is_sharded(tensor)}
         if not sharded:
@@ -531,12 +534,13 @@ class StateContents:
                 " weights before you create the State"
             )
 
-    def apply(self, restoration: Restoration, *, is_same_run: bool) -> None:
+    def apply(self, restoration: Restoration, *, is_snapshot: bool) -> None:
         """Restore the entries, and warn if the result differs from the saved state. All ranks must call this method.
 
         Args:
             restoration: The result of `prepare`. The caller must have filled its `targets`.
-            is_same_run: Whether the saved state is a snapshot, which can only come from this run.
+            is_snapshot: Whether the saved state is a snapshot. A snapshot comes from this run, so the settings are
+                compared only if the world size has changed.
         """
         assert self._initial_traversal is not None
         structure = restoration.structure
@@ -545,8 +549,9 @@ class StateContents:
         self.saved_at = structure.saved_at
         self._properties = structure.properties
 
-        # `skip_frozen` may now cover parameters that the saved state contains. If loading has changed such a parameter,
-        # the program's setup doesn't reproduce its values, so State must continue to save it.
+        # The saved state may contain parameters that this process would omit, for example because the user has added
+        # `skip_frozen` since. If loading has changed such a parameter, the program's setup doesn't reproduce its
+        # values, so State must continue to save it.
         loaded_parameters = {
             key: self._initial_traversal.tensors[key] for key in self._skipped_checksums if key not in structure.frozen
         }
@@ -558,7 +563,7 @@ class StateContents:
         is_same_size = structure.world_size == self._peers.size
         if is_same_size:
             self._report_differences(restoration.differences(traversal))
-        if not (is_same_run and is_same_size):
+        if not (is_snapshot and is_same_size):
             self._report_overridden_settings(structure, _settings_of(traversal))
         self._settings = {**self._settings, **structure.settings}
 

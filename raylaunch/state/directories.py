@@ -139,12 +139,12 @@ class DirectoryManager:
         candidates = [
             directory for directory in directories if directory.step <= latest.step and directory.name != latest.name
         ]
-        earlier_steps = {
+        newest_by_step = {
             directory.step: directory
             for directory in candidates
             if directory.is_committed and directory.step < latest.step
         }
-        retained_directories = sorted(earlier_steps.values(), reverse=True)[: self._keep - 1]
+        retained_directories = sorted(newest_by_step.values(), reverse=True)[: self._keep - 1]
         for directory in candidates:
             if directory not in retained_directories:
                 self._delete(directory.name)

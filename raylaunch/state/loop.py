@@ -394,7 +394,7 @@ class TrainingLoop:
             set_generators(self.position.epoch_generators)
 
     def _end_prologue_replay(self) -> None:
-        """After a replayed prologue, return the generators to the resumed step, and warn if an entry has changed."""
+        """If a prologue was replayed, undo its effect on the global generators, and warn if it changed an entry."""
         if self._resumed_generators is None:
             return
         set_generators(self._resumed_generators)
@@ -454,7 +454,7 @@ class TrainingLoop:
         self._meter.record_step()
 
     def _count_or_discard_interrupted_step(self) -> None:
-        """Count a step that `break` has interrupted as finished if an optimizer has stepped. Otherwise discard it."""
+        """Handle a `break` in the middle of a step. The step counts as finished only if an optimizer has stepped."""
         is_in_step = self._kind == "steps" or self._epoch_section is EpochSection.BATCHES
         if is_in_step and self._current_step.optimizer_has_stepped:
             self._finish_step()
@@ -492,7 +492,10 @@ class TrainingLoop:
             self._unsaved_warning = weakref.finalize(self, _warn_about_unsaved_steps, self.position.step)
 
     def _complete_after_break(self, timeout: float) -> None:
-        """Complete a loop that the program has left by `break`. An epoch counts if its inner loop has begun."""
+        """Complete a loop that the program has left by `break`.
+
+        The current epoch counts as finished if the program has started to iterate over the loader in that epoch.
+        """
         self._count_or_discard_interrupted_step()
         if self._kind == "epochs" and self._epoch_section is not EpochSection.PROLOGUE:
             self._finish_epoch()
@@ -527,11 +530,12 @@ class TrainingLoop:
     def save(self, timeout: float) -> None:
         """Implement `State.save`: write a checkpoint now or, inside the loop, at the next boundary."""
         self._require_open()
-        if not self._saver.has_storage and self._at_boundary is None:
+        is_resume_check = self._at_boundary is not None  # `testing.check_resume` ignores the path on purpose.
+        if not self._saver.has_storage and not is_resume_check:
             self._messages.warn_once("save() writes no checkpoint, because the State has no path", topic="save")
         self.position = replace(self.position, saves=self.position.saves + 1)
 
-        if self._is_interrupted():
+        if self._was_ended_by_exception():
             self._messages.warn("save() writes nothing after an exception in the loop, because a step may be half done")
         elif self._phase is LoopPhase.RUNNING:
             self._deferred_save_timeout = timeout
@@ -555,7 +559,7 @@ class TrainingLoop:
             return
 
         is_unfinished = self._phase in (LoopPhase.RUNNING, LoopPhase.EXITED_EARLY)
-        if self._is_interrupted() or (is_unfinished and self._is_handling_exception()):
+        if self._was_ended_by_exception() or (is_unfinished and self._is_handling_exception()):
             self._messages.warn("close() saves nothing after an exception in the loop, because a step may be half done")
             self.abort()
             return
@@ -586,7 +590,7 @@ class TrainingLoop:
         if self._unsaved_warning is not None:
             self._unsaved_warning.detach()
 
-    def _is_interrupted(self) -> bool:
+    def _was_ended_by_exception(self) -> bool:
         """Return whether an exception is known to have ended the loop."""
         return self._phase is LoopPhase.FAILED or (
             self._phase is LoopPhase.EXITED_EARLY and self._is_handling_exception()

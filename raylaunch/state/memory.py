@@ -268,7 +268,7 @@ class SnapshotStore:
         self._copies = []
 
     def _ensure_part(self, role: str, size: int) -> SnapshotPart:
-        """Return the write buffer's part for a role. Allocate a new part unless it already holds `size` bytes."""
+        """Return the write buffer's part for a role. Allocate a new part if the part is missing or too small."""
         key = (self._write_buffer, role)
         if key not in self._parts or len(self._parts[key].bytes) < size:
             self._parts.pop(key, None)
@@ -409,7 +409,10 @@ class SnapshotStore:
             transfer.wait()
 
     def _assigned_parts(self) -> list[tuple[PartLabel, SnapshotPart]]:
-        """Return the sealed earlier parts that this rank verifies and serves. A node's ranks divide that work."""
+        """Return this rank's share of the sealed parts that earlier generations have left on this node.
+
+        This rank verifies the checksums of these parts, and sends their chunks to the other nodes that need them.
+        """
         labeled_parts = []
         for name in sorted(self._loadable_names):
             if _writer_rank(name) % len(self._ranks_on_node) != self._local_rank:

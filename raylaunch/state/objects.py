@@ -186,7 +186,8 @@ def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters
     groups = optimizer.param_groups
     states = getattr(optimizer, "state", {})  # A wrapper around several optimizers may lack this attribute.
     groups_before = [dict(group) for group in groups]
-    # A subclass that overrides `load_state_dict` may keep references to the new containers, so they must stay.
+    # Loading creates new containers. A subclass that overrides `load_state_dict` may keep references to them, so the
+    # code below puts the original containers back only if that method isn't overridden.
     has_standard_loading = type(optimizer).load_state_dict is Optimizer.load_state_dict
     optimizer.load_state_dict(state)
 

@@ -28,7 +28,7 @@ from raylaunch.state.gpus import HostCopier
 from raylaunch.state.tensors import Chunk, Leaf
 
 HEADER_BYTES = 128
-#: The header starts with nine integers: the seven of the label, the offset of the table, and the used size in bytes.
+#: The header starts with nine integers: seven for the `PartLabel`, then the table's offset and the used size in bytes.
 _FIELDS = struct.Struct("9q")
 #: The checksum follows those fields.
 _CHECKSUM = struct.Struct("q")
@@ -153,7 +153,7 @@ class SnapshotPart:
         return self.read_unchecked()
 
     def read_unchecked(self) -> PartMetadata:
-        """Return a sealed part's metadata without verifying the checksum, which would read all tensor data."""
+        """Return a sealed part's metadata. The checksum isn't verified, so no tensor data has to be read."""
         *_, table_offset, size = _FIELDS.unpack_from(self._map)
         stream = io.BytesIO(self._map[table_offset:size])
         chunks = pickle.load(stream)  # noqa: S301 - a rank of this run wrote the data

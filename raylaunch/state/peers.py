@@ -43,7 +43,7 @@ class PeerGroup:
         self.group: Any = None
         self._pending_exchange: _StepExchange | None = None
         if self.size > 1:
-            # The description tells hang detection that this timeout wasn't chosen by the user's program.
+            # `group_desc` tells hang detection that this timeout wasn't chosen by the user's program.
             timeout = dt.timedelta(seconds=AGREEMENT_TIMEOUT)
             self.group = dist.new_group(backend="gloo", timeout=timeout, group_desc=AGREEMENT_GROUP)
 
@@ -83,7 +83,7 @@ class PeerGroup:
         return minima, maxima
 
     def start_step_exchange(self, step: int) -> None:
-        """Start `exchange_step` without blocking, so that the neighbors can finish it before this rank calls it."""
+        """Start the transfers of `exchange_step` early, so that the neighbors don't have to wait for this rank."""
         if self.size > 1 and self._pending_exchange is None:
             next_rank = (self.rank + 1) % self.size
             previous_rank = (self.rank - 1) % self.size

@@ -62,7 +62,7 @@ class Restoration:
         self._prepared_ids: set[int] = set()
         #: The live object of each node, once that object has been chosen or created.
         self._restored_objects: dict[int, Any] = {}
-        #: For optimizer state that was saved with the same layout as its parameter: the live parameter.
+        #: The live parameter to pass to `torch.empty_like` to allocate optimizer state (see `_find_templates`).
         self._templates: dict[int, torch.Tensor] = {}
         #: For a tensor that belongs to a module: the live module, and the tensor's name in the module.
         self._module_locations: dict[int, tuple[nn.Module, str]] = {}
@@ -212,8 +212,8 @@ class Restoration:
     def _is_replaceable(self, leaf: Leaf) -> bool:
         """Return whether a module's buffer may be replaced by a saved tensor with a different dtype or shape.
 
-        Replacing is correct if the buffer started with the same dtype and shape in the saved run as in this process.
-        Any difference then arose during training, and not because the user edited the program.
+        The buffer should be replaced if training changed its dtype or shape, but not if the user edited the program.
+        The settings distinguish the two cases, because they record the buffer's initial dtype and shape.
         """
         assert leaf.origin is not None
         is_parameter = leaf.origin in self._initial_traversal.parameter_keys

@@ -67,8 +67,9 @@ class SnapshotVote(NamedTuple):
     pin_error: float = 0
     #: See `CapturedState.signature`.
     signature: float = 0
-    #: The digest of one replicated tensor, as a spot check that the ranks are in sync. The tensors take turns.
-    sample_digest: float = 0
+    #: The digest of one replicated tensor, as a spot check that the ranks are in sync. Each snapshot checks the
+    #: next tensor in the list.
+    spot_check_digest: float = 0
     step_seconds: float = UNMEASURED
     copy_seconds: float = UNMEASURED
     background_seconds: float = UNMEASURED
@@ -85,7 +86,7 @@ class SnapshotVote(NamedTuple):
         )
         return VoteResult(
             signatures_differ=minimum.signature != maximum.signature,
-            samples_differ=minimum.sample_digest != maximum.sample_digest,
+            spot_checks_differ=minimum.spot_check_digest != maximum.spot_check_digest,
             any_out_of_memory=bool(maximum.out_of_memory),
             any_non_finite=any_non_finite,
             pin_error=int(maximum.pin_error),
@@ -98,7 +99,7 @@ class VoteResult(NamedTuple):
     """The result of a vote, which is the same on all ranks. The defaults apply if no vote is pending."""
 
     signatures_differ: bool = False
-    samples_differ: bool = False
+    spot_checks_differ: bool = False
     any_out_of_memory: bool = False
     any_non_finite: bool = False
     #: CUDA's error code if some rank couldn't pin its memory, or 0 (cudaSuccess).
@@ -144,14 +145,14 @@ class Saver:
         )
         self._pending_vote: Future[VoteResult] | None = None
         self._pending_checkpoint: Future[None] | None = None
-        #: If snapshots have stopped for lack of memory, the store moves here. It keeps the last committed snapshot
-        #: until a newer checkpoint has been written.
-        self._stopped_snapshots: SnapshotStore | None = None
+        #: The former `_snapshot_store`, if snapshots have been disabled for lack of memory. This store keeps the last
+        #: committed snapshot until a newer checkpoint has been written.
+        self._disabled_snapshot_store: SnapshotStore | None = None
         self._next_snapshot_step = 0
         self._snapshot_step: int | None = None
         self._snapshot_count = 0
         #: The monotonic time at which training continued after the last snapshot.
-        self._resumed_at = time.monotonic()
+        self._training_continued_at = time.monotonic()
         #: The signature of the replicated tensors when they were last compared in full between the ranks.
         self._checked_signature: float | None = None
         #: The signature of the replicated tensors in the last snapshot that passed the vote.
@@ -198,6 +199,7 @@ class Saver:
 
         step = first_step if structure is None else structure.step
         newest_snapshot_step = sources.newest_snapshot_step
+        # An incomplete snapshot is never a candidate, so the loop above hasn't warned about it.
         is_fallback_unexplained = not isinstance(source, SnapshotId) and problem is None
         if newest_snapshot_step > step and is_fallback_unexplained:
             self._messages.warn(
@@ -241,7 +243,7 @@ class Saver:
                     fill(restoration.targets)
                 else:
                     read_on_all_ranks(lambda: fill(restoration.targets), self._peers)
-            self._contents.apply(restoration, is_same_run=isinstance(candidate, SnapshotId))
+            self._contents.apply(restoration, is_snapshot=isinstance(candidate, SnapshotId))
         except CheckpointError:
             raise
         except StateError as error:  # An older candidate wouldn't match the program either.
@@ -275,7 +277,7 @@ class Saver:
         with self._meter.blocking():
             if self._snapshot_step is not None:
                 elapsed_steps = max(1, step - self._snapshot_step)
-                self._durations.steps.append((time.monotonic() - self._resumed_at) / elapsed_steps)
+                self._durations.steps.append((time.monotonic() - self._training_continued_at) / elapsed_steps)
 
             previous_vote = self._wait_for_vote()
             if previous_vote.checkpoint_is_due:
@@ -288,7 +290,7 @@ class Saver:
                 step, position, copy_state=self._takes_snapshots, seconds_to_next_vote=interval_seconds
             )
             self._next_snapshot_step = step + interval_steps
-            self._resumed_at = time.monotonic()
+            self._training_continued_at = time.monotonic()
 
     def save_now(self, step: int, position: Any, *, must_succeed: bool) -> None:
         """Take a snapshot, then write a checkpoint, and wait for both.
@@ -307,7 +309,7 @@ class Saver:
             self._wait_for_checkpoint(must_succeed=must_succeed)
 
     def wait_briefly(self) -> None:
-        """Wait a limited time for the background work, before the program can destroy the process groups it uses."""
+        """Wait a limited time for the background threads, because the program may destroy their process groups."""
         jobs: list[Future[Any]] = [job for job in (self._pending_vote, self._pending_checkpoint) if job is not None]
         wait(jobs, timeout=BACKGROUND_WORK_TIMEOUT)
 
@@ -340,13 +342,15 @@ class Saver:
         """
         vote = SnapshotVote()
         memory_problem = None
-        sample_key = None
+        spot_check_key = None
         started_at = time.monotonic()
 
         # Even without snapshots, capture the state once, to report invalid entries long before the first checkpoint.
         needs_first_check = self._contents.has_stepped and self._checked_signature is None
         if copy_state or needs_first_check:
             capture = self._contents.capture(step, position)
+            # Repeat the full check if the replicated tensors have new keys or shapes. The check is a collective, so the
+            # decision must use the signature on which all ranks have agreed, and not this rank's current signature.
             has_new_tensors = self._agreed_signature not in (None, self._checked_signature)
             needs_full_check = self._contents.has_stepped and (needs_first_check or has_new_tensors)
             if needs_full_check:
@@ -355,9 +359,9 @@ class Saver:
 
         if copy_state and self._snapshot_store is not None:
             if self._contents.has_stepped and self._peers.size > 1 and capture.replicated:
-                sample = capture.replicated[self._snapshot_count % len(capture.replicated)]
-                sample_key = sample.leaf.key
-                vote = vote._replace(sample_digest=digest(sample.tensor))
+                spot_check_chunk = capture.replicated[self._snapshot_count % len(capture.replicated)]
+                spot_check_key = spot_check_chunk.leaf.key
+                vote = vote._replace(spot_check_digest=digest(spot_check_chunk.tensor))
             try:
                 reuses_memory = self._snapshot_store.copy(capture)
                 # Allocations and full checks are rare, so they must not count towards the typical duration of a copy.
@@ -384,7 +388,7 @@ class Saver:
             vote,
             snapshot_store=self._snapshot_store if copy_state else None,
             memory_problem=memory_problem,
-            sample_key=sample_key,
+            spot_check_key=spot_check_key,
         )
 
     def _complete_snapshot(
@@ -394,7 +398,7 @@ class Saver:
         *,
         snapshot_store: SnapshotStore | None,
         memory_problem: str | None,
-        sample_key: str | None,
+        spot_check_key: str | None,
     ) -> VoteResult:
         """Hold the vote, and commit the snapshot if it passes. This runs in a background thread during training.
 
@@ -403,7 +407,7 @@ class Saver:
             vote: The fields of this rank's vote that the training thread has filled in.
             snapshot_store: The store that contains the new copy, or None if the ranks only vote.
             memory_problem: The reason why this rank couldn't copy its state, or None.
-            sample_key: The key of the tensor whose digest is in the vote, or None.
+            spot_check_key: The key of the tensor whose digest is in the vote, or None.
         """
         started_at = time.monotonic()
         non_finite_key = None
@@ -421,8 +425,8 @@ class Saver:
 
         if result.signatures_differ:
             raise StateError(DIFFERENT_TENSORS_MESSAGE)
-        if result.samples_differ and not result.any_non_finite:
-            raise replica_mismatch_error(sample_key or "a tensor", "the ranks")
+        if result.spot_checks_differ and not result.any_non_finite:
+            raise replica_mismatch_error(spot_check_key or "a tensor", "the ranks")
         if result.pin_error:
             text = f"memory can't be pinned (CUDA error {result.pin_error}), so snapshots are slower"
             self._messages.warn_once(text, topic="pinning")
@@ -457,7 +461,7 @@ class Saver:
         """Disable snapshots for the rest of this State's life, but keep the last committed snapshot."""
         assert self._snapshot_store is not None
         self._snapshot_store.abandon()
-        self._stopped_snapshots = self._snapshot_store
+        self._disabled_snapshot_store = self._snapshot_store
         self._snapshot_store = None
         if self._checkpoint_store:
             consequence = "a failure now costs the steps since the last checkpoint"
@@ -501,7 +505,7 @@ class Saver:
         self._checkpoint_position = position
         self._checkpoint_at = time.time()
         self._pending_checkpoint = self._threads.submit(
-            self._write, self._checkpoint_store, capture, chunks, self._stopped_snapshots
+            self._write, self._checkpoint_store, capture, chunks, self._disabled_snapshot_store
         )
         if lacks_memory:
             wait_until(self._pending_checkpoint.done)
@@ -511,16 +515,16 @@ class Saver:
         checkpoint_store: CheckpointStore,
         capture: CapturedState,
         chunks: list[Chunk],
-        stopped_snapshots: SnapshotStore | None,
+        disabled_snapshot_store: SnapshotStore | None,
     ) -> None:
-        """Write a checkpoint, and free any stopped snapshots that it supersedes. This runs in a background thread."""
+        """Write a checkpoint, and then free the snapshots of a disabled store. This runs in a background thread."""
         checkpoint_store.write(capture, chunks)
         self._contents.saved_at = self._checkpoint_at
         self._meter.record_checkpoint(capture.step)
 
-        if stopped_snapshots is not None:
-            stopped_snapshots.release()
-            self._stopped_snapshots = None
+        if disabled_snapshot_store is not None:
+            disabled_snapshot_store.release()
+            self._disabled_snapshot_store = None
             self._meter.record_snapshot(NOT_SAVED)
 
     def _wait_for_checkpoint(self, *, must_succeed: bool) -> None:
@@ -530,7 +534,7 @@ class Saver:
         if pending_checkpoint is None:
             return
 
-        wait_until(pending_checkpoint.done)  # Unlike `result`, `wait_until` keeps the rank from counting as hung.
+        wait_until(pending_checkpoint.done)  # Hang detection could mistake a long wait in `result` for a hang.
         try:
             pending_checkpoint.result()
         except CheckpointError as error:

@@ -37,7 +37,8 @@ ONLY_IN_MEMORY_MESSAGE = (
     " that hold some part of it"
 )
 #: A hook that `raylaunch.testing.check_resume` sets in its ranks. While it is set, each State ignores its path and
-#: takes a snapshot at every step. The State calls the hook once, and calls the returned function at each loop boundary.
+#: takes a snapshot at every step. The constructor of `State` calls the hook to obtain a callback. The training loop
+#: then passes its position to that callback between steps, and when the loop is complete.
 observer: Callable[[StateContents, Saver], Callable[[Position], None]] | None = None
 
 
@@ -189,8 +190,8 @@ class State:
                 width = 256 if saved is None else saved.values["config.width"]
 
         Args:
-            path: The `path` that the State will use. If None, the method reads the snapshots of the next State that
-                this process creates, which must have no path either.
+            path: The `path` that the State will use. Pass None if the State will have no path. The result then applies
+                to the next State that this process creates.
 
         Returns:
             A summary of the saved state, or None if no readable state exists.
@@ -287,7 +288,7 @@ class State:
     def __exit__(
         self, exc_type: type[BaseException] | None, exc_value: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Call `close`. If the block has raised an exception, release the State's threads without saving instead."""
+        """Close the State. Nothing is saved if the block has raised an exception."""
         if exc_type is None:
             self.close()
         else:
@@ -328,7 +329,8 @@ class State:
             shuffle: Whether to reshuffle the samples for each epoch.
             seed: The seed for shuffling and augmentation. It must be the same on all ranks.
             group: The data-parallel process group, or None for the default process group. With tensor parallelism, pass
-                `mesh["dp"].get_group()`. Processes with the same rank in their groups receive the same batches.
+                `mesh["dp"].get_group()`. A process's rank within this group selects its slice of each global batch, so
+                the members of a tensor-parallel group receive the same samples.
             options: Keyword arguments for `torch.utils.data.DataLoader`, such as `num_workers`, `collate_fn` and
                 `pin_memory`. The arguments `batch_size`, `sampler`, `batch_sampler`, `generator`, `drop_last=False` and
                 `in_order=False` aren't allowed.
@@ -367,8 +369,8 @@ class State:
         """Iterate over the remaining step numbers, like `range(state.step, total)`, and save between iterations.
 
         Gradients aren't saved, so each iteration must be a whole step that ends with the optimizer's update. A
-        checkpoint is written after the last iteration. If the saved loop was already complete, the iterator is empty,
-        unless `total` has changed and exceeds the number of finished steps.
+        checkpoint is written after the last iteration. If the saved loop was already complete, the iterator is empty.
+        To train further, pass a new `total` that exceeds the number of finished steps.
 
         Example:
             ::

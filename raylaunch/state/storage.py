@@ -49,7 +49,7 @@ T = TypeVar("T")
 
 #: How long a file that rank 0 has written may take to appear on other nodes, in seconds.
 VISIBLE_SECONDS = 10.0
-#: Ray 2.60 unpacks each `working_dir` below this part of its session directory.
+#: Ray 2.60 unpacks each `working_dir` into a directory whose path contains this string.
 _WORKING_DIR_COPIES = "/runtime_resources/working_dir_files/"
 
 

@@ -24,7 +24,7 @@ MEDIAN_WINDOW = 5
 POLL_INTERVAL = 1.0
 #: The duration of an operation that hasn't been measured yet. It must be a number, because the ranks all-reduce it.
 UNMEASURED = 0.0
-#: The step on the control page if there is no snapshot or checkpoint.
+#: The value that `CostMeter` publishes instead of a step if there is no snapshot or checkpoint.
 NOT_SAVED = -1
 
 
@@ -72,7 +72,7 @@ class CostMeter:
         """Record that a loop starts at `step`, overwriting any saved steps that an earlier State has published."""
         self._page.snapshot = self._snapshot_step
         self._page.checkpoint = self._checkpoint_step
-        self._page.saves = 1
+        self._page.saves = 1  # This flag tells the agent that the page contains statistics about saving.
         self._last_step_ended_at = time.monotonic()
         self._blocked_seconds = 0.0
         if self._loop is not None and self._loop.is_rank_process:

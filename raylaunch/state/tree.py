@@ -113,7 +113,7 @@ class Structure:
     world_size: int
     entries: dict[str, Any]
     per_rank: dict[str, Any]
-    #: The keys of the objects that have a `state_dict`.
+    #: The keys of the objects that have a `state_dict`, except for objects inside another object's state dict.
     object_keys: frozenset[str]
     #: The states of the global random generators.
     generators: dict[str, Any]
