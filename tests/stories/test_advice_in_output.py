@@ -53,7 +53,7 @@ def suspended(line: CommandLine, run: str, monkeypatch) -> dict[str, str]:
     """Suspend a run's driver, and try to stop it. Return the advised commands by their signal."""
     line.signal(signal.SIGSTOP)
     monkeypatch.setattr(runs, "DRIVER_TIMEOUT", 0.0)
-    monkeypatch.setattr(runs.Runs, "connect", lambda *_: None)  # this process is connected
+    monkeypatch.setattr(runs.RunFinder, "connect", lambda *_: None)  # this process is connected
     with pytest.raises(ConfigError) as raised:
         runs.stop(run, at_once=False, log=print)
     return {name: advised for advised, name in re.findall(r"`(kill -(\w+) \d+)`", str(raised.value))}
