@@ -54,9 +54,9 @@ class RunResult(Sequence[Any]):
 
     def _repr_html_(self) -> str | None:
         """Return the HTML report for display in a notebook, or None if it can't be rendered on this host."""
-        from raylaunch.cli.report import framed
+        from raylaunch.cli.report import notebook_iframe
 
-        return framed(self.journal)
+        return notebook_iframe(self.journal)
 
     def __len__(self) -> int:
         return len(self.values)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raylaunch import ConfigError, ElasticLauncher, distutils
-from raylaunch.cli.doctor import compare
+from raylaunch.cli.doctor import check_nodes
 from raylaunch.cli.node_probe import NodeInfo
 from raylaunch.elastic import rank_launch
 from raylaunch.torchrun.parser import parse
@@ -126,6 +126,6 @@ def test_the_advised_field_forms_a_group(wrong, pattern, corrected, monkeypatch,
 
 def test_the_doctors_ulimit_needs_no_privilege():
     node = NodeInfo("a", "10.0.0.1", {}, 0, 0, 1 << 34, 1 << 40, "/tmp/ray", 512, None)
-    (remedy,) = [check.remedy for check in compare([node], {}) if check.name == "open files"]
+    (remedy,) = [check.remedy for check in check_nodes([node], {}) if check.name == "open files"]
     script = f"ulimit -Sn 512; ulimit -Hn 1024; {remedy.split('`')[1]}; ulimit -Sn"
     assert subprocess.check_output(["sh", "-c", script], text=True) == "1024\n"

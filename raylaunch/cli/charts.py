@@ -2,6 +2,8 @@
 
 This module computes the layout, and `templates/chart.html.jinja` draws it. Coordinates are percentages of the plot,
 from its top left corner. So a chart fits every width, and its text keeps its size.
+
+A *position* is a value on the horizontal axis. It is a step or, for a metric without steps, the number of a report.
 """
 
 from __future__ import annotations
@@ -106,12 +108,14 @@ class Chart:
         positions = [position for _, position in placements]
         self._first = min([point.first for point in axis_points] + positions)
         self._last = max([point.last for point in axis_points] + positions)
-        if self._last % 100 == 99:  # Steps are counted from 0, and a round number at the end of the axis gets a label.
+        # A run of 1,000 steps ends at step 999. Extend such an axis by one, so that its end can get a round label.
+        if self._last % 100 == 99:
             self._last += 1
         self._scale = _Scale([point for point in points if point.finite])
 
         self.name = curve.name
         self.unit = "step" if curve.has_steps else "report"
+        #: The number of positions that are averaged into one point.
         self.width = curve.width
         self.latest = _describe_value(curve.latest)
         self.latest_position = curve.latest.last
@@ -122,6 +126,7 @@ class Chart:
         stretches = _finite_stretches(final_points)
         self.line = "".join(self._line(stretch) for stretch in stretches)
         has_spread = any(point.low < point.high for point in final_points)
+        #: The area between the lowest and the highest values.
         self.band = "".join(self._band(stretch) for stretch in stretches) if has_spread else ""
         dotted = (
             stretches
@@ -129,7 +134,9 @@ class Chart:
             else [stretch for stretch in stretches if len(stretch) == 1]
         )
         self.dots = "".join(self._line([point]) for stretch in dotted for point in stretch)
+        #: The parts of the curve that rollbacks have discarded.
         self.discarded = "".join(self._line(stretch) for branch in discarded for stretch in _finite_stretches(branch))
+        #: The shaded columns behind the discarded parts, which mark the repeated steps.
         self.repeated = "".join(self._column(branch[0].first, branch[-1].last) for branch in discarded)
 
         self.non_finite_count = sum(point.non_finite for point in points)
@@ -145,7 +152,7 @@ class Chart:
 
     def _x_ticks(self) -> list[tuple[float, str]]:
         spacing = max(1, round(_round_spacing((self._last - self._first) / X_INTERVALS)))
-        first_tick = -(-self._first // spacing) * spacing
+        first_tick = (self._first + spacing - 1) // spacing * spacing  # Round up to a multiple of the spacing.
         return [(self._x(position), f"{position:,}") for position in range(first_tick, self._last + 1, spacing)]
 
     def _vertex(self, point: Point, value: float) -> str:
@@ -243,8 +250,12 @@ def _logarithmic_ticks(low: float, high: float) -> list[float]:
 
 def _distinct_labels(values: Sequence[float]) -> list[str]:
     """Return labels with as many digits as are needed to show the round values exactly."""
-    exact = [float(f"{value:.12g}") for value in values]
-    digits = next(digits for digits in range(4, 13) if [float(f"{value:.{digits}g}") for value in values] == exact)
+
+    def round_values(digits: int) -> list[float]:
+        return [float(f"{value:.{digits}g}") for value in values]
+
+    exact_values = round_values(12)  # Further digits are floating-point noise.
+    digits = next(count for count in range(4, 13) if round_values(count) == exact_values)
     return [f"{value:,.{digits}g}" for value in values]
 
 
@@ -272,7 +283,10 @@ def _last_point(curve: Curve, generation: int) -> Point | None:
 
 
 def _split_at_rollbacks(curve: Curve) -> tuple[list[Point], list[list[Point]]]:
-    """Return the points that have led to the end of the curve, and the branches that rollbacks have discarded."""
+    """Return the points that remain valid, and the branches that rollbacks have discarded.
+
+    When a generation resumes from an earlier step, the older points from that step onward become a discarded branch.
+    """
     final_points: list[Point] = []
     discarded = []
     for _, segment in sorted(curve.segments.items()):
@@ -356,7 +370,7 @@ def _locate_interruptions(interruptions: Sequence[Interruption], curve: Curve) -
 
 
 def _without_overlaps(marks: Iterable[CurveMark]) -> list[CurveMark]:
-    """Merge marks that are close to each other, and remove the labels for which there is no room."""
+    """Merge marks that are close to each other, and remove the labels that would overlap."""
     merged: list[CurveMark] = []
     for mark in sorted(marks, key=lambda mark: (mark.kind, mark.x)):
         if merged and merged[-1].kind == mark.kind and mark.x - merged[-1].x < MIN_MARK_DISTANCE:

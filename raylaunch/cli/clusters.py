@@ -45,19 +45,29 @@ class FoundCluster:
     #: The session directory from which statuses are read. It is empty if they are read from the key-value store.
     session: str = ""
     #: The pid of a raylet, which shows whether a standalone cluster is still alive.
-    raylet: int = 0
+    raylet_pid: int = 0
+
+    @property
+    def reads_from_disk(self) -> bool:
+        """Whether statuses and logs are read from local files, because the cluster is standalone or has shut down."""
+        return bool(self.session)
 
     def runs_on_disk(self) -> list[RunStatus]:
-        """Return the status of the runs in the cluster's session directory, oldest default_address."""
+        """Return the status of the runs in the cluster's session directory, oldest first."""
         return reconcile_statuses(
             status_files.read_all(self.session),
-            has_driver=lambda status: bool(self.address) and _is_alive(self.raylet) and _is_alive(status.driver_pid),
+            has_driver=lambda status: (
+                bool(self.address) and _is_alive(self.raylet_pid) and _is_alive(status.driver_pid)
+            ),
             reread=lambda run: status_files.read(status_files.path_of(self.session, run)),
         )
 
 
-def named_address() -> str:
-    """Return the address in RAY_ADDRESS, or "". With "local", Ray would start a new cluster, which has no runs."""
+def address_from_env() -> str:
+    """Return the address in RAY_ADDRESS, or "" if the variable doesn't select a particular cluster.
+
+    The value "local" is treated like "auto", because it would make Ray start a new cluster, which has no runs.
+    """
     env_address = os.environ.get("RAY_ADDRESS", "")
     return "" if env_address in ("auto", "local") else env_address
 
@@ -68,15 +78,20 @@ def running_clusters() -> list[FoundCluster]:
     If RAY_ADDRESS is set, these are the cluster at that address and the standalone clusters that were started with the
     same value. Otherwise they are this user's clusters on this machine, limited to RAY_TMPDIR if that is set.
     """
-    env_address = named_address()
+    env_address = address_from_env()
     temp_root = os.environ.get("RAY_TMPDIR")
+    # The default cluster's address is cleared once that cluster is found, so that no second cluster can match it.
     default_address = env_address or discovery.last_started_address()
     clusters: list[FoundCluster] = []
     for address, nodes in discovery.own_clusters().items():
         raylet = nodes[0]
         # If RAY_ADDRESS selects a cluster with several nodes, as in tests, connect to it to reach all nodes.
-        standalone = (len(nodes) == 1 or address != env_address) and raylet.is_started_by_ray_init()
-        standalone = standalone and not status_files.may_be_incomplete(raylet.session)
+        needs_connection = address == env_address and len(nodes) > 1
+        standalone = (
+            not needs_connection
+            and raylet.is_started_by_ray_init()
+            and not status_files.may_be_incomplete(raylet.session)
+        )
         cluster = FoundCluster(address, raylet.session, raylet.process.pid) if standalone else FoundCluster(address)
         if address == default_address or (not env_address and raylet.has_port_of(default_address)):
             clusters.insert(0, cluster)
@@ -87,7 +102,8 @@ def running_clusters() -> list[FoundCluster]:
                     clusters.append(cluster)
         elif not temp_root or raylet.has_session_under(temp_root):
             clusters.append(cluster)
-    if env_address and default_address:
+
+    if env_address and default_address:  # RAY_ADDRESS matches none of this user's clusters on this machine.
         clusters.insert(0, FoundCluster(env_address))
     return clusters
 
@@ -98,7 +114,7 @@ def ended_clusters() -> list[FoundCluster]:
         os.path.basename(raylet.session) for nodes in discovery.own_clusters().values() for raylet in nodes
     }
     clusters = []
-    # A session's name continues with the year. The "2" excludes the link `session_latest`.
+    # Session directories are named `session_YYYY-...`. The "2" excludes the link `session_latest`.
     for session in glob.glob(f"{glob.escape(ray_session_prefix())}2*"):
         has_ended = os.path.basename(session) not in live_sessions
         if has_ended and is_own_folder(session) and status_files.belongs_to_user(session):
@@ -117,12 +133,12 @@ def connected(address: str) -> Iterator[None]:
                 ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR, namespace=_NAMESPACE)
         except (OSError, ValueError, RuntimeError) as error:  # RuntimeError means a Ray or Python version mismatch.
             ray.shutdown()
-            label = f"RAY_ADDRESS={address}" if address == named_address() else address
+            label = f"RAY_ADDRESS={address}" if address == address_from_env() else address
             if isinstance(error, ConfigError):  # The message already says what to do.
                 raise ConfigError(f"{label}: {error}") from error
             hint = "" if discovery.raylets() else ". Only the cluster's nodes can connect, and this machine isn't one"
             raise NoAnswerError(f"{label}: no Ray cluster answers there: {error}{hint}") from error
-        # Ray would print these messages to stdout, amid the output of the subcommand.
+        # Ray would print its messages about dead workers to stdout, amid the output of the subcommand.
         with ray_private.suppress_worker_death_messages():
             try:
                 yield
@@ -134,4 +150,6 @@ def connected(address: str) -> Iterator[None]:
 
 
 def _is_alive(pid: int) -> bool:
-    return stat_fields(pid)[:1] not in ([], [b"Z"])
+    """Return whether the process exists and isn't a zombie."""
+    fields = stat_fields(pid)
+    return bool(fields) and fields[0] != b"Z"

@@ -32,7 +32,8 @@ _JOURNAL_ARGUMENT: dict[str, Any] = {
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command line, and return its exit code."""
     arguments = sys.argv[1:] if arguments is None else arguments
-    if arguments and arguments[0] == "run":  # `run` has its own parser, because the script has options too.
+    # `raylaunch run` has its own parser, because its command line also contains the options of the user's script.
+    if arguments and arguments[0] == "run":
         from raylaunch.torchrun.run_command import main as run
 
         return run(arguments[1:])
@@ -83,14 +84,17 @@ def _status(args: argparse.Namespace) -> int:
     from raylaunch.cli.status import format_details, format_table
 
     with RunFinder() as finder:
-        status = finder.find(args.run, ended=True).status if args.run else None
-        runs = [run.status for run in finder.known()] if status is None else []
+        runs = [finder.find(args.run, ended=True)] if args.run else finder.known()
+    statuses = [run.status for run in runs]
     for problem in finder.cluster_errors:
         _print_stderr(f"raylaunch status: {problem}")
+
     if args.json:
-        _print(journal.encode(runs if status is None else status))
+        _print(journal.encode(statuses[0] if args.run else statuses))
+    elif args.run:
+        _print(format_details(statuses[0], time.time()))
     else:
-        _print(format_table(runs, time.time()) if status is None else format_details(status, time.time()))
+        _print(format_table(statuses, time.time()))
     return 0
 
 
@@ -170,9 +174,9 @@ def _add_stacks(commands: Any) -> None:
 
 
 def _stacks(args: argparse.Namespace) -> int:
-    from raylaunch.cli.stacks import show_stacks
+    from raylaunch.cli.stacks import collect_stacks
 
-    _print(show_stacks(args.run, as_json=args.json))
+    _print(collect_stacks(args.run, as_json=args.json))
     return 0
 
 

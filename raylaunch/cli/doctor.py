@@ -24,7 +24,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private
 from raylaunch.api import run
-from raylaunch.cli.clusters import NoAnswerError, connected, named_address, running_clusters
+from raylaunch.cli.clusters import NoAnswerError, address_from_env, connected, running_clusters
 from raylaunch.cli.node_probe import TORCH_TIMEOUT, NodeInfo, NodeProbe
 from raylaunch.core.coordinator.handlers import version_mismatch
 from raylaunch.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
@@ -52,7 +52,8 @@ RESOURCES = {"CPU": 0, "memory": 1 << 20}
 MIN_SHM_BYTES = 1 << 30
 MIN_DISK_BYTES = 5 << 30
 MIN_OPEN_FILES = 4096
-#: The memory that a worker must be able to lock for RDMA: a chosen value. Linux's default is 8 MiB, or 64 KiB.
+#: The memory that a worker must be able to lock for RDMA. This value was chosen, not measured.
+#: Linux's default is 8 MiB, or 64 KiB on older kernels.
 MIN_LOCKED_BYTES = 1 << 30
 #: The maximum number of nodes that one line names.
 MAX_NAMED_NODES = 3
@@ -104,11 +105,11 @@ def run_checks() -> Iterator[Check]:
         return
     permanent_clusters = [cluster for cluster in clusters if not cluster.session]
     # Avoid a standalone cluster if possible, because it shuts down when its run ends.
-    if permanent_clusters and not named_address():
+    if permanent_clusters and not address_from_env():
         clusters = permanent_clusters
     try:
         with connected(clusters[0].address):
-            yield from _run_checks()
+            yield from _check_connected_cluster()
     except NoAnswerError as error:
         remedy = "run this command on one of its nodes, start its head with `ray start --head`, or correct RAY_ADDRESS"
         yield Check("cluster", ok=False, found=str(error), remedy=remedy)
@@ -116,7 +117,7 @@ def run_checks() -> Iterator[Check]:
         yield Check("cluster", ok=False, found=str(error))
 
 
-def _run_checks() -> Iterator[Check]:
+def _check_connected_cluster() -> Iterator[Check]:
     nodes = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]}
     probes: dict[str, Any] = {}
     for node in nodes:
@@ -124,7 +125,7 @@ def _run_checks() -> Iterator[Check]:
         probe: Any = ray.remote(NodeProbe)
         probes[node] = probe.options(num_cpus=0, scheduling_strategy=affinity).remote()
     gpu_counts = {node: int(entry["Resources"].get("GPU", 0)) for node, entry in nodes.items()}
-    facts, errors = _gather({node: probe.facts.remote(gpu_counts[node]) for node, probe in probes.items()})
+    node_infos, errors = _gather({node: probe.facts.remote(gpu_counts[node]) for node, probe in probes.items()})
     names = {node: f"{short_id(node)} ({entry['NodeManagerAddress']})" for node, entry in nodes.items()}
     yield _check_cluster(names, errors)
 
@@ -136,26 +137,28 @@ def _run_checks() -> Iterator[Check]:
         if token
         else "the cluster requires no token: anyone who can reach its ports can use it",
     )
-    if not facts:
+    if not node_infos:
         return
-    yield from compare(list(facts.values()), versions())
-    yield _check_connections({node: probes[node] for node in facts}, names)
-    probes = {node: probes[node] for node in facts}
+    yield from check_nodes(list(node_infos.values()), versions())
+    yield _check_connections({node: probes[node] for node in node_infos}, names)
+    probes = {node: probes[node] for node in node_infos}
 
     # Test gloo with a rank on each node that has CPUs.
-    places = [node for node in facts if nodes[node]["Resources"].get("CPU")] or list(facts)
-    strategy = "STRICT_SPREAD" if len(places) > 1 else "PACK"
-    yield _check_all_reduce("gloo", max(2, len(places)), strategy, probes, nodes.keys() - places)
+    gloo_nodes = [node for node in node_infos if nodes[node]["Resources"].get("CPU")] or list(node_infos)
+    strategy = "STRICT_SPREAD" if len(gloo_nodes) > 1 else "PACK"
+    yield _check_all_reduce(
+        "gloo", ranks=max(2, len(gloo_nodes)), strategy=strategy, probes=probes, excluded=nodes.keys() - gloo_nodes
+    )
 
-    gpus = sum(gpu_counts[node] for node in facts)
+    gpus = sum(gpu_counts[node] for node in node_infos)
     if gpus:
         used = gpus - sum(int(free.get("GPU", 0)) for free in ray_private.free_resources().values())
-        if any(info.cuda_error or missing_gpus(info) for info in facts.values()):
+        if any(info.cuda_error or _describe_missing_gpus(info) for info in node_infos.values()):
             yield Check("NCCL", ok=None, found="torch can't use all GPUs")
         elif used > 0:
             yield Check("NCCL", ok=None, found=f"{used}/{gpus} GPUs are in use", remedy="try again when they are free")
         else:
-            yield _check_all_reduce("nccl", gpus, "PACK", probes, errors)
+            yield _check_all_reduce("nccl", ranks=gpus, strategy="PACK", probes=probes, excluded=errors)
 
 
 def _gather(calls: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
@@ -188,12 +191,12 @@ def _check_cluster(names: Mapping[str, str], errors: Mapping[str, str]) -> Check
     )
 
 
-def compare(facts: Sequence[NodeInfo], local_versions: Mapping[str, str]) -> Iterator[Check]:
+def check_nodes(node_infos: Sequence[NodeInfo], local_versions: Mapping[str, str]) -> Iterator[Check]:
     """Check each node's versions, GPUs and limits. `local_versions` are the package versions of this process."""
 
     def check(name: str, problem: Callable[[NodeInfo], str], found: str, remedy: str) -> Check:
         """Apply `problem` to each node. It returns a description of the problem, or "" if the node is healthy."""
-        problems = {f"{short_id(info.node)} ({info.host})": text for info in facts if (text := problem(info))}
+        problems = {f"{short_id(info.node)} ({info.host})": text for info in node_infos if (text := problem(info))}
         return (
             Check(name, ok=False, found=_group_by_problem(problems), remedy=remedy)
             if problems
@@ -207,10 +210,10 @@ def compare(facts: Sequence[NodeInfo], local_versions: Mapping[str, str]) -> Ite
         f"{version_list} everywhere",
         "install the same versions on all nodes",
     )
-    total = sum(info.ray_gpus for info in facts)
+    total = sum(info.ray_gpus for info in node_infos)
     yield check(
         "GPUs",
-        missing_gpus,
+        _describe_missing_gpus,
         f"{total}, which torch sees too" if total else "none",
         "look at `nvidia-smi` there, and whether torch was built for this version of CUDA",
     )
@@ -219,25 +222,27 @@ def compare(facts: Sequence[NodeInfo], local_versions: Mapping[str, str]) -> Ite
             "CUDA",
             lambda info: cuda_driver.describe(info.cuda_error) if info.cuda_error else "",
             "cuInit reports no error",
-            "; ".join(dict.fromkeys(cuda_driver.remedy(info.cuda_error) for info in facts if info.cuda_error)),
+            "; ".join(dict.fromkeys(cuda_driver.remedy(info.cuda_error) for info in node_infos if info.cuda_error)),
         )
     yield check(
         "/dev/shm",  # noqa: S108 - its name
         lambda info: f"{_gigabytes(info.free_shm)} free" if info.free_shm < MIN_SHM_BYTES else "",
-        f"at least {_gigabytes(min(info.free_shm for info in facts))} free",
+        f"at least {_gigabytes(min(info.free_shm for info in node_infos))} free",
         "start the container with a larger --shm-size; in Kubernetes mount an emptyDir with medium: Memory",
     )
     yield check(
         "open files",
         lambda info: f"at most {info.open_files}" if info.open_files < MIN_OPEN_FILES else "",
-        f"at least {min(info.open_files for info in facts)} per process",
+        f"at least {min(info.open_files for info in node_infos)} per process",
         "run `ulimit -n $(ulimit -Hn)` before `ray start`; if that is too few, raise nofile in"
         " /etc/security/limits.conf and log in again, or start the container with --ulimit nofile=65536",
     )
     yield check(
         "locked memory",
         _low_lock_limit,
-        "enough for RDMA" if any(info.locked_memory is not None for info in facts) else "no node has an RDMA device",
+        "enough for RDMA"
+        if any(info.locked_memory is not None for info in node_infos)
+        else "no node has an RDMA device",
         "set memlock to unlimited in /etc/security/limits.conf, log in again and restart Ray; in a container use"
         " --ulimit memlock=-1 or the capability IPC_LOCK",
     )
@@ -246,7 +251,7 @@ def compare(facts: Sequence[NodeInfo], local_versions: Mapping[str, str]) -> Ite
         lambda info: (
             f"{_gigabytes(info.free_disk)} free for {info.log_root}" if info.free_disk < MIN_DISK_BYTES else ""
         ),
-        f"at least {_gigabytes(min(info.free_disk for info in facts))} free",
+        f"at least {_gigabytes(min(info.free_disk for info in node_infos))} free",
         "free some space, or give `ray start` a --temp-dir on another disk; or give each run a log_dir or --log-dir",
     )
 
@@ -258,8 +263,8 @@ def _low_lock_limit(info: NodeInfo) -> str:
     return f"at most {info.locked_memory // 1024:.0f} KiB"
 
 
-def missing_gpus(info: NodeInfo) -> str:
-    """Return why torch can't use all GPUs that Ray gpu_counts on a node, or ""."""
+def _describe_missing_gpus(info: NodeInfo) -> str:
+    """Return why torch can't use all GPUs that Ray counts on a node, or "" if torch sees them all."""
     if isinstance(info.torch_gpus, str):
         return f"{info.torch_gpus}, Ray gpu_counts {info.ray_gpus}"
     if info.torch_gpus < info.ray_gpus:
@@ -318,8 +323,9 @@ def _check_all_reduce(
             run_id=run_id,
         )
         found = f"{ranks} ranks completed an all-reduce {time.monotonic() - began:.0f} s after the start"
-        wrong = any(value != ranks for value in values)
-        return Check(name, not wrong, f"{found}; its sum is wrong" if wrong else found)
+        if any(value != ranks for value in values):
+            return Check(name, ok=False, found=f"{found}; its sum is wrong")
+        return Check(name, ok=True, found=found)
     except PlacementTimeout as error:
         return Check(
             name, ok=None, found=error.message.splitlines()[0], remedy="try again when the cluster has free capacity"
@@ -346,11 +352,11 @@ def count_ranks() -> float:
 
 def _group_by_problem(problems: Mapping[str, str]) -> str:
     """Return a text that lists each problem once, with the first nodes that have it."""
-    places: dict[str, list[str]] = defaultdict(list)
-    for place, problem in problems.items():
-        places[problem].append(place)
+    nodes_by_problem: dict[str, list[str]] = defaultdict(list)
+    for node_name, problem in problems.items():
+        nodes_by_problem[problem].append(node_name)
     texts = []
-    for problem, node_names in places.items():
+    for problem, node_names in nodes_by_problem.items():
         more = f" and {len(node_names) - MAX_NAMED_NODES} more" if len(node_names) > MAX_NAMED_NODES else ""
         texts.append(f"{', '.join(node_names[:MAX_NAMED_NODES])}{more}: {problem}")
     return "; ".join(texts)

@@ -65,7 +65,7 @@ class GenerationRecord:
     world_size: int = 0
     #: The last step that the generation reported, or -1 if it reported no step.
     step: int = -1
-    #: The planned change that ended the generation. It is empty if the generation ended for another reason.
+    #: The reason for the planned change that ended the generation. It is empty if there was no such change.
     planned: str = ""
 
 
@@ -140,8 +140,10 @@ class History:
         self.metrics_error = ""
         self._read_metrics()
         self.began = 0.0
+        #: The time of the last replayed event. During the replay, it therefore serves as the current time.
         self.ended = 0.0
-        self._epoch = header.time - header.clock
+        #: Adding this offset converts the time of an event to seconds since the epoch.
+        self._clock_offset = header.time - header.clock
         self._coordinator = Coordinator()
         self._hosts: dict[str, str] = {}
         self._stage: Stage | None = None
@@ -192,15 +194,15 @@ class History:
 
     def _replay(self, event: Event) -> None:
         """Pass an event to the coordinator, and record the resulting changes."""
-        state = self._coordinator
-        exit_request = state.generation.exit_request
+        coordinator = self._coordinator
+        exit_request = coordinator.generation.exit_request
         try:
-            decision = state.handle(event)
+            decision = coordinator.handle(event)
         except InternalError:  # The original run also continued after this error.
             return
 
         # The time since the previous event belongs to the previous stage.
-        now = event.at + self._epoch
+        now = event.at + self._clock_offset
         self.began = self.began or now
         if self._stage is not None:
             self.generations[-1].spent[self._stage] += now - self.ended
@@ -233,25 +235,26 @@ class History:
 
     def _update_generation(self, decision: Decision, exit_reason: str) -> None:
         """Update the current generation after a decision, or begin the next generation."""
-        state = self._coordinator
-        self._stage = _STAGES.get(state.phase)
+        coordinator = self._coordinator
+        self._stage = _STAGES.get(coordinator.phase)
         if self._stage is None:
             return
-        if state.phase is Phase.RENDEZVOUS and state.rendezvous.shortage is Shortage.CAPACITY:
+        if coordinator.phase is Phase.RENDEZVOUS and coordinator.rendezvous.shortage is Shortage.CAPACITY:
             self._stage = Stage.WAITING
-        number = state.generation.number
-        if state.phase in (Phase.RENDEZVOUS, Phase.PINGING):
+        number = coordinator.generation.number
+        if coordinator.phase in (Phase.RENDEZVOUS, Phase.PINGING):
             number += 1  # These phases prepare the next generation.
         if not self.generations or self.generations[-1].number != number:
-            failed = state.run.incidents.newest is not None and state.run.incidents.newest.generation == number - 1
+            incident = coordinator.run.incidents.newest
+            failed = incident is not None and incident.generation == number - 1
             if self.generations and exit_reason and not failed and decision.before is not Phase.HELD:
                 self.generations[-1].planned = exit_reason
             self.generations.append(GenerationRecord(number, self.ended, self.ended))
         generation = self.generations[-1]
         for command in decision.commands:
             if isinstance(command, Promote):
-                generation.world_size = state.generation.world_size
-        if Phase.RUNNING in state.output.phases:
+                generation.world_size = coordinator.generation.world_size
+        if Phase.RUNNING in coordinator.output.phases:
             generation.formed = self.ended
 
     def _add_first_step(self, event: FirstStep) -> None:
@@ -268,11 +271,12 @@ class History:
         self.runs[-1].step = progress.steps.highest if progress.steps.known else -1
         self.runs[-1].total_steps = progress.total_steps
         self.runs[-1].saved = progress.steps.saved()
-        if event.generation == generation.number and progress.steps.report is event:
+        is_accepted = progress.steps.report is event  # The coordinator ignores some events, such as outdated steps.
+        if event.generation == generation.number and is_accepted:
             generation.step = event.step
             self.curve.append((self.ended, event.step))
             if len(self.curve) > CURVE_POINTS:
-                del self.curve[1::2]
+                del self.curve[1::2]  # Drop every second point.
 
     def _watch_failures(self) -> None:
         """Record each incident as soon as its root cause is settled."""
@@ -283,7 +287,7 @@ class History:
                 self._add_failure(self._open_incidents.pop(key))
 
     def _add_failure(self, incident: Incident) -> None:
-        at = incident.failed_at + self._epoch
+        at = incident.failed_at + self._clock_offset
         _, cause = incident.cause()
         self.failures.append(FailureRecord(at, incident.generation, cause, incident.describe()))
 
@@ -307,8 +311,19 @@ class History:
             self._recoveries.setdefault(record.failed_generation, []).append(run.recovery(record, now))
         for generation in self.generations:
             if generation.number >= run.first_generation and generation.formed:
-                training_began = generation.training_began or (generation.ended if run.progress.makes_steps else 0.0)
-                generation.training_began = min(max(training_began, generation.formed), generation.ended)
-                setup = min(generation.training_began - generation.formed, generation.spent[Stage.TRAINING])
-                generation.spent[Stage.SETUP] = setup
-                generation.spent[Stage.TRAINING] -= setup
+                _separate_setup(generation, makes_steps=run.progress.makes_steps)
+
+
+def _separate_setup(generation: GenerationRecord, *, makes_steps: bool) -> None:
+    """Move the time before a generation's first step from the training stage to the set-up stage."""
+    if generation.training_began:
+        training_began = generation.training_began
+    elif makes_steps:  # The generation never reached its first step.
+        training_began = generation.ended
+    else:  # The run's steps aren't visible, so the whole time counts as training.
+        training_began = generation.formed
+    generation.training_began = min(max(training_began, generation.formed), generation.ended)
+
+    setup_seconds = min(generation.training_began - generation.formed, generation.spent[Stage.TRAINING])
+    generation.spent[Stage.SETUP] = setup_seconds
+    generation.spent[Stage.TRAINING] -= setup_seconds

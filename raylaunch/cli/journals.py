@@ -47,46 +47,77 @@ def journal_of(run: str | None) -> Iterator[str]:
         return
     from raylaunch.cli.runs import RunFinder, WhichRunError  # This imports Ray, which a path doesn't need.
 
-    status = None
-    data = None
-    lookup_error = ""
-    problem = ""
-    metrics = None
+    status = None  # This remains None if the run isn't found.
+    access_error = None  # This is set if the run's journal can't be opened on this machine.
+    remote_files = None  # This is set if the journal was fetched from the driver's node instead.
+    lookup_note = ""
     try:
-        with RunFinder() as runs:
-            target = runs.find(run, ended=True)
+        with RunFinder() as finder:
+            target = finder.find(run, ended=True)
             status = target.status
-            problem = _access_problem(status.journal, _driver_users(status))
-            if problem and not target.cluster.session:
-                runs.connect(target.cluster.address)
-                data = _fetch(status, status.journal)
-                metrics = None if data is None else _fetch(status, summary_path(status.journal))
+            owners = _driver_users(status)
+            try:
+                _check_access(status.journal, owners)
+            except OSError as error:
+                access_error = error
+            if access_error is not None and not target.cluster.reads_from_disk:
+                finder.connect(target.cluster.address)
+                remote_files = _fetch_journal(status)
     except WhichRunError:
         raise
     except ConfigError as error:
-        lookup_error = f"; {error}"
-    if data is not None:
-        with tempfile.TemporaryDirectory() as directory:
-            copy = Path(directory, "journal.jsonl")
-            copy.write_bytes(data)
-            if metrics is not None:
-                Path(summary_path(str(copy))).write_bytes(metrics)
-            yield str(copy)
+        lookup_note = f"; {error}"
+
+    if remote_files is not None:
+        with _temporary_copy(remote_files) as path:
+            yield path
     elif status is not None:
-        if problem:
-            location = f"{status.journal} on {status.driver_host}"
-            if os.path.lexists(status.journal):
-                raise ConfigError(f"run {status.run}: {problem}. If you trust the journal, give its path: {location}")
-            raise ConfigError(f"run {status.run}: its journal was removed, or its node doesn't send it: {location}")
+        if access_error is not None:
+            raise ConfigError(_describe_access_error(status, access_error))
         yield status.journal
     elif journals := _journals_on_disk(run):
         yield journals[-1]
     else:
         subject = "no run is known here" if run is None else f"{run}: neither a journal nor a run that is known here"
         raise ConfigError(
-            f"{subject}{lookup_error}. A journal's path works too: LOG_DIR/RUN/journal.jsonl,"
+            f"{subject}{lookup_note}. A journal's path works too: LOG_DIR/RUN/journal.jsonl,"
             " or LOG_DIR/LAUNCHER/journal.jsonl"
         )
+
+
+def _describe_access_error(status: RunStatus, error: OSError) -> str:
+    """Return the message for a journal that can be neither opened on this machine nor fetched."""
+    location = f"{status.journal} on {status.driver_host}"
+    if os.path.lexists(status.journal):
+        return f"run {status.run}: {error}. If you trust the journal, give its path: {location}"
+    return f"run {status.run}: its journal was removed, or its node doesn't send it: {location}"
+
+
+@dataclasses.dataclass(frozen=True)
+class _JournalFiles:
+    """The contents of a journal, and of its metrics file if there is one."""
+
+    journal: bytes
+    metrics: bytes | None
+
+
+@contextlib.contextmanager
+def _temporary_copy(files: _JournalFiles) -> Iterator[str]:
+    """Write the files to a temporary directory, and yield the journal's path."""
+    with tempfile.TemporaryDirectory() as directory:
+        copy = Path(directory, "journal.jsonl")
+        copy.write_bytes(files.journal)
+        if files.metrics is not None:
+            Path(summary_path(str(copy))).write_bytes(files.metrics)
+        yield str(copy)
+
+
+def _fetch_journal(status: RunStatus) -> _JournalFiles | None:
+    """Return a run's journal and metrics from the driver's node, or None if the journal can't be fetched."""
+    journal = _fetch(status, status.journal)
+    if journal is None:
+        return None
+    return _JournalFiles(journal=journal, metrics=_fetch(status, summary_path(status.journal)))
 
 
 def _fetch(run: RunStatus, path: str) -> bytes | None:
@@ -119,16 +150,17 @@ def _driver_users(run: RunStatus) -> list[int]:
         return []
 
 
-def _access_problem(journal: str, owners: Sequence[int] = ()) -> str:
-    """Explain why a journal is unreadable or untrusted. The result is empty if the journal is safe to read.
+def _check_access(journal: str, owners: Sequence[int] = ()) -> None:
+    """Raise OSError if a journal is unreadable or untrusted. `owners` lists additional users to trust."""
+    os.close(shared_folders.opener(journal, os.O_RDONLY, owners=owners))
 
-    `owners` lists additional users whose files are trusted.
-    """
+
+def _is_accessible(journal: str) -> bool:
     try:
-        os.close(shared_folders.opener(journal, os.O_RDONLY, owners=owners))
-    except OSError as error:
-        return str(error)
-    return ""
+        _check_access(journal)
+    except OSError:
+        return False
+    return True
 
 
 def _journals_on_disk(run: str | None) -> list[str]:
@@ -136,12 +168,15 @@ def _journals_on_disk(run: str | None) -> list[str]:
 
     def find_journals(name: str) -> list[str]:
         paths = glob.glob(f"{glob.escape(ray_session_prefix())}2*/logs/raylaunch/{name}/journal*.jsonl")
-        return [path for path in paths if not _access_problem(path)]
+        return [path for path in paths if _is_accessible(path)]
 
     journals = find_journals("*") if run is None else find_journals(glob.escape(run))
     if run is not None and not journals:  # The runs NAME-1, NAME-2, ... share the journal of launcher NAME.
-        launcher = find_journals(glob.escape(run.rpartition("-")[0]))
-        journals = [path for path in launcher if f'"run_id":"{run}"'.encode() in shared_folders.read_bytes(path)]
+        launcher_name, _, _ = run.rpartition("-")
+        launcher_journals = find_journals(glob.escape(launcher_name))
+        journals = [
+            path for path in launcher_journals if f'"run_id":"{run}"'.encode() in shared_folders.read_bytes(path)
+        ]
     return sorted(journals, key=os.path.getmtime)
 
 
@@ -149,21 +184,24 @@ def _journals_on_disk(run: str | None) -> list[str]:
 
 
 def replay(path: str) -> int:
-    """Print a journal, one line per event. Return the exit code. Raises OSError, ValueError."""
+    """Print a journal, one line per event. Return 0 if every recorded decision was reproduced, otherwise 1.
+
+    This function raises OSError or ValueError for an unreadable or empty journal.
+    """
     header = read_header(path)
     mismatches: list[int] = []
-    count = 0
+    event_count = 0
     unrecorded = 0
     ranks: dict[int, int] = {}
     for step in replayed_steps(path):
         assert header is not None, "a journal with events has a header"
-        if not count:
+        if event_count == 0:
             _print(f"{header.run}: {time.strftime('%Y-%m-%d', time.localtime(header.time))} on {header.host}")
         decision = step.decision
         change = decision.before.value
         if decision.after is not decision.before:
             change += f" -> {decision.after.value}"
-        count += 1
+        event_count += 1
         if step.same is None:
             unrecorded += 1
         mark = ""
@@ -176,9 +214,9 @@ def replay(path: str) -> int:
         for command in decision.commands:
             if isinstance(command, Promote):
                 ranks.update({worker: assigned.rank for worker, assigned in command.assignments()})
-    if not count:
+    if event_count == 0:
         raise ValueError(f"{path} contains no events")
-    _print(_summary(count, unrecorded, mismatches))
+    _print(_summary(event_count, unrecorded, mismatches))
     return 1 if mismatches else 0
 
 
@@ -204,8 +242,8 @@ def _describe(event: Event, ranks: dict[int, int]) -> str:
     return " ".join(parts)
 
 
-def _summary(count: int, unrecorded: int, mismatches: list[int]) -> str:
-    events = plural(count, "event")
+def _summary(event_count: int, unrecorded: int, mismatches: list[int]) -> str:
+    events = plural(event_count, "event")
     if mismatches:
         shown = ", ".join(map(str, mismatches[:10])) + (", ..." if len(mismatches) > 10 else "")
         return f"{events}; NOT the same decisions as recorded: {len(mismatches)} differ, events {shown}"

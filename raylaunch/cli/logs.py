@@ -21,6 +21,7 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raylaunch.cli.clusters import FoundCluster
 from raylaunch.cli.runs import RunFinder
 from raylaunch.cli.status import last_event
 from raylaunch.core.coordinator.root_cause import format_ranks
@@ -45,7 +46,7 @@ POLL_INTERVAL = 1.0
 
 @dataclass(frozen=True)
 class LogSelection:
-    """Selects the output to show. A field that is None has its default."""
+    """Selects the output to show. A field is None if the user didn't give the corresponding option."""
 
     ranks: Sequence[int] | None = None
     generation: int | None = None
@@ -56,7 +57,7 @@ class LogSelection:
     def resolve(self, status: RunStatus) -> tuple[int, list[int]]:
         """Return the generation and the ranks to show. The default is the rank that failed, or else rank 0.
 
-        Raises `ConfigError` for a rank that no generation can have.
+        Raises `ConfigError` for a rank beyond the run's maximum world size.
         """
         generation = status.generation if self.generation is None else self.generation
         if self.ranks is not None:
@@ -101,43 +102,44 @@ def show_logs(
         re.compile(selection.pattern.encode())
     except re.error as error:
         raise ConfigError(f"--grep {selection.pattern}: not a regular expression: {error}") from error
-    with RunFinder() as runs:
-        target = runs.find(run, ended=True)
+    with RunFinder() as finder:
+        target = finder.find(run, ended=True)
         status = target.status
-        runs.connect("" if target.cluster.session else target.cluster.address)
+        if target.cluster.reads_from_disk:
+            finder.disconnect()
+        else:
+            finder.connect(target.cluster.address)
+
+        # With `follow`, wait for the first generation.
         while follow and not status.generation and status.state not in ENDED:
             time.sleep(POLL_INTERVAL)
-            status = runs.refresh(target)
+            status = finder.refresh(target)
         generation, ranks = selection.resolve(status)
         if not generation:
             raise ConfigError(f"run {status.run} had no ranks yet: `raylaunch status {status.run}` shows why")
         lines = selection.lines
         if lines is None:
             lines = SINGLE_RANK_LINES if len(ranks) == 1 else MULTI_RANK_LINES
-        root = os.path.dirname(os.path.dirname(status.journal))
-        reader_arguments = root, status.run, selection.pattern, status.started - MAX_CLOCK_SKEW
-        nodes = LogReader(*reader_arguments) if target.cluster.session else _ClusterLogReader(reader_arguments, log)
+        reader = _create_reader(target.cluster, status, selection.pattern, log)
 
         # Each iteration shows one generation. With `follow`, the output continues across restarts.
         while True:
             log(f"run {status.run}, generation {generation}, {format_ranks(ranks)}:")
             missing = set(ranks)
+            # Read until the generation's output is exhausted. The logs of missing ranks may still appear.
             while True:
                 finished = not follow or status.state in ENDED or status.generation > generation
-                missing = nodes.open(generation, missing, lines, prefixed=len(ranks) > 1)
-                output = nodes.read(ended=finished)
+                missing = reader.open(generation, missing, lines, prefixed=len(ranks) > 1)
+                output = reader.read(ended=finished)
                 for source, data in output:
                     show(source, data)
-                if not output and finished:
-                    break
                 if not output:
+                    if finished:
+                        break
                     time.sleep(POLL_INTERVAL)
-                    status = runs.refresh(target)
-            failed = status.failed
-            if failed is not None and failed.generation == generation and failed.rank not in ranks:
-                log(f"rank {failed.rank} ended this generation: add --generation {generation} --rank {failed.rank}")
-            if status.state in ENDED and generation == status.generation:
-                log(last_event(status, time.time()))  # A training function's exception isn't in the log files.
+                    status = finder.refresh(target)
+            _log_outcome(status, generation, ranks, log)
+
             if not follow or selection.generation is not None or generation >= status.generation:
                 break
             generation, ranks = LogSelection(selection.ranks, generation + 1).resolve(status)
@@ -149,16 +151,36 @@ def show_logs(
             )
 
 
+def _create_reader(
+    cluster: FoundCluster, status: RunStatus, pattern: str, log: Callable[[str], None]
+) -> LogReader | _ClusterLogReader:
+    """Return a reader for the run's log files, either on this machine or on all nodes of the cluster."""
+    root = os.path.dirname(os.path.dirname(status.journal))
+    reader_arguments = (root, status.run, pattern, status.started - MAX_CLOCK_SKEW)
+    if cluster.reads_from_disk:
+        return LogReader(*reader_arguments)
+    return _ClusterLogReader(reader_arguments, log)
+
+
+def _log_outcome(status: RunStatus, generation: int, shown_ranks: Sequence[int], log: Callable[[str], None]) -> None:
+    """Tell the user if a rank that wasn't shown has failed, and how the run ended if this was its last generation."""
+    failed = status.failed
+    if failed is not None and failed.generation == generation and failed.rank not in shown_ranks:
+        log(f"rank {failed.rank} ended this generation: add --generation {generation} --rank {failed.rank}")
+    if status.state in ENDED and generation == status.generation:
+        log(last_event(status, time.time()))  # A training function's exception isn't in the log files.
+
+
 def fetch_log_tails(run: str, generation: int, rank: int, lines: int) -> dict[str, bytes]:
     """Return the last lines of a rank's stdout and stderr. The result is empty if the logs can't be reached."""
-    ends: dict[str, bytes] = defaultdict(bytes)
+    tails: dict[str, bytes] = defaultdict(bytes)
 
     def add(source: Source, data: bytes) -> None:
-        ends[source.stream] += data
+        tails[source.stream] += data
 
     with contextlib.suppress(ConfigError, RuntimeError, ray.exceptions.RayError):  # The Ray versions may differ.
         show_logs(run, LogSelection([rank], generation, lines), follow=False, show=add, log=lambda _: None)
-    return ends
+    return tails
 
 
 class _ClusterLogReader:
@@ -272,13 +294,12 @@ def strip_overwritten_text(data: bytes) -> bytes:
         return data
     lines = data.splitlines(keepends=True)
     next_lines = [*lines[1:], b""]
-    return b"".join(
-        [
-            line
-            for line, next_line in zip(lines, next_lines, strict=True)
-            if not line.endswith(b"\r") or not next_line.strip(b"\r\n")
-        ]
-    )
+    visible_lines = []
+    for line, next_line in zip(lines, next_lines, strict=True):
+        is_overwritten = line.endswith(b"\r") and next_line.strip(b"\r\n") != b""
+        if not is_overwritten:
+            visible_lines.append(line)
+    return b"".join(visible_lines)
 
 
 def tail_offset(path: str, lines: int, pattern: re.Pattern[bytes] | None = None) -> int:

@@ -24,7 +24,7 @@ from raylaunch.cli import charts
 from raylaunch.cli.history import FailureRecord, GenerationRecord, History, NodeRecord, RunRecord, Stage
 from raylaunch.cli.timeline import Timeline
 from raylaunch.core.protocol.commands import Outcome
-from raylaunch.core.protocol.costs import Recovery, Saved, describe_parts, duration
+from raylaunch.core.protocol.costs import Costs, Recovery, Saved, describe_parts, duration
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.paths import rank_folder
 from raylaunch.errors import EndKind, short_id
@@ -37,14 +37,17 @@ UNKNOWN = "unknown"
 TEXT_LENGTH = 240
 #: How much the clocks of nodes that share a file system may differ, in seconds.
 MAX_CLOCK_SKEW = 10.0
-#: How much of a rank's log is shown, in lines, and at most in bytes.
+#: The maximum number of lines and bytes that are shown from the end of a rank's log.
 LOG_LINES = 24
 LOG_BYTES = 6000
 
 #: The cells of a table's row, by the names of the columns.
 Row = dict[str, Any]
+#: A key figure at the top of the page consists of a name, a value and a note.
+Figure = tuple[str, str, str]
 
-_STATES = {
+#: The CSS class and the name of each outcome that is not a failure. The key None stands for an unfinished run.
+_NON_FAILURE_STATES = {
     None: ("open", "No end recorded"),
     Outcome.SUCCEEDED: ("good", "Finished"),
     Outcome.STOPPED: ("open", "Stopped"),
@@ -97,7 +100,7 @@ def page(history: History, *, ask_cluster: bool = False) -> str:
     )
 
 
-def framed(journal: str) -> str | None:
+def notebook_iframe(journal: str) -> str | None:
     """Return a run's report for a notebook, or None if there is no such journal."""
     try:
         report = page(History(journal))
@@ -108,51 +111,63 @@ def framed(journal: str) -> str | None:
 
 
 def _has_failed(run: RunRecord) -> bool:
-    return run.finish is not None and run.finish.outcome not in _STATES
+    return run.finish is not None and run.finish.outcome not in _NON_FAILURE_STATES
 
 
 def _state(run: RunRecord) -> tuple[str, str]:
     """Return the state's CSS class and its name."""
-    return _STATES.get(None if run.finish is None else run.finish.outcome, ("bad", "Failed"))
+    return _NON_FAILURE_STATES.get(None if run.finish is None else run.finish.outcome, ("bad", "Failed"))
 
 
-def _figures(history: History, sizes: Sequence[int]) -> list[tuple[str, str, str]]:
-    """Return the key figures: the name, the value and a note."""
+def _figures(history: History, sizes: Sequence[int]) -> list[Figure]:
+    """Return the key figures. `sizes` contains the world sizes that occurred, in ascending order."""
     run = history.runs[-1]
     bounds = run.spec.bounds
     costs = [record.costs for record in history.runs]
-    known = [record for record in costs if record.goodput is not None]
-    goodput = UNKNOWN
-    repeated = UNKNOWN
-    if known:
-        useful = sum(record.seconds * (record.goodput or 0.0) for record in known) / sum(
-            record.seconds for record in known
-        )
-        goodput = f"{100 * useful:.1f} %"
-        repeated = f"{sum(record.repeated_steps or 0 for record in known):,}"
-    recoveries = sum(record.recoveries for record in costs)
-    seconds = sum(record.recovery_seconds for record in costs)
-    reforming = sum(record.reforming_seconds for record in costs)
-    is_setup_known = all(record.setup_seconds is not None for record in costs)
-    parts = describe_parts(reforming, seconds - reforming if is_setup_known else None)
-    took = f"took {'' if is_setup_known else 'at least '}{duration(seconds)}: {parts}"
-    repeated_time = duration(sum(record.repeated_seconds or 0.0 for record in known))
+    costs_with_goodput = [record for record in costs if record.goodput is not None]
     return [
-        ("goodput", goodput, "spent on new steps" if known else ""),
+        _goodput_figure(costs_with_goodput),
         ("step", f"{run.step:,}" if run.step >= 0 else UNKNOWN, f"of {run.total_steps:,}" if run.total_steps else ""),
         (
             "ranks",
             NONE if not sizes else _format_range(sizes),
             f"{_format_range([bounds.min_workers, bounds.max_workers])} allowed",
         ),
-        ("recoveries", f"{recoveries:,}", took if recoveries else ""),
-        ("repeated steps", repeated, f"took {repeated_time}" if known else ""),
+        _recoveries_figure(costs),
+        _repeated_steps_figure(costs_with_goodput),
         ("generations", f"{len([record for record in history.generations if record.formed]):,}", ""),
         *([] if run.saved is None else _saved_figures(run.saved)),
     ]
 
 
-def _saved_figures(saved: Saved) -> list[tuple[str, str, str]]:
+def _goodput_figure(costs: Sequence[Costs]) -> Figure:
+    """Return the mean goodput of the runs, weighted by their durations."""
+    if not costs:
+        return "goodput", UNKNOWN, ""
+    useful_seconds = sum(record.seconds * (record.goodput or 0.0) for record in costs)
+    goodput = useful_seconds / sum(record.seconds for record in costs)
+    return "goodput", f"{100 * goodput:.1f} %", "spent on new steps"
+
+
+def _recoveries_figure(costs: Sequence[Costs]) -> Figure:
+    count = sum(record.recoveries for record in costs)
+    seconds = sum(record.recovery_seconds for record in costs)
+    reforming_seconds = sum(record.reforming_seconds for record in costs)
+    is_setup_known = all(record.setup_seconds is not None for record in costs)
+    parts = describe_parts(reforming_seconds, seconds - reforming_seconds if is_setup_known else None)
+    note = f"took {'' if is_setup_known else 'at least '}{duration(seconds)}: {parts}"
+    return "recoveries", f"{count:,}", note if count else ""
+
+
+def _repeated_steps_figure(costs: Sequence[Costs]) -> Figure:
+    if not costs:
+        return "repeated steps", UNKNOWN, ""
+    steps = sum(record.repeated_steps or 0 for record in costs)
+    seconds = sum(record.repeated_seconds or 0.0 for record in costs)
+    return "repeated steps", f"{steps:,}", f"took {duration(seconds)}"
+
+
+def _saved_figures(saved: Saved) -> list[Figure]:
     snapshot, checkpoint = (
         NONE if step is None else f"step {step:,}" for step in (saved.snapshot_step, saved.checkpoint_step)
     )
@@ -221,11 +236,11 @@ def _cost_cells(recoveries: Sequence[Recovery]) -> Row:
     """Return the cells with the costs of some recoveries. Sums leave out what isn't known."""
     setups = [record.setup_seconds for record in recoveries if record.setup_seconds is not None]
     repeated = [record.repeated_steps for record in recoveries if record.repeated_steps is not None]
-    bound = "at least " if len(setups) < len(recoveries) else ""
+    qualifier = "at least " if len(setups) < len(recoveries) else ""
     cells = {
-        "no training for": bound + duration(sum(record.seconds for record in recoveries)),
+        "no training for": qualifier + duration(sum(record.seconds for record in recoveries)),
         "re-forming": duration(sum(record.reforming_seconds for record in recoveries)),
-        "set-up": bound + duration(sum(setups)) if setups else UNKNOWN,
+        "set-up": f"{qualifier}{duration(sum(setups))}" if setups else UNKNOWN,
         "steps repeated": f"{sum(repeated):,}" if repeated else UNKNOWN,
     }
     return cells if recoveries else dict.fromkeys(cells, NONE)
@@ -255,12 +270,13 @@ def _summarize_names(names: list[str]) -> str:
 
 
 def _node_name_by_id(history: History, node: str) -> str:
-    return _node_name(next((record for record in history.nodes if record.id == node), None)) or short_id(node)
+    for record in history.nodes:
+        if record.id == node:
+            return _node_name(record)
+    return short_id(node)
 
 
-def _node_name(node: NodeRecord | None) -> str:
-    if node is None:
-        return ""
+def _node_name(node: NodeRecord) -> str:
     return f"{short_id(node.id)} ({node.host})" if node.host else short_id(node.id)
 
 
@@ -301,7 +317,8 @@ def _log_tails(history: History, failure: FailureRecord, ask_cluster: bool) -> I
             if directory.stat().st_mtime < run.began - MAX_CLOCK_SKEW:  # An earlier run with the same id wrote it.
                 continue
             with open(directory / name, "rb", opener=opener) as file:
-                file.seek(max(0, file.seek(0, 2) - LOG_BYTES))
+                size = file.seek(0, os.SEEK_END)
+                file.seek(max(0, size - LOG_BYTES))
                 text = file.read(LOG_BYTES).decode(errors="replace").strip()
         except OSError:  # The file is on another node, or was removed.
             continue

@@ -14,7 +14,7 @@ from typing import Any
 import ray
 import ray.exceptions
 
-from raylaunch.cli.clusters import FoundCluster, connected, ended_clusters, named_address, running_clusters
+from raylaunch.cli.clusters import FoundCluster, address_from_env, connected, ended_clusters, running_clusters
 from raylaunch.core.coordinator.actor import NAMESPACE, actor_name
 from raylaunch.core.coordinator.journal import user_name
 from raylaunch.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
@@ -54,12 +54,12 @@ class RunFinder(contextlib.ExitStack):
 
     def known(self) -> list[FoundRun]:
         """Return all runs, the newest last. Raises `ConfigError` if there is neither a run nor a cluster."""
-        env_address = named_address()
+        env_address = address_from_env()
         clusters = running_clusters()
         runs: list[FoundRun] = []
         for cluster in clusters:
             try:
-                on_disk = cluster.session and cluster.address != env_address
+                on_disk = cluster.reads_from_disk and cluster.address != env_address
                 statuses = cluster.runs_on_disk() if on_disk else self._query_statuses(cluster)
                 runs += [FoundRun(status, cluster) for status in statuses]
             except ConfigError as error:
@@ -90,15 +90,17 @@ class RunFinder(contextlib.ExitStack):
             return choose(known, run, ended=ended)
         except ConfigError as error:
             message = "; ".join([str(error), *self.cluster_errors])
-            if not named_address() and not isinstance(error, WhichRunError):
+            if not address_from_env() and not isinstance(error, WhichRunError):
                 message = with_other_users_clusters(message)
             raise type(error)(message) from None
 
     def refresh(self, run: FoundRun) -> RunStatus:
         """Return a run's present status. Raises `ConfigError`."""
-        if run.cluster.session:
-            self.connect("")
-        statuses = run.cluster.runs_on_disk() if run.cluster.session else self._query_statuses(run.cluster)
+        if run.cluster.reads_from_disk:
+            self.disconnect()
+            statuses = run.cluster.runs_on_disk()
+        else:
+            statuses = self._query_statuses(run.cluster)
         for candidate in statuses:
             if run.status.run == candidate.run:
                 return candidate
@@ -112,6 +114,10 @@ class RunFinder(contextlib.ExitStack):
             if address:
                 self.enter_context(connected(address))
             self._address = address
+
+    def disconnect(self) -> None:
+        """Close the current connection, if there is one."""
+        self.connect("")
 
     def ask_coordinator(self, run: FoundRun, method: str, **arguments: Any) -> Any:
         """Connect to a run's cluster, and call a method of its coordinator. Raises `ConfigError` without an answer."""
@@ -144,9 +150,13 @@ def choose(known: Sequence[FoundRun], run: str | None, *, ended: bool = False) -
     if len(best_matches) > 1:
         raise WhichRunError(f"several runs are active, so specify an id: {format_run_ids(best_matches)}")
     if ended and not best_matches:
+        # An idle launcher qualifies only if the user has asked for it by name.
         best_matches = [candidate for candidate in matches if run is not None or candidate.status.state in ENDED]
     if best_matches:
+        # `reversed` resolves a tie in favor of the run that is listed last.
         return max(reversed(best_matches), key=lambda candidate: candidate.status.written)
+
+    # No run qualifies, so explain why.
     if run is None:
         raise ConfigError("no run is active")
     states = [candidate.status.state for candidate in matches]
@@ -155,7 +165,7 @@ def choose(known: Sequence[FoundRun], run: str | None, *, ended: bool = False) -
     if states:
         raise ConfigError(f"run {run!r} has already ended: {states[-1].value}")
     alternatives = f"active runs: {format_run_ids(active)}" if active else "no run is active"
-    hint = ". Without RAY_ADDRESS, this machine's other clusters are searched too" if named_address() else ""
+    hint = ". Without RAY_ADDRESS, this machine's other clusters are searched too" if address_from_env() else ""
     raise ConfigError(f"no run {run!r}; {alternatives}{hint}")
 
 
@@ -177,17 +187,19 @@ def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunSt
     The wait has no timeout, because the ranks may be saving a checkpoint. But this function raises `ConfigError` if the
     driver doesn't acknowledge the request within `DRIVER_TIMEOUT`.
     """
-    with RunFinder() as runs:
-        target = only_run(runs.known(), runs.cluster_errors) if run is None else runs.find(run)
+    with RunFinder() as finder:
+        target = only_run(finder.known(), finder.cluster_errors) if run is None else finder.find(run)
         status = target.status
-        runs.ask_coordinator(target, "request_stop", run_id=status.run, at_once=at_once)
+        finder.ask_coordinator(target, "request_stop", run_id=status.run, at_once=at_once)
         log(f"run {status.run} is being stopped{'' if at_once else '; its ranks may save a checkpoint'}")
         deadline = time.monotonic() + DRIVER_TIMEOUT
-        while (latest_status := runs.refresh(target)).state not in ENDED:
-            # A newer status alone proves nothing, because it may have been sent before the driver was suspended.
+        while (latest_status := finder.refresh(target)).state not in ENDED:
+            # The driver acknowledges by publishing a new status with the state STOPPING. A new status with another
+            # state may have been sent just before the driver was suspended.
             is_acknowledged = latest_status.state is Activity.STOPPING and latest_status.written != status.written
             if not is_acknowledged and time.monotonic() > deadline:
-                pid = latest_status.driver_pid  # SIGTERM has no effect on a suspended process
+                # The message suggests SIGKILL, because SIGTERM has no effect on a suspended process.
+                pid = latest_status.driver_pid
                 raise ConfigError(
                     f"run {latest_status.run}: its driver, process {pid} on {latest_status.driver_host}, doesn't"
                     f" answer. If it is suspended, continue it with `fg` or `kill -CONT {pid}`. `kill -KILL {pid}` ends"

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import ray
 import ray.exceptions
@@ -27,19 +27,30 @@ NODE_TIMEOUT = 30.0
 UNKNOWN_PLACE = "an unknown place: the node doesn't answer, or the process has ended or wasn't forked"
 
 
-def show_stacks(run: str | None, *, as_json: bool) -> str:
+class _StackKey(NamedTuple):
+    """The properties that ranks must share to be shown together."""
+
+    place: str
+    #: Whether the ranks are waiting in a collective.
+    waits: bool
+    stack: str
+
+
+def collect_stacks(run: str | None, *, as_json: bool) -> str:
     """Return the merged stacks of a run's ranks as text. Raises `ConfigError`."""
-    with RunFinder() as runs:
-        target = runs.find(run)
-        status: Status = runs.ask_coordinator(target, "status")
+    with RunFinder() as finder:
+        target = finder.find(run)
+        status: Status = finder.ask_coordinator(target, "status")
         workers_by_node: dict[str, dict[int, Process]] = defaultdict(dict)
         for rank, member in status.members.items():
             workers_by_node[member.node][rank] = member.process
         inspections = _ask_nodes(workers_by_node)
-    groups: dict[tuple[str, bool, str], list[int]] = defaultdict(list)
+
+    groups: dict[_StackKey, list[int]] = defaultdict(list)
     for rank in sorted(status.members):
         inspection = inspections.get(rank) or Inspection(UNKNOWN_PLACE)
-        groups[inspection.place, bool(inspection.collectives), inspection.stack].append(rank)
+        key = _StackKey(place=inspection.place, waits=bool(inspection.collectives), stack=inspection.stack)
+        groups[key].append(rank)
 
     entries = [
         {"ranks": ranks, "place": place, "waits": waits, "stack": stack}
@@ -50,11 +61,11 @@ def show_stacks(run: str | None, *, as_json: bool) -> str:
 
     lines = [f"run {target.status.run}, generation {status.generation}: {len(status.members)} ranks"]
     # The ranks that aren't waiting in a collective come first, because they hold up the other ranks.
-    for (place, waits, stack), ranks in sorted(groups.items(), key=lambda group: group[0][1]):
-        relation = "waiting in" if waits else "in"
-        lines.append(f"\n{format_ranks(ranks)} {relation} {place}")
-        if stack:
-            lines.append(stack)
+    for key in sorted(groups, key=lambda key: key.waits):
+        relation = "waiting in" if key.waits else "in"
+        lines.append(f"\n{format_ranks(groups[key])} {relation} {key.place}")
+        if key.stack:
+            lines.append(key.stack)
     return "\n".join(lines)
 
 
@@ -76,7 +87,7 @@ def _ask_nodes(workers_by_node: dict[str, dict[int, Process]]) -> dict[int, Insp
 
 
 def stacks_here(workers: dict[int, Process]) -> dict[int, Inspection | None]:
-    """Inspect the ranks of these workers. RunFinder on their node."""
+    """Inspect the ranks of these workers. This function runs as a Ray task on the workers' node."""
     return {rank: inspect_rank(pid, exit_record) for rank, (pid, exit_record) in _locate_ranks(workers).items()}
 
 

@@ -90,8 +90,8 @@ def format_details(status: RunStatus, now: float) -> str:
     driver = f"process {status.driver_pid} on {status.driver_host} (node {short_id(status.driver_node)})"
     lines.append(("driver", driver))
     more = f"raylaunch {'report' if ended else 'stacks'} {status.run}, raylaunch logs {status.run}"
-    text = [_truncate(f"{title:10}{text}") for title, text in lines]
-    return "\n".join([*text, f"journal   {status.journal}", f"more      {more}"])
+    formatted_lines = [_truncate(f"{title:10}{text}") for title, text in lines]
+    return "\n".join([*formatted_lines, f"journal   {status.journal}", f"more      {more}"])
 
 
 def _format_state(status: RunStatus, now: float) -> str:
@@ -164,7 +164,7 @@ def last_event(status: RunStatus, now: float) -> str:
 
 
 def _idle_lines(status: RunStatus) -> list[str]:
-    """Return a line for each place where ranks are idle, followed by a line for the active ranks."""
+    """Return a line for each code location at which ranks are idle, followed by a line for the active ranks."""
     groups = sorted(status.idle, key=lambda group: (group.waits, len(group.ranks)))
     lines = []
     for group in groups[:IDLE_LINES]:

@@ -27,9 +27,13 @@ CURVE_HEIGHT = 56
 CURVE_POINTS = 300
 #: Maximum length of a mark's tooltip.
 TOOLTIP_LENGTH = 160
-#: Possible distances between two times on the axis, in seconds.
-_TICKS = [1, 2, 5, 10, 20, 30, *(60 * n for n in (1, 2, 5, 10, 20, 30, 60, 120, 240, 360, 720)), 86400]
-_TICKS += [86400 * n for n in (2, 5, 10, 20, 50, 100)]
+#: The possible intervals between two ticks of the time axis, in seconds.
+_TICK_INTERVALS = [
+    *(1, 2, 5, 10, 20, 30),
+    *(60 * minutes for minutes in (1, 2, 5, 10, 20, 30)),
+    *(3600 * hours for hours in (1, 2, 4, 6, 12)),
+    *(86400 * days for days in (1, 2, 5, 10, 20, 50, 100)),
+]
 MAX_TICKS = 8
 _IN_PROGRAM = (Stage.SETUP, Stage.TRAINING)
 
@@ -71,7 +75,7 @@ class Mark(NamedTuple):
     x: float
     #: Describes the first event.
     text: str
-    number: int
+    event_count: int
 
 
 class Timeline:
@@ -111,12 +115,17 @@ def _ranks(count: int) -> str:
 
 def _bars(generation: GenerationRecord, x: Callable[[float], float]) -> Iterator[Bar]:
     """Yield the bars for a generation's start, set-up and training. `x` converts a time to a position."""
-    until = generation.formed or generation.ended
-    if x(until) - x(generation.began) >= MIN_BAR_WIDTH / 4:
-        before = {stage: seconds for stage, seconds in generation.spent.items() if stage not in _IN_PROGRAM}
-        longest = max(before, key=lambda stage: before[stage], default=Stage.STARTING)
+    startup_end = generation.formed or generation.ended
+    if x(startup_end) - x(generation.began) >= MIN_BAR_WIDTH / 4:
+        startup_times = {stage: seconds for stage, seconds in generation.spent.items() if stage not in _IN_PROGRAM}
+        longest = max(startup_times, key=lambda stage: startup_times[stage], default=Stage.STARTING)
         yield Bar(
-            left=x(generation.began), right=x(until), stage=longest, world_size=0, first=generation, last=generation
+            left=x(generation.began),
+            right=x(startup_end),
+            stage=longest,
+            world_size=0,
+            first=generation,
+            last=generation,
         )
     if x(generation.training_began) - x(generation.formed) >= MIN_BAR_WIDTH / 4:
         yield Bar(
@@ -167,12 +176,12 @@ def _marks(events: Iterable[tuple[float, str]]) -> list[Mark]:
     for x, text in events:
         if not groups or x - groups[-1][0].x >= MIN_MARK_DISTANCE:
             groups.append([])
-        groups[-1].append(Mark(x=x, text=text, number=1))
+        groups[-1].append(Mark(x=x, text=text, event_count=1))
 
     marks = []
     for group in groups:
         center = sum(mark.x for mark in group) / len(group)
-        marks.append(Mark(x=center, text=group[0].text, number=len(group)))
+        marks.append(Mark(x=center, text=group[0].text, event_count=len(group)))
     return marks
 
 
@@ -183,7 +192,7 @@ def _curve(steps: Sequence[tuple[float, int]], x: Callable[[float], float], high
 
 def _ticks(seconds: float) -> list[tuple[float, int]]:
     """Return the positions and times of the labels on the axis."""
-    step = next((tick for tick in _TICKS if seconds / tick < MAX_TICKS), _TICKS[-1])
+    step = next((tick for tick in _TICK_INTERVALS if seconds / tick < MAX_TICKS), _TICK_INTERVALS[-1])
     ticks = [(100 * at / seconds, at) for at in range(step, int(seconds) + 1, step)]
     # A label at the right edge wouldn't fit.
     return [(x, at) for x, at in ticks if x < 97]

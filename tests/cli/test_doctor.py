@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from raylaunch import cli
-from raylaunch.cli.doctor import compare
+from raylaunch.cli.doctor import check_nodes
 from raylaunch.cli.node_probe import NodeInfo, _torch_gpus
 
 HERE = {"python": "3.11", "raylaunch": "1.0", "torch": "2.13.0", "ray": "2.60.0"}
@@ -19,7 +19,7 @@ GOOD = NodeInfo("aaaaaaaa11", "10.0.0.1", HERE, 8, 8, 1 << 34, 1 << 40, "/tmp/ra
 
 def test_healthy_nodes_pass():
     built_for_cpus = replace(GOOD, node="bb", versions={**HERE, "torch": f"{HERE['torch']}+cpu"})
-    checks = list(compare([GOOD, built_for_cpus, replace(GOOD, node="cc", locked_memory=None)], HERE))
+    checks = list(check_nodes([GOOD, built_for_cpus, replace(GOOD, node="cc", locked_memory=None)], HERE))
     assert all(check.ok and not check.remedy for check in checks)
 
 
@@ -38,7 +38,7 @@ def test_healthy_nodes_pass():
 )
 def test_a_bad_node_is_named(name, change, found):
     bad = [replace(GOOD, node=f"b{number}", **change) for number in range(9)]
-    (failed,) = [check for check in compare([GOOD, *bad], HERE) if not check.ok]
+    (failed,) = [check for check in check_nodes([GOOD, *bad], HERE) if not check.ok]
     assert failed.name == name
     assert found in failed.found
     assert "b0" in failed.found
