@@ -11,6 +11,8 @@ A feature usually needs code in several processes, so each file of a plugin is n
 The core never imports a plugin directly. Entry points such as `raylaunch.run` pass `PLUGINS` to the core, and each
 process then loads its own file from every plugin (`core/plugin_loader.py`). Plugins are not a public API, and users
 can't add their own.
+
+The plugins use the core's terms, such as *generation*, *slot* and *spare*, which docs/reference/glossary.md defines.
 """
 
 #: The names of all plugins. Their hooks are independent of each other, so the order doesn't matter.

@@ -3,18 +3,18 @@
 Importing torch and the libraries built on it takes many seconds. This plugin saves that time in two ways:
 
 - A script's *head* is its leading import statements. Each node's forkserver runs the head once, and all ranks that are
-  forked from it share the imported modules. This already helps the first generation.
+  forked from it share the imported modules. This speeds up the first start as well as restarts.
 - Until its first step, each rank writes an *import record*, which lists the libraries that its program imports. While
-  the rank trains, the spare in the same slot *replays* the record by importing the same libraries. The record is a file
-  in the node agent's directory, so it outlives the rank.
+  the rank trains, its spare (the process that will replace the rank after a failure) *replays* the record by importing
+  the same libraries. The record is a file in the node agent's directory, so it outlives the rank.
 
 The program must behave as if it had imported the libraries itself. Therefore the user's own code never runs early, and
 early imports stop at the first library whose import might turn out differently in the rank. This point is called the
 *cutoff*. The rank imports all later libraries itself, and advises the user if that is slow.
 
 Some libraries read variables such as LOCAL_RANK during their import. A spare that has imported such a library is
-*pinned*: it can only become a rank with the same values. For this reason the coordinator decides when spares replay a
-record (`core/coordinator/spares.py`).
+*pinned*: it can only become a rank with the same values. The coordinator replaces a pinned spare if the values change.
+It also decides when spares replay a record (`core/coordinator/spares.py`).
 
     forkserver.py         runs the head of a script
     rank.py               replays a record in a spare, and starts the recording in a rank

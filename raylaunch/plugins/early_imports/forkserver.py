@@ -10,7 +10,7 @@ installed packages, or assign string literals to `os.environ`. For example::
 
 Each rank later runs the whole script, including the head, and finds the modules already in `sys.modules`.
 
-An import can be shared only if it would do the same in every rank. So `Head.run` watches each import. It raises
+An import can be shared only if it would do the same in every rank. So `ScriptHead.run` watches each import. It raises
 `UnshareableError` if the import reads a variable such as RANK, runs the user's code, or changes process-wide state such
 as a signal handler or a random seed. By then the forkserver is contaminated, so it is replaced by a new forkserver
 whose head stops before that import (`plugins/scripts/forkserver.py`).
@@ -76,7 +76,7 @@ class ScriptHead:
         #: The `process_state` before the current import statement.
         self._state_before: dict[str, Any] = {}
         #: The random generators that libraries have created without a fixed seed. Each fork must reseed them.
-        self.generators: set[random.Random] = set()
+        self.random_generators: set[random.Random] = set()
 
     def statements(self, max_imports: int, problem: str) -> Iterator[ast.stmt]:
         """Yield the head's import statements. The caller must `run` each statement before requesting the next.
@@ -85,7 +85,8 @@ class ScriptHead:
 
         Args:
             max_imports: the maximum number of statements to yield.
-            problem: the problem that an earlier forkserver had with the first import beyond that maximum.
+            problem: why the import after these statements can't be shared, for example "starts threads". An earlier
+                forkserver has found this problem by running the import.
         """
         statements = [] if self._is_module else parse(self._path)
         if not statements:
@@ -154,7 +155,8 @@ class ScriptHead:
 
     def _check_environ_reads(self) -> None:
         """Raise `UnshareableError` if the import has read a variable whose value is known only in a rank."""
-        unknown_variables = watch_environ(True) & GENERATION_VARIABLES.union(RANK_VARIABLES)
+        names_read = watch_environ(True)
+        unknown_variables = names_read & GENERATION_VARIABLES.union(RANK_VARIABLES)
         if not self._use_gpu:
             unknown_variables.discard("CUDA_VISIBLE_DEVICES")  # this variable is then empty in all ranks
         if unknown_variables:
@@ -176,14 +178,14 @@ class ScriptHead:
 
     @contextlib.contextmanager
     def _watch_environ_and_seeds(self) -> Iterator[None]:
-        """Temporarily patch `os.environ` to track reads, and `Random.seed` to collect `generators` (ADR 22)."""
+        """Temporarily patch `os.environ` to track reads, and `Random.seed` to fill `random_generators` (ADR 22)."""
         original_seed = random.Random.seed
 
         def seed(generator: random.Random, a: Any = None, version: int = 2) -> None:
             if a is None:  # `a` is the name of the seed in `random.Random.seed`
-                self.generators.add(generator)
+                self.random_generators.add(generator)
             else:
-                self.generators.discard(generator)
+                self.random_generators.discard(generator)
             original_seed(generator, a, version)
 
         watch_environ(True)

@@ -94,10 +94,10 @@ class EarlyImports:
             os.chdir(saved_cwd)
 
     def replay(self, record: Path) -> tuple[str, ...] | Ending:
-        """Import the libraries in a rank's import record, and return the reply for the node agent.
+        """Import the libraries in a rank's import record, and return the fields to which this spare is pinned.
 
-        On success, the reply names the fields of the rank's `Assignment` that the imports depend on (see
-        `WorkerReady.pinned`). If an import fails, the reply is an `Ending`, and this process must not become a rank.
+        These are the names of the fields of the rank's `Assignment` that the imports depend on (see
+        `WorkerReady.pinned`). If an import fails, the result is an `Ending`, and this process must not become a rank.
         """
         rank_variables, imports = read_record(record)
         pinned: set[str] = set()

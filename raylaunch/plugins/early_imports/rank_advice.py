@@ -35,6 +35,7 @@ class Cutoff:
     unshareable: frozenset[str] = frozenset()
 
 
+#: In the complete message, "they" refers to the spares (see `ImportAdvisor.report`).
 NO_STEP_CUTOFF = Cutoff(
     reason="they start importing after the first step, and the previous generation made no step",
     remedy="If the program has no torch optimizer, call raylaunch.get_context().progress(step) in its loop",
@@ -56,13 +57,13 @@ class ImportAdvisor:
     Args:
         directory: the node agent's directory.
         head_cutoff: the reason why the script's head ends, or None if no head was run for this rank.
-        no_step_before: whether this process replayed no imports because the previous generation made no step.
+        missed_replay: whether this process replayed no imports because the previous generation made no step.
     """
 
-    def __init__(self, directory: str, *, head_cutoff: Cutoff | None, no_step_before: bool) -> None:
+    def __init__(self, directory: str, *, head_cutoff: Cutoff | None, missed_replay: bool) -> None:
         self._directory = directory
         self._head_cutoff = head_cutoff
-        self._no_step_before = no_step_before
+        self._missed_replay = missed_replay
         self._is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
         self._has_reported = False
         #: The reason why the import record ended before the first step, or None while it is still being written.
@@ -81,7 +82,8 @@ class ImportAdvisor:
             module: the name of the imported module.
             seconds: the duration of the import, including nested imports.
             by_user: whether the import statement is in the user's code, as opposed to a library function.
-            imported_torch: whether the import loaded torch, which the head could share even if `module` can't be.
+            imported_torch: whether the import loaded torch. Even if `module` is unshareable, the user could still
+                import torch in the head.
         """
         milliseconds = round(seconds * 1000)
         self._import_ms[module] += milliseconds
@@ -104,7 +106,7 @@ class ImportAdvisor:
         head_template = "each rank imports {} itself, although a node's ranks could share the import"
         if self.record_cutoff is not None and _is_notable(self._unrecorded_ms):
             self._send("record", spare_template, self._unrecorded_ms, self.record_cutoff)
-        elif self._is_restart and self._no_step_before and _is_notable(self._import_ms):
+        elif self._is_restart and self._missed_replay and _is_notable(self._import_ms):
             self._send("record", spare_template, self._import_ms, NO_STEP_CUTOFF)
         elif self._head_cutoff is not None and _is_notable(self._shareable_ms):
             self._send("head", head_template, self._shareable_ms, self._head_cutoff)

@@ -1,4 +1,4 @@
-"""Tells the user's modules from libraries, and detects the side effects of an import.
+"""Distinguishes the user's modules from libraries, and detects the side effects of an import.
 
 The functions for side effects come in pairs. The first captures some state of the process, and the second compares two
 such captures:

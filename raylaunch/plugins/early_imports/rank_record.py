@@ -1,10 +1,9 @@
 """Records which libraries a rank imports before its first step, so that a spare can import them too (`rank.py`).
 
 `ImportRecorder` hooks into the import system. It records only outermost imports: if the program imports `transformers`,
-which
-imports `torch`, the record has a single entry. Around each such import, the recorder compares the state of the process,
-to decide whether a spare would get the same result without running the user's code first. That is not the case if, for
-example, the program has patched another library, or has computed a variable that the import reads.
+which imports `torch`, the record has a single entry. Around each such import, the recorder compares the state of the
+process, to decide whether a spare would get the same result without running the user's code first. That is not the case
+if, for example, the program has patched another library, or has computed a variable that the import reads.
 
 The record ends before the first import that a spare couldn't repeat, since all later imports may depend on that import.
 An error in the recorder also just ends the record, and never disturbs the program. Later imports are still timed, so
@@ -107,7 +106,7 @@ def modified_at(path: str) -> int | None:
         return None
 
 
-def _step_marker_path(directory: str, rank: str) -> Path:
+def _no_step_marker_path(directory: str, rank: str) -> Path:
     """Return the path of a marker file that exists from the start of a rank until its first step.
 
     If a new rank finds the marker, its predecessor never made a step.
@@ -131,15 +130,15 @@ class ImportRecorder:
         self._pid = os.getpid()
         rank = os.environ.get("RANK", "")
         self._path = record_path(directory, rank, os.environ.get("RAYLAUNCH_GENERATION", ""))
-        self._step_marker = _step_marker_path(directory, rank)
+        self._no_step_marker = _no_step_marker_path(directory, rank)
 
-        no_step_before = False
+        missed_replay = False
         with contextlib.suppress(OSError):
             for old_record in Path(directory).glob(record_path("", rank, "*").name):
                 old_record.unlink()
-            no_step_before = self._step_marker.exists() and not replayed
-            self._step_marker.touch()
-        self._advisor = ImportAdvisor(directory, head_cutoff=head_cutoff, no_step_before=no_step_before)
+            missed_replay = self._no_step_marker.exists() and not replayed
+            self._no_step_marker.touch()
+        self._advisor = ImportAdvisor(directory, head_cutoff=head_cutoff, missed_replay=missed_replay)
 
         #: The environment as it would be without the program's own changes.
         self._baseline_environ = effects.copy_environ()
@@ -172,7 +171,7 @@ class ImportRecorder:
         self._observer = None
         if os.getpid() == self._pid:
             with contextlib.suppress(OSError):
-                self._step_marker.unlink()
+                self._no_step_marker.unlink()
             self._advisor.report()
 
     def _on_module_found(self, spec: ModuleSpec) -> None:
@@ -215,7 +214,10 @@ class ImportRecorder:
         )
 
     def _advance(self, recording: Generator[None, None, Cutoff | None], spec: ModuleSpec) -> None:
-        """Run the next half of the generator `_record`, and store the cutoff if it returns one or raises an error."""
+        """Resume `recording`, a generator from `_record`. This is called once before the import, and once after it.
+
+        The record ends if the generator returns a cutoff or raises an exception.
+        """
         if self._advisor.record_cutoff is not None:
             return
         try:
@@ -325,7 +327,7 @@ class ImportRecorder:
         may_differ = computed_names & (names_read | used_changes.keys())
         if has_extension:
             may_differ |= {name for name in computed_names if name.startswith(_NATIVE_VARIABLE_PREFIXES)}
-        # A value that no literal in the source code accounts for was set at run time.
+        # If the source code doesn't assign a variable's value as a literal, the program has computed the value.
         may_differ |= {name for name, _ in used_changes.items() - literal_writes}
         if not may_differ:
             return None

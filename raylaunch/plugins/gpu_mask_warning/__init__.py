@@ -1,4 +1,4 @@
-"""Warns if Ray assigns GPUs to a run that the driver's CUDA_VISIBLE_DEVICES (its *GPU mask*) doesn't include.
+"""Warns if Ray chooses GPUs that are not listed in the driver's CUDA_VISIBLE_DEVICES (its *GPU mask*).
 
 Users of torchrun select GPUs with `CUDA_VISIBLE_DEVICES=2,3 torchrun ...`. On an existing Ray cluster, this habit has
 no effect, because Ray chooses among the GPUs that were visible to `ray start`. Without a warning, the run could

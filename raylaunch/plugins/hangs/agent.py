@@ -2,7 +2,8 @@
 
 At every poll, the agent looks for signs of activity in each rank, starting with the cheapest check:
 
-1. The rank's control page shows a new step. During normal training, no further check is needed.
+1. The rank's control page (memory that the rank shares with the agent) shows a new step. During normal training, no
+   further check is needed.
 2. The rank or its child processes have used CPU time or done I/O (`agent_activity.py`).
 3. An inspection shows that the main thread's stack has changed, or that a collective has started or completed.
 
@@ -45,7 +46,7 @@ PAUSE_FACTOR = 5.0
 MAX_MARGIN_SECONDS = 1800.0
 #: The lower bound of the automatic timeout, in seconds.
 MIN_AUTO_TIMEOUT = 60.0
-#: During a rank's first `WARMUP_STEPS` steps, which may include compilation, this higher bound applies instead.
+#: The lower bound during a rank's first `WARMUP_STEPS` steps, which may include compilation.
 MIN_WARMUP_TIMEOUT = 600.0
 WARMUP_STEPS = 20
 #: Usage up to these rates still counts as idle, because Ray's threads and the heartbeats keep running during a hang.
@@ -119,7 +120,10 @@ class MonitoredRank:
 
     @property
     def holds_gil(self) -> bool:
-        """Whether the rank seems stuck with the GIL held: it is idle and not stopped, yet its inspector is silent."""
+        """Whether the rank seems stuck with the GIL held.
+
+        This is assumed if an idle rank's inspector doesn't answer, although no signal has stopped the process.
+        """
         inspection = self.inspection
         if not self.is_reported_idle or inspection is None:
             return False

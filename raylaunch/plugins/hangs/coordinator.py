@@ -123,7 +123,8 @@ def rank_absent(state: CoordinatorState, event: RankAbsent) -> None:
     if incident is None or incident.generation != event.generation:
         state.output.ignore("the root cause is already settled")
         return
-    # The process that ran a training function also looks absent after it has reported its own exception.
+    # After a training function has raised an exception, its process stays alive outside any collective. Such a rank
+    # looks absent, but it isn't hanging.
     if event.worker in incident.failures:
         state.output.ignore("the rank has already failed")
         return
@@ -201,7 +202,10 @@ class Hang:
 
     @property
     def positions(self) -> set[str]:
-        """Keys for the point in training at which the hang occurred. Two hangs that share a key count as the same."""
+        """Strings that identify how far training had advanced. Two hangs that share a position count as the same.
+
+        For example, the position "100+3" means three optimizer steps after the program reported step 100.
+        """
         reported_step, steps_since_report = max((report.step, report.since) for report in self._reports.values())
         positions = {f"{reported_step}+{steps_since_report}"}
         if reported_step < 0:

@@ -54,7 +54,7 @@ class Frame(NamedTuple):
 
 
 def hooks() -> RankHooks:
-    """Return the hook that starts the inspector thread."""
+    """Return the hook that starts the inspector thread. The core calls this hook before the user's program starts."""
     return RankHooks(progress_published=_try_to_start_inspector)
 
 

@@ -80,7 +80,8 @@ def _parse_dumps(dumps: list[dict[str, Any]]) -> FlightRecord:
     for dump in dumps:
         for collective in _incomplete_collectives(dump):
             first_by_group.setdefault(collective.group, collective)
-    # Messages name the first collective, so raylaunch's own collective in `Context.between_steps` goes last.
+    # The user is shown only the first collective in this list. So put the program's collectives before the collective
+    # that raylaunch itself calls in `Context.between_steps`.
     collectives = sorted(first_by_group.values(), key=lambda collective: collective.operation == AGREEMENT_GROUP)
     return FlightRecord(_encode_counters(dumps), tuple(collectives))
 

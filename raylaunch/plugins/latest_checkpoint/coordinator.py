@@ -1,8 +1,9 @@
 """Chooses the path that replaces `{latest:GLOB}` in each generation (ADR 31). This module runs in the coordinator.
 
 All ranks must resume from the same checkpoint, and ranks of the previous generation may still be saving one. So a new
-rank reports that it has joined only after the older ranks on its node have exited, and then waits. When all ranks have
-joined, rank 0's worker searches for matches, and the coordinator sends the chosen path to every rank.
+rank doesn't count as joined until the older ranks on its node have exited, and its program doesn't start until the path
+is known. When all ranks have joined, rank 0's worker searches for matches, and the coordinator sends the chosen path to
+every rank.
 
 The choice is normally the newest match. But if two generations fail with that checkpoint before their first step, it
 may be half-written. The coordinator then falls back to the previous match, and skips the suspect checkpoint until it is

@@ -91,7 +91,8 @@ class SplitterManager:
 
     def add_run(self, run: RunHandle, arguments: PluginArguments) -> None:
         """Keep a run's datasets in Ray's object store until the run finishes. This runs in the user's thread."""
-        # The user may keep the future. If its callback referred to `self`, it would keep actor handles alive.
+        # The callback must not refer to `self`. The user may keep `run.future` long after the run, and the future would
+        # then keep this object's actor handles alive.
         datasets_by_run = self._datasets_by_run
         datasets_by_run[run.future] = put_datasets(arguments.datasets)
         run.future.add_done_callback(lambda future: datasets_by_run.pop(future, None))

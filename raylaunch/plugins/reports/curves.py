@@ -80,7 +80,8 @@ class Curve:
         #: The values at the last position of the newest generation.
         self.latest = Point(first=-1, last=-1)
         self._latest_generation = -1
-        # Reports without a step are numbered for each rank. In the newest generation, the numbers start here.
+        # If reports have no step, each rank's reports are numbered consecutively. These attributes contain the first
+        # number of the newest generation, and the next number of each rank.
         self._first_position = 0
         self._next_positions: dict[int, int] = {}
 

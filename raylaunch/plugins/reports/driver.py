@@ -25,7 +25,8 @@ from raylaunch.result import Report
 
 logger = logging.getLogger("raylaunch")
 
-#: How often the user's thread wakes up, in seconds. Python can't deliver an asynchronous exception during a wait.
+#: How often the user's thread wakes up, in seconds. The thread polls because an exception that is injected to cancel it
+#: (an asynchronous exception) can't interrupt a blocking wait.
 POLL_INTERVAL = 0.05
 
 

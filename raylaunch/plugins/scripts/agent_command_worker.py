@@ -97,10 +97,10 @@ class CommandWorker(ForkWorker):
         self._rank_client.send(ImportRequest(record=record, env=env))
         reply: asyncio.Future[tuple[str, ...] | Ending] = self._rank_client.next_reply()
         while not reply.done():
-            with ProcessHandle(self._rank_process) as watch:
+            with ProcessHandle(self._rank_process) as handle:
                 # The rank process sends no heartbeats. If it were stopped by a signal, nobody would notice, and the
                 # next generation would wait for it.
-                watch.kill(SIGCONT)
+                handle.kill(SIGCONT)
             await asyncio.wait([reply], timeout=1.0)
         return check_reply(reply.result())
 
@@ -110,9 +110,9 @@ class CommandWorker(ForkWorker):
         This also waits for the ranks of older generations to exit, so that `run` can start the program immediately.
         """
         for process in (self._process, self._rank_process):
-            with ProcessHandle(process) as watch:
+            with ProcessHandle(process) as handle:
                 # Resume a spare that was stopped by a signal, or all other ranks would wait for it.
-                watch.kill(SIGCONT)
+                handle.kill(SIGCONT)
 
         rank = self._rank_settings(assignment, run)
         reply: ForkRequest | Ending = await self._client.call("join", rank, os.getcwd())
@@ -184,8 +184,8 @@ class CommandWorker(ForkWorker):
         """
         if self._program_started and not self._exit_reported:
             # `ProcessHandle` raises OSError if the agent has run out of file descriptors.
-            with contextlib.suppress(OSError), ProcessHandle(self._rank_process) as watch:
-                if status := watch.exit_status():
+            with contextlib.suppress(OSError), ProcessHandle(self._rank_process) as handle:
+                if status := handle.exit_status():
                     self._background.start(self._report_exiting(status))
         if self._session is not None:
             self._sessions.terminate(self._session, seconds, signal)
@@ -204,7 +204,11 @@ class CommandWorker(ForkWorker):
             termination.add_done_callback(lambda _: self.terminal.release())
 
     async def _keep_terminal_open(self) -> None:
-        """Let the rank's terminal outlive the agent. Otherwise `print` would raise in a rank that saves on SIGTERM."""
+        """Let the rank's terminal outlive the agent.
+
+        A rank may still be saving a checkpoint after SIGTERM has killed the agent. If the terminal closed with the
+        agent, the rank's next `print` would raise an exception.
+        """
         if self.terminal.output is not None:
             await self._rank_client.keep_file_open(self.terminal.output.master)
 

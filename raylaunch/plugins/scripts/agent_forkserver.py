@@ -69,7 +69,8 @@ class ForkserverSettings:
     name: str = WORKER_FORKSERVER
     #: The maximum number of import statements to run from the script's head.
     max_head_imports: int = 0
-    #: If an earlier forkserver found that the next import statement can't be shared, the reason ("starts threads").
+    #: The reason why the import after these statements can't be shared, such as "starts threads". It is empty unless an
+    #: earlier forkserver has found a problem.
     head_problem: str = ""
 
     @property
@@ -146,8 +147,8 @@ class ForkserverSupervisor:
 
     def is_alive(self) -> bool:
         """Return whether the forkserver is running. An exiting forkserver counts as dead, since its forks die too."""
-        with ProcessHandle(self._forkserver) as watch:
-            return not watch.exiting()
+        with ProcessHandle(self._forkserver) as handle:
+            return not handle.exiting()
 
     def output_tail(self) -> str:
         """Return the end of the forkserver's output."""
@@ -173,10 +174,10 @@ class ForkserverSupervisor:
             self._shutting_down = True
             self.needed.set()
             self._pipe.close()
-        with ProcessHandle(self._forkserver) as watch:
+        with ProcessHandle(self._forkserver) as handle:
             # SIGTERM terminates a forkserver that is still importing, and so has no forks. Later it is ignored.
-            watch.kill(signal.SIGTERM)
-            watch.kill(signal.SIGCONT)
+            handle.kill(signal.SIGTERM)
+            handle.kill(signal.SIGCONT)
         if not at_once:
             self._thread.join(EXIT_SECONDS)
         kill_and_wait(self._forkserver, EXIT_SECONDS)
@@ -184,7 +185,8 @@ class ForkserverSupervisor:
     def _supervise(self) -> None:
         """Restart the forkserver whenever it exits, until `shut_down` is called."""
         while True:
-            # The wait also kills a forkserver that stays suspended, because it couldn't report a rank's exit.
+            # A forkserver can't report a rank's exit while it is stopped by a signal. So `wait_for_exit` kills a
+            # forkserver that stays stopped for `timeouts.lease` seconds.
             wait_for_exit(self._forkserver, self._settings.config.spec.timeouts.lease)
             self._pipe.close()
             exit_was_expected = self._shutting_down or self._drop_unforkable_import()

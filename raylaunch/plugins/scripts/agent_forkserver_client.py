@@ -102,7 +102,7 @@ class ForkserverClient:
         return self.next_reply()
 
     def next_reply(self) -> asyncio.Future[Any]:
-        """Return a future for the reply that follows all replies which are already expected."""
+        """Return a future for one more reply. The futures receive the replies in the order of their creation."""
         reply: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         reply.add_done_callback(_retrieve_exception)
         if self._writer is None or self.closed or self.exit_status.done():

@@ -27,7 +27,8 @@ class NumaBindingError(Exception):
 def choose_cpu_binding(command: RankCommand, assignment: Assignment, *, use_gpu: bool) -> tuple[tuple[int, ...], str]:
     """Return the CPUs to bind a rank to, and a warning for the rank's stderr.
 
-    There are no CPUs if binding is turned off or impossible. The warning is empty unless binding is impossible.
+    The tuple of CPUs is empty if binding is turned off or impossible. The warning is empty unless binding is
+    impossible.
     """
     if not command.numa_binding:
         return (), ""

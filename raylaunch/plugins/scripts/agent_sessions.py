@@ -158,16 +158,16 @@ class RankSessions:
 
         Returns True when the process exits, or False if it is still alive `kill_timeout` seconds after the deadline.
         """
-        with ProcessHandle(process) as watch:
+        with ProcessHandle(process) as handle:
             if time.monotonic() < session.deadline:
                 already_signalled = session.signal_forwarded and _pgid_of(process) == session.leader.pid
                 if not already_signalled:
-                    watch.kill(signal.SIGTERM)
-                watch.kill(signal.SIGCONT)  # a stopped process handles signals only after it resumes
-            while watch.alive():
+                    handle.kill(signal.SIGTERM)
+                handle.kill(signal.SIGCONT)  # a stopped process handles signals only after it resumes
+            while handle.alive():
                 seconds_overdue = time.monotonic() - session.deadline
                 if seconds_overdue >= 0:
-                    watch.kill()
+                    handle.kill()
                 if seconds_overdue >= kill_timeout:
                     return False
                 await asyncio.sleep(END_POLL_INTERVAL)
@@ -211,8 +211,8 @@ async def _wait_for_trackers(trackers: list[Process]) -> None:
     """Wait briefly for resource trackers to exit, because the next rank may reuse the names of shared memory."""
     deadline = time.monotonic() + TRACKER_SECONDS
     for tracker in trackers:
-        with ProcessHandle(tracker) as watch:
-            while watch.alive():
+        with ProcessHandle(tracker) as handle:
+            while handle.alive():
                 if time.monotonic() >= deadline:
                     return
                 await asyncio.sleep(END_POLL_INTERVAL)

@@ -82,7 +82,7 @@ class Fork:
     """A forked process that hasn't been reaped."""
 
     process: Process
-    watch: ProcessHandle
+    handle: ProcessHandle
     connection: socket.socket
 
 
@@ -221,7 +221,7 @@ class Forkserver:
                     connection = self._accept()
                     if connection is not None:
                         return connection
-                elif file is fork.watch:
+                elif file is fork.handle:
                     self._report_exit(fork)
                 else:
                     self._reap(fork)
@@ -250,13 +250,13 @@ class Forkserver:
             if pid == 0:
                 return connection
             process = Process(pid=pid, started=start_time(pid) or 0)
-            fork = Fork(process=process, watch=ProcessHandle(process), connection=connection)
+            fork = Fork(process=process, handle=ProcessHandle(process), connection=connection)
         except (ForkserverError, OSError, ValueError) as error:  # OSError: out of processes or file descriptors
             _send(connection, ForkserverError(f"the process can't be started: {error}"))
             connection.close()
         else:
             self._forks.add(fork)
-            self._selector.register(fork.watch, selectors.EVENT_READ, fork)
+            self._selector.register(fork.handle, selectors.EVENT_READ, fork)
         return None
 
     def _ensure_preloaded(self, mode: PreloadMode) -> None:
@@ -272,7 +272,7 @@ class Forkserver:
 
     def _report_exit(self, fork: Fork) -> None:
         """Send a fork's exit status to the agent, without reaping the fork."""
-        self._selector.unregister(fork.watch)
+        self._selector.unregister(fork.handle)
         self._selector.register(fork.connection, selectors.EVENT_READ, fork)
         result = os.waitid(os.P_PID, fork.process.pid, os.WEXITED | os.WNOWAIT)
         assert result is not None, "the fork has exited"
@@ -288,7 +288,7 @@ class Forkserver:
         self._selector.unregister(fork.connection)
         self._forks.remove(fork)
         fork.connection.close()
-        fork.watch.close()
+        fork.handle.close()
         os.waitpid(fork.process.pid, 0)
 
     def _fork(self) -> int:
@@ -309,7 +309,7 @@ class Forkserver:
             file.close()
         for fork in self._forks:
             fork.connection.close()
-            fork.watch.close()
+            fork.handle.close()
         return 0
 
     def _handle_sigterm(self, signum: int, _: object) -> None:

@@ -1,12 +1,12 @@
 """Sets up a new fork of the forkserver, and runs either a worker or the user's program in it.
 
 The forkserver calls `run_in_fork` in each fork, which waits for the agent's `ForkRequest`. Depending on the request,
-the
-fork then serves the agent's calls as a `WorkerProcess`, executes another program, or runs a Python script or module.
+the fork then serves the agent's calls as a `WorkerProcess`, executes another program, or runs a Python script or
+module.
 
 A script must behave as it does under `python -u script.py`. Most of this module therefore resets state that the fork
 has inherited: the environment, the standard streams, signal handlers, random seeds, `sys.argv`, `sys.path` and the
-`__main__` module. The script's exit needs no imitation. No caller catches its exceptions or runs any code after it, so
+`__main__` module. When the script returns or raises an exception, the fork exits like any Python program:
 the interpreter itself joins threads, runs exit handlers, flushes files and sets the exit code.
 
 With `--no-preload`, or if the user has edited the program since its libraries were imported, the fork discards its
@@ -202,7 +202,7 @@ def _set_import_path(request: ForkRequest) -> None:
         directory = None if getattr(sys.flags, "safe_path", False) else os.getcwd()
     elif request.entry is Entry.SCRIPT:
         # The entry is an absolute path, in case the script changes its working directory.
-        directory = path if _is_archive(path) else script_directory(path)
+        directory = path if _is_directory_or_zip(path) else script_directory(path)
     else:
         directory = None
     if directory:
@@ -288,7 +288,7 @@ def _keep_exit_record_open(exit_record: str) -> None:
 def _reseed(head: ScriptHead) -> None:
     """Reseed the random number generators, because all forks would otherwise draw the same numbers."""
     random.seed()
-    for generator in head.generators:
+    for generator in head.random_generators:
         generator.seed()
     # NumPy 2.4 imports and seeds `numpy.random` on first use. That takes 15 ms, so don't trigger the import here.
     if "numpy.random" in sys.modules:
@@ -307,7 +307,7 @@ def _set_multiprocessing_dir(cwd: str) -> None:
 def _run_script(target: str, main: types.ModuleType) -> None:
     """Run a script, a directory or a zip file, as `python TARGET` does."""
     path = os.path.join(os.getcwd(), target)
-    if _is_archive(path):
+    if _is_directory_or_zip(path):
         runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]  # noqa: SLF001 - python DIR
         return
     main.__file__ = path
@@ -329,7 +329,7 @@ def _run_path(target: str, _main: types.ModuleType) -> None:
     runpy.run_path(target, run_name="__main__")
 
 
-def _is_archive(path: str) -> bool:
+def _is_directory_or_zip(path: str) -> bool:
     """Return whether `path` is a directory or a zip file, which Python runs through its `__main__.py`."""
     return os.path.isdir(path) or zipfile.is_zipfile(path)
 

@@ -36,7 +36,7 @@ from raylaunch.result import Report
 
 #: The shortest time between two status updates, in seconds.
 MIN_PUBLISH_INTERVAL = 1.0
-#: A status grows with the number of nodes, so a large run waits one second between updates for this many nodes.
+#: A status grows with the number of nodes, so a large run publishes only every `nodes / NODES_PER_SECOND` seconds.
 NODES_PER_SECOND = 200
 #: The delay between a change and its update, in seconds. It keeps the update from slowing down a rendezvous.
 PUBLISH_DELAY = 0.1
@@ -63,7 +63,8 @@ class ActivityLine:
             self._activity = status.state
             self._since = time.strftime("%H:%M:%S")
 
-        # Every run waits briefly at first. A healthy run starts before it has logged a message, and needs no line.
+        # Every run waits briefly at first. To keep a normal start quiet, show the line only once the run has logged a
+        # message.
         is_waiting = status.state in (Activity.WAITING, Activity.RE_FORMING)
         if is_waiting and status.messages:
             self._show_line(f"raylaunch: {status.state.value} since {self._since}")
@@ -164,9 +165,9 @@ class StatusPublisher:
         """Request the status from the coordinator, and return a coroutine that publishes the answer."""
         # Send the request now, because the launcher's next run may begin before the coroutine is scheduled.
         answer = self._coordinator.run_status.remote(time.time() - time.monotonic())
-        return self._store(answer, self._run_id, finish, self._last_report)
+        return self._publish_answer(answer, self._run_id, finish, self._last_report)
 
-    async def _store(self, answer: Any, run: str | None, finish: Finish | None, report: Report | None) -> None:
+    async def _publish_answer(self, answer: Any, run: str | None, finish: Finish | None, report: Report | None) -> None:
         """Wait for the coordinator's answer, add the fields that only the driver knows, and publish the status."""
         async with self._store_lock:
             try:

@@ -43,6 +43,7 @@ def prepare(session: str) -> None:
     """Create the status directory. Log a warning if another user already controls that path."""
     directory = directory_of(session)
     if not os.path.lexists(directory):
+        # If the driver runs as root, the directory should still belong to the user who started Ray.
         make_as_rays_user(session, str(directory), private=True)
     try:
         shared_folders.make_folder(directory)

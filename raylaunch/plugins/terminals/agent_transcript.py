@@ -31,7 +31,8 @@ class Transcript:
         self._rows = [bytearray()]
         #: The index of the cursor's row.
         self._cursor_row = 0
-        #: The greatest distance that the cursor has had from the last row. This many rows above the last are held back.
+        #: How many rows above the last row are held back. This is the farthest that the cursor has moved up since the
+        #: last call of `flush`.
         self._redraw_height = 0
         #: Whether the cursor has returned to the beginning of its row, so that text replaces the row.
         self._at_row_start = False
