@@ -266,9 +266,9 @@ def _low_lock_limit(info: NodeInfo) -> str:
 def _describe_missing_gpus(info: NodeInfo) -> str:
     """Return why torch can't use all GPUs that Ray counts on a node, or "" if torch sees them all."""
     if isinstance(info.torch_gpus, str):
-        return f"{info.torch_gpus}, Ray gpu_counts {info.ray_gpus}"
+        return f"{info.torch_gpus}, Ray counts {info.ray_gpus}"
     if info.torch_gpus < info.ray_gpus:
-        return f"torch sees {info.torch_gpus}, Ray gpu_counts {info.ray_gpus}"
+        return f"torch sees {info.torch_gpus}, Ray counts {info.ray_gpus}"
     return ""
 
 
