@@ -120,7 +120,7 @@ def run(
         max_restarts: The number of restarts that are allowed without progress, or -1 for no limit. The count is reset
             whenever training passes its highest step so far, as reported through `State` or `Context.progress`. If the
             program reports no steps, the limit applies to the whole run. The loss of a node counts as one failure.
-            Growth and drains don't count.
+            Planned restarts, which add workers or move off a node that Ray is draining, don't count.
         no_retry: Exception types that fail the run immediately, without a restart.
         on_report: A callback that receives a `Report` whenever a rank calls `Context.report`. It runs in the thread
             that called `run`.
@@ -133,8 +133,8 @@ def run(
             nodes.
         resources_per_worker: The Ray resources to reserve for each worker, such as `{"CPU": 4}`. The default is one
             CPU, plus one GPU if `use_gpu` is true.
-        placement_strategy: The strategy with which Ray places the minimum number of workers. It is "PACK", "SPREAD",
-            "STRICT_PACK" or "STRICT_SPREAD".
+        placement_strategy: Ray's placement group strategy: "PACK", "SPREAD", "STRICT_PACK" or "STRICT_SPREAD". In an
+            elastic run, it doesn't apply to the workers beyond the minimum.
         label_selector: The Ray labels that a node must have to be used.
         topology_label: The name of a Ray label that identifies the rack or NVLink domain of each node. Nodes with the
             same value are assigned neighbouring ranks.
@@ -148,7 +148,7 @@ def run(
         grow: Whether to re-form a running process group with more ranks when resources become available.
         spares: The number of spare workers on each node. A spare is a process that is started in advance, so that a
             recovery needn't wait for a new process. "auto" starts one spare for each rank.
-        preload: The modules that each worker imports in advance, before it becomes a rank.
+        preload: The modules that each worker process imports in advance, before it is assigned a rank.
         timeouts: The timeouts of the run. None selects the defaults of `Timeouts`.
         virtual_local_rank: If true, each worker sees only its own GPU, as device 0, and its LOCAL_RANK is 0.
         isolation: With "actor", each rank is a Ray actor. With "process", each rank is a plain process that isn't
@@ -279,7 +279,7 @@ class Launcher:
             use_gpu: Whether to reserve a GPU for each worker.
             workers_per_node: The number of workers to place on each node.
             resources_per_worker: The Ray resources to reserve for each worker.
-            placement_strategy: The strategy with which Ray places the minimum number of workers.
+            placement_strategy: Ray's placement group strategy, such as "PACK" or "SPREAD".
             label_selector: The Ray labels that a node must have to be used.
             topology_label: The Ray label that identifies the rack or NVLink domain of each node.
             exclude_nodes: Nodes that must not be used.

@@ -1,8 +1,8 @@
 """The `Context`, through which a training program learns its rank and communicates with raylaunch.
 
-Ranks and their child processes call `get_context`, which builds the context from environment variables. A rank that
-runs a function sets its context earlier, before it loads `train_fn`. A process belongs to only one generation, so its
-context never changes.
+Ranks and their child processes call `get_context`, which builds the context from environment variables. If the run
+executes a function rather than a script, raylaunch builds the context in advance, before it loads `train_fn`. A process
+belongs to only one generation, so its context never changes.
 
 Steps and notices pass through the control page, a small memory-mapped file that the rank shares with its node agent.
 Outside a raylaunch run there is no control page, and the methods that use it do nothing. The same program therefore
@@ -333,8 +333,8 @@ def step_loop(path: Path) -> StepLoop:
     try:
         page = open_control_page(path)
     except OSError:
-        # A full disk must not stop training. With a private page, the rank still learns of notices from the other
-        # ranks.
+        # A full disk must not stop training. Fall back to a page in this process's memory. The agent can't write
+        # notices to that page, but the rank still learns of them from the other ranks.
         page = ControlPage()
     return StepLoop(page)
 
@@ -417,7 +417,7 @@ def context_from_environment(environ: Mapping[str, str]) -> Context:
 
 
 def _exit_record_path(environ: Mapping[str, str]) -> Path:
-    """Return the path of this rank's exit record. `protocol/exit_record.py` defines the format of the token."""
+    """Return the path of this rank's exit record. See `protocol/exit_record.py` for RAYLAUNCH_TOKEN."""
     # At the top of the module, this import would take a tenth of the time of `import raylaunch`.
     from pathlib import Path
 

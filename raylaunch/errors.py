@@ -39,8 +39,8 @@ from raylaunch.exception_pickling import built_in_base, pickle_exception
 SIGABRT = int(_signal.SIGABRT)
 SIGTERM = int(_signal.SIGTERM)
 
-#: The value of `Ending.error_type` when the node is at fault, because its package versions differ from the driver's
-#: versions or because it can't start a rank.
+#: The value of `Ending.error_type` for an unhealthy node. A node is unhealthy if it can't start a rank, or if its
+#: package versions differ from the driver's versions.
 UNHEALTHY = "Unhealthy"
 
 #: The message and the traceback of an `Ending` are truncated to these numbers of characters. The complete exception is
@@ -115,7 +115,7 @@ class Ending:
     message: str = ""
     #: The traceback of the exception. Without an exception, this may contain stacks or the last lines of stderr.
     traceback: str = ""
-    #: Whether the error is of a kind that the failure of another worker causes, such as "connection closed by peer".
+    #: Whether the error looks like a consequence of another worker's failure, such as "connection closed by peer".
     collateral: bool = False
     #: Whether the run must fail at once, because a restart can't help or the exception is listed in `no_retry`.
     fatal: bool = False

@@ -36,7 +36,7 @@ from typing import Any, ParamSpec, TypeVar
 from raylaunch.core.system.user_env import DEFAULT_COPY_ENV, check_env
 from raylaunch.errors import ConfigError
 
-#: The longest allowed timeout, in seconds (about three years). The timers of the operating system can represent it.
+#: The longest allowed timeout, in seconds (about three years). Much larger values would overflow system timers.
 LONGEST_TIMEOUT = 1e8
 #: The largest allowed value for the minimum number of workers. A larger value is almost certainly a typo.
 LARGEST_MINIMUM = 100_000
@@ -91,7 +91,7 @@ def with_argument_hints(function: Callable[P, R], advice: Mapping[str, str] | No
 class Timeouts:
     """The timeouts of a run, in seconds. There is no timeout for training itself.
 
-    The defaults were chosen rather than measured, except where a source is given.
+    Unless stated otherwise, the defaults are based on judgement rather than on measurements.
 
     Example:
         Wait up to an hour for resources, and restart after ten minutes without progress::
@@ -172,8 +172,8 @@ def _check_timeout(name: str, value: Any) -> None:
 class Bounds:
     """The world sizes that a run may have.
 
-    A run grows and shrinks in units of one bundle. Its world size is therefore a multiple of `unit` between
-    `min_workers` and `max_workers`, inclusive.
+    A run grows and shrinks by whole placement group bundles, which this class calls *units*. Its world size is
+    therefore a multiple of `unit` between `min_workers` and `max_workers`, inclusive.
     """
 
     min_workers: int
@@ -426,7 +426,8 @@ class _DefaultNumber(int):
     """An integer whose type shows that it is a default, and wasn't passed by the user."""
 
 
-#: The default of `num_workers`. `world_sizes` overrides the default, but must agree with an explicit `num_workers=1`.
+#: The default of `num_workers`. Its type distinguishes it from an explicit `num_workers=1`, because `world_sizes` is
+#: checked against `num_workers` only if the user has passed both.
 DEFAULT_NUM_WORKERS = _DefaultNumber(1)
 
 

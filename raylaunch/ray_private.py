@@ -329,7 +329,9 @@ def preserve_address_file() -> Iterator[None]:
 
 @functools.cache
 def hidden_workers() -> deque[tuple[str, int]]:
-    """Return the (host, pid) pairs of the workers whose deaths Ray must not report. The driver appends its workers.
+    """Return the (host, pid) pairs of the workers whose deaths Ray must not report.
+
+    Every call returns the same deque. The driver adds each worker actor to the deque when the actor has started.
 
     raylaunch reports the deaths of its workers itself. It also kills workers with SIGKILL, for which Ray's messages
     suggest misleading reasons. The first call patches Ray to filter out those messages. The patch is never removed,

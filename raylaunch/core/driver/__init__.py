@@ -3,8 +3,8 @@
 The coordinator decides what happens in a run, but it is a pure state machine that can neither observe nor change the
 cluster. The driver does both on its behalf. It reports changes in the cluster to the coordinator as *events*, and
 executes the *commands* that the coordinator returns: it creates placement groups, and tells the agent on each node to
-start, promote or kill workers. The driver also writes the journal, shows the output of the ranks, and returns the
-result to the user.
+start workers, to *promote* them (assign them their ranks), or to kill them. The driver also writes the journal, shows
+the output of the ranks, and returns the result to the user.
 
 Read these modules first, in this order:
 

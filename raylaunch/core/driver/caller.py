@@ -110,7 +110,10 @@ class Caller:
         return replace(limited_spec, borrowed=tuple(indices[: limited_spec.bounds.max_units]))
 
     def _claim_bundles(self, group: PlacementGroup, spec: RunSpec) -> list[int]:
-        """Claim free bundles up to the run's maximum size, and return their indices as `usable_bundle_indices` does."""
+        """Claim free bundles up to the run's maximum size, and return their indices.
+
+        An index is repeated if several of the run's bundles will share that bundle of the caller.
+        """
         prefix = f"{group.id.hex()}:"
         suitable_nodes = placement.suitable_nodes(spec)
         free_resources = self._free_bundles(group, prefix, spec.run_id)
@@ -177,7 +180,8 @@ class Caller:
         scarce_names = {
             name for name, amount in bundle.items() if free_resources.get(name, 0.0) < amount * bundle_count
         }
-        if not scarce_names:  # The cluster has enough in total, so any resource may be lacking on individual nodes.
+        if not scarce_names:
+            # The cluster-wide totals suffice, so they don't reveal which resource is scarce. Consider all of them.
             scarce_names = set(bundle)
 
         reserved_resources = self.resources if self.group is None else self._group_resources()
@@ -201,7 +205,7 @@ class Caller:
 
 
 def _tune_factory_code(spec: RunSpec) -> str:
-    """Return the code with which a Tune trial reserves bundles for the run's minimum."""
+    """Return the code with which a Tune trial reserves bundles for the run's minimum number of workers."""
     bundle_count = spec.bounds.min_units
     strategy = spec.placement_strategy
     workers = f"[{spec.bundle_resources}] * {bundle_count}"

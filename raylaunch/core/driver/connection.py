@@ -32,7 +32,8 @@ from raylaunch.errors import ConfigError
 CONNECT_TIMEOUT = 5.0
 #: Arguments of `ray.init` that keep Ray quiet, because raylaunch shows the ranks' output and reports failures itself.
 _QUIET_INIT_OPTIONS: Mapping[str, Any] = {"log_to_driver": False, "logging_level": logging.WARNING}
-#: The keys of a runtime_env that may name local directories. Ray 2.60 uploads them only in `ray.init`, for the job.
+#: The keys of a runtime_env that may name local directories. Ray 2.60 uploads such directories only if they are part of
+#: the job's runtime_env, which is passed to `ray.init`.
 _JOB_LEVEL_KEYS = ("working_dir", "py_modules", "excludes")
 
 
@@ -164,7 +165,7 @@ def _join(address: str, options: Mapping[str, Any]) -> None:
 
 
 def with_uploaded_uris(runtime_env: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """Return a copy of a runtime_env that refers to the uploads of `connected` instead of local directories."""
+    """Return a copy of a runtime_env with each local directory replaced by its URI (`connected` uploads it)."""
     if runtime_env is None:
         return None
 
@@ -220,10 +221,10 @@ def check_listener(address: str) -> None:
 def check_cluster_access(address: str) -> Iterator[None]:
     """Prepare for a `ray.init(address)` in the block, and turn access problems into a `ConfigError` with advice."""
     # Skip raylets in containers, whose paths refer to another file system.
-    nodes = [raylet for raylet in raylets() if raylet.has_port_of(address) and _has_visible_socket(raylet)]
-    if nodes:
-        _check_user(nodes)
-        _create_ray_log_directories(nodes)
+    local_raylets = [raylet for raylet in raylets() if raylet.has_port_of(address) and _has_visible_socket(raylet)]
+    if local_raylets:
+        _check_user(local_raylets)
+        _create_ray_log_directories(local_raylets)
     if "RAY_AUTH_MODE" not in os.environ and _requires_token(address):
         ray_private.use_own_token()
 
@@ -247,11 +248,11 @@ def _has_visible_socket(raylet: Raylet) -> bool:
         return False
 
 
-def _check_user(nodes: list[Raylet]) -> None:
+def _check_user(local_raylets: list[Raylet]) -> None:
     """Raise `ConfigError` if this process can't write to any raylet's socket, because Ray belongs to another user."""
-    if any(os.access(raylet.socket, os.W_OK) for raylet in nodes):
+    if any(os.access(raylet.socket, os.W_OK) for raylet in local_raylets):
         return
-    owner = nodes[0].uid
+    owner = local_raylets[0].uid
     raise ConfigError(
         f"the Ray on this machine belongs to the user with the id {owner}, and this process runs as {os.geteuid()}."
         " Only that user and root can connect. Start this program as that user or by `ray job submit`, or set"
@@ -259,13 +260,13 @@ def _check_user(nodes: list[Raylet]) -> None:
     )
 
 
-def _create_ray_log_directories(nodes: list[Raylet]) -> None:
+def _create_ray_log_directories(local_raylets: list[Raylet]) -> None:
     """Create Ray's log directories with Ray's user as their owner.
 
     A driver that runs as root would otherwise create them with root as their owner. Ray's workers would then crash
     because they can't write their logs, and `ray.init` would wait for them forever (Ray 2.60).
     """
-    for session in {raylet.session for raylet in nodes}:
+    for session in {raylet.session for raylet in local_raylets}:
         logs = (os.path.join(session, "logs", name) for name in ("events", "export_events", "raylaunch"))
         make_as_rays_user(session, *logs)
 

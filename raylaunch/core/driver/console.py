@@ -68,7 +68,7 @@ class Console:
         return bool(self._logs.tee_streams(assignment.local_rank))
 
     def begin_generation(self, run_id: str, world_size: int) -> None:
-        """If the world size has changed and is too large to show all ranks, tell the user how to see the others."""
+        """Tell the user how to see any ranks that the console omits. The hint is repeated if the world size changes."""
         if world_size != self._world_size and self._logs.omits_ranks(world_size):
             last_rank = world_size - 1
             command_line = f"raylaunch logs {run_id} --rank 1-{last_rank - 1} --follow"

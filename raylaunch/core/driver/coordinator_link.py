@@ -64,7 +64,7 @@ class CoordinatorLink:
         self._history: list[Event] = []
 
     @property
-    def next_event(self) -> int:
+    def next_event_number(self) -> int:
         """The sequence number of the next event. The first event has the number 1."""
         return self._backup.event_count + len(self._history) + 1
 
@@ -81,7 +81,7 @@ class CoordinatorLink:
             ConfigError: The coordinator can't start.
             ConnectionError: The coordinator remains unavailable.
         """
-        first_number = self.next_event
+        first_number = self.next_event_number
         self._history += events
         start_timeout = self._start_timeout if first_number == 1 else 0.0
         waited_seconds = 0.0
@@ -120,7 +120,7 @@ class CoordinatorLink:
                 self._check_local_raylet()
                 await asyncio.sleep(0.1)  # Ray is restarting the coordinator.
 
-            # An attempt only exceeds the timeout if the driver itself was suspended, and that time doesn't count.
+            # Count at most `REPLY_TIMEOUT` per attempt, so that a suspended driver doesn't blame the coordinator.
             waited_seconds += min(time.monotonic() - attempt_started_at, REPLY_TIMEOUT)
 
     async def shorten_history(self) -> None:

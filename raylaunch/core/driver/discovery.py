@@ -59,7 +59,7 @@ class Raylet:
 
         The name of Ray's session directory ends with the pid of the process that started the head node (Ray 2.60). This
         method checks whether that process is the raylet's parent. In containers the pids can match by coincidence, so
-        the process must also be the parent of a GCS server.
+        the method also checks that the same parent has started a GCS server.
         """
         with contextlib.suppress(psutil.Error):
             parent = psutil.Process(self.process.ppid())
@@ -112,8 +112,8 @@ def cluster_to_join(*, below: str | None) -> str:
     is never chosen, because it exits with that program.
 
     Args:
-        below: If given, a cluster other than the preferred cluster is only chosen if its session directory is under
-            this directory.
+        below: Restricts the search to clusters whose session directory is under this directory. The restriction doesn't
+            apply to the cluster of the most recent `ray start`.
     """
     persistent_raylets = []
     for cluster_raylets in own_clusters().values():

@@ -102,7 +102,9 @@ class Executor:
         self._pending_starts: dict[int, asyncio.Task[None]] = {}
 
         self._background = Background()
+        #: The tasks that remove placement groups. `shut_down` gives them time to finish.
         self._releases = Background()
+        #: The task that runs `_survey_once`.
         self._first_survey = Background()
         #: Set after the first attempt to start agents.
         self.prestarted = threading.Event()
@@ -113,7 +115,7 @@ class Executor:
         self.run: RunConfig | None = None
         #: Whether `shut_down` sends SIGKILL to scripts without first giving them time to handle SIGTERM.
         self.kill_immediately = False
-        #: The topics of the `UserMessage`s that the current run has shown.
+        #: The topics on which a `UserMessage` has already been logged during the current run.
         self._shown_topics: set[str] = set()
 
     def start(self) -> None:
@@ -121,6 +123,7 @@ class Executor:
         self._first_survey.start(self._survey_once())
 
     async def _survey_once(self) -> None:
+        """Poll the state of the cluster (a *survey*), and start agents on the nodes that the run will need."""
         with contextlib.suppress(Exception):  # The driver loop repeats the survey regularly.
             survey = await asyncio.get_running_loop().run_in_executor(None, placement.survey, self._spec)
             self.prestart(survey)

@@ -77,7 +77,7 @@ PHASES_WITHOUT_BACKUP = frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMIN
 #: How long the loop waits for cancelled asyncio tasks, in seconds.
 CANCEL_TIMEOUT = 1.0
 #: How long `start` blocks while the first agents are requested from Ray, in seconds. If `start` returned immediately,
-#: imports in the user's thread would slow down these requests.
+#: the user's thread might go on to import modules, which would compete with these requests for the GIL.
 PRESTART_TIMEOUT = 0.5
 
 _RAY_SHUTDOWN_MESSAGE = "ray.shutdown() was called during the run, which ended its workers"
@@ -396,7 +396,8 @@ class DriverLoop:
 
     async def _start_up(self) -> None:
         """Wait for the first request and for the coordinator, and then start the tasks that produce events."""
-        # `HoldRequested` must be a launcher's first event, so it is posted before any `await` lets other requests in.
+        # `HoldRequested` must be a launcher's first event. Post it before the first `await`, during which a queued run
+        # could post `RunRequested`.
         if self._is_launcher:
             self.post(events.HoldRequested(spec=self._spec))
         for hooks in self.hooks:
@@ -431,9 +432,8 @@ class DriverLoop:
         """Remove the session's actors and placement groups, if Ray is still available, and cancel all asyncio tasks."""
         self._deliveries.cancel()
         self._background.cancel()
-        if (
-            ray.is_initialized() and self._link.is_local_raylet_alive()
-        ):  # Ray 2.60 would reinitialize itself after a shutdown.
+        # Ray 2.60 would reinitialize itself if it were called after a shutdown.
+        if ray.is_initialized() and self._link.is_local_raylet_alive():
             await self._executor.shut_down()
             ray.kill(self._coordinator)
 
@@ -454,7 +454,7 @@ class DriverLoop:
         """Send all pending events to the coordinator, and execute the commands in its decisions."""
         batch = self._inbox
         self._inbox = []
-        first_number = self._link.next_event
+        first_number = self._link.next_event_number
         self._journal.record(first_number, batch)
         decisions = await self._link.decide(batch)
         self._journal.record(first_number, decisions)
@@ -592,8 +592,8 @@ class DriverLoop:
                 for node, seconds, refused in silence.nodes:
                     self.post(events.NodeUnreachable(node=node, seconds=seconds, refused=refused))
             except ray.exceptions.RayActorError:
-                # The coordinator restarts without its state, and `is_current()` blocks in the ranks until the loop's
-                # next call has restored the state.
+                # Ray is restarting the coordinator, which loses its state. Wake up the loop so that it restores the
+                # state promptly, because ranks that call `is_current()` are blocked until then.
                 self._wakeup.set()
                 await asyncio.sleep(0.5)
 

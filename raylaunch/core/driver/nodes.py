@@ -73,7 +73,8 @@ class NodeLink:
     waiting_since: float = 0.0
     #: The sequence number of the last event that was received.
     last_received_event: int = 0
-    #: Whether the driver has begun to poll for events. Earlier batches are sent as an argument of the first poll.
+    #: Whether the driver has begun to poll for events. Until then, `send` only queues its batches, and the first poll
+    #: delivers them to the agent.
     is_polling: bool = False
     #: Whether the agent has ever replied. Until then, it may still be starting.
     has_replied: bool = False
@@ -246,7 +247,7 @@ class Nodes:
             except ray.exceptions.RayError as error:
                 ending = ending_of_agent(error)
                 if ending is AGENT_LOST and not await self._is_reachable(link.node):
-                    # Ray itself would blame the node only after it has declared the node dead.
+                    # The whole node is unreachable. Report the loss now, without waiting for Ray to declare it dead.
                     ending = Ending(EndKind.NODE_LOST)
                 self._declare_lost(link, ending)
                 return

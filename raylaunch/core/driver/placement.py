@@ -1,6 +1,6 @@
 """Creates placement groups, and queries Ray for the state of the cluster. The behavior was checked with Ray 2.60.
 
-Ray notifies the driver when a placement group is placed or removed: `ready()` can be awaited, and starts no task.
+To learn when a placement group is placed or removed, the driver awaits `ready()`, which doesn't start a Ray task.
 However, Ray sends no notification when a node dies or is drained, or when another job is waiting for resources. The
 driver loop therefore calls `survey` about once a second.
 
@@ -63,7 +63,8 @@ def _remove_orphaned_groups(table: Iterable[Mapping[str, Any]]) -> None:
     """Remove the placement groups of all runs whose coordinator no longer exists.
 
     If the driver of a run is a Ray task, Ray keeps its placement groups until the whole job exits. The coordinator
-    normally removes them when the driver dies. If their shared node dies, however, nobody is left to do so.
+    normally removes them when the driver dies. However, the coordinator runs on the driver's node, so the placement
+    groups leak if that node dies.
     """
     # A run starts its coordinator before its first placement group. The coordinators must therefore be listed after
     # `table` was read, or a run that is just starting could be mistaken for a dead run.
@@ -87,7 +88,10 @@ def _live_nodes() -> list[dict[str, Any]]:
 
 
 def _group_name_prefix(run_id: str, *, minimum: bool) -> str:
-    """Return the name of a run's placement groups of one kind (minimum or growth), without the trailing number."""
+    """Return the name prefix of a run's placement groups.
+
+    `minimum` selects the placement groups that reserve the run's minimum size, instead of those that let it grow.
+    """
     return group_name(run_id, 0, minimum=minimum).removesuffix("0")
 
 
@@ -170,6 +174,7 @@ def needed_nodes(spec: RunSpec, nodes: Sequence[Mapping[str, Any]]) -> frozenset
         return frozenset()  # The run will use a single node, and Ray hasn't chosen it yet.
 
     target_bundles = spec.bounds.max_units if spec.grow and spec.spares else spec.bounds.min_units
+    # A node is needed if all other nodes together are too small for the target.
     return frozenset(node for node, capacity in capacities.items() if total_capacity - capacity < target_bundles)
 
 
@@ -227,6 +232,7 @@ class Survey:
     nodes: int
     #: Whether the run's minimum size would fit on the usable nodes if they were idle.
     enough: bool
+    #: Whether and how nodes can be added to the cluster.
     growth: Growth
     #: The result of `needed_nodes`.
     needed: frozenset[str]

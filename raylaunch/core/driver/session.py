@@ -80,7 +80,7 @@ logger = logging.getLogger("raylaunch")
 
 #: How long a stop may take in addition to `timeouts.stop`, in seconds.
 STOP_SLACK_SECONDS = 20.0
-#: The environment variable that sets for how many generations each node keeps log files.
+#: The environment variable that sets the number of generations whose log files each node keeps.
 LOG_GENERATIONS_VARIABLE = "RAYLAUNCH_LOG_GENERATIONS"
 #: A runtime_env with one of these keys has its own Python and PATH.
 _KEYS_THAT_REPLACE_PYTHON = frozenset(
@@ -176,7 +176,7 @@ class Session:
 
             self._loop = DriverLoop(config, options, journal, caller, plugin_hooks, is_launcher=held)
             self._loop.start()
-            on_error.push(self)
+            on_error.push(self)  # An interrupt before the next line must shut down the loop too.
             on_error.pop_all()  # The setup has succeeded, so `__exit__` is responsible for the cleanup from now on.
 
     def request(
@@ -498,8 +498,9 @@ def prepare_log_directory(ray_session_directory: str, root: str, run_id: str) ->
 def _ray_user_id(ray_session_directory: str) -> int:
     """Return the id of the user who runs the Ray instance with this session directory.
 
-    This is normally the owner of the directory. However, Ray lets any user rename and thus replace the directory. An
-    untrusted owner is therefore ignored if a raylet of the current user uses the directory.
+    This is normally the owner of the directory. However, Ray's permissions let any user rename the directory and put
+    another in its place. So if the owner is untrusted, but one of the current user's raylets uses the directory, the
+    result is the current user.
     """
     owner = os.stat(ray_session_directory).st_uid
     if shared_folders.is_trusted(owner):

@@ -1,9 +1,8 @@
 """Pickles classes and functions that the receiver can't import. Read `main_module.py` first for the terms.
 
 `ByValueMixin` and `ManifestMixin` are mixins for cloudpickle's pickler, or for Ray's copy of it. They let cloudpickle
-reduce an
-object, and then edit the resulting *reduce tuple* (see `object.__reduce__`). For a class or a function, cloudpickle 3
-returns::
+reduce an object, and then edit the resulting *reduce tuple* (see `object.__reduce__`). For a class or a function,
+cloudpickle 3 returns::
 
     (constructor, arguments, state, None, None, set_state)
 
@@ -105,9 +104,9 @@ class ByValueMixin:
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        #: An empty list for each pickled class, by the id of the class. In the receiver, `_make_class` adds the class
-        #: to this list if the class is new there, which tells `_fill_class` to set its attributes. The list is kept
-        #: here because a class is reduced twice if its base class refers to it.
+        #: In the receiver, `_make_class` must tell `_fill_class` whether a class is new. Both functions therefore
+        #: receive the same empty list, to which `_make_class` appends a new class. This dictionary stores the lists by
+        #: class id, because a class is reduced twice if its base class refers to it, and needs the same list each time.
         self._new_class_lists: dict[int, list[type]] = {}
 
     def reducer_override(self, value: Any) -> Any:

@@ -49,7 +49,7 @@ from raylaunch.core.pickling.script_parts import SCRIPT_GLOBALS_ID, PartPacker, 
 
 #: The maximum pickled size, in bytes, of a definition or global variable that the call doesn't refer to. Larger objects
 #: are not sent. This limit and the next were chosen, not measured.
-UNUSED_LIMIT = 1_000_000
+MAX_UNREFERENCED_BYTES = 1_000_000
 #: The maximum pickled size, in bytes, of a definition or global variable that a rank sends to a spawned child.
 SPAWN_LIMIT = 100_000_000
 #: Before Python 3.12, no parts are sent if the recursion limit is higher than this, because a deeply nested object
@@ -81,7 +81,7 @@ def dump_with_script(pickler: Any, pickle_module: ModuleType, value: Any) -> dic
         packer = PartPacker(
             pickle_module=pickle_module,
             script_globals=script_globals,
-            max_bytes=UNUSED_LIMIT,
+            max_bytes=MAX_UNREFERENCED_BYTES,
             reject_custom_pickling=True,
             tokens=pickler.tokens,
             sent_tokens=dict(pickler.tokens),
@@ -172,7 +172,8 @@ class ScriptLoader:
                 try:
                     self._load(self._pending_parts[0].data)
                 except Exception as error:
-                    # If inner classes of this class are loaded, an empty stand-in lets `pickle` reach them.
+                    # `pickle` may be looking up `Outer` only to reach `Outer.Inner`. If `Inner` is already loaded, an
+                    # empty stand-in for `Outer` is enough.
                     fallbacks = _top_level_attributes(self._definitions, available_names=set(self._definitions))
                     if name in fallbacks:
                         return main_namespace.setdefault(name, fallbacks[name])
@@ -270,12 +271,12 @@ class _LazyReduction:
 
 
 def _return_value(value: Any, _: ScriptLoader) -> Any:
-    """Return `value`. The script is an argument only so that unpickling constructs it."""
+    """Return `value`. The loader is an argument only so that unpickling constructs it."""
     return value
 
 
 def _make_process(_: ScriptLoader, constructor: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-    """Construct a process object. The script is the first argument so that it is unpickled before the others."""
+    """Construct a process object. The loader is the first argument so that it is unpickled before the others."""
     return constructor(*arguments)
 
 

@@ -1,10 +1,9 @@
 """Pickles the definitions of the script that another process may need later. Read `main_module.py` first.
 
 The user hasn't asked for these definitions to be sent, and they may never be used. So sending them must not fail or
-become expensive, even if they refer to a lock or to a large dataset. `PartPacker` first pickles each object on trial,
-with
-a size limit. A definition that fails the trial is omitted. A global variable that fails it is replaced by a
-`MissingVariable`, which raises an error only if the receiver uses the variable.
+become expensive, even if they refer to a lock or to a large dataset. `PartPacker` first tests whether each object can
+be pickled within a size limit. A definition that fails the test is omitted. A global variable that fails it is replaced
+by a `MissingVariable`, which raises an error only if the receiver uses the variable.
 
 A part must not duplicate objects that the receiver already has from the call or from an earlier part. It refers to such
 objects by their tokens, using pickle's persistent ids.
@@ -101,8 +100,8 @@ class PartPacker:
         if problem is None:
             if name not in self.reassigned_names:
                 return value
-            # A value that the rank has created may load only in a rank, as a DDP model does. Send it separately. If it
-            # does load, it overwrites the substitute.
+            # A value that the rank has created, such as a DDP model, may fail to unpickle in a child process. Send a
+            # substitute here, and the real value in a separate pickle, which overwrites the substitute if it loads.
             if name not in self._optional_names:
                 self._optional_names.append(name)
             problem = "it loads only in the rank"
@@ -137,9 +136,9 @@ class PartPacker:
                     raise TypeError(f"{name} is loaded on demand")
 
     def _find_problem(self, value: Any) -> str | None:
-        """Pickle a value on trial, and return the reason why it can't be sent, or None if it can.
+        """Try to pickle a value, and return the reason why it can't be sent, or None if it can.
 
-        The trial omits the global variables of the script's functions, because each variable has its own trial.
+        This test omits the global variables of the script's functions, because each variable is tested separately.
         """
         try:
             self._create_pickler(_SizeLimiter(self.max_bytes), include_globals=False).dump(value)

@@ -26,8 +26,8 @@ from raylaunch.options import RunOptions
 
 #: Arrays of at least this many bytes are shared by the ranks of a node, which makes them read-only.
 SHARED_BYTES = 2**20
-#: Smaller arrays are normally copied into each rank. But arrays of at least `SMALL_BYTES` are shared too if they add up
-#: to `SMALL_TOTAL_BYTES` or more. These values were chosen, not measured.
+#: Arrays below `SMALL_BYTES` are always copied into each rank. Arrays between `SMALL_BYTES` and `SHARED_BYTES` are
+#: shared only if they add up to at least `SMALL_TOTAL_BYTES`. These values were chosen, not measured.
 SMALL_BYTES = 2**10
 SMALL_TOTAL_BYTES = 2**24
 

@@ -77,4 +77,4 @@ def test_a_restarted_coordinators_snapshot_is_ignored(monkeypatch):
     assert link._backup == (7, b"state")
     asyncio.run(link.shorten_history())
     assert link._backup == (7, b"state")
-    assert link.next_event == 18
+    assert link.next_event_number == 18
