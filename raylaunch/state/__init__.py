@@ -7,8 +7,8 @@ would be a resume that is silently wrong, so State raises an error or warns when
 exactly.
 
 A *generation* is the lifetime of one process group. The run's *coordinator* starts a new generation, with new ranks,
-after a failure or for a planned change such as growth. Before a planned change, it sends the ranks a *notice*, which
-asks them to save their state and exit between two steps.
+after a failure or for a planned change such as adding ranks. Before a planned change, it sends the ranks a *notice*,
+which asks them to save their state and exit between two steps.
 
 The state is saved in two places:
 

@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 
 T = TypeVar("T")
 
-#: A part that contains one rank's own data has this placeholder as its `node_rank` (see `PartLabel`).
+#: The special value of `PartLabel.node_rank` that marks a rank part, as opposed to a replica part.
 RANK_PART = -1
 
 
@@ -108,9 +108,11 @@ def snapshots_to_keep(labels: Collection[PartLabel], loaded: SnapshotId | None) 
     """Return the earlier snapshots that a generation keeps until it has committed a snapshot of its own.
 
     Usually only the loaded snapshot is kept. However, its writers may have failed before they mirrored it. Such a
-    snapshot wouldn't survive the loss of a node, so the newest mirrored snapshot is kept. If the two snapshots are from
-    different generations, both are kept, as is the newest complete snapshot of each generation in between. If they are
-    from the same generation, only the mirrored snapshot is kept.
+    snapshot wouldn't survive the loss of a node, so an older snapshot is needed as a fallback.
+
+    This function therefore walks back through the complete snapshots, from the loaded snapshot until it finds a
+    mirrored snapshot. It keeps one snapshot from each generation on the way: the mirrored snapshot if it belongs to
+    that generation, and otherwise the first snapshot that it encounters.
 
     Args:
         labels: The labels of the parts on all nodes. The label of a mirrored part occurs twice.

@@ -50,14 +50,14 @@ class InitialInventory:
         #: The keys of all objects that have a state dict.
         self.stateful_keys = frozenset(traversal.stateful)
         #: The keys of the stateful objects that aren't part of another object's state dict.
-        self.required_keys = frozenset(traversal.required_keys)
+        self.required_object_keys = frozenset(traversal.required_object_keys)
         self.definitions = traversal.definitions
         self._keys = {(id(value), type(value)): key for key, value in reversed(traversal.mutable.items())}
 
-        # Python may reuse the id of a freed object, and the weak references detect that. Otherwise, a new tensor could
-        # be mistaken for a freed view, and restoring into that view would overwrite data that is still in use. Lists
-        # and dicts don't support weak references, but a mix-up is harmless for them: the contents are restored into a
-        # container that the program no longer uses.
+        # Python may reuse the id of a freed object, and the weak references detect that. Without them, a new tensor
+        # could inherit the origin of a freed tensor. If the freed tensor was a view, restoring would write into that
+        # view and corrupt its base tensor. Lists and dicts don't support weak references, but a mix-up is harmless for
+        # them: the contents are restored into a container that the program no longer uses.
         self._references: dict[str, weakref.ref[Any]] = {}
         for key in self._keys.values():
             with contextlib.suppress(TypeError):
@@ -112,7 +112,7 @@ class EntryTraversal:
         #: The objects that can be restored in place, by key.
         self.mutable: dict[str, Any] = {}
         #: The keys of the stateful objects that aren't part of another object's state dict.
-        self.required_keys: set[str] = set()
+        self.required_object_keys: set[str] = set()
         #: The keys in the state dict of each module.
         self.module_keys: dict[str, set[str]] = {}
         #: The keys of all module parameters.
@@ -158,7 +158,7 @@ class EntryTraversal:
 
         if self._inventory is None:
             return
-        missing_keys = self._inventory.required_keys - self.stateful.keys()
+        missing_keys = self._inventory.required_object_keys - self.stateful.keys()
         if missing_keys:
             raise StateError(
                 f"the object {min(missing_keys)} has been removed from the State, but a new process would have it"
@@ -195,7 +195,7 @@ class EntryTraversal:
         if isinstance(node, SavedObject):
             self.stateful[key] = value
             if not scope.in_state_dict:
-                self.required_keys.add(key)
+                self.required_object_keys.add(key)
         return node
 
     def _visit_new(self, key: str, value: Any, scope: VisitScope) -> Any:
@@ -210,7 +210,7 @@ class EntryTraversal:
             if self._inventory is None and tree.is_immutable(value):
                 self._check_definition(key, type(value))
             return value
-        if type(value) is set or is_array(value) or is_generator(value):
+        if type(value) is set or is_array(value) or is_random_generator(value):
             if type(value) is set:
                 for item in value:
                     self._check_immutable(key, item)
@@ -514,7 +514,7 @@ def is_array(value: Any) -> bool:
     return numpy is not None and type(value) is numpy.ndarray and not value.dtype.hasobject
 
 
-def is_generator(value: Any) -> bool:
+def is_random_generator(value: Any) -> bool:
     """Return whether a value is a random generator of Python, numpy or torch."""
     numpy_random = sys.modules.get("numpy.random")
     if numpy_random is not None and isinstance(value, (numpy_random.Generator, numpy_random.RandomState)):

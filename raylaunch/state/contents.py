@@ -6,7 +6,7 @@ reported by the first save, so that the user doesn't discover them only after a 
 
 Two kinds of information are saved for these checks:
 
-- *Settings* are the initial values that may be hyperparameters, such as the learning rate. If the user edits such a
+- *Settings* are the values with which training began, such as the initial learning rate. If the user edits such a
   value and then resumes, loading overwrites the edit. State detects this by comparing the settings, and warns.
 - *Properties* are facts that a state dict doesn't restore, such as `requires_grad`. State warns if a property changes
   during training, because a resume would lose the change.
@@ -29,7 +29,7 @@ from torch.utils.data import DataLoader
 
 from raylaunch.errors import StateError
 from raylaunch.state import objects, tree
-from raylaunch.state.capture import EntryTraversal, InitialInventory, is_array, is_generator
+from raylaunch.state.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
 from raylaunch.state.generators import derive_seed, get_generators
 from raylaunch.state.gpus import wait_for_gpus
 from raylaunch.state.messages import Messages
@@ -241,7 +241,7 @@ class StateContents:
                 summaries[key] = repr(value)
             elif isinstance(value, torch.Generator):
                 summaries[key] = digest(value.get_state())
-            elif is_generator(value) or (is_array(value) and value.size <= MAX_FINGERPRINT_ELEMENTS):
+            elif is_random_generator(value) or (is_array(value) and value.size <= MAX_FINGERPRINT_ELEMENTS):
                 summaries[key] = pickle.dumps(value)
         return summaries
 
@@ -267,7 +267,7 @@ class StateContents:
             world_size=self._peers.size,
             entries=traversal.entries,
             per_rank=traversal.per_rank,
-            object_keys=self._inventory.required_keys,
+            object_keys=self._inventory.required_object_keys,
             generators=get_generators(),
             saved_at=self.saved_at,
             position=position,
@@ -363,7 +363,7 @@ class StateContents:
             inventory=self._inventory,
             skipped=self._skipped_checksums,
             # The `state_dict` of a StatefulDataLoader (torchdata 0.11) starts its iterator. Before the first step, that
-            # would fix the order of the samples before the program has called `set_epoch`.
+            # would lock in the order of the samples before the program has called `set_epoch`.
             loader_states=None if self.has_stepped else self._loader_states,
         )
         traversal.visit_entries(self.entries, self.per_rank)
@@ -398,14 +398,14 @@ class StateContents:
             return
 
         changes = []
-        for fact in {**self._properties, **properties}:
-            before = self._properties.get(fact, "absent")
-            now = properties.get(fact, "absent")
+        for property_id in {**self._properties, **properties}:
+            before = self._properties.get(property_id, "absent")
+            now = properties.get(property_id, "absent")
             # Adding or removing a plain tensor needs no warning, because restoring recreates the tensor. An added or
             # removed parameter is still reported, through its "shape" property.
-            is_added_or_removed = fact.name == "requires_grad" and "absent" in (before, now)
-            if before != now and not is_added_or_removed and fact.name not in self.restored_properties:
-                changes.append(f"the {fact.name} of {fact.key} was {before}, and is {now} now")
+            is_added_or_removed = property_id.name == "requires_grad" and "absent" in (before, now)
+            if before != now and not is_added_or_removed and property_id.name not in self.restored_properties:
+                changes.append(f"the {property_id.name} of {property_id.key} was {before}, and is {now} now")
 
         if changes:
             self._messages.warn_once(
@@ -499,21 +499,21 @@ class StateContents:
             change = "moved to" if name in newly_per_rank else "removed from"
             raise StateError(f"the entry {name!r} has been {change} per_rank since the state was saved")
 
-        missing_keys = structure.object_keys - self._inventory.required_keys
+        missing_keys = structure.object_keys - self._inventory.required_object_keys
         if missing_keys:
             raise StateError(
                 f"the saved state has the object {min(missing_keys)}, but this State doesn't. Add it to State(...)"
             )
-        added_keys = self._inventory.required_keys - structure.object_keys
+        added_keys = self._inventory.required_object_keys - structure.object_keys
         if added_keys:
             raise StateError(f"this State has the object {min(added_keys)}, but the saved state doesn't")
 
     def _warn_about_changed_classes(self, saved: Mapping[Property, str], current: Mapping[Property, str]) -> None:
-        for fact, current_class in current.items():
-            if fact.name == "class" and saved.get(fact, current_class) != current_class:
+        for property_id, current_class in current.items():
+            if property_id.name == "class" and saved.get(property_id, current_class) != current_class:
                 self._messages.warn(
-                    f"{fact.key} was saved from a {saved[fact]}, but is loaded into a {current_class}. Unless the"
-                    " two classes have the same state dict, use the old class, or choose another path"
+                    f"{property_id.key} was saved from a {saved[property_id]}, but is loaded into a {current_class}."
+                    " Unless the two classes have the same state dict, use the old class, or choose another path"
                 )
 
     def _check_frozen(self, structure: Structure, initial: EntryTraversal) -> None:
@@ -549,9 +549,9 @@ class StateContents:
         self.saved_at = structure.saved_at
         self._properties = structure.properties
 
-        # The saved state may contain parameters that this process would omit, for example because the user has added
-        # `skip_frozen` since. If loading has changed such a parameter, the program's setup doesn't reproduce its
-        # values, so State must continue to save it.
+        # A parameter that `skip_frozen` selects may still be in the saved state, for example if the user added that
+        # argument after the state was saved. If loading has changed such a parameter, the program's setup doesn't
+        # reproduce its values, so State must continue to save it.
         loaded_parameters = {
             key: self._initial_traversal.tensors[key] for key in self._skipped_checksums if key not in structure.frozen
         }

@@ -3,7 +3,7 @@
 Each checkpoint is written to a new directory, so nothing is ever overwritten. A directory has two marker files:
 
 - The *owner marker* is written first and deleted last. It contains the directory's name. If the user copies or renames
-  a checkpoint, the name no longer matches the marker, and the checkpoint counts as the user's property. The same
+  a checkpoint, the name no longer matches the marker, and the checkpoint then belongs to the user. The same
   applies to a symbolic link. State can load such a checkpoint, but never deletes it or counts it towards `keep`.
 - The *commit marker* is written last and deleted first. It contains the step and the checksums of the files.
 
@@ -74,7 +74,7 @@ class DirectoryManager:
         self._run_tag = run_tag
         self._messages = messages
         self._url = url
-        self._describe = describe
+        self._describe_error = describe
         self._session = secrets.token_hex(4)
         #: The names of the inherited directories, or None until the path has been listed.
         self._inherited_names: set[str] | None = None
@@ -134,8 +134,8 @@ class DirectoryManager:
             self._warn_about_deletion("", error)
             return
 
-        # Any checkpoint of a later step was skipped as damaged. It must not count towards `keep`, but it isn't deleted
-        # either, because the user may be able to repair it.
+        # If a checkpoint has a higher step than `latest`, State must have skipped it as damaged when it resumed. Such a
+        # checkpoint must not count towards `keep`, but it is kept, because the user may be able to repair it.
         candidates = [
             directory for directory in directories if directory.step <= latest.step and directory.name != latest.name
         ]
@@ -183,7 +183,7 @@ class DirectoryManager:
         try:
             if self._files.read(f"{entry.name}/{OWNER_MARKER}") != _owner_marker(entry.name):
                 return None
-        except OSError:  # The checkpoint may still be intact.
+        except OSError:  # The other files may be intact, so treat the directory like a copy made by the user.
             return None
         return CheckpointDirectory(
             step=int(match["step"]), name=entry.name, session=match["session"], is_committed=COMMIT_MARKER in contents
@@ -240,8 +240,8 @@ class DirectoryManager:
 
     def _warn_about_deletion(self, name: str, error: Exception) -> None:
         self._messages.warn_once(
-            f"old checkpoint files in {self._url(name)} can't be deleted: {self._describe(error)}. State tries again"
-            " after each checkpoint. Delete them yourself if they remain",
+            f"old checkpoint files in {self._url(name)} can't be deleted: {self._describe_error(error)}. State tries"
+            " again after each checkpoint. Delete them yourself if they remain",
             topic="deletion",
         )
 

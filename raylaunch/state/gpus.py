@@ -49,7 +49,7 @@ class HostCopier:
                             target.copy_(source, non_blocking=True)
 
             # Copy the remaining tensors on the current stream. A non-dense tensor needs a temporary copy on the GPU,
-            # and torch 2.14 reuses GPU memory only within a stream.
+            # and torch 2.14 caches GPU memory per stream, so the copy stream couldn't reuse the training's cache.
             for target, source in pairs:
                 if not (source.is_cuda and source.stride() == target.stride()):
                     target.copy_(source)

@@ -39,7 +39,7 @@ class Loader:
 
     def __len__(self) -> int:
         """Return the number of batches in a full epoch, regardless of the current position."""
-        return self._order.remaining_batches(0)
+        return self._order.remaining_batches(samples=0)
 
     def __iter__(self) -> Iterator[tuple[int, Any]]:
         """Yield an `(index, batch)` pair for each remaining batch of the current epoch.

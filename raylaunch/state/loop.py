@@ -13,10 +13,10 @@ these points. In `State.steps`, the start of each iteration is a boundary. `Stat
             train_step(batch)
         scheduler.step()                # the epoch's epilogue
 
-There is no boundary between an epoch's last step and its epilogue. A saved state includes either both or neither, so
-the epilogue takes effect exactly once. The prologue is different: after a resume in the middle of an epoch, the program
-has to run it again to reach the inner loop. The loop replays the prologue with the same random numbers as the first
-time, and warns if it sees the replay change an entry.
+There is no boundary between an epoch's last step and its epilogue. A saved state that includes the last step also
+includes the epilogue, so the epilogue takes effect exactly once. The prologue is different: after a resume in the
+middle of an epoch, the program has to run it again to reach the inner loop. The loop replays the prologue with the same
+random numbers as the first time, and warns if it sees the replay change an entry.
 
 Steps are counted by iterations and batches, so all ranks reach the same boundaries without communicating. At each
 boundary, the loop lets the `Saver` take a snapshot if one is due, and checks for a notice from the coordinator. If the
@@ -75,8 +75,8 @@ class Position:
     order: DataOrder | None = None
     #: The `total` argument with which the loop completed, or None if the loop is incomplete.
     completed_total: int | None = None
-    #: The number of `save` calls. The program may change its entries between two calls at the same step, so each call
-    #: must result in a distinct position.
+    #: The number of `save` calls. The `Saver` skips a checkpoint if the position hasn't changed. This counter makes a
+    #: second call at the same step write a checkpoint too, because the entries may have changed in between.
     saves: int = 0
     #: The random generators at the beginning of the current epoch.
     epoch_generators: dict[str, Any] | None = field(default=None, compare=False)
@@ -140,6 +140,7 @@ class TrainingLoop:
         self._context = context
         self._meter = meter
         self._messages = messages
+        #: The function that `state.observer` has returned. It is None except under `testing.check_resume`.
         self._at_boundary = at_boundary
         has_saved_loop = self.position.loop != NO_LOOP
         self._saved_generators = saved.generators if saved is not None and has_saved_loop else None
@@ -157,8 +158,8 @@ class TrainingLoop:
         self._epoch_section = EpochSection.EPILOGUE
         #: While an epoch's prologue is replayed, these hold the generator states and the value fingerprints from before
         #: the replay.
-        self._resumed_generators: dict[str, Any] | None = None
-        self._resumed_values: dict[str, Any] = {}
+        self._generators_before_replay: dict[str, Any] | None = None
+        self._fingerprints_before_replay: dict[str, Any] = {}
         self._current_step = StepRecord()
         self._optimizer_hook: Any = None
         #: The timeout of a `save` call that is deferred to the next boundary, or None if there is no such call.
@@ -249,7 +250,7 @@ class TrainingLoop:
         epoch = self.position.epoch
         count = order.remaining_batches(self.position.samples)
         batches = self._source.start(epoch=epoch, samples=self.position.samples, count=count)
-        first_index = order.remaining_batches(0) - count
+        first_index = order.remaining_batches(samples=0) - count
 
         for index in range(first_index, first_index + count):
             starts_step = index % order.batches_per_step == 0
@@ -331,7 +332,8 @@ class TrainingLoop:
         if steps < STEPS_LIMIT:
             self._planned_steps = steps
 
-        # The generators are restored this late because the program's setup code may draw random numbers.
+        # Restore the generators here instead of in the constructor of `State`, because the program may draw random
+        # numbers between creating the State and starting the loop.
         self._restore_generators()
         self.position = replace(self.position, loop=self._kind)
         self._phase = LoopPhase.RUNNING
@@ -347,12 +349,12 @@ class TrainingLoop:
                 " data, use state.steps"
             )
         order = self._source.order
-        if not order.remaining_steps(0):
+        if not order.remaining_steps(samples=0):
             raise StateUsageError(
                 f"the data set has {order.length} samples, but one step needs"
                 f" {order.global_batch_size * order.batches_per_step}. Choose a smaller global_batch_size"
             )
-        return order.remaining_steps(0)
+        return order.remaining_steps(samples=0)
 
     def _restore_generators(self) -> None:
         if self._saved_generators is None:
@@ -388,18 +390,18 @@ class TrainingLoop:
 
     def _begin_prologue_replay(self) -> None:
         """Prepare to run an epoch's prologue a second time, after a resume in the middle of the epoch."""
-        self._resumed_generators = get_generators()
-        self._resumed_values = self._contents.value_fingerprints()
+        self._generators_before_replay = get_generators()
+        self._fingerprints_before_replay = self._contents.value_fingerprints()
         if self.position.epoch_generators is not None:
             set_generators(self.position.epoch_generators)
 
     def _end_prologue_replay(self) -> None:
         """If a prologue was replayed, undo its effect on the global generators, and warn if it changed an entry."""
-        if self._resumed_generators is None:
+        if self._generators_before_replay is None:
             return
-        set_generators(self._resumed_generators)
-        self._resumed_generators = None
-        changes = self._contents.value_fingerprints().items() ^ self._resumed_values.items()
+        set_generators(self._generators_before_replay)
+        self._generators_before_replay = None
+        changes = self._contents.value_fingerprints().items() ^ self._fingerprints_before_replay.items()
         if changes:
             key, _ = min(changes)
             self._messages.warn(
@@ -503,9 +505,10 @@ class TrainingLoop:
         self._complete()
 
     def _require_same_step(self, action: str, timeout: float) -> None:
-        """Wait for the neighboring ranks to take the same action at this step, or raise `StateUsageError`.
+        """Raise `StateUsageError` unless the other ranks take the same action at this step.
 
-        Without this check, a rank that saves on its own would hang in a collective. `action` is used in the message.
+        The ranks form a ring, and each rank waits only for its neighbors. Without this check, a rank that saves on its
+        own would hang in a collective. `action` is used in the message.
         """
         if not self._peers.is_usable():
             raise StateUsageError(

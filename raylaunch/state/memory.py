@@ -6,9 +6,9 @@ Each rank has a `SnapshotStore`, which `saver.py` drives. A snapshot has to surv
 The rank asks its node agent to open each memfd too, so the memory outlives the rank. The ranks of the next generation
 find the parts through the agent's directory.
 
-*A node is lost.* Each rank writes two parts. Its *replica part* contains a share of the replicated tensors. The ranks
-of a node divide these tensors among themselves, so every node has a full replica without any network traffic. Its *rank
-part* contains the data that only this rank has: its structure and its rank-local tensors. The nodes form a ring, and
+*A node is lost.* Each rank writes two parts. The *replica part* contains a share of the replicated tensors. The ranks
+of a node divide these tensors among themselves, so every node has a full replica without any network traffic. The *rank
+part* contains the data that only its writer has: its structure and its rank-local tensors. The nodes form a ring, and
 each rank sends a copy of its rank part, the *mirror*, to the next node. With two or more nodes, every byte therefore
 exists on at least two of them.
 
@@ -426,7 +426,8 @@ class SnapshotStore:
     def _open_earlier_parts(self) -> Iterator[tuple[str, SnapshotPart]]:
         """Map the parts that the agent already holds for this State, and yield each part with its name."""
         for path in sorted(Path(self._directory, SNAPSHOTS).glob(f"{self._name}.*")):
-            # Skip later generations. Otherwise, a replaced rank that wakes up would free its successors' snapshots.
+            # This rank may have been replaced while it was stalled. Skip the parts of later generations, so that it
+            # can't free their snapshots.
             if _writer_generation(path.name) <= self._generation:
                 with contextlib.suppress(OSError):
                     yield path.name, SnapshotPart.open(path)

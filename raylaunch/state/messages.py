@@ -19,7 +19,7 @@ class Messages:
     """Sends rank 0's messages to the run's console, or to the logger `raylaunch` outside of a run.
 
     Args:
-        rank: The rank of this process. The messages of the other ranks are dropped.
+        rank: The rank of this process. If it isn't 0, all messages are dropped.
         agent: The directory of the node agent. It is None or empty outside a run.
         is_muted: Whether all messages are dropped.
     """

@@ -186,13 +186,12 @@ def load_optimizer(optimizer: Optimizer, state: dict[str, Any], saved_parameters
     groups = optimizer.param_groups
     states = getattr(optimizer, "state", {})  # A wrapper around several optimizers may lack this attribute.
     groups_before = [dict(group) for group in groups]
-    # Loading creates new containers. A subclass that overrides `load_state_dict` may keep references to them, so the
-    # code below puts the original containers back only if that method isn't overridden.
     has_standard_loading = type(optimizer).load_state_dict is Optimizer.load_state_dict
     optimizer.load_state_dict(state)
 
     # torch replaces `param_groups` and `state` with new containers. Put the original containers back, because the
-    # program or a wrapping optimizer may refer to them.
+    # program or a wrapping optimizer may refer to them. Skip this for a subclass that overrides `load_state_dict`,
+    # because the subclass may have kept references to the new containers.
     if has_standard_loading:
         for group, loaded in zip(groups, optimizer.param_groups, strict=True):
             _replace_items(group, loaded)

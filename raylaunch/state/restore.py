@@ -143,7 +143,7 @@ class Restoration:
                     self._templates[id(leaf)] = parameter
 
     def _check_live_object(self, node: SavedContainer | SavedValue) -> None:
-        """Raise `StateError` if a node's live object has a different type, or is an array of a different format."""
+        """Raise `StateError` if a node's live object differs in type or, for an array, in dtype or shape."""
         live_object = self._live_object(node)
         if live_object is None:
             return
@@ -185,8 +185,8 @@ class Restoration:
             live_tensor = live_tensors[id(leaf)]
             if not self._can_load_in_place(leaf, live_tensor):
                 continue
-            # Two tensors may share memory after the setup, as with `teacher.data = student`, but have been saved
-            # separately. Only the first of them can then use that memory as its target.
+            # Two tensors that were saved separately may share memory in this process, for example if the setup code
+            # runs `teacher.data = student`. Only the first of them can then use that memory as its target.
             memory = memory_key(live_tensor)
             if memory is None or keys_by_memory.setdefault(memory, leaf.key) == leaf.key:
                 self._restored_objects[id(leaf)] = live_tensor
@@ -204,8 +204,8 @@ class Restoration:
         """Return whether a saved tensor can be read directly into the live tensor."""
         if not isinstance(live_tensor, torch.Tensor) or tuple(live_tensor.shape) != leaf.shape:
             return False
-        # As with `load_state_dict`, a module keeps the dtype that the program has chosen. The method `differences`
-        # reports the mismatch afterwards.
+        # As with `load_state_dict`, a module keeps the dtype that the program has chosen. If the saved dtype is
+        # different, `Restoration.differences` reports that after loading.
         keeps_dtype = id(leaf) in self._module_locations and not self._is_replaceable(leaf)
         return live_tensor.dtype == leaf.dtype or keeps_dtype
 

@@ -113,8 +113,8 @@ class Saver:
     """Saves and restores the contents of one State. All ranks must restore and save together.
 
     The saving methods take the `step` and the `position` of the training loop. The position is opaque to this class,
-    and is saved along with the entries. Equal positions must imply equal states, because `save_now` doesn't write a
-    second checkpoint for the same position.
+    and is saved along with the entries. `save_now` doesn't write a second checkpoint for the same position, so the
+    caller must pass a new position whenever the state may have changed.
     """
 
     def __init__(
@@ -149,17 +149,18 @@ class Saver:
         #: committed snapshot until a newer checkpoint has been written.
         self._disabled_snapshot_store: SnapshotStore | None = None
         self._next_snapshot_step = 0
-        self._snapshot_step: int | None = None
-        self._snapshot_count = 0
+        self._last_vote_step: int | None = None
+        self._vote_count = 0
         #: The monotonic time at which training continued after the last snapshot.
         self._training_continued_at = time.monotonic()
         #: The signature of the replicated tensors when they were last compared in full between the ranks.
         self._checked_signature: float | None = None
         #: The signature of the replicated tensors in the last snapshot that passed the vote.
         self._agreed_signature: float | None = None
-        #: The Unix time at which the last checkpoint was started. Snapshots carry the time of the last checkpoint, so
-        #: resuming from a snapshot doesn't postpone the next checkpoint.
-        self._checkpoint_at = contents.saved_at
+        #: The Unix time at which the last checkpoint was started. Once the checkpoint is complete, this time is copied
+        #: to `contents.saved_at`. Snapshots include that value, so resuming from a snapshot doesn't postpone the next
+        #: checkpoint.
+        self._checkpoint_started_at = contents.saved_at
         #: The position of the last checkpoint that was loaded or started. It is reset to None if writing fails.
         self._checkpoint_position: Any = None
 
@@ -189,8 +190,8 @@ class Saver:
                 break
 
         if sources.outage is not None:
-            # A run that has loaded a snapshot can continue during a storage outage. The exception is a run without
-            # regular snapshots (overhead=0), because an unreachable checkpoint may be much newer than its snapshot.
+            # A run that has loaded a snapshot can continue during a storage outage. With overhead=0, however, snapshots
+            # are rare, and the unreachable checkpoints may be much newer, so the outage is an error.
             if source is None or not self._overhead:
                 raise sources.outage
             self._messages.warn(f"{sources.outage}. The next checkpoint tries again")
@@ -220,7 +221,7 @@ class Saver:
             self._contents.saved_at = time.time()
         checkpoint_steps = [checkpoint.step for checkpoint in sources.checkpoints if checkpoint.step <= step]
         self._meter.record_checkpoint(max(checkpoint_steps, default=NOT_SAVED))
-        self._checkpoint_at = self._contents.saved_at
+        self._checkpoint_started_at = self._contents.saved_at
         self._contents.finish_restoring()
         return structure
 
@@ -275,13 +276,13 @@ class Saver:
             wait_for_gpus(self._contents.gpus)
 
         with self._meter.blocking():
-            if self._snapshot_step is not None:
-                elapsed_steps = max(1, step - self._snapshot_step)
+            if self._last_vote_step is not None:
+                elapsed_steps = max(1, step - self._last_vote_step)
                 self._durations.steps.append((time.monotonic() - self._training_continued_at) / elapsed_steps)
 
             previous_vote = self._wait_for_vote()
             if previous_vote.checkpoint_is_due:
-                self._begin_checkpoint(step, position, in_background=True)
+                self._begin_checkpoint(step, position, copy_tensors=True)
 
             overhead = self._overhead if self._takes_snapshots else 0.0
             interval_steps = snapshot_interval(previous_vote.durations, overhead)
@@ -305,7 +306,7 @@ class Saver:
 
         self._wait_for_checkpoint(must_succeed=False)
         if self._checkpoint_store is not None and self._checkpoint_position != position:
-            self._begin_checkpoint(step, position, in_background=False)
+            self._begin_checkpoint(step, position, copy_tensors=False)
             self._wait_for_checkpoint(must_succeed=must_succeed)
 
     def wait_briefly(self) -> None:
@@ -359,7 +360,7 @@ class Saver:
 
         if copy_state and self._snapshot_store is not None:
             if self._contents.has_stepped and self._peers.size > 1 and capture.replicated:
-                spot_check_chunk = capture.replicated[self._snapshot_count % len(capture.replicated)]
+                spot_check_chunk = capture.replicated[self._vote_count % len(capture.replicated)]
                 spot_check_key = spot_check_chunk.leaf.key
                 vote = vote._replace(spot_check_digest=digest(spot_check_chunk.tensor))
             try:
@@ -372,7 +373,7 @@ class Saver:
 
         if self._pending_checkpoint is not None and self._pending_checkpoint.done():
             self._wait_for_checkpoint(must_succeed=False)
-        is_due_by_next_vote = time.time() + seconds_to_next_vote >= self._checkpoint_at + self._save_every
+        is_due_by_next_vote = time.time() + seconds_to_next_vote >= self._checkpoint_started_at + self._save_every
         vote = vote._replace(
             out_of_memory=bool(memory_problem),
             checkpoint_is_due=self._checkpoint_store is not None
@@ -380,8 +381,8 @@ class Saver:
             and self._pending_checkpoint is None,
         )
 
-        self._snapshot_step = step
-        self._snapshot_count += 1
+        self._last_vote_step = step
+        self._vote_count += 1
         self._pending_vote = self._threads.submit(
             self._complete_snapshot,
             step,
@@ -481,10 +482,10 @@ class Saver:
 
     # -- checkpoints -------------------------------------------------------------------------------------------------
 
-    def _begin_checkpoint(self, step: int, position: Any, *, in_background: bool) -> None:
+    def _begin_checkpoint(self, step: int, position: Any, *, copy_tensors: bool) -> None:
         """Start writing a checkpoint in a thread.
 
-        If `in_background` is False, the thread reads the live tensors, so the caller must wait for the checkpoint
+        If `copy_tensors` is False, the thread reads the live tensors, so the caller must wait for the checkpoint
         before training continues.
         """
         assert self._checkpoint_store is not None
@@ -494,7 +495,7 @@ class Saver:
 
         chunks = [*capture.rank_local, *capture.share(self._peers.rank, self._peers.size)]
         lacks_memory = False
-        if in_background:
+        if copy_tensors:
             try:
                 require_memory(sum(chunk.tensor.nbytes for chunk in chunks) * self._local_world_size)
                 chunks = [chunk._replace(tensor=chunk.tensor.to("cpu", copy=True)) for chunk in chunks]
@@ -503,7 +504,7 @@ class Saver:
                 lacks_memory = True
 
         self._checkpoint_position = position
-        self._checkpoint_at = time.time()
+        self._checkpoint_started_at = time.time()
         self._pending_checkpoint = self._threads.submit(
             self._write, self._checkpoint_store, capture, chunks, self._disabled_snapshot_store
         )
@@ -519,7 +520,7 @@ class Saver:
     ) -> None:
         """Write a checkpoint, and then free the snapshots of a disabled store. This runs in a background thread."""
         checkpoint_store.write(capture, chunks)
-        self._contents.saved_at = self._checkpoint_at
+        self._contents.saved_at = self._checkpoint_started_at
         self._meter.record_checkpoint(capture.step)
 
         if disabled_snapshot_store is not None:

@@ -55,7 +55,7 @@ class ResumeSources:
     #: The complete snapshots and the checkpoints, in the order in which to try them.
     candidates: list[SnapshotId | CheckpointId]
     checkpoints: list[CheckpointId]
-    #: The highest step of any surviving snapshot part, even if its snapshot is incomplete. It is 0 without parts.
+    #: The highest step of any snapshot in memory, complete or not, or 0 if there is no snapshot.
     newest_snapshot_step: int
     #: The error that prevented listing the checkpoints, or None.
     outage: CheckpointError | None
@@ -76,7 +76,8 @@ def find_sources(
         except CheckpointError as error:
             outage = error
         if labels:
-            # This run has its own progress, and must not jump ahead to a checkpoint that a concurrent run has written.
+            # Snapshots exist, so this run is already under way. It must not jump ahead to a checkpoint that a
+            # concurrent run has written.
             checkpoints = [
                 checkpoint
                 for checkpoint in checkpoints

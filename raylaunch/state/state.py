@@ -37,8 +37,8 @@ ONLY_IN_MEMORY_MESSAGE = (
     " that hold some part of it"
 )
 #: A hook that `raylaunch.testing.check_resume` sets in its ranks. While it is set, each State ignores its path and
-#: takes a snapshot at every step. The constructor of `State` calls the hook to obtain a callback. The training loop
-#: then passes its position to that callback between steps, and when the loop is complete.
+#: takes a snapshot at every step. The constructor of `State` calls the hook once, and the hook returns a function. The
+#: training loop calls that function with its position between steps, and again when the loop is complete.
 observer: Callable[[StateContents, Saver], Callable[[Position], None]] | None = None
 
 
@@ -146,6 +146,8 @@ class State:
             save_every=save_every,
             overhead=overhead,
         )
+        # The entries in `per_rank` can't be restored at another world size. An elastic run, which allows several world
+        # sizes, resets these entries instead of failing.
         may_reset_per_rank = bool(per_rank) and len(context.world_sizes) > 1
         saved = saver.restore(first_step=first_step, may_reset_per_rank=may_reset_per_rank)
 
@@ -190,8 +192,8 @@ class State:
                 width = 256 if saved is None else saved.values["config.width"]
 
         Args:
-            path: The `path` that the State will use. Pass None if the State will have no path. The result then applies
-                to the next State that this process creates.
+            path: The `path` that the State will use. If the State will have no path, pass None to look up the snapshots
+                of the next State that this process creates.
 
         Returns:
             A summary of the saved state, or None if no readable state exists.
@@ -431,8 +433,9 @@ class State:
         complete, as `close` does.
 
         Inside the loop, the method returns immediately, because training couldn't resume exactly from the middle of a
-        step. The checkpoint is written at the end of the current step or, if the epoch's last step has started, at the
-        end of the epoch. If this deferred checkpoint fails, State shows a warning and training continues.
+        step. The checkpoint is written at the end of the current step. In a loop over `epochs`, a call during or after
+        an epoch's last step takes effect at the end of that epoch. If this deferred checkpoint fails, State shows a
+        warning and training continues.
 
         Example:
             ::

@@ -6,7 +6,7 @@ checkpoint intact:
 
 1. Rank 0 creates a new directory.
 2. All ranks write and sync their files, and compute checksums as they write.
-3. Unless its generation has been replaced, rank 0 commits the directory by writing a marker with the checksums.
+3. Rank 0 checks that its generation is still current, and commits the directory by writing a marker with the checksums.
 4. Rank 0 deletes older checkpoints. `directories.py` explains which checkpoints it may delete.
 
 To detect a path that isn't shared between the nodes, rank 0 first writes a *probe* file, which all ranks must see.
@@ -72,7 +72,7 @@ class CheckpointStore:
         self.peers = PeerGroup()
         self._is_current = is_current
         self._messages = messages
-        self._describe = functools.partial(describe_error, url=path)
+        self._describe_error = functools.partial(describe_error, url=path)
         self._run_tag = f"_{zlib.crc32(run_id.encode()):08x}"
         #: Whether all ranks have seen a file that rank 0 has written.
         self._is_path_verified = False
@@ -88,7 +88,12 @@ class CheckpointStore:
             )
 
         self._directories = DirectoryManager(
-            self._files, keep=keep, run_tag=self._run_tag, messages=messages, url=self.url, describe=self._describe
+            self._files,
+            keep=keep,
+            run_tag=self._run_tag,
+            messages=messages,
+            url=self.url,
+            describe=self._describe_error,
         )
         # DCP emits this warning for each call with `no_dist=True`.
         warnings.filterwarnings("ignore", "torch.distributed is disabled")
@@ -169,9 +174,9 @@ class CheckpointStore:
             return read()
         except dcp.CheckpointException as error:  # This class derives from `BaseException`.
             cause, _ = next(iter(error.failures.values()))
-            problem = self._describe(cause)
+            problem = self._describe_error(cause)
         except Exception as error:  # The exception types depend on the file system.
-            problem = self._describe(error)
+            problem = self._describe_error(error)
 
         try:
             self._files.entries()
@@ -239,7 +244,7 @@ class CheckpointStore:
         except dcp.CheckpointException as error:
             rank = min(error.failures)
             cause, _ = error.failures[rank]
-            problem = f"rank {rank} can't write to {self.url(name)}: {self._describe(cause)}"
+            problem = f"rank {rank} can't write to {self.url(name)}: {self._describe_error(cause)}"
         else:
             checksums = {}
             for rank_checksums in self.peers.gather(files.checksums):
@@ -315,7 +320,7 @@ class CheckpointStore:
 
     def _error_message(self, error: Exception) -> str:
         """Return the message for a storage error, with setup advice if a remote path hasn't worked yet."""
-        problem = f"rank {self.peers.rank} can't use {self.path}: {self._describe(error)}"
+        problem = f"rank {self.peers.rank} can't use {self.path}: {self._describe_error(error)}"
         advice = "The bucket must exist, and each rank needs credentials: from its node, or through env or copy_env"
         return problem if self._files.is_local or self._is_path_verified else f"{problem}. {advice}"
 

@@ -22,7 +22,8 @@ from raylaunch import torch_private
 from raylaunch.errors import CheckpointError, StateError
 
 PLAIN_TYPES = (torch.Tensor, torch.nn.Parameter)
-#: The width of the matrix that `digest` sums, in 64-bit words. A prime rarely lines up with a tensor's own row length.
+#: The width of the matrix that `digest` sums, in 64-bit words. The width is prime, so that the rows of the matrix
+#: rarely coincide with the rows of the tensor.
 _DIGEST_COLUMNS = 1021
 #: `element_sum` converts this many elements to int64 at a time, which limits its temporary memory to 32 MB.
 _SUM_BLOCK = 1 << 22

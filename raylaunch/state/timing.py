@@ -57,7 +57,10 @@ class RecentDurations:
 
 
 class CostMeter:
-    """Writes the last saved steps and the time spent on saving to the rank's control page, which the agent reads."""
+    """Publishes the step of the last snapshot, the step of the last checkpoint, and the time spent on saving.
+
+    The values are written to the rank's control page, a memory-mapped file that the node agent reads.
+    """
 
     def __init__(self, control_page: Path | None) -> None:
         self._loop = None if control_page is None else step_loop(control_page)
@@ -69,7 +72,8 @@ class CostMeter:
         self._blocked_seconds = 0.0
 
     def begin(self, step: int, total: int | None) -> None:
-        """Record that a loop starts at `step`, overwriting any saved steps that an earlier State has published."""
+        """Record that a loop starts at `step`."""
+        # The page may still show the last snapshot and checkpoint of an earlier State in this process.
         self._page.snapshot = self._snapshot_step
         self._page.checkpoint = self._checkpoint_step
         self._page.saves = 1  # This flag tells the agent that the page contains statistics about saving.

@@ -81,7 +81,7 @@ class SavedContainer:
     option: Any
     #: The key that the container had when the State was created, or None if the program has added it since.
     origin: str | None
-    #: See `is_own_namespace`.
+    #: Whether the container is a dict that exposes its items as attributes through `self.__dict__ = self`.
     is_own_namespace: bool = False
 
 

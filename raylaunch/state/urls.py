@@ -67,7 +67,7 @@ def without_password(url: str) -> str:
 
 
 def describe_error(error: BaseException, url: str) -> str:
-    """Return the type and the text of a library's error, without the password of a URL.
+    """Return the type and the text of a library's error, with the password in `url` replaced by asterisks.
 
     The caller must raise its own error outside of the `except` block, so that the library's error isn't chained to it.
     """
