@@ -8,12 +8,16 @@ These terms are used throughout the package:
 - A *run* is one call of `raylaunch.run`. A *launcher* reserves resources for several consecutive runs.
 - A *generation* is the lifetime of one process group within a run. Every restart begins a new generation.
 - A *bundle* is a bundle of a Ray placement group. It is the unit by which a run grows or shrinks, and it contains one
-  *slot* for each rank that it can host.
+  *slot* for each rank that it can host. `RunSpec.bounds` calls bundles *units*, as in `min_units`.
 - The *minimum group* is the placement group that contains the bundles for the run's minimum size. Every further bundle
   is a placement group of its own, called a *growth group*.
 - A *worker* is a process in a slot. It starts as a *spare*, which imports torch and waits. *Promotion* turns the spare
   into a *rank*, which is a *member* of one generation. No worker is reused for a second generation.
 - To *fence* a generation is to declare it over, so that its ranks can no longer commit checkpoints.
+- The *program* is the user's training function or script. A *notice* asks the program to save a checkpoint between two
+  steps, and perhaps to exit.
+- A *snapshot* is the copy of the training state that `raylaunch.State` keeps in memory. A *checkpoint* is on storage.
+- An `Ending` is the record of how a worker terminated.
 
 Read the modules in this order. The first four are enough to understand the design.
 

@@ -10,7 +10,7 @@ The records form a tree:
           predecessors  killed workers whose processes may not have exited yet
 
 After almost every event, the transition functions ask questions such as "how many bundles are usable?". `ClusterState`
-maintains counters for these questions, so that the answers don't get slower with the number of slots. Other modules
+maintains counters for these questions, so that it can answer them without scanning all slots. Other modules
 may set the descriptive fields of the records directly, but any change that affects the state of a bundle must go
 through `ClusterState`.
 """
@@ -106,7 +106,7 @@ class Worker:
     deferred_ready: WorkerReady | None = None
     #: The command that promoted the worker.
     promotion: Promote | None = None
-    #: The assignment of the rank whose imports this spare repeats. See `spares.py`.
+    #: The rank assignment with which this spare performs its early imports, if any. See `spares.py`.
     imported_as: Assignment | None = None
     #: The fields of `imported_as` on which the imported libraries depend. See `WorkerReady.pinned`.
     pinned: tuple[str, ...] = ()
@@ -272,11 +272,11 @@ class ClusterState:
 
         #: The number of bundles in each state.
         self.bundle_states: Counter[BundleState] = Counter()
-        #: The number of bundles in each state that contain no rank. The run can grow into these bundles.
+        #: Like `bundle_states`, but counting only the bundles without ranks. The run can grow into these bundles.
         self.unoccupied: Counter[BundleState] = Counter()
         #: The number of pending bundles in the minimum group.
         self.minimum_pending = 0
-        #: The values of `state` and `occupied` with which each bundle is included in the counters above.
+        #: Each bundle's `state` and `occupied` when it was last counted, so that `refresh` can undo that count.
         self._counted: dict[BundleKey, tuple[BundleState, bool]] = {}
 
         self._timers: list[_SlotTimer] = []
@@ -405,7 +405,7 @@ class ClusterState:
 
     @property
     def requested(self) -> int:
-        """The number of bundles that the run has requested, reserved or pending."""
+        """The number of bundles that the run has requested. This includes both reserved and pending bundles."""
         return len(self._counted)
 
     # -- nodes -------------------------------------------------------------------------------------------------------

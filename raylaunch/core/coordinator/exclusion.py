@@ -61,7 +61,7 @@ def exclude(state: CoordinatorState, node: Node, *, reason: str) -> None:
     state.log(f"{description}: it is excluded for {seconds / 60:.0f} minutes", Level.WARNING)
 
 
-def is_undecided(state: CoordinatorState) -> bool:
+def may_exclude_soon(state: CoordinatorState) -> bool:
     """Return whether an open incident may still lead to the exclusion of a node."""
     if not state.run.progress.blamed_nodes or not state.run.incidents.open:
         return False

@@ -11,8 +11,8 @@ takes these steps:
 The other ranks usually fail a moment later, and `record_late_failure` adds their failures to the incident. After a few
 seconds at most, the incident is *settled*, which makes its root cause final (see `root_cause.py`).
 
-If the run can't be restarted, `fail_run` enters `Phase.SETTLING`, so that the user's error can name the root cause.
-Every run, successful or not, ends in `finish_run`.
+If the run can't be restarted, `fail_run` enters `Phase.SETTLING`, which waits for the root cause so that the error
+message can include it. Every run, successful or not, ends in `finish_run`.
 """
 
 from __future__ import annotations

@@ -9,9 +9,9 @@ stops too early, the run needs another restart to add the stragglers. If it stop
 1. The usable bundles reach the run's maximum size. The generation forms immediately.
 
 2. They reach the minimum size. Workers that are still starting get a *last call*, after which the generation forms
-   without them. The last call lasts for `timeouts.last_call`, or for as long as it took to reach the minimum if that
-   is longer, because a slow file system delays all workers alike. Only the first generation also waits for bundles
-   that Ray hasn't placed yet. Later generations add such bundles by growing (see `scaling.py`).
+   without them. The last call normally lasts for `timeouts.last_call`. If reaching the minimum took longer than that,
+   the last call is extended to match, because a slow file system delays all workers alike. Only the first generation
+   also waits for bundles that Ray hasn't placed yet. Later generations add such bundles by growing (see `scaling.py`).
 
 3. They don't reach the minimum size. The rendezvous waits, and periodically logs the reason. If enough bundles are
    placed but their workers aren't ready, `timeouts.start` applies, after which the slow workers are replaced. If too
@@ -52,9 +52,11 @@ LOCAL_REGISTRATION_SECONDS = 3.0
 RENEWAL_FRACTION = 0.5
 #: The renewal happens later while other jobs are waiting, because they may take the released resources immediately.
 CONTENDED_RENEWAL_FRACTION = 0.9
-#: How far a draining node may miss its announced termination time. The value is chosen, not measured.
+#: A draining node is assumed to terminate within this many seconds of its announced time. The value is chosen, not
+#: measured.
 TERMINATION_TOLERANCE_SECONDS = 30.0
-#: The range of the pause within a renewal. The pause differs between runs, so that deadlocked runs don't collide again.
+#: The bounds of a renewal's pause between releasing the placement groups and requesting them again. The pause differs
+#: between runs, so that deadlocked runs don't collide again.
 MIN_RENEWAL_PAUSE_SECONDS = 0.5
 MAX_RENEWAL_PAUSE_SECONDS = 2.5
 #: The maximum number of nodes that a message lists.
@@ -83,8 +85,8 @@ def begin_rendezvous(state: CoordinatorState, *, expected_bundles: int = 0) -> N
 def _expect_survivors(state: CoordinatorState) -> None:
     """Make the rendezvous wait for the workers that are starting in the bundles of the previous generation.
 
-    With `world_sizes`, the run may have unused bundles whose spares are already ready. Without this wait, those bundles
-    would displace the nodes that store the snapshot of `State`.
+    With `world_sizes`, the run may have unused bundles whose spares are already ready. Without this wait, the
+    generation would form from those bundles, and leave out the nodes that store the snapshot of `State`.
     """
     previous_keys = {key for keys in state.rank_order.last_layout.values() for key in keys}
     survivors = [bundle for bundle in _bundles_in(state, BundleState.STARTING) if bundle.key in previous_keys]
@@ -169,7 +171,7 @@ def form_or_wait(state: CoordinatorState) -> None:
     if state.now < rendezvous.began_at:  # The backoff hasn't expired yet.
         state.output.wake_at(rendezvous.began_at)
         return
-    if state.run.incidents.recovering and exclusion.is_undecided(state):
+    if state.run.incidents.recovering and exclusion.may_exclude_soon(state):
         return  # The incident will soon be settled, and may exclude a node that this generation would use.
 
     usable_count = state.cluster.bundle_states[BundleState.USABLE]

@@ -46,8 +46,9 @@ class Rendezvous:
     def __init__(self, began_at: float, expected_bundles: int = 0) -> None:
         #: When the rendezvous began. During the backoff after a failure, this time lies in the future.
         self.began_at = began_at
-        #: The number of bundles that are worth waiting up to `timeouts.start` for. A planned change sets this, so that
-        #: slow workers don't make the run shrink. Further bundles get only the last call, because training is paused.
+        #: The rendezvous waits up to `timeouts.start` for this many bundles to become usable. A planned change sets
+        #: this, so that slow workers don't make the run shrink. The wait for further bundles is short, because training
+        #: is paused (see the *last call* in `formation.py`).
         self.expected_bundles = expected_bundles
         #: When enough bundles for the minimum size became ready, or None while too few are ready.
         self.minimum_ready_at: float | None = None
@@ -68,7 +69,7 @@ class Rendezvous:
         self.expected_bundles = max(self.expected_bundles, bundles)
 
     def record_minimum_ready(self, now: float) -> float:
-        """Record that enough bundles for the minimum size are ready, and return the time since which they have been."""
+        """Record that enough bundles for the minimum size are ready, and return the time when they became ready."""
         if self.minimum_ready_at is None:
             self.pause_timeouts(now)
             self.minimum_ready_at = now
@@ -130,7 +131,8 @@ class PlannedChange:
     """A restart for growth or for a drain, which is postponed until the spares are ready. `scaling.py` modifies it."""
 
     reason: str
-    #: The ids of the spares to wait for. They were starting beside running ranks when the change was planned.
+    #: The ids of the spares to wait for. These spares share their slots with running ranks, and weren't ready yet when
+    #: the change was planned.
     awaited_spares: set[int]
     #: Until this time, the change waits for further new bundles, so that a single restart can add them all.
     batch_until: float

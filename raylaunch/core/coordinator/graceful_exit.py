@@ -4,9 +4,9 @@
 
 - A program that calls `Context.between_steps` finds the notice there. All ranks save after the same step, and return.
   A planned change sets no timeout for this, because a step or a checkpoint may take minutes.
-- For any other program, the agents report that the notice was ignored. Before a drain or a stop, the ranks then
-  receive SIGTERM, on which many frameworks save a checkpoint. If the stop was caused by a signal to the driver, the
-  ranks receive that signal instead. Before growth, the ranks are killed immediately.
+- For any other program, the agents report that the notice was ignored. If the reason is a drain or a stop, the ranks
+  then receive SIGTERM, on which many frameworks save a checkpoint. If the stop was caused by a signal to the driver,
+  the ranks receive that signal instead. If the reason is growth, the ranks are killed immediately.
 
 A notice can also ask the ranks to save a checkpoint and keep training.
 """
@@ -68,8 +68,8 @@ def handle_ignored_request(state: CoordinatorState) -> None:
     request = state.generation.exit_request
     assert request is not None
     if state.run.progress.steps.saved() is not None:
-        # A program that uses State does check for notices, so it must still be setting up after a restart. Its loop
-        # will find the notice, and write the snapshot to storage. A signal would lose that snapshot.
+        # This program uses State, whose loop checks for notices. The ranks just haven't reached that loop since their
+        # restart. The loop will find the notice, and write the snapshot to storage. A signal would lose that snapshot.
         return
     if request.deadline is not None:
         return

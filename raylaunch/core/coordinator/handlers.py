@@ -32,7 +32,7 @@ from raylaunch.text import plural
 
 #: An agent that can't reach the coordinator's node kills its ranks after `timeouts.unreachable`. The coordinator waits
 #: this much longer before it replaces those ranks, because the two sides may notice the outage up to a second apart.
-FENCE_SECONDS = 1.0
+FENCE_MARGIN_SECONDS = 1.0
 #: Once a node has been unreachable for this long, it is taken as the root cause of connection errors on other nodes.
 SUSPECT_SECONDS = 1.0
 #: The delay before the minimum group is requested again, after Ray has rejected or removed it.
@@ -459,15 +459,16 @@ def node_lost(state: CoordinatorState, event: events.NodeLost) -> None:
 def node_unreachable(state: CoordinatorState, event: events.NodeUnreachable) -> None:
     """Give up the workers of an unreachable node, once it is safe to replace them.
 
-    That is the case when the node's agent must have killed them (see `FENCE_SECONDS`), or when the raylet has exited.
-    The node's bundles stay reserved. New workers start there if the node returns before Ray declares it dead.
+    Replacing the workers is safe if the raylet has exited, or if the outage has lasted long enough for the node's agent
+    to kill them (see `FENCE_MARGIN_SECONDS`). The node's bundles stay reserved. New workers start there if the node
+    returns before Ray declares it dead.
     """
     node = state.cluster.nodes.get(event.node)
     if node is None or node.lost:
         state.output.explain("the run doesn't use this node")
         return
 
-    timeout = state.spec.timeouts.unreachable + FENCE_SECONDS
+    timeout = state.spec.timeouts.unreachable + FENCE_MARGIN_SECONDS
     is_lost = event.refused or event.seconds >= timeout
     explains_incident = event.seconds >= SUSPECT_SECONDS and node.id in state.run.incidents.suspect_nodes()
     if is_lost or explains_incident:
@@ -530,7 +531,8 @@ def notice_ignored(state: CoordinatorState, event: events.NoticeIgnored) -> None
     is_first_report = not generation.ignores_notices
     generation.record_ignored_notice()
     if generation.exit_request is not None:
-        # A report about an earlier notice proves nothing, because the program may have begun to check since then.
+        # Act only if the ignored notice was a request to exit. A program that ignored an earlier request to save may
+        # have begun to check for notices since then.
         if event.leaves:
             graceful_exit.handle_ignored_request(state)
     elif is_first_report:

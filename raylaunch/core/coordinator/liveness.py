@@ -28,8 +28,9 @@ import ray
 from raylaunch.core.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.options import Timeouts
 
-#: A node's heartbeat interval grows by this many seconds per node. A heartbeat takes the coordinator about 1 ms of
-#: CPU time (Ray 2.60), so all of them together use less than a fifth of a core.
+#: The heartbeat interval is this many seconds times the number of nodes, within the bounds that
+#: `HeartbeatMonitor.interval` applies. A heartbeat takes the coordinator about 1 ms of CPU time (Ray 2.60), so all of
+#: them together use less than a fifth of a core.
 SECONDS_PER_NODE = 0.0075
 #: The lower bound of the heartbeat interval, in seconds.
 MIN_INTERVAL = 1.0
@@ -120,7 +121,7 @@ class HeartbeatMonitor:
 #: The connect timeout in seconds. A node's kernel accepts connections even if all its processes are busy.
 CONNECT_TIMEOUT = 0.5
 
-#: How often to try the first connection to a node. One attempt isn't enough, because the network may be down briefly.
+#: The maximum number of attempts at the first connection to a node. The network may be down briefly.
 CONNECT_ATTEMPTS = 10
 
 #: A raylet's host and port.

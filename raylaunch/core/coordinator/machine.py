@@ -13,8 +13,8 @@ result, the tests can simulate ten thousand failure schedules in a minute, a use
 journal, and a restarted coordinator can rebuild its state from the events.
 
 Even time is an input. Every event carries a timestamp, which becomes `state.now`. Code that waits for a deadline calls
-`state.output.wake_at`, and the driver sends a `Tick` event at that time. The driver keeps only one timer, so the code
-repeats this call each time it finds that its deadline hasn't passed yet.
+`state.output.wake_at`, and the driver sends a `Tick` event at that time. The driver keeps only one timer, which an
+earlier deadline can overwrite. The waiting code must therefore call `wake_at` again every time it runs.
 
 Phases
 ------
@@ -24,7 +24,7 @@ A run without failures passes through these phases:
     NEW -> RENDEZVOUS -> FORMING -> RUNNING -> DONE
 
 A failure or a change of size leads back to RENDEZVOUS, by way of PINGING if a whole node may have been lost. A run
-that can't be restarted passes through SETTLING, and a run whose ranks the user stops passes through STOPPING. A
+that can't be restarted passes through SETTLING, and a run that is stopped while it has ranks passes through STOPPING. A
 launcher waits in HELD before and after each of its runs. `TABLE`, at the end of this file, lists all transitions.
 
 Processing an event

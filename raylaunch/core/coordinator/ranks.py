@@ -7,8 +7,8 @@ because a node may store checkpoints or snapshots for its ranks, and spares may 
 The ranks of a node are contiguous and in GPU order. Nodes may have different numbers of slots. These rules determine
 the order of the nodes:
 
-- At the same world size, slots keep their ranks. A new node takes the ranks of a departed node with as many slots. New
-  nodes of other sizes fill the remaining gaps as far as they fit.
+- At the same world size, slots keep their ranks. A new node takes the ranks of a departed node with the same number of
+  slots. New nodes of other sizes fill the remaining gaps as far as they fit.
 - At another world size, surviving nodes keep their relative order, and new nodes follow in the order of first use.
 - A run that grows back to its largest size restores the ranks that it had at that size, unless this would reorder the
   surviving nodes or move rank 0, which may have the newest checkpoint on its node's disk.
@@ -22,11 +22,12 @@ the order of their priority:
 
 1. At the same world size, the surviving bundles stay, so that their slots keep their ranks.
 2. The snapshot of `State` stays complete. A generation reads only the memory of its own nodes, and each node's parts
-   are mirrored to the next node of a ring (`state/candidates.py`). So one of any two neighbours must stay. For example,
-   if node 0 of four nodes is lost and two nodes are needed, the nodes 1 and 3 are selected.
+   are mirrored to the next node of a ring (`state/candidates.py`). So the new generation must not omit two nodes that
+   are adjacent in the ring. For example, if node 0 of four nodes is lost and two nodes are needed, the nodes 1 and 3
+   are selected.
 3. All nodes have the same number of ranks, which some frameworks require.
-4. Bundles of the last generation are preferred, beginning with rank 0. Then follow the bundles of the minimum group,
-   which can't be released separately, and then large domains of `topology_label` and large nodes.
+4. Bundles of the last generation are preferred, beginning with rank 0. The next choice is the minimum group, whose
+   bundles can't be released separately. Remaining ties go to larger domains, and then to larger nodes.
 """
 
 from __future__ import annotations
@@ -197,7 +198,7 @@ def _fill_gaps(layout: Layout, sizes: dict[str, int], domains: Mapping[str, str]
 def _order_bundles(bundles: list[Bundle], previous_order: list[BundleKey]) -> list[BundleKey]:
     """Order a node's bundles by their GPUs.
 
-    Where the GPUs don't decide, surviving bundles keep their positions, and new bundles fill the gaps.
+    If the GPUs are absent, unknown or shared, surviving bundles keep their positions and new bundles fill the gaps.
     """
     devices_by_key = {bundle.key: sorted(map(bundle.device_key, bundle.devices)) for bundle in bundles}
     previous_keys = set(previous_order)
@@ -375,7 +376,8 @@ def snapshot_holders(ring: Sequence[str], *, available: Collection[str]) -> list
     previous_stays = False
     for index, node in enumerate(nodes):
         successor = nodes[(index + 1) % len(nodes)]
-        # A node isn't needed if its predecessor keeps its own parts, and its successor can supply this node's parts.
+        # A node stores its own parts and a mirror of the previous node's parts. It isn't needed if both neighbours
+        # stay, because they store the same data.
         is_redundant: bool = previous_stays and successor in available
         stays = node in available and not is_redundant
         if stays:

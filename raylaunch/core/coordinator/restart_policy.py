@@ -5,8 +5,8 @@ never reported a step, a generation that has run for `PROGRESS_SECONDS` counts a
 
 1. `no_progress` limits the number of consecutive generations that fail without progress. This limit applies only to
    programs that report steps.
-2. `max_restarts` limits the number of restarts since the generation that has reached the highest step. Only a reported
-   step renews this budget, and running time doesn't.
+2. `max_restarts` limits the number of restarts. The count is reset whenever the program reports a new highest step.
+   Running time alone never resets the count.
 3. After several consecutive failures without progress, the next generation is delayed. A file system or a network that
    the ranks need may be overloaded or restarting.
 

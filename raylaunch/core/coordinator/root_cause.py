@@ -315,7 +315,7 @@ class Incidents:
     newest: Incident | None = None
     #: The incidents that aren't settled yet, oldest first.
     open: list[Incident] = field(default_factory=list)
-    #: The incidents that have caused a restart, after which no generation has formed yet.
+    #: The incidents from which the run is currently restarting. The list is cleared when a generation has formed.
     recovering: list[Incident] = field(default_factory=list)
     #: The recoveries for which a new generation has formed.
     recoveries: list[RecoveryRecord] = field(default_factory=list)

@@ -23,8 +23,8 @@ from raylaunch.core.protocol.costs import Costs, Recovery, Saved
 from raylaunch.core.protocol.events import StepReached, StepSource
 from raylaunch.errors import SIGTERM
 
-#: For this long after a save request was first delivered, every new generation receives the request too. The earlier
-#: generation may have failed before it could save.
+#: A save request expires this many seconds after its first delivery. Until then, it is sent to every new generation,
+#: because the previous generation may have failed before it could save.
 SAVE_SECONDS = 600.0
 #: The highest step of a run that hasn't made any step. It compares lower than every real step.
 NO_STEP = -1
@@ -42,7 +42,7 @@ class StepStatistics:
     """Measures how much work was repeated. A step is repeated if an earlier generation had already reached it."""
 
     def __init__(self) -> None:
-        #: The most advanced report of the latest generation that has sent a report.
+        #: The report that supersedes all others so far. See `StepReached.is_beyond`.
         self.report: StepReached | None = None
         #: The highest step of the generations before the generation of `report`.
         self.earlier_highest = NO_STEP
@@ -147,7 +147,7 @@ class Progress:
     steps: StepStatistics = field(default_factory=StepStatistics)
     #: Whether raylaunch has observed a step in any generation.
     makes_steps: bool = False
-    #: The latest generation about which the user was warned that it began at step 0 again, if any.
+    #: The generation named in the latest warning that training has started over at step 0, if any.
     started_over_in: int | None = None
     #: The node that caused each incident since the last progress. A node appears once per incident.
     blamed_nodes: list[str] = field(default_factory=list)
@@ -248,7 +248,8 @@ class Run:
 
     def _record_progress(self) -> None:
         self.progress.clear_all_blame()
-        # If the run is already failing with NO_PROGRESS, a late report proves that outcome wrong. The run still fails.
+        # A delayed step report can arrive after the run has failed with NO_PROGRESS. It is too late to restart, but the
+        # outcome must no longer claim that there was no progress.
         self.outcome = Outcome.FAILED
 
     def request_save(self, reason: str) -> None:
@@ -284,8 +285,8 @@ class Run:
     def _setup_seconds(self, record: RecoveryRecord, now: float) -> float | None:
         """Return the seconds from the formation of the new process group to the end of the recovery.
 
-        Return None if the program may have done useful work in that time. That is the case if raylaunch can't observe
-        the program's steps, or if the run has ended without another step.
+        Return None if raylaunch can't observe the program's steps, or if the run has ended without another step. In
+        both cases, setup time can't be distinguished from useful work.
         """
         if not self.progress.makes_steps:
             return None

@@ -262,7 +262,7 @@ def _request_exit_when_ready(state: CoordinatorState, plan: PlannedChange, *, is
 
 
 def _poll_new_bundles(state: CoordinatorState, plan: PlannedChange) -> bool:
-    """Return whether all new bundles are ready or `BATCH_SECONDS` have passed. Otherwise, also request a `Tick`."""
+    """Return whether all new bundles are ready or `BATCH_SECONDS` have passed. If not, request a `Tick`."""
     if state.cluster.unoccupied[BundleState.STARTING] and state.now < plan.batch_until:
         state.output.wake_at(plan.batch_until)
         return False
@@ -319,7 +319,7 @@ def _describe_restart(state: CoordinatorState, reason: str, expected_bundles: in
 
 
 def _poll_growth(state: CoordinatorState) -> bool:
-    """Return whether the run should grow now. If the generation is merely too young, also request a `Tick`."""
+    """Return whether the run should grow now. Request a `Tick` if growth must wait for `min_generation_age`."""
     if not state.spec.grow or not _allows_larger_size(state, state.cluster.unoccupied[BundleState.USABLE]):
         return False
     if _next_bundle_count(state) <= _current_bundle_count(state):

@@ -3,7 +3,7 @@
 Preparing a spare takes several seconds of CPU time, mostly for importing torch. The ranks need the same CPUs while they
 set up and make their first steps. So spares are prepared only when the ranks have trained for a while, and a node
 prepares only as many spares at a time as it has idle CPUs, but at least one spare. If a rank fails before the spares
-are ready, the recovery waits for one import, as a restart under torchrun does.
+are ready, the recovery has to wait while new workers import torch, as a restart under torchrun does.
 
 `transitions.running` calls `prepare_gradually` to apply these rules. A planned change needs its spares immediately, so
 `scaling.py` calls `prepare_all`, which has neither the delay nor the limit.
@@ -78,7 +78,7 @@ def _earliest_preparation_time(state: CoordinatorState) -> float:
 
 
 def _unprepared_slots(state: CoordinatorState, node: Node) -> list[Slot]:
-    """Return the slots of a node's ranks whose spares have yet to start, or to import the program's libraries."""
+    """Return the occupied slots of a node in which a spare should start, or should begin its early imports."""
     if not node.accepts_ranks:
         return []
     slots = node.slots()

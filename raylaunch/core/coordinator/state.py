@@ -344,8 +344,8 @@ class CoordinatorState:
         bundle = slot.bundle
         worker = self.cluster.add_worker(slot, deadline=self.now + self.spec.timeouts.start)
 
-        # The health check needs the bundle's GPUs to itself. It can't run beside ranks, and it has to wait until
-        # the bundle's earlier workers have exited.
+        # The health check needs exclusive use of the bundle's GPUs. It is skipped while the bundle contains ranks, and
+        # otherwise waits until the bundle's earlier workers have exited.
         worker.runs_health_check = slot.needs_health_check and not bundle.occupied
         predecessors: list[Process] = []
         if worker.runs_health_check:

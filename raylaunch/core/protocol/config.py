@@ -61,8 +61,8 @@ class WorkerConfig:
     actors: bool
     #: The settings that plugins send from the driver to the nodes, by plugin name.
     plugin_settings: dict[str, Any] = field(default_factory=dict)
-    #: The driver's `sys.argv` at the start of the session. A function's `preload` modules see it when they are
-    #: imported.
+    #: The driver's `sys.argv` at the start of the session. If the ranks call a function, the `preload` modules see
+    #: these arguments when they are imported.
     argv: tuple[str, ...] = ()
     #: The agent's directory, the node's address, and the raylet process. These fields are only set in a node copy.
     directory: str = ""
@@ -104,7 +104,7 @@ class WorkerConfig:
 
     @property
     def cwd(self) -> str:
-        """The initial working directory of the workers. Function ranks later change to `DriverSettings.cwd`."""
+        """The workers' initial working directory. Ranks that call a function later change to `DriverSettings.cwd`."""
         for directory in (self.command.cwd, working_directory()):
             if can_enter(directory):
                 return directory

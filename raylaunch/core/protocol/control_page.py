@@ -69,7 +69,8 @@ class RankSteps:
     reached: int = -1
     #: The planned number of steps, or 0 if the program hasn't reported it.
     total: int = 0
-    #: The first step that the program reported after it had completed a step.
+    #: The reported step from which the training speed is measured. To exclude warm-up, this is the earliest report
+    #: after the rank's first completed step.
     first: int = 0
     #: The time from the report of `first` to the latest progress update.
     seconds: float = 0.0
@@ -102,7 +103,7 @@ class ControlPage(ctypes.Structure):
         ("first", ctypes.c_uint64),
         ("first_at", ctypes.c_double),  # the time at which `first` was reported
         ("first_step_at", ctypes.c_double),
-        ("loaded", ctypes.c_int64),  # -1 if the program reports 0 after its first step
+        ("loaded", ctypes.c_int64),  # signed, because it is -1 if the program numbers its first step 0
         ("optimizer_steps", ctypes.c_uint64),
         ("first_optimizer_step", ctypes.c_uint64),
         ("reported", ctypes.c_uint64),  # the value of `count` when the program last reported a step

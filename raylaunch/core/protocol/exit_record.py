@@ -80,13 +80,11 @@ class ExitRecord:
         self.path = exit_record_path(directory, process)
 
         # The file stays open, because opening it could fail in a signal handler or when file descriptors run out.
-
         self._file = self.path.open("ab", buffering=0)
         with contextlib.suppress(OSError):  # The disk may be full.
             self._file.write(_session_line(process))
 
         # Like Ray, dump only the crashing thread. Reading the frames of other threads without the GIL is unsafe.
-
         faulthandler.enable(self._file, all_threads=False)
         os.register_at_fork(after_in_child=self._redirect_faulthandler)
         os._exit = self.exit

@@ -1,4 +1,4 @@
-"""The arguments and results of an agent's calls to its workers, which actor workers and forked workers share."""
+"""The arguments and results of an agent's calls to its workers, whether these are Ray actors or forked processes."""
 
 from __future__ import annotations
 
