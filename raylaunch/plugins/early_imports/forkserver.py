@@ -85,8 +85,8 @@ class ScriptHead:
 
         Args:
             max_imports: the maximum number of statements to yield.
-            problem: why the import after these statements can't be shared, for example "starts threads". An earlier
-                forkserver has found this problem by running the import.
+            problem: why the first import beyond `max_imports` can't be shared, for example "starts threads". An earlier
+                forkserver found this problem when it ran that import.
         """
         statements = [] if self._is_module else parse(self._path)
         if not statements:
@@ -158,12 +158,12 @@ class ScriptHead:
         names_read = watch_environ(True)
         unknown_variables = names_read & GENERATION_VARIABLES.union(RANK_VARIABLES)
         if not self._use_gpu:
-            unknown_variables.discard("CUDA_VISIBLE_DEVICES")  # this variable is then empty in all ranks
+            unknown_variables.discard("CUDA_VISIBLE_DEVICES")  # without GPUs, this variable is empty in all ranks
         if unknown_variables:
             raise UnshareableError(f"reads {min(unknown_variables)}")
 
     def _on_module_found(self, spec: ModuleSpec) -> None:
-        """Check the import before each nested module is loaded, so as to abandon an unshareable import early."""
+        """Check the import before each nested module is loaded, and abort it as soon as it proves unshareable."""
         self._check_environ_reads()
         if owner_of(spec) is Owner.USER:
             load_within(spec, _reject_user_code)

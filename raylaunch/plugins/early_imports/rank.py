@@ -96,8 +96,10 @@ class EarlyImports:
     def replay(self, record: Path) -> tuple[str, ...] | Ending:
         """Import the libraries in a rank's import record, and return the fields to which this spare is pinned.
 
-        These are the names of the fields of the rank's `Assignment` that the imports depend on (see
-        `WorkerReady.pinned`). If an import fails, the result is an `Ending`, and this process must not become a rank.
+        If a library reads a variable such as LOCAL_RANK during its import, the spare can only become a rank with the
+        same value. The result names the `Assignment` fields that determine such variables (see `WorkerReady.pinned`).
+
+        If an import fails, the result is an `Ending`, and this process must not become a rank.
         """
         rank_variables, imports = read_record(record)
         pinned: set[str] = set()
@@ -159,7 +161,8 @@ class EarlyImports:
         finally:
             logging.root.removeHandler(handler)
 
-        # The recording rank couldn't detect this if its program had already initialised CUDA before the import.
+        # The record normally ends before an import that initialises CUDA. But the recorder misses such an import if
+        # the program has already initialised CUDA, so check again here.
         if "torch" in sys.modules and sys.modules["torch"].cuda.is_initialized():
             raise _ReplayError(f"importing {entry.module} initialises CUDA")
 

@@ -35,7 +35,8 @@ class Cutoff:
     unshareable: frozenset[str] = frozenset()
 
 
-#: In the complete message, "they" refers to the spares (see `ImportAdvisor.report`).
+#: The cutoff for a spare that has imported nothing, because the previous generation never reached its first step.
+#: `ImportAdvisor.report` appends the reason to "restarts are slow, because spares can't import ... in advance".
 NO_STEP_CUTOFF = Cutoff(
     reason="they start importing after the first step, and the previous generation made no step",
     remedy="If the program has no torch optimizer, call raylaunch.get_context().progress(step) in its loop",
@@ -44,8 +45,8 @@ NO_STEP_CUTOFF = Cutoff(
 
 def send_advice(directory: str, topic: str, text: str) -> None:
     """Send advice to the user's console, through the node agent that owns `directory`."""
-    # A head that ends early doesn't deserve a warning. The first generation starts as fast as under torchrun, and later
-    # generations use spares.
+    # Advice about the script's head is only a hint. Even without shared imports, the first generation starts as fast as
+    # under torchrun, and later generations use spares.
     level = logging.INFO if topic == "head" else logging.WARNING
     message = {"text": text, "topic": f"early imports: {topic}", "level": level}
     ask_agent(directory, f"{IMPORT_ADVICE} {json.dumps(message)}", 0)

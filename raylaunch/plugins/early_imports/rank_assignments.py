@@ -1,8 +1,8 @@
 """Finds the statements in the user's source code that change environment variables.
 
 A library may read a variable that the program has set before the import. A spare can repeat that import only if the
-program will set the same value again. Watching one rank can't establish this, but the source code can: a literal that
-is assigned at the top level of a module is always the same. Both `rank_record.py` and `forkserver.py` rely on this.
+program will set the same value again. At run time, a constant looks just like a computed value, so `rank_record.py` and
+`forkserver.py` consult the source code. They trust only literals that are assigned at the top level of a module.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ from raylaunch.plugins.early_imports.rank_assignments import VariableWrite, assi
 from raylaunch.plugins.early_imports.rank_effects import EnvChanges, Owner, owner_of, owner_of_file
 
 #: The prefixes of the environment variables that the C code of torch and related libraries reads when it is loaded.
-_NATIVE_VARIABLE_PREFIXES = (
+_PREFIXES_READ_BY_C_CODE = (
     "TORCH",
     "PYTORCH_",
     "ATEN_",
@@ -326,7 +326,7 @@ class ImportRecorder:
         computed_names = {write.name for write in writes if write.constant is None}
         may_differ = computed_names & (names_read | used_changes.keys())
         if has_extension:
-            may_differ |= {name for name in computed_names if name.startswith(_NATIVE_VARIABLE_PREFIXES)}
+            may_differ |= {name for name in computed_names if name.startswith(_PREFIXES_READ_BY_C_CODE)}
         # If the source code doesn't assign a variable's value as a literal, the program has computed the value.
         may_differ |= {name for name, _ in used_changes.items() - literal_writes}
         if not may_differ:
@@ -372,7 +372,7 @@ def _cutoff_from_overwrites(library: str, variables: set[str]) -> Cutoff | None:
 
 
 def _cutoff_from_state(library: str, parts: set[str]) -> Cutoff | None:
-    """Return a cutoff if `parts`, the keys of `process_state` that the import has changed, is not empty."""
+    """Return a cutoff if the import has changed process-wide state. `parts` are the changed `process_state` keys."""
     non_generators = parts - effects.GENERATORS
     if non_generators:
         return Cutoff(f"importing {library} changes {min(non_generators)}", _IMPORT_OTHERS_FIRST)

@@ -18,7 +18,7 @@ logger = logging.getLogger("raylaunch")
 _RAY_WORKER_VARIABLE = "RAY_RAYLET_PID"
 
 
-class MaskWarning:
+class MaskChecker:
     """Compares the GPUs of new workers with the mask in the driver's environment, and warns at most once."""
 
     def __init__(self, environ: Mapping[str, str], driver_node: str) -> None:
@@ -52,5 +52,5 @@ def hooks() -> DriverHooks:
 
 
 def _open_session(driver: Driver) -> SessionHooks:
-    warning = MaskWarning(os.environ, driver.config.driver_node)
-    return SessionHooks(messages={WorkerStarted: warning.check})
+    checker = MaskChecker(os.environ, driver.config.driver_node)
+    return SessionHooks(messages={WorkerStarted: checker.check})

@@ -42,7 +42,7 @@ logger = logging.getLogger("raylaunch")
 
 #: With `timeouts.hang="auto"`, the hang timeout is this multiple of the longest pause between two steps on this node.
 PAUSE_FACTOR = 5.0
-#: The automatic timeout exceeds that pause by at most this margin, so that one long outage doesn't mask later hangs.
+#: The automatic timeout is capped at the longest pause plus this margin, so that one outage doesn't mask later hangs.
 MAX_MARGIN_SECONDS = 1800.0
 #: The lower bound of the automatic timeout, in seconds.
 MIN_AUTO_TIMEOUT = 60.0
@@ -57,7 +57,7 @@ MIN_WINDOW_SECONDS = 1.0
 #: The maximum length of the stack in an event, in characters.
 MAX_STACK_LENGTH = 2000
 #: The time that a rank is given to raise the error of a failed collective, or to dump its stacks.
-REACTION_SECONDS = 0.1
+RANK_GRACE_SECONDS = 0.1
 
 
 def hooks(agent: AgentServices) -> AgentHooks:
@@ -122,7 +122,8 @@ class MonitoredRank:
     def holds_gil(self) -> bool:
         """Whether the rank seems stuck with the GIL held.
 
-        This is assumed if an idle rank's inspector doesn't answer, although no signal has stopped the process.
+        The inspector needs the GIL to answer. So if an idle rank doesn't answer, the agent assumes that the GIL is
+        held, unless a signal has stopped the process.
         """
         inspection = self.inspection
         if not self.is_reported_idle or inspection is None:
@@ -189,7 +190,7 @@ class IdleMonitor:
         if holds_gil:
             with _open_process(rank) as process:
                 process.kill(STACKS_SIGNAL)
-            await asyncio.sleep(REACTION_SECONDS)
+            await asyncio.sleep(RANK_GRACE_SECONDS)
 
     async def _report_if_absent(self, worker: int, rank: MonitoredRank) -> None:
         """Emit `RankAbsent` if the rank isn't taking part in any collective."""
@@ -197,7 +198,7 @@ class IdleMonitor:
             return
 
         # A rank whose collective has just failed looks absent until it raises the error, so check a second time.
-        await asyncio.sleep(REACTION_SECONDS)
+        await asyncio.sleep(RANK_GRACE_SECONDS)
         inspection = await _inspect_if_absent(rank)
         if inspection is not None:
             event = RankAbsent(

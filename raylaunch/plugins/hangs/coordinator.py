@@ -209,8 +209,8 @@ class Hang:
         reported_step, steps_since_report = max((report.step, report.since) for report in self._reports.values())
         positions = {f"{reported_step}+{steps_since_report}"}
         if reported_step < 0:
-            # The program reports no step numbers, so the count restarts at 0 in every generation. The place in the code
-            # identifies the hang even then.
+            # The program reports no step numbers, so the count restarts at 0 in every generation, and the same hang
+            # may recur at a different count. Therefore two hangs on the same line of code also count as the same.
             positions.add(self._reports[self.cause].place)
         return positions
 
@@ -301,8 +301,8 @@ def _fail_generation(state: CoordinatorState, hang: Hang) -> None:
     state.output.add(KeepStacks(generation=state.generation.number, text=hang.stacks()))
     failures.fail(state, hang.cause, hang.ending(hang.cause), ago=hang.seconds)
 
-    # If the suspects are spread over several nodes, no single node should be blamed. Recording a second failure on
-    # another node has that effect.
+    # If the suspects are spread over several nodes, no single node should be blamed. To keep the core from blaming
+    # the node of `hang.cause`, also record the failure of a suspect on another node.
     remote_suspect = next((worker for worker in hang.suspects if worker.node != hang.cause.node), None)
     if remote_suspect is not None:
         failures.record_late_failure(state, remote_suspect.id, hang.ending(remote_suspect))

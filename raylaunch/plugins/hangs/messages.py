@@ -52,7 +52,7 @@ def inspect_rank(pid: int, exit_record: Path) -> Inspection | None:
 
     Args:
         pid: The pid of the rank's process.
-        exit_record: The path of the worker's exit record, after which the inspector's socket is named.
+        exit_record: The path of the worker's exit record. The path of the inspector's socket is derived from it.
 
     Returns:
         The inspection, or None if the process is exiting, has exited, or has no inspector thread. For example, a

@@ -98,8 +98,9 @@ def _serve(listener: socket.socket, inspection_lock: threading.Lock) -> None:
     recorder = FlightRecorder()
     inode = _inode(listener)
 
-    # Wait in `poll`, because a blocked `accept` would reserve the lowest free descriptor. The program may also close
-    # all descriptors and reuse their numbers, so check that the descriptor still refers to the listener.
+    # Wait in `poll`, because a blocked `accept` would reserve the lowest free descriptor, which the program may expect
+    # to be available. The program may also close all descriptors and reuse their numbers, so check that the listener's
+    # descriptor still refers to the same socket.
     while _is_readable(listener, timeout_ms=None) and _inode(listener) == inode:
         try:
             connection, _ = listener.accept()

@@ -124,7 +124,7 @@ def _log_choice(state: CoordinatorState, pattern: str, path: str | None, previou
 
 
 def _fall_back(state: CoordinatorState, event: LatestFound) -> None:
-    """Skip the newest match of each pattern. A sole match is kept, or training would restart from step 0."""
+    """Skip the newest match of each pattern. A sole match is kept, so that training doesn't restart from step 0."""
     skipped = []
     for matches in _usable_matches(state, event):
         if not matches:

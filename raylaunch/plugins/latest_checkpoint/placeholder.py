@@ -78,8 +78,9 @@ def find_matches(pattern: str, cwd: str) -> tuple[Match, ...]:
     Raises OSError if the directory can't be read, and blocks for as long as the file system does.
     """
     pattern = os.path.expanduser(pattern)
-    # `glob` ignores errors, so an unreadable directory would look empty, and training would restart from step 0. To
-    # raise such an error, list the pattern's fixed directory, such as `out` for `out/checkpoint-*`.
+    # `glob` ignores errors, so an unreadable directory would look empty, and training would restart from step 0.
+    # `os.listdir` does raise errors, so first call it on the directory before the pattern's first wildcard, such as
+    # `out` for `out/checkpoint-*`.
     directory = os.path.dirname(re.split(r"[*?\[]", pattern)[0])
     with contextlib.suppress(FileNotFoundError):
         os.listdir(os.path.join(cwd, directory))

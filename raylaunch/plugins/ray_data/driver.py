@@ -33,9 +33,9 @@ from raylaunch.errors import ConfigError
 from raylaunch.options import plain
 
 #: How long a splitter stays alive after the command to kill the ranks, in seconds. Without this delay, a rank might
-#: report the splitter's death as its own failure. The value was chosen, not measured.
+#: report the splitter's death as its own failure. The value is an estimate, not a measurement.
 LINGER_SECONDS = 2.0
-#: How long Ray Data may take to stop before the splitter is killed, in seconds. The value was chosen, not measured.
+#: How long Ray Data may take to stop before the splitter is killed, in seconds. This value is an estimate too.
 STOP_TIMEOUT = 3.0
 
 

@@ -80,9 +80,9 @@ class Curve:
         #: The values at the last position of the newest generation.
         self.latest = Point(first=-1, last=-1)
         self._latest_generation = -1
-        # If reports have no step, each rank's reports are numbered consecutively. These attributes contain the first
-        # number of the newest generation, and the next number of each rank.
+        #: Reports without a step are numbered consecutively. The newest generation's numbering starts at this position.
         self._first_position = 0
+        #: The position of each rank's next report without a step.
         self._next_positions: dict[int, int] = {}
 
     def add(self, report: Report, value: float) -> None:
@@ -170,6 +170,7 @@ class Summary:
                 run.texts[name] = _shorten(value)
             else:
                 run.lacks_metrics = True
+        # Runs without numeric metrics have no curves, so the number of runs needs a limit too.
         if len(self.runs) > MAX_CURVES:
             self._remove_oldest_run()
 

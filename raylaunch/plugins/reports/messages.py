@@ -14,7 +14,7 @@ from dataclasses import dataclass
 REPORTS_FILE = "reports.jsonl"
 #: The maximum size of a report. It was chosen to fit a few numbers for each parameter tensor of a large model.
 MAX_REPORT_BYTES = 1 << 20
-#: The maximum number and total size of the reports in a `Backlog`. Both values were chosen, not measured.
+#: The maximum number and total size of the reports in a `Backlog`. These limits are not based on measurements.
 MAX_WAITING = 10_000
 MAX_WAITING_BYTES = 64 << 20
 

@@ -9,8 +9,8 @@ A worker that calls a function is a single fork. A worker that runs the user's c
 executable) consists of two forks. The *store process* hosts torch's `TCPStore`, as torchrun's agent does. The *rank
 process* runs the user's program, as `python -u script.py` would.
 
-A script may set environment variables before it imports torch, so it can't be forked from a process that has already
-imported torch for the store. The rank processes of a script therefore come from a second forkserver, which runs the
+The forkserver imports torch, which the store process needs. But a script may set environment variables that must take
+effect before torch is imported. The rank processes of a script therefore come from a second forkserver, which runs the
 script's own leading imports (see the `early_imports` plugin).
 
     driver.py                    launches a command line, and decides whether the ranks need new interpreters

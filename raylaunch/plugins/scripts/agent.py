@@ -29,7 +29,7 @@ def hooks(agent: AgentServices) -> AgentHooks:
         start=manager.start,
         create_worker=manager.create_worker,
         worker_started=manager.report_warnings,
-        generation_begins=manager.report_older_sessions,
+        generation_begins=manager.report_slow_exits,
         explain_death=manager.explain_death,
         owns_process=lambda process: process in manager.sessions,
         kill_processes=manager.sessions.kill_all,
@@ -74,7 +74,7 @@ class ForkManager:
                 warning = forkserver.warnings.pop(0)
                 self._agent.emit(UserMessage(f"on {socket.gethostname()}: {warning}", topic=warning))
 
-    def report_older_sessions(self, generation: int, _: RunConfig) -> None:
+    def report_slow_exits(self, generation: int, _: RunConfig) -> None:
         """Start a task that tells the user if ranks of older generations are slow to exit."""
         self._background.start(self.sessions.report_older(generation, self._agent.emit))
 

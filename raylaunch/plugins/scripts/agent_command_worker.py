@@ -111,7 +111,7 @@ class CommandWorker(ForkWorker):
         """
         for process in (self._process, self._rank_process):
             with ProcessHandle(process) as handle:
-                # Resume a spare that was stopped by a signal, or all other ranks would wait for it.
+                # A signal may have stopped the spare. Resume it, so that the other ranks don't have to wait for it.
                 handle.kill(SIGCONT)
 
         rank = self._rank_settings(assignment, run)

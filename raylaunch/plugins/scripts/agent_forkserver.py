@@ -30,14 +30,14 @@ logger = logging.getLogger("raylaunch")
 
 #: The name of the forkserver that forks workers. A forkserver's socket and log file are named after it.
 WORKER_FORKSERVER = "forkserver"
-#: The name of the forkserver that forks the rank processes of a script. Other runs don't start this forkserver.
+#: The name of the forkserver that forks the rank processes of a script. It runs only if `config.forks_scripts` is set.
 SCRIPT_FORKSERVER = "script-forkserver"
 #: The modules that every worker needs in order to open a store and to become a rank.
 _WORKER_MODULES = ("torch.distributed", "raylaunch.core.rank.step_loop", "encodings.idna")
 #: How long to wait before a dead forkserver is restarted, in seconds.
-RESTART_SECONDS = 0.5
+RESTART_DELAY = 0.5
 #: How long a forkserver may take to exit, in seconds.
-EXIT_SECONDS = 3.0
+EXIT_TIMEOUT = 3.0
 
 
 class ForkserverError(RaylaunchError):
@@ -69,8 +69,8 @@ class ForkserverSettings:
     name: str = WORKER_FORKSERVER
     #: The maximum number of import statements to run from the script's head.
     max_head_imports: int = 0
-    #: The reason why the import after these statements can't be shared, such as "starts threads". It is empty unless an
-    #: earlier forkserver has found a problem.
+    #: The reason why the first import beyond `max_head_imports` can't be shared, such as "starts threads". It is empty
+    #: unless an earlier forkserver has found a problem.
     head_problem: str = ""
 
     @property
@@ -166,21 +166,22 @@ class ForkserverSupervisor:
                     " Remove the module that doesn't support forks from preload"
                 )
                 self._set_preload(())
-                kill_and_wait(self._forkserver, EXIT_SECONDS)
+                kill_and_wait(self._forkserver, EXIT_TIMEOUT)
 
     def shut_down(self, at_once: bool) -> None:
-        """Ask the forkserver to exit, and kill it after `EXIT_SECONDS`, or immediately if `at_once` is set."""
+        """Ask the forkserver to exit, and kill it after `EXIT_TIMEOUT`, or immediately if `at_once` is set."""
         with self._lock:
             self._shutting_down = True
             self.needed.set()
             self._pipe.close()
         with ProcessHandle(self._forkserver) as handle:
-            # SIGTERM terminates a forkserver that is still importing, and so has no forks. Later it is ignored.
+            # A forkserver that is still importing doesn't notice the closed pipe, so send SIGTERM too. No fork is
+            # harmed, because the forkserver ignores SIGTERM once it has begun to serve requests.
             handle.kill(signal.SIGTERM)
             handle.kill(signal.SIGCONT)
         if not at_once:
-            self._thread.join(EXIT_SECONDS)
-        kill_and_wait(self._forkserver, EXIT_SECONDS)
+            self._thread.join(EXIT_TIMEOUT)
+        kill_and_wait(self._forkserver, EXIT_TIMEOUT)
 
     def _supervise(self) -> None:
         """Restart the forkserver whenever it exits, until `shut_down` is called."""
@@ -191,7 +192,7 @@ class ForkserverSupervisor:
             self._pipe.close()
             exit_was_expected = self._shutting_down or self._drop_unforkable_import()
             if not exit_was_expected:
-                time.sleep(RESTART_SECONDS)
+                time.sleep(RESTART_DELAY)
                 self.needed.wait()
             with self._lock:
                 if self._shutting_down:

@@ -9,8 +9,8 @@ A session is terminated in three stages:
 2. When the rank has exited, the remaining processes receive SIGTERM.
 3. At the deadline, all processes that are still alive receive SIGKILL.
 
-Resource trackers, such as multiprocessing's, receive neither signal. They free the shared memory of the other processes
-after those have exited.
+Resource trackers, such as multiprocessing's, receive neither signal. They must outlive the other processes in order to
+free the shared memory that these processes leave behind.
 
 If the launcher forwards a different signal, such as SIGINT, that signal goes to the rank's whole Unix process group, as
 under torchrun. This is necessary because a shell that wraps a script doesn't pass Ctrl-C on. The members of the Unix
@@ -39,7 +39,7 @@ from raylaunch.core.system.linux import SESSION, STARTED, STATE, stat_fields
 #: The user is told about ranks that are still running this many seconds after SIGTERM.
 SLOW_EXIT_SECONDS = 3.0
 #: How long to wait for a session's resource trackers to exit, in seconds. They usually take milliseconds.
-TRACKER_SECONDS = 1.0
+TRACKER_EXIT_TIMEOUT = 1.0
 
 
 @dataclass(eq=False)
@@ -209,7 +209,7 @@ def find_session_members(sessions: Collection[int]) -> dict[int, list[Process]]:
 
 async def _wait_for_trackers(trackers: list[Process]) -> None:
     """Wait briefly for resource trackers to exit, because the next rank may reuse the names of shared memory."""
-    deadline = time.monotonic() + TRACKER_SECONDS
+    deadline = time.monotonic() + TRACKER_EXIT_TIMEOUT
     for tracker in trackers:
         with ProcessHandle(tracker) as handle:
             while handle.alive():

@@ -158,7 +158,7 @@ class Forkserver:
         except BaseException as error:  # a module may raise anything, also SystemExit
             traceback.print_exc()
             reason = describe_import_error(self._config.preload, error)
-            # Keep the first error, because a retry may fail only as a consequence of the first attempt.
+            # Keep the first error. A later error may just be a side effect of the first, half-finished import.
             if self._preload_error is None:
                 self._preload_error = reason
 

@@ -179,7 +179,7 @@ def _reset_main_module() -> types.ModuleType:
     namespace.clear()
     namespace.update(vars(types.ModuleType("__main__")))
     namespace["__builtins__"] = sys.modules["builtins"]
-    if sys.version_info < (3, 14):  # In later releases, this would hide the script's deferred annotations.
+    if sys.version_info < (3, 14):  # Since 3.14, an empty dictionary would hide the script's deferred annotations.
         main.__annotations__ = {}
     return main
 

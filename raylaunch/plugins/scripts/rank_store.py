@@ -22,7 +22,7 @@ from raylaunch.plugins.latest_checkpoint.placeholder import find_matches
 from raylaunch.plugins.scripts.messages import ForkRequest
 
 #: How long to retry binding --master-port, in seconds. The previous generation's store may still be using the port.
-PORT_SECONDS = 3.0
+BIND_TIMEOUT = 3.0
 
 
 class StoreProcess(WorkerProcess):
@@ -89,7 +89,7 @@ class StoreProcess(WorkerProcess):
 
     def _open_store_with_retries(self, port: int) -> None:
         """Open a second store at `port`, retrying while the port is in use. Raises OSError or RuntimeError."""
-        deadline = time.monotonic() + PORT_SECONDS
+        deadline = time.monotonic() + BIND_TIMEOUT
         while True:
             try:
                 self._open_store(port)

@@ -1,7 +1,7 @@
 """Detects starved Ray tasks and actors from the driver, in two ways.
 
 `warn_if_no_cpu_remains` predicts the problem when a run with `datasets` is requested, by checking whether the workers
-could reserve all CPUs. `StarvationWarning` observes the problem during a run, by polling Ray's pending resource
+could reserve all CPUs. `StarvationMonitor` observes the problem during a run, by polling Ray's pending resource
 requests.
 """
 
@@ -81,7 +81,7 @@ def no_cpu_warning(spec: RunSpec, *, cpus: float, capacity: int) -> str:
     )
 
 
-class StarvationWarning:
+class StarvationMonitor:
     """Polls for starved requests while the run makes no progress, and warns once per combination of resources."""
 
     def __init__(self, spec: RunSpec, caller_cpus: float, has_bundles: Callable[[], bool]) -> None:
@@ -187,17 +187,17 @@ def hooks() -> DriverHooks:
 
 
 def _open_session(driver: Driver) -> SessionHooks:
-    warning = StarvationWarning(driver.config.spec, driver.caller_cpus, driver.workers.has_bundles)
+    monitor = StarvationMonitor(driver.config.spec, driver.caller_cpus, driver.workers.has_bundles)
 
     def check_datasets(run: RunHandle, arguments: PluginArguments) -> None:
         warn_if_no_cpu_remains(run.spec, arguments.datasets, driver.caller_cpus)
 
     def record_step(_: FirstStep | StepReached) -> None:
-        warning.record_step()
+        monitor.record_step()
 
     return SessionHooks(
         run_requested=check_datasets,
         # Forked ranks can't use Ray, so they never wait for Ray tasks.
-        background=warning.poll if driver.config.actors else None,
+        background=monitor.poll if driver.config.actors else None,
         messages={FirstStep: record_step, StepReached: record_step},
     )

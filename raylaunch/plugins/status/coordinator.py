@@ -153,7 +153,11 @@ def hooks() -> CoordinatorHooks[CoordinatorState]:
 
 
 def status_of(state: CoordinatorState, epoch: float) -> RunStatus:
-    """Return a run's status. Adding `epoch` to the time of an event converts it to seconds since the epoch."""
+    """Return a run's status.
+
+    Events are timed with a monotonic clock, but the status contains wall-clock times. `epoch` is the offset between the
+    two clocks, `time.time() - time.monotonic()`.
+    """
     recoveries = state.run.incidents.recoveries
     cause = ""
     if recoveries and recoveries[-1].generation == state.generation.number:

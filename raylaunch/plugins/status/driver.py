@@ -38,7 +38,7 @@ from raylaunch.result import Report
 MIN_PUBLISH_INTERVAL = 1.0
 #: A status grows with the number of nodes, so a large run publishes only every `nodes / NODES_PER_SECOND` seconds.
 NODES_PER_SECOND = 200
-#: The delay between a change and its update, in seconds. It keeps the update from slowing down a rendezvous.
+#: How long the driver waits before it publishes a change, in seconds, so that it doesn't slow down a rendezvous.
 PUBLISH_DELAY = 0.1
 #: How long to wait for the coordinator's answer, in seconds. The coordinator may be restarting.
 COORDINATOR_TIMEOUT = 5.0

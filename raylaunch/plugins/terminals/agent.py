@@ -124,8 +124,8 @@ class NodeTerminals:
             had_line = terminal.line_received
             await asyncio.sleep(POLL_INTERVAL)
             if terminal.line_received and not had_line:
-                # A line has just arrived. Give the rank time to process it, or the rank would seem to be waiting for
-                # the next line already.
+                # A line has just arrived. Give the rank time to process it. Otherwise the rank would appear to be
+                # waiting for the next line already.
                 await asyncio.sleep(POLL_INTERVAL)
 
         if terminal.at_prompt():

@@ -54,7 +54,8 @@ class TerminalOutput(PseudoTerminal):
     """The pseudo-terminal for a rank's output.
 
     A background thread reads the output, and writes it to the log file as plain text. The thread also appends the raw
-    output to a buffer, the spool, from which `read` serves the console. So a slow console never blocks the rank.
+    output to a buffer called the *spool*. `read` takes the output for the console from the spool, so a slow console
+    never blocks the rank.
 
     Args:
         logs: the log files of the streams that go to this terminal. A terminal merges its streams, so the first file

@@ -6,7 +6,7 @@ import pytest
 
 from raylaunch.core.protocol.events import WorkerStarted
 from raylaunch.core.system.env import CUDA, HIP, ROCR, rocm_conflict
-from raylaunch.plugins.gpu_mask_warning.driver import MaskWarning
+from raylaunch.plugins.gpu_mask_warning.driver import MaskChecker
 
 
 @pytest.mark.parametrize(
@@ -28,9 +28,9 @@ def test_an_ignored_mask_of_the_driver_is_reported_once(monkeypatch, environ, no
     monkeypatch.setattr(
         "raylaunch.plugins.gpu_mask_warning.driver.logger.warning", lambda *message: logged.append(message)
     )
-    warning = MaskWarning(environ, "head")
+    checker = MaskChecker(environ, "head")
     for worker in (1, 2):
-        warning.check(
+        checker.check(
             WorkerStarted(
                 at=0.0,
                 worker=worker,
