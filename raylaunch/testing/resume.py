@@ -26,7 +26,8 @@ from raylaunch.state.loop import Position
 from raylaunch.state.restore import is_comparable, is_same
 from raylaunch.state.saver import Saver
 
-#: A tensor with more elements is summarized by about this many sampled elements and the norms of this many blocks.
+#: Tensors with up to this many elements are recorded in full. A larger tensor is split into about this many blocks,
+#: and is summarized by the blocks' norms and by a similar number of sampled elements.
 SUMMARY_LENGTH = 32
 
 _NOT_REPEATABLE = (

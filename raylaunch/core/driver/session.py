@@ -69,7 +69,7 @@ from raylaunch.core.protocol.rank_command import Entry, Logs, RankCommand
 from raylaunch.core.rank.log_settings import current_log_settings
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.env import without_values
-from raylaunch.core.system.paths import log_root, make_as_rays_user, no_logs, session_folder
+from raylaunch.core.system.paths import describe_log_error, log_root, make_as_rays_user, session_folder
 from raylaunch.core.system.user_env import copied_env, machine_env
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, RunOptions, RunSpec, plain
@@ -489,7 +489,7 @@ def prepare_log_directory(ray_session_directory: str, root: str, run_id: str) ->
         make_as_rays_user(ray_session_directory, directory, private=True)
         shared_folders.make_log_folder(directory)
     except shared_folders.UntrustedPathError as error:
-        raise ConfigError(no_logs(root, error)) from None
+        raise ConfigError(describe_log_error(root, error)) from None
     except OSError:
         pass
     return directory

@@ -5,8 +5,11 @@ driver therefore starts one agent, a small Ray actor, on each node of the run. T
 node's workers on command, and reports every change as an event. Its role resembles that of torchrun's elastic agent,
 except that it never decides to restart anything. The code that runs inside the workers is in `core/rank/`.
 
+A worker starts as a spare, which has no rank yet. Promoting the spare turns it into a rank.
+
 Each agent has a private directory on its node, called the agent's directory. It contains the agent's Unix socket, and
-the exit record and control page of each worker. The ranks' log files are stored elsewhere.
+each worker's exit record and control page. The exit record is a file in which the worker records how it terminated.
+The control page is a file through which a rank reports its progress. The ranks' log files are stored elsewhere.
 
 Read these modules first:
 

@@ -47,7 +47,7 @@ class ActorWorker(NodeWorker):
         """Create the actor, and return its process once its constructor has finished."""
         # In Ray 2.60, creating a named actor blocks until the GCS replies, so it can't be done on the event loop.
         self._actor = await self._in_thread(self._create_actor)
-        if self._closed:  # The worker was closed before there was an actor to kill.
+        if self._closed:  # `close` was called during the creation, too early to kill the actor.
             self.close()
 
         try:
@@ -60,8 +60,8 @@ class ActorWorker(NodeWorker):
             raise WorkerFailedError(ending) from error
 
         spec = self._config.spec
-        bundle_has_several_workers = spec.bounds.unit > 1
-        if bundle_has_several_workers and spec.gpus_per_worker >= 1:
+        workers_per_bundle = spec.bounds.unit
+        if workers_per_bundle > 1 and spec.gpus_per_worker >= 1:
             self.own_devices = devices
         return self._process
 
@@ -157,8 +157,8 @@ class ActorWorker(NodeWorker):
             try:
                 return await reference
             except ray.exceptions.RayError as error:
-                with ProcessHandle(self._process) as watch:
-                    has_died = is_loss(error) and watch.exiting()
+                with ProcessHandle(self._process) as handle:
+                    has_died = is_loss(error) and handle.exiting()
                     if has_died and ending_from(error).kind is not EndKind.OUT_OF_MEMORY:
                         raise WorkerGoneError from None
                 raise
@@ -188,7 +188,8 @@ def actor_name(run_id: str, command: StartWorker) -> str:
 def actor_resources(spec: RunSpec) -> dict[str, Any]:
     """Return the `num_cpus` and `num_gpus` options with which a worker actor claims its share of the bundle.
 
-    If the run uses spares, a rank and its spare live in the same slot, so each claims half of the slot's resources.
+    A slot is the part of a bundle that is reserved for one rank. If the run uses spares, a rank and its spare share a
+    slot, so each claims half of the slot's resources.
 
     Ray packs fractional requests onto as few GPUs as possible. In a bundle with several GPUs, it would assign the same
     GPU to different ranks. In such a bundle, an actor therefore claims either whole GPUs or no GPU at all. The bundle

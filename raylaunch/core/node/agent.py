@@ -14,7 +14,7 @@ Each stage begins with a command, and the agent reports its outcome with events:
     ImportEarly    lets the spare import more libraries       WorkerReady
     PingWorkers    checks that the spare still responds       WorkerAnswered
     Promote        turns the spare into a rank, and runs it   WorkerJoined, WorkerReturned
-    Notify         asks the rank to save, and perhaps exit    NoticeIgnored, if the program doesn't check
+    Notify         asks the rank to save, and perhaps exit    NoticeIgnored, if the rank doesn't poll for notices
     StopWorkers    sends the rank a signal such as SIGTERM
     KillWorkers    kills the process                          WorkerLost
 
@@ -205,7 +205,7 @@ class NodeAgent:
         }
         self._plugin_handlers = {kind: handler for plugin in self._plugins for kind, handler in plugin.commands.items()}
 
-        # Looking up the versions comes last, so that it overlaps with the imports of the plugins' helper processes.
+        # Look up the package versions last, while the plugins' helper processes are busy with their imports.
         self._versions = versions()
         threading.Thread(
             target=_exit_when_raylet_dies, args=(config.raylet,), name="raylaunch-raylet", daemon=True
@@ -606,7 +606,7 @@ class NodeAgent:
         self._emit(WorkerLost(worker=worker_id, ending=ending, killed=killed))
 
     def _report_exiting(self, worker_id: int, ending: Ending) -> None:
-        """Report why a process has begun to exit. The exit may complete too late for the root cause analysis."""
+        """Report why a process is exiting. A report after the exit could be too late for the root cause analysis."""
         self._emit(WorkerLost(worker=worker_id, ending=ending, killed=False, certain=False))
 
     def _handle_call_error(self, worker_id: int, error: Exception) -> None:
@@ -630,8 +630,9 @@ class NodeAgent:
     async def _handle_heartbeat(self, worker_id: int) -> bool:
         """Relay a worker's heartbeat to the coordinator, and return True, which renews the worker's lease.
 
-        If the coordinator replies that the worker has been replaced, the worker is killed after a delay. The reply may
-        overtake the `KillWorkers` command, and that command needs a live worker to collect evidence for the root cause.
+        If the coordinator replies that the worker has been replaced, the worker is killed after a delay. The delay
+        leaves time for the `KillWorkers` command, which may arrive later than the reply. That command collects evidence
+        for the root cause, which is possible only while the worker is alive.
         """
         reply = await self._relay.send_heartbeat(worker_id)
         if reply.is_replaced:
@@ -714,7 +715,7 @@ def _initial_env() -> dict[str, str]:
 
 def _exit_when_raylet_dies(raylet: Process) -> None:
     """Wait until the raylet dies, and then exit. In Ray 2.60, an async actor would otherwise outlive its raylet."""
-    with ProcessHandle(raylet) as watch:
-        while not watch.wait(3600):
+    with ProcessHandle(raylet) as handle:
+        while not handle.wait(3600):
             pass
     os._exit(1)

@@ -14,11 +14,11 @@ If there is no answer, the cause is presumed to be SIGKILL.
 Killing workers without destroying evidence
 -------------------------------------------
 
-When one rank fails, the coordinator has all ranks killed, and then looks for the root cause. The first failure that it
-hears of is often not the first that happened. A dying process closes its sockets early, so its peers fail at once,
+When one rank fails, the coordinator tells the agents to kill all ranks, and then looks for the root cause. Failures
+are often reported out of order. A dying process closes its sockets early, so its peers fail at once,
 while the process itself may need seconds to free its GPU memory and finish exiting.
 
-`kill` therefore checks each process first. A process that is already exiting died of its own cause, so it doesn't count
+`kill` therefore checks each process first. If a process is already exiting for another reason, it doesn't count
 as killed by the agent. Its exit record and wait status are available from the beginning of the exit, so the cause is
 reported immediately (ADR 27).
 
@@ -60,7 +60,8 @@ from raylaunch.errors import Ending, EndKind
 
 #: Timeout for reading a dead process's log, in seconds.
 LOG_READ_TIMEOUT = 1.0
-#: How long a worker may take to report its error before it is killed, in seconds. It needs the GIL for that.
+#: How long a worker may take to report its error before it is killed, in seconds.
+#: The thread that records the error must first acquire the GIL.
 REPORT_TIMEOUT = 0.1
 #: Timeout for a dead worker's children to exit after SIGKILL, in seconds.
 KILL_TIMEOUT = 3.0
@@ -99,7 +100,7 @@ class DeathMonitor:
         self._plugins = plugins
         self._on_lost = on_lost
         self._on_exiting = on_exiting
-        self._watches: dict[int, ProcessHandle] = {}
+        self._handles: dict[int, ProcessHandle] = {}
         self._processes: dict[int, Process] = {}
         #: The watched workers for which `on_lost` hasn't been called yet.
         self._unreported: set[int] = set()
@@ -122,12 +123,12 @@ class DeathMonitor:
 
     def watch(self, worker: int, process: Process) -> None:
         """Watch a worker's process. Raises OSError if the agent is out of file descriptors."""
-        watch = ProcessHandle(process)
-        self._watches[worker] = watch
+        handle = ProcessHandle(process)
+        self._handles[worker] = handle
         self._processes[worker] = process
         self._unreported.add(worker)
-        if watch.has_pidfd:
-            asyncio.get_running_loop().add_reader(watch.fileno(), self._on_exit, worker)
+        if handle.has_pidfd:
+            asyncio.get_running_loop().add_reader(handle.fileno(), self._on_exit, worker)
         else:
             self._on_exit(worker)
 
@@ -140,25 +141,25 @@ class DeathMonitor:
             await self._request_exits(workers)
 
         for worker in workers:
-            watch = self._watches.get(worker)
-            if watch is None or worker in self._killed:
+            handle = self._handles.get(worker)
+            if handle is None or worker in self._killed:
                 continue
-            if watch.exiting():
-                self._background.start(self._report_exiting(worker, self._processes[worker], watch.exit_status()))
+            if handle.exiting():
+                self._background.start(self._report_exiting(worker, self._processes[worker], handle.exit_status()))
             else:
                 self._killed.add(worker)
-                watch.kill(signal.SIGKILL)
+                handle.kill(signal.SIGKILL)
 
     def kill_with_reason(self, worker: int, reason: str) -> None:
         """Kill a worker, and write `reason` to its exit record, so that it is reported as the cause."""
-        if worker in self._watches:
+        if worker in self._handles:
             with contextlib.suppress(OSError):  # A full disk must not prevent the kill.
                 write_exit_record(self._directory, self._processes[worker], reason)
-            self._watches[worker].kill()
+            self._handles[worker].kill()
 
     def kill_all_with_reason(self, reason: str) -> None:
         """Immediately kill all workers and the processes that plugins own, and record `reason` as the cause."""
-        for worker in self._watches:
+        for worker in self._handles:
             self.kill_with_reason(worker, reason)
         for plugin in self._plugins:
             if plugin.kill_processes is not None:
@@ -185,7 +186,7 @@ class DeathMonitor:
         """Ask each running worker to record its pending exception and exit, and wait briefly for the exits."""
         # Check all workers before asking any of them, because the exit of one rank makes its peers fail.
         running_workers = [
-            worker for worker in workers if worker in self._watches and not self._watches[worker].exiting()
+            worker for worker in workers if worker in self._handles and not self._handles[worker].exiting()
         ]
         asked_workers = [worker for worker in running_workers if request_exit(self._directory, self._processes[worker])]
         await self._wait_for_exits(asked_workers)
@@ -194,25 +195,25 @@ class DeathMonitor:
         """Wait up to `REPORT_TIMEOUT` for these workers to exit."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + REPORT_TIMEOUT
-        while any(worker in self._watches for worker in workers) and loop.time() < deadline:
+        while any(worker in self._handles for worker in workers) and loop.time() < deadline:
             self._exit_occurred.clear()
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._exit_occurred.wait(), deadline - loop.time())
 
     def _on_exit(self, worker: int) -> None:
         """Stop watching a process that has exited, and schedule its report and its cleanup."""
-        watch = self._watches.pop(worker)
+        handle = self._handles.pop(worker)
         process = self._processes.pop(worker)
         self._exit_occurred.set()
         loop = asyncio.get_running_loop()
-        if watch.has_pidfd:
-            loop.remove_reader(watch.fileno())
+        if handle.has_pidfd:
+            loop.remove_reader(handle.fileno())
 
         cleanup_is_running = bool(self._awaiting_cleanup)
         if not cleanup_is_running:
             self._background.start(self._clean_up())
-        self._awaiting_cleanup[process] = loop.create_task(self._report_lost(worker, process, watch.exit_status()))
-        watch.close()
+        self._awaiting_cleanup[process] = loop.create_task(self._report_lost(worker, process, handle.exit_status()))
+        handle.close()
 
     async def _report_exiting(self, worker: int, process: Process, status: int | None) -> None:
         ending = await self._determine_ending(worker, process, status)

@@ -58,7 +58,7 @@ class DriverLink:
         self._event_added.set()
 
     async def next_report(self, received: int) -> AgentReport:
-        """Discard the events up to number `received`, which the driver has, and wait for later events to return."""
+        """Discard the events up to number `received`. Then wait until there are newer events, and return them."""
         if received > self._acknowledged:
             del self._events[: received - self._acknowledged]
             self._acknowledged = received
@@ -92,7 +92,7 @@ class OutputReader:
         self._thread.submit(self._followers.follow, source, path)
 
     def add(self, source: Source, reader: Reader) -> None:
-        """Begin to read output that doesn't come from a file, but for example from a pseudo-terminal."""
+        """Begin to read output from a source other than a log file, such as a pseudo-terminal."""
         self._thread.submit(self._followers.add, source, reader)
 
     def end(self) -> None:

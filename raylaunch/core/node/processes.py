@@ -54,7 +54,7 @@ _RESOURCE_TRACKER = re.compile(r"from [\w.]+\.resource_tracker import main")
 #: If a killed process is still alive after this many seconds, SIGKILL is repeated at each poll.
 KILL_AGAIN_SECONDS = 0.3
 #: Poll interval while waiting for a process to exit, in seconds.
-END_POLL_INTERVAL = 0.005
+EXIT_POLL_INTERVAL = 0.005
 #: Poll interval for detecting a stopped process, in seconds. Linux notifies only the parent when a process stops.
 POLL_INTERVAL = 1.0
 
@@ -124,7 +124,7 @@ class ProcessHandle:
                 send_signal(self._fd, signal)
 
     def exit_status(self) -> int | None:
-        """Return the wait status in the format of `os.wait`, or None if it isn't available yet or anymore.
+        """Return the wait status in the format of `os.wait`, or None if the status isn't available.
 
         /proc shows the status from the beginning of the exit, so a failure is visible before the exit is complete.
         """
@@ -165,34 +165,34 @@ def ending_from_status(status: int) -> Ending:
 
 def kill_and_wait(process: Process, seconds: float) -> bool:
     """Send SIGKILL to a process, and return whether it exits within `seconds`."""
-    with ProcessHandle(process) as watch:
-        watch.kill()
-        return watch.wait(seconds)
+    with ProcessHandle(process) as handle:
+        handle.kill()
+        return handle.wait(seconds)
 
 
 async def exits_within(process: Process, seconds: float) -> bool:
     """Return whether a process that was killed exits within `seconds`. SIGKILL is repeated if the exit is slow."""
     started_at = time.monotonic()
     deadline = started_at + seconds
-    with ProcessHandle(process) as watch:
-        while watch.alive() and time.monotonic() < deadline:
+    with ProcessHandle(process) as handle:
+        while handle.alive() and time.monotonic() < deadline:
             if time.monotonic() > started_at + KILL_AGAIN_SECONDS:
-                watch.kill()
-            await asyncio.sleep(END_POLL_INTERVAL)
-        return not watch.alive()
+                handle.kill()
+            await asyncio.sleep(EXIT_POLL_INTERVAL)
+        return not handle.alive()
 
 
-def wait_for_exit(process: Process, longest_stop: float) -> None:
-    """Wait until a process exits. Kill the process if it stays stopped (SIGSTOP) for `longest_stop` seconds."""
-    # Count polls instead of reading a clock, so that time in which the caller was stopped as well doesn't count.
+def wait_for_exit(process: Process, stopped_timeout: float) -> None:
+    """Wait until a process exits. Kill the process if it stays stopped (SIGSTOP) for `stopped_timeout` seconds."""
+    # Count polls instead of reading a clock, because a clock would keep running while this process is stopped too.
     polls_while_stopped = 0
-    with ProcessHandle(process) as watch:
-        while not watch.wait(POLL_INTERVAL):
+    with ProcessHandle(process) as handle:
+        while not handle.wait(POLL_INTERVAL):
             fields = stat_fields(process.pid)
             is_stopped = bool(fields) and fields[STATE] == b"T"
             polls_while_stopped = polls_while_stopped + 1 if is_stopped else 0
-            if polls_while_stopped * POLL_INTERVAL >= longest_stop:
-                watch.kill()
+            if polls_while_stopped * POLL_INTERVAL >= stopped_timeout:
+                handle.kill()
 
 
 def find_descendants(token: str, directory: str) -> list[tuple[Process, Process]]:

@@ -71,36 +71,36 @@ def start_reaper(config: WorkerConfig, agent: Process) -> None:
 
 def reap(token: str, directory: str, raylet: Process) -> None:
     """Kill the descendants of each worker that exits, and remove the agent's directory when no worker remains."""
-    with ProcessHandle(raylet) as raylet_watch, contextlib.ExitStack() as stack:
-        watches: dict[Process, ProcessHandle] = {}
+    with ProcessHandle(raylet) as raylet_handle, contextlib.ExitStack() as stack:
+        handles: dict[Process, ProcessHandle] = {}
         while True:
             # List the descendants before the workers, so that the worker of every descendant is listed too.
             descendants = find_descendants(token, directory)
             for worker in recorded_workers(directory):
-                if worker not in watches:
-                    watches[worker] = stack.enter_context(ProcessHandle(worker))
+                if worker not in handles:
+                    handles[worker] = stack.enter_context(ProcessHandle(worker))
 
-            if not raylet_watch.alive():
-                for watch in watches.values():
-                    watch.kill()
-            dead_workers = _find_dead_workers(watches, raylet_watch)
+            if not raylet_handle.alive():
+                for handle in handles.values():
+                    handle.kill()
+            dead_workers = _find_dead_workers(handles, raylet_handle)
             _kill_orphans(descendants)
             for worker in dead_workers:
                 remove_exit_record(directory, worker)
-                watches.pop(worker).close()
+                handles.pop(worker).close()
 
-            if not watches:
+            if not handles:
                 break
-            _wait_for_next_exit(watches, raylet_watch)
+            _wait_for_next_exit(handles, raylet_handle)
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def _find_dead_workers(watches: dict[Process, ProcessHandle], raylet_watch: ProcessHandle) -> list[Process]:
+def _find_dead_workers(handles: dict[Process, ProcessHandle], raylet_handle: ProcessHandle) -> list[Process]:
     """Return the workers that have exited. If the raylet is dead, the workers were just killed, so wait for them."""
     dead_workers = []
-    for worker, watch in watches.items():
-        timeout = 0 if raylet_watch.alive() else KILL_TIMEOUT
-        if watch.wait(timeout):
+    for worker, handle in handles.items():
+        timeout = 0 if raylet_handle.alive() else KILL_TIMEOUT
+        if handle.wait(timeout):
             dead_workers.append(worker)
     return dead_workers
 
@@ -109,19 +109,19 @@ def _kill_orphans(descendants: Sequence[tuple[Process, Process]]) -> None:
     """Kill each descendant whose worker has exited."""
     for process, worker in descendants:
         # Open a new handle, because the worker may belong to another Ray node on the same host.
-        with ProcessHandle(worker) as watch:
-            is_orphan = not watch.alive()
+        with ProcessHandle(worker) as handle:
+            is_orphan = not handle.alive()
         if is_orphan:
             kill_and_wait(process, KILL_TIMEOUT)
 
 
-def _wait_for_next_exit(watches: dict[Process, ProcessHandle], raylet_watch: ProcessHandle) -> None:
+def _wait_for_next_exit(handles: dict[Process, ProcessHandle], raylet_handle: ProcessHandle) -> None:
     """Block until a worker or the raylet exits."""
     poller = select.poll()
-    for watch in watches.values():
-        poller.register(watch.fileno(), select.POLLIN)
-    if raylet_watch.alive():
-        poller.register(raylet_watch.fileno(), select.POLLIN)
+    for handle in handles.values():
+        poller.register(handle.fileno(), select.POLLIN)
+    if raylet_handle.alive():
+        poller.register(raylet_handle.fileno(), select.POLLIN)
     poller.poll()
 
 

@@ -27,7 +27,7 @@ FIRST_STEP_POLL_INTERVAL = 0.02
 FIRST_STEP_POLL_SHARE = 0.001
 #: All ranks take the same steps, so only the first node reports after every poll. The other nodes report at this
 #: interval, and when a rank finishes. Otherwise a month on 64 nodes would add 2 GB of steps to the journal.
-OTHERS_REPORT_SECONDS = 600.0
+OTHER_NODES_REPORT_INTERVAL = 600.0
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ class StepMonitor:
     def watch(self, worker: int, exit_record: Path, *, generation: int, node_rank: int = 0) -> None:
         """Start to read the steps of a rank."""
         self._ranks[worker] = _MonitoredRank(generation=generation, node_rank=node_rank, exit_record=exit_record)
-        if generation > self._generation:  # A new generation may begin at a lower step, as a launcher's next run does.
+        if generation > self._generation:  # The step count may go back, for example in a Launcher's next run.
             self._generation = generation
             self._latest_step = None
             self._reported_step = None
@@ -144,7 +144,7 @@ class StepMonitor:
                 logger.exception("can't read the progress of this node's ranks; trying again")
                 continue
             is_first_node = any(rank.node_rank == 0 for rank in self._ranks.values())
-            if is_first_node or time.monotonic() >= self._reported_at + OTHERS_REPORT_SECONDS:
+            if is_first_node or time.monotonic() >= self._reported_at + OTHER_NODES_REPORT_INTERVAL:
                 self._report_step()
             for hook in self._after_poll:
                 await hook()

@@ -125,9 +125,12 @@ class NodeWorker(abc.ABC):
         """
 
     def stop(self, seconds: float, signal: int = SIGTERM) -> None:  # noqa: ARG002 - subclasses use `seconds`
-        """Send a signal that asks the rank to exit within `seconds`. By default, the coordinator enforces that time."""
-        with ProcessHandle(self._process) as watch:
-            watch.kill(signal)
+        """Send a signal that asks the rank to exit within `seconds`.
+
+        This default implementation only sends the signal, and relies on the coordinator to enforce the timeout.
+        """
+        with ProcessHandle(self._process) as handle:
+            handle.kill(signal)
 
     def close(self) -> None:
         """Release the proxy's resources. The process either exits by itself or is killed separately by the agent."""

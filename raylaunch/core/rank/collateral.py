@@ -30,7 +30,7 @@ _GLOO_COLLATERAL = (
 )
 #: Messages of the NCCL backend of torch 2.16, which raises RuntimeErrors instead of DistBackendErrors.
 _NCCL_RUNTIME_ERROR = ("NCCL Last Error: ", "NCCL operation timed out", "NCCL communicator was aborted after")
-#: Phrases that identify backend errors which a lost peer can't cause. NCCL errors have two phrases each, because torch
+#: These phrases indicate a local fault rather than a lost peer. NCCL errors have two phrases each, because torch
 #: 2.16 prints NCCL's description instead of the error's name.
 _LOCAL_FAULTS = {
     "invalid use of NCCL": ("ncclInvalidUsage", "invalid usage (run with"),  # such as two ranks on one GPU

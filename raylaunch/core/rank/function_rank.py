@@ -4,7 +4,7 @@ The node's agent drives a `FunctionRank` by calling these methods, one at a time
 
 1. `prepare` does the slow work that doesn't depend on the rank. It imports the modules in `preload`, and opens a
    TCPStore in case this worker becomes rank 0. The worker is now a spare, and may remain one for hours.
-2. `import_early` is optional. It imports the libraries that a running rank has turned out to need.
+2. `import_early` is optional. It imports the libraries that a running rank has already imported.
 3. `join` promotes the spare. It sets up the rank's environment, unpickles train_fn and joins the process group. The
    function is unpickled only now, because unpickling imports the user's modules, which may read RANK or start CUDA.
 4. `run` calls train_fn, and reports whether it returned or raised. The return value stays in this process.
@@ -54,7 +54,7 @@ from raylaunch.core.rank.preload import add_code_path, describe_import_error, gc
 from raylaunch.core.rank.process_group import CannotJoinError, DeviceError
 from raylaunch.core.rank.progress import after_each_step
 from raylaunch.core.rank.worker_process import WorkerProcess
-from raylaunch.core.system.paths import no_logs
+from raylaunch.core.system.paths import describe_log_error
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 from raylaunch.exception_pickling import pickle_exception
 
@@ -165,7 +165,7 @@ class FunctionRank(WorkerProcess):
             files = self._set_up(rank)
             self._redirect(files.stdout, files.stderr)
         except OSError as error:
-            return unhealthy_node_ending(config.host, no_logs(config.log_dir, error))
+            return unhealthy_node_ending(config.host, describe_log_error(config.log_dir, error))
         self._exit_record.record_stderr()
         rank_setup.bind_to_cpus(rank.cpus)
 
@@ -193,7 +193,7 @@ class FunctionRank(WorkerProcess):
                 timeout=config.spec.timeouts.process_group,
             )
         except BaseException as error:
-            return ending_before_call(error)
+            return ending_from_setup_error(error)
 
         # The agent calls `run` even if joining has failed, so train_fn becomes available only on success.
         self._call = call
@@ -270,7 +270,7 @@ class FunctionRank(WorkerProcess):
         """Return the failure to record if the agent is about to kill this rank while train_fn is cleaning up.
 
         Consider `try: ... finally: destroy_process_group(); slow_cleanup()`. After an exception, the peers fail as
-        soon as the process group is destroyed, while the exception itself is still waiting for the cleanup. Killing
+        soon as the process group is destroyed, but train_fn raises the exception only after the cleanup. Killing
         the rank now would lose the root cause, so a background thread calls this method to inspect the main thread.
 
         The result is None if train_fn hasn't destroyed its process group, or if its exception is collateral.
@@ -362,7 +362,7 @@ def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dump
         signal.signal(signal.SIGTERM, signal.SIG_DFL if previous_handler is None else previous_handler)
 
 
-def ending_before_call(error: BaseException) -> Ending:
+def ending_from_setup_error(error: BaseException) -> Ending:
     """Return the `Ending` of a rank that could not load its function or join the process group."""
     ending = ending_of(error, collateral=is_collateral(error))
     if not isinstance(error, (PayloadError, CannotJoinError, DeviceError)):

@@ -212,7 +212,8 @@ def _select_device(device: str) -> None:
     if device == "cpu" or os.environ.get(FAKE_GPUS):
         return
 
-    # torch 2.13 holds the GIL while it initializes CUDA, so no other thread could report a hang. This call releases it.
+    # torch 2.13 holds the GIL while it initializes CUDA, so no other thread could report a hang.
+    # Initialize the CUDA driver through ctypes first, because ctypes releases the GIL during the call.
     error = cuda_driver.initialise()
     import torch
 

@@ -43,7 +43,7 @@ def _register_hook(callback: Callable[[object], None]) -> None:
 
 
 #: Tracking switches to another optimizer once that optimizer has taken this many steps while the tracked one took none.
-SUCCESSION_STEPS = 100
+OPTIMIZER_SWITCH_STEPS = 100
 #: During this many initial steps, a jump of the optimizer's `step` counter means that a checkpoint was loaded. Some
 #: programs take one dummy step to create the optimizer's state, and only then load the checkpoint.
 LOADING_STEPS = 2
@@ -91,11 +91,12 @@ class StepCounter:
 
         self._untracked_steps[id(optimizer)] += 1
         steps = self._untracked_steps[id(optimizer)]
-        if tracked_optimizer is not None and steps < SUCCESSION_STEPS:
+        if tracked_optimizer is not None and steps < OPTIMIZER_SWITCH_STEPS:
             return
 
         if self._tracked_optimizer is not None:
-            # A new phase of training has begun. Add its earlier steps, and ignore its counter, which restarted at 0.
+            # A new phase of training has begun. Add the steps that the new optimizer has already taken. Ignore that
+            # optimizer's `step` counter, which doesn't include the earlier phases.
             self._page.optimizer_steps += steps - 1
             self._stop_using_optimizer_state()
         self._tracked_optimizer = weakref.ref(optimizer)

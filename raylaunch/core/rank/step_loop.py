@@ -71,7 +71,8 @@ class MaxReducer:
     """Computes the element-wise maximum of a few integers over all ranks.
 
     The all-reduce uses a separate gloo process group, regardless of the backend that training uses. Creating that
-    process group waits for all ranks, so the methods take a function, `get_values`, and call it afterwards.
+    process group blocks until all ranks arrive, and the values may change during that wait. The methods therefore take
+    a function, `get_values`, which they call once the process group exists.
     """
 
     def __init__(self) -> None:
@@ -136,7 +137,7 @@ class StepLoop:
         self._last_handled_notice = 0
         #: The program's first report. It is kept until a second report allows `_refine_resumed_step` to use it.
         self._first_report: _FirstReport | None = None
-        #: Whether `between` has returned False. The similar flag on the control page is also set by `Context.notice`.
+        #: Whether `between` has returned False. `page.left` is no substitute, because `Context.notice` sets it too.
         self._has_exited_loop = False
         self._pid = os.getpid()
         self._is_child = multiprocessing.parent_process() is not None

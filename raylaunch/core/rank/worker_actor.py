@@ -92,8 +92,8 @@ def _enter_new_unix_process_group() -> Process:
     group leader, and sends SIGKILL to the whole group 0.2 s after it considers the worker dead. That can kill
     multiprocessing's resource tracker before it has freed the rank's shared memory.
 
-    The new group therefore needs an id other than this process's pid. A short-lived child creates the group and lends
-    it its pid. Later, the agent kills the members of the group, except for the resource tracker.
+    The new group therefore needs an id other than this process's pid. A short-lived child creates the group, so the
+    child's pid becomes the group's id. Later, the agent kills the group's members, except for the resource tracker.
     """
     pid = os.posix_spawn(sys.executable, [sys.executable, "-Sc", "import time; time.sleep(5)"], {}, setpgroup=0)
     leader = Process(pid, start_time(pid) or 0)

@@ -37,8 +37,8 @@ class WorkerProcess:
         self._exit_record = ExitRecord(config.directory)
         start_heartbeat(worker_id, config.directory, config.spec.timeouts.lease, self._exit_record)
         self._stores: list[Any] = []
-        #: The values of GLOO_SOCKET_IFNAME for both kinds of generation. `_open_store` computes them in advance, to
-        #: keep the promotion fast.
+        #: The values of GLOO_SOCKET_IFNAME for single-node and multi-node generations. `_open_store` computes them in
+        #: advance, to keep the promotion fast.
         self._single_node_interface = ""
         self._multi_node_interface = ""
 

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 LIBRARY = "libcuda.so.1"
 #: The code that driver functions return on success.
 CUDA_SUCCESS = 0
-#: Timeout for `cuInit` in a new process, in seconds. The value was chosen, not measured.
+#: Timeout for `cuInit` in a new process, in seconds. The value isn't based on a measurement.
 PROBE_TIMEOUT = 20.0
 
 _PROBE_SCRIPT = f"import ctypes; print(ctypes.CDLL({LIBRARY!r}).cuInit(0))"

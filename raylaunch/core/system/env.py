@@ -70,7 +70,8 @@ def import_env(*, use_gpu: bool) -> dict[str, str]:
 
     CUDA reads CUDA_VISIBLE_DEVICES only once, during its initialization. If an import initialized CUDA, the value that
     the rank sets later would have no effect. PYTORCH_NVML_BASED_CUDA_CHECK makes torch 2.13 count GPUs through NVML
-    instead. This doesn't help if CUDA_VISIBLE_DEVICES lists MIG instances, as the value inherited from the raylet may.
+    instead. This doesn't help if CUDA_VISIBLE_DEVICES lists MIG instances, which can happen when the variable is
+    inherited from the raylet.
     """
     return {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"} if use_gpu else {"CUDA_VISIBLE_DEVICES": ""}
 

@@ -64,7 +64,7 @@ def make_private(path: str) -> str:
 
 
 def is_safe_from_renaming(directory: str) -> bool:
-    """Return whether this user can create files in a directory that no other user can then rename."""
+    """Return whether this user can create files in a directory, and no other user can rename those files."""
     path = Path(directory).resolve()
     if not os.access(path, os.W_OK):
         return False
@@ -85,7 +85,7 @@ def log_root() -> str:
 
 
 def make_as_rays_user(session: str, *directories: str, private: bool = False) -> None:
-    """Create directories in the name of the user who runs Ray, so that agents and ranks can write to them.
+    """Create directories that belong to the user who runs Ray, so that agents and ranks can write to them.
 
     This function acts only if the driver runs as root and Ray doesn't. It ignores a failure to create a directory.
 
@@ -168,7 +168,7 @@ def remove_old_logs(root: str, run_id: str, generation: int, kept: int) -> None:
                 shutil.rmtree(directory, ignore_errors=True)
 
 
-def no_logs(root: str, error: OSError) -> str:
+def describe_log_error(root: str, error: OSError) -> str:
     """Return the message for an error that occurred while creating log files below `root`."""
     reason = f"the ranks' logs can't be written below {root}: {error.strerror}"
     if isinstance(error, PermissionError):

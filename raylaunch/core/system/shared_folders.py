@@ -277,8 +277,8 @@ class _PathResolver:
     def _may_be_planted(self, status: os.stat_result) -> bool:
         """Return whether an attacker may have created an entry of the current directory.
 
-        Entries of trusted users are safe. Entries that the directory's owner has created, such as the administrator of
-        /data, are safe too, unless the directory itself may have been planted.
+        Entries of trusted users are safe. An entry is also safe if the directory's owner (for example, the
+        administrator of /data) created it, unless the directory itself may have been planted.
         """
         if is_trusted(status.st_uid):
             return False

@@ -31,7 +31,7 @@ from dataclasses import dataclass
 
 import psutil
 
-from raylaunch.core.node.processes import END_POLL_INTERVAL, ProcessHandle, is_shared_memory_cleaner
+from raylaunch.core.node.processes import EXIT_POLL_INTERVAL, ProcessHandle, is_shared_memory_cleaner
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.events import EarlierRanksRemain
 from raylaunch.core.system.linux import SESSION, STARTED, STATE, stat_fields
@@ -170,14 +170,14 @@ class RankSessions:
                     handle.kill()
                 if seconds_overdue >= kill_timeout:
                     return False
-                await asyncio.sleep(END_POLL_INTERVAL)
+                await asyncio.sleep(EXIT_POLL_INTERVAL)
         return True
 
     async def _find_members(self, session: RankSession) -> list[Process]:
         """Return the live processes of a session. Concurrent calls share a single search of /proc."""
 
         async def search() -> dict[int, list[Process]]:
-            await asyncio.sleep(END_POLL_INTERVAL / 2)
+            await asyncio.sleep(EXIT_POLL_INTERVAL / 2)
             self._next_search = None
             return find_session_members(self._sessions)
 
@@ -215,7 +215,7 @@ async def _wait_for_trackers(trackers: list[Process]) -> None:
             while handle.alive():
                 if time.monotonic() >= deadline:
                     return
-                await asyncio.sleep(END_POLL_INTERVAL)
+                await asyncio.sleep(EXIT_POLL_INTERVAL)
 
 
 def _pgid_of(process: Process) -> int | None:

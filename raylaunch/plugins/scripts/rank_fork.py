@@ -39,7 +39,7 @@ from raylaunch.core.protocol.exit_record import record_session
 from raylaunch.core.protocol.rank_command import Entry
 from raylaunch.core.protocol.worker_calls import own_process
 from raylaunch.core.rank import rank_setup
-from raylaunch.core.rank.function_rank import ending_before_call
+from raylaunch.core.rank.function_rank import ending_from_setup_error
 from raylaunch.core.rank.hooks import load_rank_hooks
 from raylaunch.core.rank.import_hooks import when_imported
 from raylaunch.core.rank.progress import after_each_step
@@ -224,7 +224,7 @@ def serve(connection: socket.socket) -> NoReturn:
         try:
             reply = getattr(worker, name)(*arguments)
         except Exception as error:
-            reply = ending_before_call(error)
+            reply = ending_from_setup_error(error)
         send(connection, reply)
 
 

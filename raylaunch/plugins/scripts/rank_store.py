@@ -15,7 +15,7 @@ from raylaunch.core.protocol.worker_calls import RankSettings, unhealthy_node_en
 from raylaunch.core.rank.worker_process import WorkerProcess
 from raylaunch.core.system.env import rank_title
 from raylaunch.core.system.linux import set_title
-from raylaunch.core.system.paths import no_logs
+from raylaunch.core.system.paths import describe_log_error
 from raylaunch.errors import Ending, EndKind
 from raylaunch.plugins.latest_checkpoint.events import Match
 from raylaunch.plugins.latest_checkpoint.placeholder import find_matches
@@ -61,7 +61,7 @@ class StoreProcess(WorkerProcess):
         try:
             files = self._set_up(rank)
         except OSError as error:
-            return unhealthy_node_ending(config.host, no_logs(config.log_dir, error))
+            return unhealthy_node_ending(config.host, describe_log_error(config.log_dir, error))
 
         master_port = command.master_port or rank.assignment.master_port
         env = {**os.environ, "MASTER_PORT": str(master_port)}

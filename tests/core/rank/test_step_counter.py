@@ -9,7 +9,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raylaunch.core.protocol.control_page import ControlPage
-from raylaunch.core.rank.progress import SUCCESSION_STEPS, StepCounter
+from raylaunch.core.rank.progress import OPTIMIZER_SWITCH_STEPS, StepCounter
 from raylaunch.torch_private import hidden_from_dynamo
 
 pytestmark = pytest.mark.matrix
@@ -53,17 +53,17 @@ def test_sgd_is_only_counted(page: ControlPage):
 
 def test_of_several_optimizers_one_is_counted(page: ControlPage):
     generator, critic = create(), create()
-    for _ in range(SUCCESSION_STEPS):
+    for _ in range(OPTIMIZER_SWITCH_STEPS):
         train(generator, 1)
         train(critic, 5)
-    assert (page.first_optimizer_step, page.optimizer_steps) == (1, SUCCESSION_STEPS)
+    assert (page.first_optimizer_step, page.optimizer_steps) == (1, OPTIMIZER_SWITCH_STEPS)
 
 
 def test_the_optimizer_of_a_second_phase_continues_the_count(page: ControlPage):
     first, second = create(), create()
     train(first, 10)
-    train(second, 2 * SUCCESSION_STEPS)
-    assert (page.first_optimizer_step, page.optimizer_steps) == (0, 10 + 2 * SUCCESSION_STEPS)
+    train(second, 2 * OPTIMIZER_SWITCH_STEPS)
+    assert (page.first_optimizer_step, page.optimizer_steps) == (0, 10 + 2 * OPTIMIZER_SWITCH_STEPS)
 
 
 @pytest.mark.parametrize("fused", [False, True])
