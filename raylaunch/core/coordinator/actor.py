@@ -1,6 +1,6 @@
 """The Ray actor that hosts the coordinator's state machine, and monitors the heartbeats of its workers.
 
-The driver starts the actor on its own node. It sends batches of events to `handle`, and receives the decisions. A Ray
+The actor runs on the driver's node. The driver sends batches of events to `handle`, and receives the decisions. A Ray
 call can fail even though it was executed, so `handle` is idempotent: events have sequence numbers, and a retry returns
 the cached decisions.
 

@@ -276,7 +276,8 @@ class ClusterState:
         self.unoccupied: Counter[BundleState] = Counter()
         #: The number of pending bundles in the minimum group.
         self.minimum_pending = 0
-        #: Each bundle's `state` and `occupied` when it was last counted, so that `refresh` can undo that count.
+        #: The values of `state` and `occupied` under which each bundle is currently counted. When a bundle changes,
+        #: `refresh` uses them to find the counters that it must decrement.
         self._counted: dict[BundleKey, tuple[BundleState, bool]] = {}
 
         self._timers: list[_SlotTimer] = []
@@ -417,7 +418,7 @@ class ClusterState:
         return self.nodes[node]
 
     def clear_nodes_changed(self) -> None:
-        """Record that the growth requests reflect the current nodes."""
+        """Reset `nodes_changed`. `scaling.py` calls this after it has updated the constraints for growth groups."""
         self.nodes_changed = False
 
     def set_suspect(self, node: str, *, suspect: bool) -> None:

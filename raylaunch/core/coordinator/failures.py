@@ -75,7 +75,7 @@ def _failure_time(state: CoordinatorState, ago: float) -> float:
 def _is_node_defect(state: CoordinatorState, failure: Failure) -> bool:
     """Return whether a failure should exclude the rank's node instead of failing the run.
 
-    A rank that can't initialize is fatal in the first generation. In later generations, its node takes the blame.
+    If a rank can't initialize in the first generation, the run fails. In later generations, the rank's node is blamed.
     """
     return failure.ending.error_type == UNHEALTHY and failure.generation > state.run.first_generation
 

@@ -10,7 +10,7 @@ stops too early, the run needs another restart to add the stragglers. If it stop
 
 2. They reach the minimum size. Workers that are still starting get a *last call*, after which the generation forms
    without them. The last call normally lasts for `timeouts.last_call`. If reaching the minimum took longer than that,
-   the last call is extended to match, because a slow file system delays all workers alike. Only the first generation
+   the last call lasts equally long, because a slow file system delays all workers alike. Only the first generation
    also waits for bundles that Ray hasn't placed yet. Later generations add such bundles by growing (see `scaling.py`).
 
 3. They don't reach the minimum size. The rendezvous waits, and periodically logs the reason. If enough bundles are
@@ -79,10 +79,10 @@ def begin_rendezvous(state: CoordinatorState, *, expected_bundles: int = 0) -> N
     state.begin_rendezvous(backoff=_choose_backoff(state), expected_bundles=expected_bundles)
     fill_slots(state, reset_failures=True)
     if state.spec.world_sizes:
-        _expect_survivors(state)
+        _expect_surviving_bundles(state)
 
 
-def _expect_survivors(state: CoordinatorState) -> None:
+def _expect_surviving_bundles(state: CoordinatorState) -> None:
     """Make the rendezvous wait for the workers that are starting in the bundles of the previous generation.
 
     With `world_sizes`, the run may have unused bundles whose spares are already ready. Without this wait, the

@@ -47,8 +47,8 @@ class Rendezvous:
         #: When the rendezvous began. During the backoff after a failure, this time lies in the future.
         self.began_at = began_at
         #: The rendezvous waits up to `timeouts.start` for this many bundles to become usable. A planned change sets
-        #: this, so that slow workers don't make the run shrink. The wait for further bundles is short, because training
-        #: is paused (see the *last call* in `formation.py`).
+        #: this, so that slow workers don't make the run shrink. Bundles beyond this number only get a short *last
+        #: call* (see `formation.py`), because training is paused during the wait.
         self.expected_bundles = expected_bundles
         #: When enough bundles for the minimum size became ready, or None while too few are ready.
         self.minimum_ready_at: float | None = None
@@ -136,7 +136,8 @@ class PlannedChange:
     awaited_spares: set[int]
     #: Until this time, the change waits for further new bundles, so that a single restart can add them all.
     batch_until: float
-    #: When to stop waiting for the spares. A drain then proceeds without them, whereas growth replaces them.
+    #: When to stop waiting for the spares. If a node is draining, the run then restarts anyway. If the run is growing,
+    #: it replaces the late spares and plans the change again.
     deadline: float
 
 

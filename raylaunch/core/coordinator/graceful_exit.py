@@ -120,7 +120,8 @@ def poll_completion(state: CoordinatorState) -> bool:
     """Return whether all ranks have exited or their deadline has passed. Request a `Tick` for a future deadline."""
     request = state.generation.exit_request
     assert request is not None
-    if request.deadline is None:  # No rank has exited on request. Any rank that has returned has finished training.
+    if request.deadline is None:
+        # No rank has reacted to the request yet. If ranks have returned, they did so because training is complete.
         return False
     ranks_remain = any(worker.state in BUSY_STATES for worker in state.members())
     if ranks_remain and state.now < request.deadline:

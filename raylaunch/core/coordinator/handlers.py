@@ -366,7 +366,10 @@ def worker_lost(state: CoordinatorState, event: events.WorkerLost) -> None:
 
 
 def _record_exit_after_kill(state: CoordinatorState, event: events.WorkerLost) -> None:
-    """Handle the exit of a worker that was to be killed. If it died by itself first, it may be the root cause."""
+    """Handle the exit of a worker after the coordinator has issued the command to kill it.
+
+    If the worker died before the command took effect, its failure may be the root cause.
+    """
     was_killed = event.killed
     if was_killed is None:
         was_killed = event.ending.kind is EndKind.KILLED

@@ -83,7 +83,7 @@ def user_name() -> str:
         return str(os.geteuid())
 
 
-#: The contents of some lines, each with its sequence number. Headers and notes have no number.
+#: Items to write to the journal, one per line, with their sequence numbers. Headers and notes have no number.
 _Batch = list[tuple[int | None, Event | Decision | Header | str]]
 
 

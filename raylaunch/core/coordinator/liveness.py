@@ -6,7 +6,7 @@ machine, and their state isn't journaled.
 Each worker sends heartbeats to its node's agent (`rank/worker_process.py`). The agent combines them into one heartbeat
 for the coordinator (`node/rank_requests.py`).
 
-An overdue heartbeat doesn't prove that a node is still unreachable. Heartbeats travel over Ray's existing connections,
+A heartbeat can remain overdue after a network outage has ended. Heartbeats travel over Ray's existing connections,
 on which TCP backs off exponentially. In one measurement, an outage of 8 s delayed the data by 12.6 s. So the node is
 probed with a new TCP connection to the port of its raylet, which Ray requires to be open to all nodes.
 """
@@ -62,7 +62,7 @@ class HeartbeatMonitor:
         self._shortest_timeout = min(self._thresholds)
         self._last_seen: dict[int, float] = {}
         self._polled_at = math.inf
-        #: For each silent worker, the number of thresholds that it has been reported to exceed.
+        #: How many of the two timeouts have already been reported for each silent worker.
         self._reported_thresholds: dict[int, int] = {}
 
     def record(self, workers: list[int], now: float) -> None:

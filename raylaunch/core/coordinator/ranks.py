@@ -21,10 +21,10 @@ With `world_sizes`, more bundles may be usable than the world size needs. `selec
 the order of their priority:
 
 1. At the same world size, the surviving bundles stay, so that their slots keep their ranks.
-2. The snapshot of `State` stays complete. A generation reads only the memory of its own nodes, and each node's parts
-   are mirrored to the next node of a ring (`state/candidates.py`). So the new generation must not omit two nodes that
-   are adjacent in the ring. For example, if node 0 of four nodes is lost and two nodes are needed, the nodes 1 and 3
-   are selected.
+2. The snapshot of `State` stays complete. Each node stores some parts of the snapshot, and mirrors them to the next
+   node of a ring (`state/candidates.py`). A generation reads only the memory of its own nodes, so it must not omit two
+   nodes that are adjacent in the ring. For example, if node 0 of four nodes is lost and two nodes are needed, nodes 1
+   and 3 are selected.
 3. All nodes have the same number of ranks, which some frameworks require.
 4. Bundles of the last generation are preferred, beginning with rank 0. The next choice is the minimum group, whose
    bundles can't be released separately. Remaining ties go to larger domains, and then to larger nodes.
@@ -50,7 +50,7 @@ class RankOrder:
         self._last_layout: Layout = {}
         #: The layout that the latest call of `order` has proposed.
         self._proposed_layout: Layout = {}
-        #: The newest of the layouts with the most bundles.
+        #: The layout of the largest generation so far. A tie goes to the later generation.
         self._largest_layout: Layout = {}
         #: Each bundle's position in the live generation, or its predicted position in the next one.
         self._positions: dict[tuple[str, BundleKey], int] = {}

@@ -401,7 +401,7 @@ class Incidents:
             recovery.repeated_steps = steps
 
     def _latest_recovery_up_to(self, generation: int) -> RecoveryRecord | None:
-        """Return the latest recovery that formed the given generation or an earlier generation."""
+        """Return the latest recovery, ignoring recoveries that led to a generation after the given generation."""
         for recovery in reversed(self.recoveries):
             if recovery.generation <= generation:
                 return recovery

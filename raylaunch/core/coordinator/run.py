@@ -44,7 +44,7 @@ class StepStatistics:
     def __init__(self) -> None:
         #: The report that supersedes all others so far. See `StepReached.is_beyond`.
         self.report: StepReached | None = None
-        #: The highest step of the generations before the generation of `report`.
+        #: The highest step that was reached in the generations before `report.generation`.
         self.earlier_highest = NO_STEP
         #: Whether the step numbers of those generations are absolute. `StepSource.COUNT` starts at 0 on every restart.
         self._earlier_are_absolute = True
@@ -147,7 +147,7 @@ class Progress:
     steps: StepStatistics = field(default_factory=StepStatistics)
     #: Whether raylaunch has observed a step in any generation.
     makes_steps: bool = False
-    #: The generation named in the latest warning that training has started over at step 0, if any.
+    #: The user is warned if training starts over at step 0. This is the last generation that caused a warning, if any.
     started_over_in: int | None = None
     #: The node that caused each incident since the last progress. A node appears once per incident.
     blamed_nodes: list[str] = field(default_factory=list)

@@ -8,7 +8,7 @@ are placement groups of one bundle each. Ray places them when resources become f
 demand. The transition functions call `update_placement_groups` to keep these requests up to date.
 
 In Ray 2.60, all pending placement groups compete for freed resources. Growth could therefore starve another job, or
-the run's own minimum group. So the run withdraws its growth requests while any such placement group is pending.
+the run's own minimum group. So the run withdraws its growth requests while either of them is waiting for resources.
 
 With `world_sizes`, new bundles stay reserved but unused until they add up to the next listed size. If the run released
 them, it could never collect enough bundles, and an autoscaler would remove their nodes.
@@ -161,7 +161,10 @@ def _release_bundles_on_bad_nodes(state: CoordinatorState) -> None:
 
 
 def _release_leftover_bundles(state: CoordinatorState) -> None:
-    """Release unused growth groups that don't add up to the next of `world_sizes`, unless more bundles may follow."""
+    """Release unused growth groups if the run can't use them to reach a larger size in `world_sizes`.
+
+    The run keeps these groups for as long as it may request further bundles.
+    """
     more_may_follow = state.spec.grow and not state.placement.others_waiting
     if not state.spec.world_sizes or more_may_follow or state.phase is not Phase.RUNNING:
         return
@@ -425,8 +428,8 @@ def _reason_to_vacate_nodes(state: CoordinatorState) -> str | None:
 def _save_before_termination(state: CoordinatorState) -> None:
     """Request checkpoints from a generation that has to stay on a draining node.
 
-    The ranks are asked to save twice: immediately, and `timeouts.stop` before the node terminates. A program that
-    ignores notices receives SIGTERM instead of the second request.
+    The ranks are asked to save immediately, and again when the node has only `timeouts.stop` seconds left. A program
+    that ignores notices receives SIGTERM instead of the second request.
     """
     for node in _draining_nodes_with_ranks(state):
         reason = f"node {short_id(node.id)} is being drained"

@@ -34,7 +34,7 @@ CHECK_SECONDS = 0.5
 
 
 def request(state: CoordinatorState) -> None:
-    """Mark spares as missing, so that `prepare_gradually` prepares them when that won't slow down the ranks."""
+    """Request spares for the live generation. `prepare_gradually` decides when to prepare them."""
     if state.spec.spares:
         state.generation.schedule_spares(state.now)
 

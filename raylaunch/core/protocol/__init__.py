@@ -17,7 +17,7 @@ Between the coordinator and the driver:
 Between the driver and the agents:
 
     messages.py          numbered batches of commands and events, which can safely be sent twice
-    config.py            the settings of a session and of a run
+    config.py            the settings of agents and workers, and the settings of each run
     rank_command.py      the script or program that each rank runs, and the destination of its output
     driver_settings.py   the arguments, working directory and logging setup that ranks inherit from the driver
 

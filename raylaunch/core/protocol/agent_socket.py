@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 
 #: The file name of the socket in the agent's directory. The variable RAYLAUNCH_AGENT contains that directory's path.
 AGENT_SOCKET = "agent.sock"
-#: The subdirectory of the agent's directory that contains links to the memfds of snapshots.
+#: Snapshots are stored in memfds. This subdirectory of the agent's directory contains links to them.
 SNAPSHOTS = "snapshots"
 
 #: Asks whether the given generation is still the current generation.

@@ -76,10 +76,11 @@ class StartWorker(Command):
     check: bool = False
     #: Earlier processes of the bundle that may still use its GPUs. They must exit before the health check.
     predecessors: tuple[Process, ...] = ()
-    #: True if nobody is waiting for this worker, because a generation is already running or the launcher is idle.
+    #: Whether the worker is started in advance, for example while a generation is running or the launcher is idle.
+    #: False if a rendezvous needs the worker now.
     spare: bool = False
-    #: The slot's rank and the world size, for display only. The actual values are assigned by `Promote`. These values
-    #: come from the running generation or from a prediction, and keep their defaults if they are unknown.
+    #: The slot's rank and the world size, for display only. They come from the running generation or from a
+    #: prediction, and keep their defaults if they are unknown. `Promote` assigns the actual values later.
     rank: int | None = None
     world_size: int = 0
 
@@ -245,7 +246,7 @@ class Finish(Command):
     outcome: Outcome
     reason: str
     root_cause: Failure | None = None
-    #: All failures of the incident, including the root cause.
+    #: All failures of the incident that ended the run. An incident groups the failures that share a root cause.
     failures: tuple[Failure, ...] = ()
     #: The id of the worker whose failure is the root cause, or 0 if there is none. The driver fetches its exception.
     culprit: int = 0

@@ -39,8 +39,8 @@ class WorkerConfig:
     coordinator_node: tuple[str, int]
     #: The driver's import paths. Workers append the paths that exist on their node to sys.path.
     code_path: tuple[str, ...]
-    #: The variables that are copied from the driver's environment. In a node copy, this includes `home_env` if
-    #: applicable.
+    #: The variables that are copied from the driver's environment. An agent that runs on the driver's node as the
+    #: driver's user adds `home_env` to this field in its node copy.
     copied_env: dict[str, str]
     #: Further copied variables, which only apply to workers that run on the driver's node as the driver's user.
     home_env: dict[str, str]

@@ -15,8 +15,8 @@ No lock is needed because every field has a single writer:
 Either side may create the file. A missing file and a page of zeros both mean that nothing has happened yet.
 
 Progress has two sources. *Optimizer steps* are counted by a hook in torch, without help from the program. *Reported
-steps* are the step numbers that the program passes to `Context.between_steps` or `Context.progress`. A *progress
-update* is an occurrence of either.
+steps* are the step numbers that the program passes to `Context.between_steps` or `Context.progress`. Each optimizer
+step and each reported step counts as a *progress update*.
 
 Read `ControlPage` first, which is the layout of the file, and then `RankSteps`, which is the agent's decoded view. This
 module imports only the standard library.
@@ -69,8 +69,8 @@ class RankSteps:
     reached: int = -1
     #: The planned number of steps, or 0 if the program hasn't reported it.
     total: int = 0
-    #: The reported step from which the training speed is measured. To exclude warm-up, this is the earliest report
-    #: after the rank's first completed step.
+    #: The reported step from which the training speed is measured. The rank's first step includes warm-up, so the
+    #: measurement begins with the report that follows that step.
     first: int = 0
     #: The time from the report of `first` to the latest progress update.
     seconds: float = 0.0

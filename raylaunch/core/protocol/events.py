@@ -70,7 +70,7 @@ class BundlesLost(Event):
 
 @dataclass(kw_only=True)
 class WorkerStarted(Event):
-    """A worker's process has started and reported its node. Its bundle is therefore placed."""
+    """A worker's process has started and reported its node. This proves that Ray has placed its bundle."""
 
     worker: int
     node: str
@@ -255,8 +255,8 @@ class HeartbeatMissed(Event):
 class FirstStep(Event):
     """A rank finished its first step `ago` seconds before this event.
 
-    Both optimizer steps and steps that the program reports count. An agent sends this event at most once per
-    generation.
+    The step may be an optimizer step, or a step that the program has reported. An agent sends this event at most once
+    per generation.
     """
 
     generation: int

@@ -205,5 +205,8 @@ def _fifo_path(exit_record: Path) -> Path:
 
 
 def exit_record_path(directory: str, process: Process) -> Path:
-    """Return the path of a worker's exit record. The worker's forks can be recognized by having this file open."""
+    """Return the path of a worker's exit record.
+
+    Forked children of the worker inherit the open file, so their file descriptors reveal which worker they belong to.
+    """
     return Path(directory) / f"{process.pid}-{process.started}.txt"
