@@ -116,7 +116,7 @@ class Chart:
         self.name = curve.name
         self.unit = "step" if curve.has_steps else "report"
         #: The number of positions that are averaged into one point.
-        self.width = curve.width
+        self.positions_per_point = curve.width
         self.latest = _describe_value(curve.latest)
         self.latest_position = curve.latest.last
         self.is_logarithmic = self._scale.is_logarithmic
@@ -217,10 +217,10 @@ def _clip(value: float) -> float:
     return min(max(value, -LARGEST_VALUE), LARGEST_VALUE)
 
 
-def _round_spacing(least: float) -> float:
-    """Return the smallest number of the form 1, 2 or 5 times a power of ten that is at least `least`."""
-    power = 10.0 ** math.floor(math.log10(least))
-    return next(factor * power for factor in (1, 2, 5, 10, 20) if factor * power >= least)
+def _round_spacing(minimum: float) -> float:
+    """Round `minimum` up to 1, 2 or 5 times a power of ten."""
+    power = 10.0 ** math.floor(math.log10(minimum))
+    return next(factor * power for factor in (1, 2, 5, 10, 20) if factor * power >= minimum)
 
 
 def _linear_ticks(low: float, high: float) -> list[float]:
@@ -319,7 +319,7 @@ def _interruptions(history: History, run: RunRecord, metrics: RunMetrics) -> lis
     for generation, successor in itertools.zip_longest(history.generations, history.generations[1:]):
         if not generation.formed or history.run_at(generation.formed) is not run:
             continue
-        # A generation that has failed before its first step is marked where its predecessor has ended.
+        # If a generation failed before its first step, place its mark at the previous generation's last step.
         step = _last_step(generation, metrics, default=step)
         for failure in failures.get(generation.number, []):
             label = _describe_failure(failure)

@@ -2,7 +2,7 @@
 
 A machine may have several clusters, because each `--standalone` run starts its own. Statuses normally come from the
 cluster's key-value store. For a standalone cluster they come from files instead. Such a cluster may shut down at any
-moment, and Ray 2.60 would then block a connected process for a minute and abort it.
+moment. With Ray 2.60, any process that is still connected then hangs for a minute and crashes.
 """
 
 from __future__ import annotations
@@ -75,8 +75,10 @@ def address_from_env() -> str:
 def running_clusters() -> list[FoundCluster]:
     """Return the running clusters to search, with the default cluster at the front.
 
-    If RAY_ADDRESS is set, these are the cluster at that address and the standalone clusters that were started with the
-    same value. Otherwise they are this user's clusters on this machine, limited to RAY_TMPDIR if that is set.
+    If RAY_ADDRESS is set, the result contains the cluster at that address. It also contains any standalone cluster
+    that has the same RAY_ADDRESS in its environment.
+
+    Otherwise the result contains this user's clusters on this machine, limited to RAY_TMPDIR if that is set.
     """
     env_address = address_from_env()
     temp_root = os.environ.get("RAY_TMPDIR")
@@ -85,7 +87,8 @@ def running_clusters() -> list[FoundCluster]:
     clusters: list[FoundCluster] = []
     for address, nodes in discovery.own_clusters().items():
         raylet = nodes[0]
-        # If RAY_ADDRESS selects a cluster with several nodes, as in tests, connect to it to reach all nodes.
+        # Tests start clusters with several nodes on one machine. If RAY_ADDRESS selects such a cluster, don't treat
+        # it as standalone, because reaching all of its nodes requires a connection.
         needs_connection = address == env_address and len(nodes) > 1
         standalone = (
             not needs_connection

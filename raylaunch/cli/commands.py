@@ -218,7 +218,7 @@ def _default_report_name(run: object) -> str:
     if not isinstance(run, str) or not RUN_ID.fullmatch(run):
         raise ConfigError(f"the journal has the invalid run id {run!r}. Choose the page's file with --output")
     name = f"{run}.html"
-    with contextlib.suppress(OSError):  # Any such error is reported when the file is written.
+    with contextlib.suppress(OSError):  # If the path is unusable, writing the report raises an error later.
         existing = shared_folders.read_bytes(name)
         if existing and b'<meta name="generator" content="raylaunch">' not in existing:
             raise ConfigError(f"{name} exists, and is not a report. Choose the page's file with --output")

@@ -78,7 +78,7 @@ class Check:
 
 @contextlib.contextmanager
 def time_limit(seconds: float) -> Iterator[None]:
-    """Exit this process if the block takes longer. Ray then cleans up everything that it has created."""
+    """Exit this process if the block takes more than `seconds`. Ray then frees this process's cluster resources."""
 
     def abort() -> None:
         text = f"raylaunch doctor: stopped after {seconds:g} s: the cluster doesn't answer; `ray status` may show more"
@@ -195,7 +195,7 @@ def check_nodes(node_infos: Sequence[NodeInfo], local_versions: Mapping[str, str
     """Check each node's versions, GPUs and limits. `local_versions` are the package versions of this process."""
 
     def check(name: str, problem: Callable[[NodeInfo], str], found: str, remedy: str) -> Check:
-        """Apply `problem` to each node. It returns a description of the problem, or "" if the node is healthy."""
+        """Check all nodes. The callback `problem` describes a node's problem, or returns "" for a healthy node."""
         problems = {f"{short_id(info.node)} ({info.host})": text for info in node_infos if (text := problem(info))}
         return (
             Check(name, ok=False, found=_group_by_problem(problems), remedy=remedy)
@@ -257,7 +257,7 @@ def check_nodes(node_infos: Sequence[NodeInfo], local_versions: Mapping[str, str
 
 
 def _low_lock_limit(info: NodeInfo) -> str:
-    """Return the node's `ulimit -l` if it is too low for NCCL, which then fails in ibv_reg_mr, or ""."""
+    """Describe the node's `ulimit -l`, or return "" if it suffices. A low limit makes NCCL fail in ibv_reg_mr."""
     if info.locked_memory is None or info.locked_memory >= MIN_LOCKED_BYTES:
         return ""
     return f"at most {info.locked_memory // 1024:.0f} KiB"

@@ -58,7 +58,7 @@ class GenerationRecord:
     ended: float
     #: When all ranks had joined, or 0 if the generation never formed.
     formed: float = 0.0
-    #: When the program's set-up finished. This equals `formed` if the run's steps aren't visible.
+    #: When the program's set-up finished. This equals `formed` if raylaunch observed no step in the run.
     training_began: float = 0.0
     #: The time in each stage, in seconds.
     spent: dict[Stage, float] = field(default_factory=lambda: dict.fromkeys(Stage, 0.0))
@@ -135,8 +135,9 @@ class History:
         self.exclusions: list[Exclusion] = []
         #: A sample of the reported steps, as pairs of a time and a step.
         self.curve: list[tuple[float, int]] = []
-        #: The metrics from `Context.report`, and why they are missing if their file can't be read.
+        #: The metrics from `Context.report`.
         self.metrics = Summary()
+        #: The error message if the metrics file can't be read.
         self.metrics_error = ""
         self._read_metrics()
         self.began = 0.0
@@ -149,7 +150,7 @@ class History:
         self._stage: Stage | None = None
         self._open_incidents: dict[int, Incident] = {}
         self._excluded: set[str] = set()
-        #: The recoveries by the generation that failed.
+        #: Maps the number of each failed generation to the recoveries from that failure.
         self._recoveries: dict[int, list[Recovery]] = {}
 
         for entry in journal.read(path):
@@ -218,7 +219,8 @@ class History:
         elif isinstance(event, StepReached):
             self._add_steps(event)
         self._update_generation(decision, "" if exit_request is None else exit_request.reason)
-        if isinstance(event, RunRequested) and self._stage is not None:  # Ray's start is part of the workers' start.
+        if isinstance(event, RunRequested) and self._stage is not None:
+            # The time that Ray took to start counts toward the stage "starting workers".
             self.generations[-1].began -= event.ray_start_seconds
             self.generations[-1].spent[Stage.STARTING] += event.ray_start_seconds
         if isinstance(event, FirstStep):
@@ -320,7 +322,7 @@ def _separate_setup(generation: GenerationRecord, *, makes_steps: bool) -> None:
         training_began = generation.training_began
     elif makes_steps:  # The generation never reached its first step.
         training_began = generation.ended
-    else:  # The run's steps aren't visible, so the whole time counts as training.
+    else:  # No step was observed in the run, so the whole time counts as training.
         training_began = generation.formed
     generation.training_began = min(max(training_began, generation.formed), generation.ended)
 

@@ -38,14 +38,16 @@ def journal_of(run: str | None) -> Iterator[str]:
     """Yield a local path to a run's journal, or raise `ConfigError` if there is no such journal.
 
     `run` is a journal's path, a run's id or a launcher's name. None selects the only active run, or else the run that
-    ended last. A path is used as it is, whoever owns the file. Otherwise the run's status gives the path, and a journal
-    on another node is copied to a temporary directory along with its metrics. If there is no status, Ray's log
-    directories are searched for this user's journals.
+    ended last.
+
+    If `run` is a path, this function yields that path without checking the file's owner. In all other cases, it takes
+    the path from the run's status. A journal on another node is copied to a temporary directory along with its metrics.
+    If the run has no status, this function searches Ray's log directories for this user's journals.
     """
     if run is not None and os.path.isfile(run):
         yield run
         return
-    from raylaunch.cli.runs import RunFinder, WhichRunError  # This imports Ray, which a path doesn't need.
+    from raylaunch.cli.runs import RunFinder, WhichRunError  # Imported late, because importing Ray is slow.
 
     status = None  # This remains None if the run isn't found.
     access_error = None  # This is set if the run's journal can't be opened on this machine.
@@ -55,7 +57,7 @@ def journal_of(run: str | None) -> Iterator[str]:
         with RunFinder() as finder:
             target = finder.find(run, ended=True)
             status = target.status
-            owners = _driver_users(status)
+            owners = _trusted_owners(status)
             try:
                 _check_access(status.journal, owners)
             except OSError as error:
@@ -137,10 +139,10 @@ def _fetch(run: RunStatus, path: str) -> bytes | None:
 
 
 def _read(run: RunStatus, path: str) -> bytes:
-    return shared_folders.read_bytes(path, owners=_driver_users(run))
+    return shared_folders.read_bytes(path, owners=_trusted_owners(run))
 
 
-def _driver_users(run: RunStatus) -> list[int]:
+def _trusted_owners(run: RunStatus) -> list[int]:
     """Return a list with the uid of the user who started a run, or an empty list if this machine lacks that user."""
     if run.driver_user.isdecimal():
         return [int(run.driver_user)]

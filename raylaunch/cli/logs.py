@@ -38,7 +38,8 @@ MULTI_RANK_LINES = 10
 MAX_SEARCH_BYTES = 1 << 26
 #: Timeout for a node's answer. Ray may have to start a process there, which may search many files.
 NODE_TIMEOUT = 60.0
-#: The tolerated clock skew between nodes, in seconds. Older output belongs to an earlier run with the same id.
+#: The tolerated clock skew between nodes, in seconds. Logs that predate the run's start by more than this amount
+#: belong to an earlier run with the same id.
 MAX_CLOCK_SKEW = 10.0
 #: Poll interval for new output and for the end of the run, in seconds. `tail -f` uses the same interval.
 POLL_INTERVAL = 1.0
@@ -51,7 +52,7 @@ class LogSelection:
     ranks: Sequence[int] | None = None
     generation: int | None = None
     lines: int | None = None
-    #: A regular expression that the lines contain.
+    #: Only lines that match this regular expression are shown.
     pattern: str = ""
 
     def resolve(self, status: RunStatus) -> tuple[int, list[int]]:
@@ -163,7 +164,7 @@ def _create_reader(
 
 
 def _log_outcome(status: RunStatus, generation: int, shown_ranks: Sequence[int], log: Callable[[str], None]) -> None:
-    """Tell the user if a rank that wasn't shown has failed, and how the run ended if this was its last generation."""
+    """Name the failed rank if its output wasn't shown. After the last generation, also log how the run ended."""
     failed = status.failed
     if failed is not None and failed.generation == generation and failed.rank not in shown_ranks:
         log(f"rank {failed.rank} ended this generation: add --generation {generation} --rank {failed.rank}")
@@ -178,7 +179,8 @@ def fetch_log_tails(run: str, generation: int, rank: int, lines: int) -> dict[st
     def add(source: Source, data: bytes) -> None:
         tails[source.stream] += data
 
-    with contextlib.suppress(ConfigError, RuntimeError, ray.exceptions.RayError):  # The Ray versions may differ.
+    # Ray raises RuntimeError if the cluster runs a different version of Ray than this process.
+    with contextlib.suppress(ConfigError, RuntimeError, ray.exceptions.RayError):
         show_logs(run, LogSelection([rank], generation, lines), follow=False, show=add, log=lambda _: None)
     return tails
 
@@ -260,7 +262,7 @@ class LogReader:
         return {rank for rank, path in folders.items() if os.path.isdir(path) and os.stat(path).st_mtime >= self._since}
 
     def follow(self, generation: int, ranks: Iterable[int], lines: int | None, *, prefixed: bool) -> None:
-        """Begin to read the output of these ranks: the last matching lines, or all of it."""
+        """Begin to read these ranks' logs at the last `lines` matching lines, or at the start if `lines` is None."""
         for rank in sorted(ranks):
             with shared_folders.own_folder(rank_folder(self._root, self._run, generation, rank)):
                 pass  # Raise an error for an untrusted directory, instead of silently showing nothing.

@@ -304,7 +304,7 @@ def _log_tails(history: History, failure: FailureRecord, ask_cluster: bool) -> I
     cause = failure.cause
     run = history.run_at(failure.at)
     directory = Path(rank_folder(str(root), run.spec.run_id, cause.generation, cause.rank or 0))
-    # The user chose this journal, so trust its owner and the owner of its directory, who may be other users.
+    # The journal and its directory may belong to other users. Trust their files, because the user chose this journal.
     owners = [os.stat(path).st_uid for path in (history.path, Path(history.path).absolute().parent)]
     opener = functools.partial(shared_folders.opener, owners=owners)
     if ask_cluster and not os.path.isdir(directory):

@@ -65,7 +65,8 @@ class RunFinder(contextlib.ExitStack):
             except ConfigError as error:
                 self.cluster_errors.append(str(error))
         if not env_address:
-            # A cluster in another container looks ended, because its processes are invisible. Skip duplicates.
+            # `ended_clusters` can't see the processes of other containers, so it may return a cluster that is still
+            # running. Skip the runs that were already found above.
             seen_journals = {candidate.status.journal for candidate in runs}
             for cluster in ended_clusters():
                 runs += [
@@ -120,7 +121,7 @@ class RunFinder(contextlib.ExitStack):
         self.connect("")
 
     def ask_coordinator(self, run: FoundRun, method: str, **arguments: Any) -> Any:
-        """Connect to a run's cluster, and call a method of its coordinator. Raises `ConfigError` without an answer."""
+        """Connect to a run's cluster, and call a method of its coordinator. Raise `ConfigError` if the call fails."""
         self.connect(run.cluster.address)
         try:
             coordinator = ray.get_actor(actor_name(run.status.launcher), namespace=NAMESPACE)
@@ -194,8 +195,8 @@ def stop(run: str | None, *, at_once: bool, log: Callable[[str], None]) -> RunSt
         log(f"run {status.run} is being stopped{'' if at_once else '; its ranks may save a checkpoint'}")
         deadline = time.monotonic() + DRIVER_TIMEOUT
         while (latest_status := finder.refresh(target)).state not in ENDED:
-            # The driver acknowledges by publishing a new status with the state STOPPING. A new status with another
-            # state may have been sent just before the driver was suspended.
+            # The driver acknowledges by publishing a new status with the state STOPPING. A new status alone proves
+            # nothing, because the driver may have published a routine update and then been suspended.
             is_acknowledged = latest_status.state is Activity.STOPPING and latest_status.written != status.written
             if not is_acknowledged and time.monotonic() > deadline:
                 # The message suggests SIGKILL, because SIGTERM has no effect on a suspended process.

@@ -21,7 +21,7 @@ MAX_ENDED_RUNS = 5
 IDLE_LINES = 4
 NODE_LINES = 5
 MESSAGE_LINES = 4
-#: Shown for an idle launcher.
+#: The text for a `raylaunch.Launcher` that is idle, which means that it is waiting for its next run.
 NO_RUN = "no run at the moment"
 #: Longer lines are truncated.
 LINE_LENGTH = 160
@@ -105,7 +105,7 @@ def _format_state(status: RunStatus, now: float) -> str:
 
 
 def _format_step(status: RunStatus) -> str:
-    """Format the step for the table. The prefix "?+" marks a count that starts from an unknown step."""
+    """Format the step for the table. The prefix "?+" means that the steps are counted from the last restart."""
     if status.step < 0:
         return ""
     prefix = "?+" if status.step_is_relative else ""

@@ -16,7 +16,7 @@ from raylaunch.text import plural
 
 #: Bars narrower than this share of the width, in percent, are merged with their neighbours.
 MIN_BAR_WIDTH = 0.4
-#: Marks nearer to each other than this are merged, in percent.
+#: Marks are merged if the distance between them is less than this percentage of the width.
 MIN_MARK_DISTANCE = 2.0
 #: The heights of the timeline's rows, in pixels.
 FAILURES_HEIGHT = 24
@@ -35,7 +35,8 @@ _TICK_INTERVALS = [
     *(86400 * days for days in (1, 2, 5, 10, 20, 50, 100)),
 ]
 MAX_TICKS = 8
-_IN_PROGRAM = (Stage.SETUP, Stage.TRAINING)
+#: The stages in which the user's program is running.
+_PROGRAM_STAGES = (Stage.SETUP, Stage.TRAINING)
 
 
 @dataclass(frozen=True)
@@ -117,7 +118,7 @@ def _bars(generation: GenerationRecord, x: Callable[[float], float]) -> Iterator
     """Yield the bars for a generation's start, set-up and training. `x` converts a time to a position."""
     startup_end = generation.formed or generation.ended
     if x(startup_end) - x(generation.began) >= MIN_BAR_WIDTH / 4:
-        startup_times = {stage: seconds for stage, seconds in generation.spent.items() if stage not in _IN_PROGRAM}
+        startup_times = {stage: seconds for stage, seconds in generation.spent.items() if stage not in _PROGRAM_STAGES}
         longest = max(startup_times, key=lambda stage: startup_times[stage], default=Stage.STARTING)
         yield Bar(
             left=x(generation.began),
