@@ -58,8 +58,8 @@ RAY_SETTINGS = {
     "RAY_ENABLE_AUTO_CONNECT": "0",
     # Ray 2.60 gives its workers a low priority, so other programs on this machine would starve them.
     "RAY_worker_niceness": "0",
-    # A killed node refuses Ray's health checks, so frequent checks find it soon. Their timeout keeps its default, so a
-    # node that is merely busy isn't declared dead.
+    # Ray's health checks fail immediately for a killed node, so frequent checks detect the loss quickly. Their timeout
+    # keeps its default, so a node that is merely busy isn't declared dead.
     "RAY_health_check_period_ms": "300",
 }
 

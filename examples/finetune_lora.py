@@ -87,7 +87,7 @@ def main() -> None:
 def load_model(name: str) -> Any:
     """Return the pretrained model with a LoRA adapter. raylaunch leaves the frozen weights out of its snapshots."""
     base = AutoModelForCausalLM.from_pretrained(name)
-    # Disable dropout, so that the result is the same at every world size. Each rank would draw its own masks.
+    # Each rank draws its own dropout masks. Disable dropout, so that the result is the same at every world size.
     for module in base.modules():
         if isinstance(module, torch.nn.Dropout):
             module.p = 0.0

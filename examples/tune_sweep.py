@@ -27,7 +27,7 @@ REPORT_EVERY = 10
 
 
 def make_points(batch: dict[str, Any]) -> dict[str, Any]:
-    """Turn a batch of row numbers into make_points on the line y = 3x + 1."""
+    """Turn a batch of row numbers into points on the line y = 3x + 1."""
     x = np.sin(batch["id"], dtype=np.float32)[:, None]
     return {"x": x, "y": 3 * x + 1}
 

@@ -3,7 +3,8 @@
 Without a process group, the helpers treat the process as rank 0 with a world size of 1, and the collectives don't
 communicate. If the launcher hasn't initialised a process group, call `setup` to do so.
 
-Importing this package imports torch. docs/reference/distutils.md lists the differences from fairchem's module.
+Importing this package imports torch. The interface follows the `distutils` module of the fairchem library, and
+docs/reference/distutils.md lists the differences.
 
 Example:
     Average a loss over all ranks, and print it once::

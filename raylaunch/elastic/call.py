@@ -36,7 +36,7 @@ def activate_launcher(launcher: RankInfo) -> Iterator[None]:
 
 
 class DevicesTakenError(ConfigError):
-    """Ray assigned other GPUs than `devices` names, because the named GPUs are in use. The run isn't restarted."""
+    """The GPUs requested in `devices` are in use, so Ray has assigned different GPUs. The run isn't restarted."""
 
 
 class RankEntrypoint:

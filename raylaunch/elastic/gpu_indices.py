@@ -75,6 +75,7 @@ def steer_to_gpus(options: Options, run_id: str, indices: tuple[int, ...]) -> It
         target=_release_when_placed, args=(claims, spec.run_id, stop_event), name="raylaunch-gpus", daemon=True
     )
     try:
+        # The bounds' units are bundles, and the run has one bundle per node.
         if len(usable_claims) < spec.bounds.min_units:
             raise ConfigError(_describe_busy_gpus(spec, indices, claims))
 

@@ -50,8 +50,8 @@ RUN_OPTIONS = (
     *(option.name for option in fields(Options) if option.name not in LAUNCHER_CONTROLLED_OPTIONS),
     "no_retry",
 )
-#: Hints for users who pass such an option directly to the launcher. This is an easy mistake, because a run's messages
-#: suggest options as arguments of `raylaunch.run`.
+#: Hints for users who pass such an option directly to the launcher. This is an easy mistake, because the advice in
+#: raylaunch's messages is written for `raylaunch.run`, which does accept these options directly.
 RUN_OPTION_HINTS = {name: f"pass it as run_options={{{name!r}: ...}}" for name in RUN_OPTIONS}
 
 

@@ -83,6 +83,7 @@ def launch(
         connect()
         if node_devices.indices is not None:
             options = stack.enter_context(steer_to_gpus(options, run_id, node_devices.indices))
+        # With `held=False`, the session serves a single run, and doesn't keep its resources reserved afterwards.
         session = stack.enter_context(Session(options, run_id, held=False, plugins=PLUGINS, logs=logs))
         run = session.request(pickled_call, run_id, call.max_restarts)
         return list(session.result(run))

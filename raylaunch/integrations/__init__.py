@@ -7,10 +7,14 @@ State and drives it from the framework's callbacks. All of this code runs in the
 - `transformers/` provides the function `train`.
 - `common.py` contains the rules and messages that both integrations share.
 
-Training can resume from three sources. A snapshot is State's frequent copy in the nodes' memory. A State checkpoint
-contains the same data on storage. A framework checkpoint is written by the framework, in its own format. If State
-doesn't support a program, for example because the program uses DeepSpeed, the integration warns and uses only framework
-checkpoints. This mode is called the fallback.
+Training can resume from three sources:
+
+- A snapshot is a copy of the training state that State keeps in the nodes' memory and updates frequently.
+- A State checkpoint contains the same data on storage.
+- A framework checkpoint is written by the framework, in its own format.
+
+If State doesn't support a program, for example because the program uses DeepSpeed, the integration warns and uses only
+framework checkpoints. This mode is called the fallback.
 
 Importing this package imports neither framework. docs/how-to/frameworks.md is the user's guide.
 """

@@ -63,8 +63,8 @@ def prefers_state(saved: SavedState | None, checkpoint_step: int) -> bool:
     """Return whether to resume from the saved State rather than from the framework checkpoint that the user passed.
 
     The source with the higher step is chosen, except that a snapshot is always preferred. A snapshot proves that this
-    run has already trained, so any newer framework checkpoint was written by the run itself. Of these two, only the
-    snapshot allows an exact resume.
+    run has already trained, so any newer framework checkpoint was written by the run itself. Unlike that checkpoint,
+    the snapshot allows an exact resume.
     """
     return saved is not None and (saved.in_memory or saved.step >= checkpoint_step)
 
@@ -86,8 +86,8 @@ def missing_names(owners_by_name: Mapping[str, object]) -> list[str]:
 def warn_once(text: str, *, topic: str) -> None:
     """Print rank 0's warning on the run's console, once per topic. Outside a run, log the warning instead."""
     context = get_context()
-    agent = "" if context.rank_file is None else str(context.rank_file.parent)
-    Messages(rank=context.rank, agent=agent).warn_once_per_run(text, topic=topic)
+    agent_directory = "" if context.rank_file is None else str(context.rank_file.parent)
+    Messages(rank=context.rank, agent=agent_directory).warn_once_per_run(text, topic=topic)
 
 
 def _divisors(number: int) -> list[int]:

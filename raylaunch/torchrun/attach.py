@@ -5,8 +5,8 @@ first launcher to claim the run id becomes the driver. The other launchers becom
 and only wait for the run to finish (see `launch_or_follow` in `execution.py`).
 
 When the run has finished, the driver stores its exit code and the run's outcome in Ray's key-value store, which has no
-public API in Ray 2.60. A follower waits until the coordinator has exited and then reads these values, so that all
-launchers exit with the same code.
+public API in Ray 2.60. A follower waits until the coordinator (the Ray actor that manages the run) has exited. It then
+reads these values, so that all launchers exit with the same code.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class RunCompletion:
 
     def involved_this_process(self) -> bool:
         """Return whether this process launched or followed the run."""
-        return self in _participated_completions
+        return self in _completions_of_this_process
 
     def age(self) -> float:
         """Return the number of seconds since the run finished, or infinity if the driver's node is unavailable.
@@ -75,7 +75,7 @@ class RunCompletion:
 
 
 #: The completion records of the runs that this process has launched or followed.
-_participated_completions: set[RunCompletion] = set()
+_completions_of_this_process: set[RunCompletion] = set()
 
 
 def record_completion(run_id: str, code: int, outcome: RunResult | BaseException) -> None:
@@ -85,7 +85,7 @@ def record_completion(run_id: str, code: int, outcome: RunResult | BaseException
         completion_json = json.dumps(asdict(completion)).encode()
         ray_private.put(outcome_key(run_id), _pickle_outcome(outcome), NAMESPACE)
         ray_private.put(end_key(run_id), completion_json, NAMESPACE)
-        _participated_completions.add(completion)
+        _completions_of_this_process.add(completion)
 
 
 def _pickle_outcome(outcome: RunResult | BaseException) -> bytes:
@@ -142,7 +142,7 @@ def follow(run_id: str, previous_completion: RunCompletion | None) -> int | None
 
     if completion is None or completion == previous_completion:
         return None
-    _participated_completions.add(completion)
+    _completions_of_this_process.add(completion)
     return completion.code
 
 

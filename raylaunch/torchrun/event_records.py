@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raylaunch.result import RunResult
     from raylaunch.torchrun.plan import Plan
 
-#: torch's default handler, which discards events. Events are still recorded with this handler, because a program may
+#: torch's default handler, which discards events. The launcher calls `events.record` anyway, because a program may
 #: patch `events.record` or listen to its logger.
 DEFAULT_HANDLER = "null"
 
@@ -102,7 +102,8 @@ class ElasticEventRecorder:
             "duration_ms": None,
         }
 
-        # Look up `record` in the same module as torch does for each source, because a program may patch either name.
+        # torch calls `events.record` for the agent and `agent.record` for a worker. Do the same here, because a program
+        # may patch either name.
         if rank is None:
             record = events.record
             source = events.EventSource.AGENT

@@ -1,8 +1,8 @@
 """Executes a `Plan` in the launcher process, for both `raylaunch run` and `elastic_launch`.
 
-`launch` connects to Ray, resolves the options that depend on the cluster, and calls back into the front end. The front
-end uses `launch_or_follow` to find out whether another launcher has already started the same run. If not, `run_command`
-or `run_function` hands the run over to the driver.
+`launch` connects to Ray, resolves the options that depend on the cluster, and calls its `execute_run` argument. That
+function uses `launch_or_follow` to find out whether another launcher has already started the same run. If not,
+`run_command` or `run_function` hands the run over to the driver.
 
 During a launch, the signals listed in --signals-to-handle raise an exception in the main thread. The exception unwinds
 the driver, which stops the workers before the process exits.

@@ -195,6 +195,7 @@ def provisional_options(
 def _size_options(bounds: tuple[int, int], request: SizeRequest, size: Size) -> dict[str, Any]:
     """Return the fields of `Options` that depend on the size."""
     minimum, maximum = bounds
+    # The bounds count nodes if `per_node` is set, and workers otherwise.
     unit = size.per_node or 1
     resources = dict(request.resources)
     if not size.use_gpu:

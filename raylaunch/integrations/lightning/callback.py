@@ -18,8 +18,8 @@ except ModuleNotFoundError:
     from pytorch_lightning import Callback
 
 # Import this slow module now, although State needs it only during `fit`. Spare workers speed up a recovery by repeating
-# a rank's imports in advance. They can't repeat most imports that follow `seed_everything`, because that function
-# changes environment variables.
+# a rank's imports in advance. An import during `fit` may come too late for that: `seed_everything` changes environment
+# variables, and spares can't repeat most imports that follow such a change.
 import raylaunch.state.storage  # noqa: F401
 from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError

@@ -4,7 +4,7 @@ State handles the module and the optimizers directly. `FitSession` and `PendingR
 
 - The *extras* are the remaining contents of a Lightning checkpoint, such as the states of callbacks and schedulers,
   together with the logged metrics.
-- The *structure* is what fine-tuning may change besides values: which parameters are frozen, which submodules are in
+- The *structure* consists of settings that fine-tuning changes: which parameters are frozen, which submodules are in
   training mode, and which parameter groups were added to the optimizers.
 """
 
@@ -161,6 +161,7 @@ def save_extras(trainer: Any) -> dict[str, Any]:
         "checkpoint": checkpoint,
         "callback_metrics": dict(trainer.callback_metrics),
         "logged_metrics": dict(trainer.logged_metrics),
+        # The writers are the `ModelCheckpoint` callbacks.
         "writers": {
             callback.state_key: _checkpoint_attributes(callback) for callback in _checkpoint_callbacks(trainer)
         },

@@ -194,6 +194,7 @@ class ResumableBatchSampler:
         else:
             # The next shuffle is still to come, so save the current states.
             shuffle_states = {"torch": None, "generators": self._generator_states()}
+        # "draw" contains the generator states from which the order of the samples is drawn.
         return {"order": asdict(self.order), "draw": shuffle_states}
 
     def check_compatible(self, saved_order: BatchOrder) -> None:

@@ -70,7 +70,10 @@ class CheckpointFallback:
         warn_once(message, topic="fallback")
 
     def resume(self, load: Callable[..., int], user_path: Any) -> None:
-        """Load the latest indexed checkpoint, unless the user's checkpoint is outside the index and has a higher step.
+        """Load either the latest checkpoint in the index or the user's checkpoint.
+
+        The user's checkpoint is chosen if the index is empty. It is also chosen if it isn't listed in the index and has
+        a higher step than the latest listed checkpoint.
 
         Args:
             load: A function that makes Lightning read a checkpoint, and returns its step. The last call takes effect.

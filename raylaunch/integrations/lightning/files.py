@@ -67,7 +67,7 @@ class CheckpointNames:
         """Record a checkpoint that is about to be written."""
         url = absolute_url(filepath)
         self._stale_urls.discard(url)
-        # Remove the file first, so that it moves to the end of the dict.
+        # Remove any existing key first, so that the URL moves to the end of the dict.
         self._steps_by_url.pop(url, None)
         self._steps_by_url[url] = self._trainer.global_step
         recent_files = list(self._steps_by_url.items())[-_MAX_RECORDED_FILES:]
@@ -80,7 +80,7 @@ class CheckpointNames:
     def allow_overwriting_stale_files(self, undo: contextlib.ExitStack, *, resumed_step: int) -> None:
         """Let `ModelCheckpoint` overwrite the files that were written after `resumed_step`.
 
-        Call this after restoring the callbacks, so that the files that they list as their best models are protected.
+        Call this after restoring the callbacks, because a file in a callback's `best_k_models` must not count as stale.
         """
         steps = None
         if self._trainer.is_global_zero:

@@ -135,7 +135,8 @@ class FitSession:
 
     def _wrap(self, owner: Any, name: str, method: Callable[..., Any]) -> None:
         """Redirect a Lightning method to a method of this session, which receives the original as an argument."""
-        # Unlike a bound method, a partial function can be unpickled without this object.
+        # The session is pickled as None (see `__reduce__`). A bound method would then fail to unpickle, so use a
+        # partial function.
         wrap_method(self._undo, owner, name, functools.partial(method, self))
 
     @property
@@ -277,7 +278,10 @@ class FitSession:
             self._resume.on_train_start()
 
     def on_train_epoch_start(self) -> None:
-        """Continue a pending resume, and record the state before the other callbacks and the module run this hook."""
+        """Continue a pending resume, and record the generator states and the numbers of parameter groups.
+
+        This hook runs before the hooks of the other callbacks and of the module, which may change these values.
+        """
         resume = self._resume
         if resume is not None:
             if self.loaders.batch_sampler is not None:
@@ -309,7 +313,7 @@ class FitSession:
         return self.loaders.process(process, loader)
 
     def data_position(self) -> dict[str, Any] | None:
-        """Return the data order and the step size as plain values, or None if there is no resumable loader."""
+        """Return the data order and the batches per step as plain values, or None if there is no resumable loader."""
         if self.loaders.batch_sampler is None or self._fallback is not None:
             return None
         return {

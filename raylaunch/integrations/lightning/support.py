@@ -42,8 +42,9 @@ UNDOCUMENTED_NAMES = (
 )
 #: The key of `fit_loop.epoch_loop.batch_progress` in the state dict of the loop.
 BATCH_PROGRESS = "epoch_loop.batch_progress"
-#: An attribute of the Trainer and an attribute of the data fetcher. Both can be checked only after the loader exists.
+#: The Trainer's number of batches between two validations. This attribute can be checked only after the loader exists.
 VALIDATION_INTERVAL_NAME = "val_check_batch"
+#: The data fetcher's number of fetched batches. This attribute can also be checked only after the loader exists.
 FETCHED_COUNT_NAME = "fetched"
 #: The attributes of `ModelCheckpoint` that its state dict doesn't restore. If a Lightning release lacks them, the only
 #: effect is that a resumed run may write an extra checkpoint.

@@ -39,7 +39,8 @@ class TrainerProgress:
     #: The step from which the total loss is summed: 0, or the step of the initial Trainer checkpoint.
     first_step: int
     steps_per_epoch: int
-    #: The value of `RepeatableSampler.generators`, which is None between epochs.
+    #: The states of the random generators when the current epoch was shuffled, or None between epochs. See
+    #: `RepeatableSampler.generators`.
     order_generators: dict[str, Any] | None
     #: Whether an evaluation has run, and has thus started any persistent workers of the evaluation loaders.
     has_evaluated: bool
@@ -100,8 +101,8 @@ def restore_callbacks(trainer: Any, states: Mapping[str, Any]) -> None:
         # Trainer saves either a single state, or a list to which it appends the latest states.
         saved_states = saved_states[-len(callbacks) :] if isinstance(saved_states, list) else [saved_states]
         for callback, state in zip(callbacks, saved_states, strict=False):
-            # A callback may export its state as constructor arguments. The arguments of EarlyStoppingCallback are only
-            # settings, so the program's current values are kept.
+            # Restore the saved constructor arguments too, because a callback may keep its state in them. The exception
+            # is EarlyStoppingCallback, whose arguments are only settings that the user may have changed.
             arguments = {} if isinstance(callback, EarlyStoppingCallback) else state.get("args", {})
             values = {key: value for key, value in arguments.items() if key in vars(callback)}
             values |= state.get("attributes", {})

@@ -82,8 +82,8 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         self._steps: Iterator[int] | None = None
         #: Whether the next `on_epoch_begin` belongs to an epoch that had already begun before the restart.
         self._continues_epoch = start.checkpoint is not None
-        #: The last step that was evaluated while no callback had asked to stop. A stop at this step counts as early
-        #: stopping.
+        #: The step of the latest evaluation, ignoring evaluations that follow a request to stop. If a callback stops
+        #: training at this step, it has presumably reacted to the evaluation, which counts as early stopping.
         self._evaluated_step: int | None = None
         self._has_evaluated = False
         #: Whether Trainer has logged its final summary.
@@ -207,8 +207,8 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
     def _check_loaded_step(self, step: int) -> None:
         """Raise an error unless State has loaded the step at which Trainer is positioned.
 
-        If the latest snapshot or checkpoint is damaged, State loads an older one. But Trainer has already taken its
-        position from the latest, and would skip the samples in between.
+        If the latest snapshot or checkpoint is damaged, State loads an older one. But Trainer is already positioned at
+        the newer step, and would skip the samples in between.
         """
         has_lost_progress = self._start.progress is not None and self._loaded_progress is None
         if self._state.step == step and not has_lost_progress:
