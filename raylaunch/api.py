@@ -143,8 +143,8 @@ def run(
         backend: The backend of the process group, which raylaunch initialises before it calls `train_fn`. "auto"
             selects NCCL on GPUs and gloo on CPUs. Pass None if your framework initialises the process group itself.
         no_progress: The run fails when this many consecutive generations have failed without passing the highest step
-            so far, even if `max_restarts` allows more restarts. None disables this check. It applies only to programs
-            that report their steps.
+            so far. This stops a crash loop when `max_restarts` is large or unlimited. The check applies only to
+            programs that report their steps, and None disables it.
         grow: Whether to re-form a running process group with more ranks when resources become available.
         spares: The number of spare workers on each node. A spare is a process that is started in advance, so that a
             recovery needn't wait for a new process. "auto" starts one spare for each rank.

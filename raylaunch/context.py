@@ -121,10 +121,11 @@ class Context:
     def between_steps(self, step: int, total: int | None = None, save: Callable[[], Any] | None = None) -> bool:
         """Report the current step, act on any notice, and return whether training should continue.
 
-        Every rank must call this method before each step, and all ranks receive the same answer. Before a drain, growth
-        or a stop, the method calls `save` on all ranks at the same step and returns False. The program should then
-        return from the training function or exit the script. This way no steps are lost, and the change doesn't count
-        as a failure. If a notice requests only a checkpoint, the method calls `save` and returns True.
+        Every rank must call this method before each step, and all ranks receive the same answer. When the run is about
+        to grow, to stop, or to give up a draining node, the method calls `save` on all ranks at the same step and
+        returns False. The program should then return from the training function or exit the script. This way no steps
+        are lost, and the change doesn't count as a failure. If a notice requests only a checkpoint, the method calls
+        `save` and returns True.
 
         The method always returns True outside a run, and in child processes such as data loader workers. A call takes a
         few microseconds, because the ranks reach agreement asynchronously.
@@ -176,7 +177,7 @@ class Context:
         doesn't mistake the exit for the end of training.
 
         Example:
-            Exit on all ranks as soon as any rank has been asked to exit::
+            Exit on all ranks as soon as any rank has been asked to exit, using `raylaunch.distutils`::
 
                 notice = context.poll_notice()
                 should_exit = notice is not None and notice.leaves
@@ -195,7 +196,7 @@ class Context:
 
         should_exit = bool(page.leaves)
         if should_exit:
-            page.left = 1
+            page.left = 1  # Acknowledge the request to exit.
         return Notice(
             number=page.notice,
             reason=page.reason.decode(errors="replace"),
@@ -406,7 +407,7 @@ def context_from_environment(environ: Mapping[str, str]) -> Context:
     agent_directory = environ["RAYLAUNCH_AGENT"]
     return Context(
         **torchrun_fields,
-        # Some scripts remove CUDA_VISIBLE_DEVICES from the environment.
+        # Unlike the variables above, CUDA_VISIBLE_DEVICES may be missing, because some scripts remove it.
         device=f"cuda:{local_rank}" if environ.get("CUDA_VISIBLE_DEVICES") else "cpu",
         run_id=environ["RAYLAUNCH_RUN_ID"],
         generation=generation,

@@ -35,7 +35,8 @@ from typing import Any
 
 from raylaunch.exception_pickling import built_in_base, pickle_exception
 
-#: Signal numbers for the coordinator, which must not import `signal`.
+#: The coordinator's state machine takes its signal numbers from here. To keep the state machine pure,
+#: `tests/test_imports.py` forbids it to import `signal` directly.
 SIGABRT = int(_signal.SIGABRT)
 SIGTERM = int(_signal.SIGTERM)
 
@@ -113,7 +114,8 @@ class Ending:
     error_type: str = ""
     #: The message of the exception, or other details about the termination.
     message: str = ""
-    #: The traceback of the exception. Without an exception, this may contain stacks or the last lines of stderr.
+    #: The traceback of the exception. If the worker raised no exception, this field may instead contain stack dumps or
+    #: the last lines of stderr.
     traceback: str = ""
     #: Whether the error looks like a consequence of another worker's failure, such as "connection closed by peer".
     collateral: bool = False

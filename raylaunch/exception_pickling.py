@@ -95,7 +95,8 @@ def _attributes_of(error: BaseException) -> dict[str, Any]:
                 continue
             with contextlib.suppress(AttributeError):  # The slot is empty.
                 value = descriptor.__get__(error)
-                # An empty field of a built-in class reads as None, but assigning None would change the message.
+                # Skip the unset fields of built-in classes, which read as None. Restoring such a field would set it to
+                # None, and an OSError would then print as "[Errno None] None".
                 if value is not None or base.__flags__ & _HEAP_TYPE:
                     attributes[name] = value
     return attributes

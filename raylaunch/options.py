@@ -38,7 +38,7 @@ from raylaunch.errors import ConfigError
 
 #: The longest allowed timeout, in seconds (about three years). Much larger values would overflow system timers.
 LONGEST_TIMEOUT = 1e8
-#: The largest allowed value for the minimum number of workers. A larger value is almost certainly a typo.
+#: A run may require at most this many workers in order to start. A larger minimum is almost certainly a typo.
 LARGEST_MINIMUM = 100_000
 #: The maximum length of `world_sizes`. The list must fit into an environment variable.
 MAX_LISTED_SIZES = 4096
@@ -126,8 +126,9 @@ class Timeouts:
     #: A worker is considered failed if it sends no heartbeat for this long.
     unresponsive: float = 300.0
     #: A generation is considered hung, and fails, if all of its ranks are idle for this long. With "auto", raylaunch
-    #: warns after 60 s or five times the longest pause between two steps, whichever is longer. It then kills the ranks
-    #: only if it can prove the hang, or when torch's own timeout has expired. None disables hang detection.
+    #: warns once the ranks have been idle for five times the longest pause between two steps, but for at least 60 s. It
+    #: kills the ranks only if the hang is certain (for example, the ranks are in mismatched collectives), or when
+    #: torch's own timeout has expired. None disables hang detection.
     hang: float | str | None = "auto"
     #: How long a generation must have run before it may be replaced by a larger generation.
     min_generation_age: float = 10.0

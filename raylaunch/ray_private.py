@@ -378,5 +378,5 @@ def drain_node(address: str, node: str, seconds: float) -> None:
 
 
 def raylets_of(node: Any) -> list[subprocess.Popen[bytes]]:
-    """Return a list with the raylet process of a node of Ray's `Cluster`. The list is empty if the node was removed."""
+    """Given a node of Ray's `Cluster`, return a list with its raylet process, or an empty list if it was removed."""
     return [info.process for info in node.all_processes.get("raylet", [])]

@@ -73,8 +73,9 @@ def hidden_from_dynamo(callback: Callable[[Any], None]) -> Callable[..., None]:
     """Return an optimizer step hook that calls `callback(optimizer)`, and is invisible to `torch.compile`.
 
     The hook adds no graph break, guard or compiled frame. It only calls a helper that is marked as having a constant
-    result, so Dynamo traces the hook as a no-op. The hook still runs in most compiled programs, because the code that
-    calls an optimizer's hooks has no tensor operations, and Dynamo leaves such code uncompiled.
+    result, so Dynamo traces the hook as a no-op. The callback is therefore skipped if the hook's caller is compiled. In
+    most programs the caller isn't compiled: the code that calls an optimizer's hooks has no tensor operations, and
+    Dynamo leaves such code alone.
 
     `torch.compiler.disable` isn't an alternative. It would break the graph, and would import Dynamo into programs that
     don't need it.
@@ -104,7 +105,7 @@ def hidden_from_dynamo(callback: Callable[[Any], None]) -> Callable[..., None]:
     return hook
 
 
-def step_only_creates_state() -> bool:
+def is_dummy_optimizer_step() -> bool:
     """Return whether the current optimizer step is a dummy step. This must be called from an optimizer hook.
 
     `torch.distributed.checkpoint` performs a dummy step to create the optimizer's state before it loads a checkpoint.

@@ -112,7 +112,8 @@ class Caller:
     def _claim_bundles(self, group: PlacementGroup, spec: RunSpec) -> list[int]:
         """Claim free bundles up to the run's maximum size, and return their indices.
 
-        An index is repeated if several of the run's bundles will share that bundle of the caller.
+        A claimed bundle may be larger than the bundles that the run requests. Its index appears once for each requested
+        bundle that it will hold.
         """
         prefix = f"{group.id.hex()}:"
         suitable_nodes = placement.suitable_nodes(spec)

@@ -35,7 +35,7 @@ SHOW_CURSOR = b"\x1b[?25h"
 
 
 class Console:
-    """Writes the rank output that `logs` selects to the driver's stdout and stderr.
+    """Writes the ranks' output to the driver's stdout and stderr. `logs` selects the ranks and streams to show.
 
     Lines that match one of the filters in `logs` are also copied to files in `directory`. All writing happens in a
     separate thread, because a write can block indefinitely, for example if the output is piped into `less`.

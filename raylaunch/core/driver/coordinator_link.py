@@ -75,7 +75,8 @@ class CoordinatorLink:
     async def decide(self, events: list[Event]) -> list[Decision | None]:
         """Send events to the coordinator, and return its decision for each event. Retry if it dies or hangs.
 
-        The first call may take as long as the start of a worker, because Ray may have to install the job's runtime_env.
+        The first call waits up to `timeouts.start` for the coordinator to start, because Ray may have to install the
+        job's runtime_env.
 
         Raises:
             ConfigError: The coordinator can't start.

@@ -3,8 +3,8 @@
 Connecting to the wrong cluster is a security risk: the process sends its Ray token to the cluster, and a driver also
 sends its code and its environment. Ray's own discovery trusts the command line of any process, and an address file that
 any user can write. raylaunch therefore never passes ``None`` or ``"auto"`` to ``ray.init``. It connects only to an
-address that the user has given, or to the cluster of a raylet that the current user runs. The same rule applies to
-root.
+address that the user has given, or to the cluster of a raylet that the current user runs. Even root, which has access
+to every user's cluster, follows this rule.
 """
 
 from __future__ import annotations

@@ -119,7 +119,7 @@ class Executor:
         self._shown_topics: set[str] = set()
 
     def start(self) -> None:
-        """Start the first agents while the coordinator starts."""
+        """Start the first agents in the background, without waiting for the coordinator."""
         self._first_survey.start(self._survey_once())
 
     async def _survey_once(self) -> None:
@@ -189,7 +189,8 @@ class Executor:
         elif isinstance(command, StartWorker):
             self._start_worker(command, commands_by_node)
         elif isinstance(command, Promote):
-            # All workers in the command share a node. If they have all died, the coordinator is about to find out.
+            # All workers in the command share a node. If they have all died, the command is dropped, because their
+            # `WorkerLost` events are already on the way to the coordinator.
             nodes = [self._worker_nodes[worker] for worker in command.workers if worker in self._worker_nodes]
             if nodes:
                 commands_by_node.setdefault(nodes[0], []).append(command)

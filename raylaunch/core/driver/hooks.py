@@ -74,7 +74,7 @@ class SessionHooks:
     #: A background task that starts once the coordinator is running, and is cancelled when the session shuts down.
     background: Callable[[], Coroutine[Any, Any, None]] | None = None
 
-    #: Called in the caller's thread before a run is queued. It may raise `ConfigError`.
+    #: Called in the user's thread before a run is queued. It may raise `ConfigError`.
     run_requested: Callable[[RunHandle, PluginArguments], None] | None = None
     #: Called in the thread that waits for a run's result. It may block until the run ends. An exception stops the run.
     while_waiting: Callable[[RunHandle], None] | None = None
@@ -109,7 +109,7 @@ class SessionHooks:
 
 @dataclass(frozen=True, kw_only=True)
 class DriverHooks:
-    """The hooks of a plugin that prepare a session. They run in the caller's thread."""
+    """The hooks of a plugin that prepare a session. They run in the user's thread."""
 
     #: Called before the driver connects to Ray. It raises `ConfigError` for options that can't work.
     check_options: Callable[[Options], None] | None = None

@@ -59,7 +59,7 @@ logger = logging.getLogger("raylaunch")
 
 #: The minimum interval between two calls of `placement.survey`, in seconds.
 SURVEY_INTERVAL = 1.0
-#: A large cluster is polled less often, so that the driver reads at most this many nodes per second.
+#: A large cluster is polled less often, so that the driver fetches at most this many node records per second.
 SURVEY_NODES_PER_SECOND = 200
 #: The longest interval between two calls to the coordinator, in seconds. The loop calls it even if there are no events,
 #: because a hung coordinator must be detected and replaced before the ranks' lease (30 s) expires.
@@ -76,8 +76,8 @@ RESOURCE_QUERY_TIMEOUT = 5.0
 PHASES_WITHOUT_BACKUP = frozenset({Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.DONE})
 #: How long the loop waits for cancelled asyncio tasks, in seconds.
 CANCEL_TIMEOUT = 1.0
-#: How long `start` blocks while the first agents are requested from Ray, in seconds. If `start` returned immediately,
-#: the user's thread might go on to import modules, which would compete with these requests for the GIL.
+#: `DriverLoop.start` waits up to this many seconds for the background thread to create the first agents. Otherwise the
+#: user's thread might go on to import modules, and compete with the background thread for the GIL.
 PRESTART_TIMEOUT = 0.5
 
 _RAY_SHUTDOWN_MESSAGE = "ray.shutdown() was called during the run, which ended its workers"
@@ -405,7 +405,9 @@ class DriverLoop:
                 hooks.loop_started()
         self._executor.start()
 
-        await self._wakeup.wait()  # Without a launcher, `RunRequested` must be the first event.
+        # In a session for a single run, `RunRequested` must be the first event. Wait for it before starting the tasks
+        # that post other events.
+        await self._wakeup.wait()
         await self._link.decide([])  # This call returns when the coordinator has started.
         # The coordinator may have been slow to start. That time must not count towards the run's timeouts.
         self._inbox = [replace(event, at=time.monotonic()) for event in self._inbox]

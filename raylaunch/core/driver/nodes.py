@@ -45,7 +45,7 @@ ACK_TIMEOUT = 5.0
 REPLY_TIMEOUT = 15.0
 #: Retry interval for calls to an unreachable agent, in seconds.
 RETRY_INTERVAL = 0.2
-#: How long an agent waits for processes to exit after SIGKILL when it shuts down, in seconds.
+#: During shutdown, an agent waits up to this many seconds for its processes to exit after SIGKILL.
 SIGKILL_TIMEOUT = 3.0
 #: How long an agent may take to shut down, in seconds, not counting the grace period of its processes.
 AGENT_SHUTDOWN_TIMEOUT = 5.0

@@ -1,6 +1,6 @@
 """Creates placement groups, and queries Ray for the state of the cluster. The behavior was checked with Ray 2.60.
 
-To learn when a placement group is placed or removed, the driver awaits `ready()`, which doesn't start a Ray task.
+Ray notifies the driver through `ready()` when a placement group is placed or removed. (That call starts no Ray task.)
 However, Ray sends no notification when a node dies or is drained, or when another job is waiting for resources. The
 driver loop therefore calls `survey` about once a second.
 
@@ -102,7 +102,10 @@ def unknown_node_names(names: Sequence[str]) -> list[str]:
 
 
 def check_topology_label(spec: RunSpec) -> None:
-    """Raise `ConfigError` if no node has `topology_label`, unless the run's nodes have yet to join the cluster."""
+    """Raise `ConfigError` if no node has the label that `topology_label` names.
+
+    The check is skipped if the cluster is too small for the run but can grow, because new nodes may have the label.
+    """
     if spec.topology_label is None:
         return
 

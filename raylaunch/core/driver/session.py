@@ -444,7 +444,7 @@ def _cancel_abort(interrupt: BaseException | None) -> None:
 
 
 def _log_generations() -> int:
-    """Return for how many generations each node keeps log files. Raises `ConfigError` if the setting is invalid."""
+    """Return the number of generations whose logs each node keeps. Raises `ConfigError` for an invalid setting."""
     text = os.environ.get(LOG_GENERATIONS_VARIABLE, "100")
     if not text.isdecimal() or int(text) < 1:
         raise ConfigError(f"{LOG_GENERATIONS_VARIABLE}={text}: must be a whole number of generations, at least 1")

@@ -104,9 +104,9 @@ class ByValueMixin:
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        #: In the receiver, `_make_class` must tell `_fill_class` whether a class is new. Both functions therefore
-        #: receive the same empty list, to which `_make_class` appends a new class. This dictionary stores the lists by
-        #: class id, because a class is reduced twice if its base class refers to it, and needs the same list each time.
+        #: An empty list for each pickled class, by class id. In the receiver, the list acts as a shared flag:
+        #: `_make_class` appends the class if it is new there, and `_fill_class` does nothing if the list is still
+        #: empty. A class is reduced twice if its base class refers to it, and both reductions must use the same list.
         self._new_class_lists: dict[int, list[type]] = {}
 
     def reducer_override(self, value: Any) -> Any:
@@ -212,7 +212,7 @@ class ManifestMixin(ByValueMixin):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.manifest = ScriptManifest()
-        #: The token of each object that already has a token, by the object's id.
+        #: The tokens that have been assigned so far, by object id.
         self.tokens: dict[int, str] = {}
         #: The script's global namespace, taken from the first of its functions that is pickled. If the sender is a Ray
         #: task or a rank, this is not the namespace of `__main__`.

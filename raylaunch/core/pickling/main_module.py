@@ -48,7 +48,7 @@ from raylaunch.core.pickling.definitions import ByValueMixin, ScriptManifest, is
 from raylaunch.core.pickling.script_parts import SCRIPT_GLOBALS_ID, PartPacker, ScriptPart
 
 #: The maximum pickled size, in bytes, of a definition or global variable that the call doesn't refer to. Larger objects
-#: are not sent. This limit and the next were chosen, not measured.
+#: are not sent. This limit and `SPAWN_LIMIT` are based on judgement rather than on measurements.
 MAX_UNREFERENCED_BYTES = 1_000_000
 #: The maximum pickled size, in bytes, of a definition or global variable that a rank sends to a spawned child.
 SPAWN_LIMIT = 100_000_000
@@ -151,7 +151,8 @@ class ScriptLoader:
         self._definitions: dict[str, Any] = {}
         self._script_globals = script_globals
         self._pending_parts = parts
-        #: The id of each global variable's value on arrival, which reveals later assignments to the variable.
+        #: The `id()` of each global variable's value when it was loaded. A different id later means that the program
+        #: has reassigned the variable.
         self._initial_ids: dict[str, int] = {}
         #: Copies of the initial values that were None or an empty container. See `PartPacker`.
         self._empty_defaults: dict[str, Any] = {}

@@ -1,7 +1,8 @@
 """The pickled forms of a call (train_fn with its arguments) and of its return value.
 
 The driver calls `dump` through `serialization.pack`, and each rank calls `load`. Both functions turn pickling errors
-into messages that tell the user what to change. This module doesn't import Ray, because forked ranks use it too.
+into messages that tell the user what to change. This module doesn't import Ray, because it is also used by ranks that
+are plain processes instead of Ray actors.
 """
 
 from __future__ import annotations

@@ -26,10 +26,10 @@ from raylaunch.options import RunOptions
 
 #: Arrays of at least this many bytes are shared by the ranks of a node, which makes them read-only.
 SHARED_BYTES = 2**20
-#: Arrays below `SMALL_BYTES` are always copied into each rank. Arrays between `SMALL_BYTES` and `SHARED_BYTES` are
-#: shared only if they add up to at least `SMALL_TOTAL_BYTES`. These values were chosen, not measured.
-SMALL_BYTES = 2**10
-SMALL_TOTAL_BYTES = 2**24
+#: Arrays below `MEDIUM_BYTES` are always copied into each rank. Arrays between `MEDIUM_BYTES` and `SHARED_BYTES` are
+#: shared only if they add up to at least `MEDIUM_TOTAL_BYTES`. These values were chosen, not measured.
+MEDIUM_BYTES = 2**10
+MEDIUM_TOTAL_BYTES = 2**24
 
 
 def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> PickledCall:
@@ -61,7 +61,7 @@ def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> Pick
 
     def in_band(buffer: pickle.PickleBuffer) -> bool:
         """Return True to keep a buffer inside the pickle. Otherwise, add it to `buffers`."""
-        if not (uses_actors and share_arrays) or buffer.raw().nbytes < SMALL_BYTES:
+        if not (uses_actors and share_arrays) or buffer.raw().nbytes < MEDIUM_BYTES:
             return True
         buffers.append(buffer.raw())
         return False
@@ -84,8 +84,8 @@ def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> Pick
 
 def _wrap_buffers(buffers: list[memoryview]) -> tuple[Any, ...]:
     """Wrap each buffer in a `PickleBuffer`, which Ray shares between ranks, or a bytearray, which Ray copies."""
-    small_bytes = sum(buffer.nbytes for buffer in buffers if buffer.nbytes < SHARED_BYTES)
-    share_all = small_bytes >= SMALL_TOTAL_BYTES
+    medium_total = sum(buffer.nbytes for buffer in buffers if buffer.nbytes < SHARED_BYTES)
+    share_all = medium_total >= MEDIUM_TOTAL_BYTES
     wrappers: list[Any] = []
     for buffer in buffers:
         if share_all or buffer.nbytes >= SHARED_BYTES:

@@ -66,7 +66,7 @@ class StepCounter:
 
     def after_step(self, optimizer: Any) -> None:
         """Record a step. Never raises."""
-        if torch_private.step_only_creates_state():
+        if torch_private.is_dummy_optimizer_step():
             return
         self._page.record_step()
         with contextlib.suppress(Exception):  # A custom optimizer may behave in unexpected ways.
