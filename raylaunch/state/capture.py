@@ -30,7 +30,7 @@ from torch.optim import Optimizer
 
 from raylaunch.errors import StateError
 from raylaunch.state import objects, tree
-from raylaunch.state.tensors import PLAIN_TYPES, Chunk, Leaf, TensorDescriber, TensorLayout, is_sharded, local_part
+from raylaunch.state.tensors import PLAIN_TYPES, Chunk, Leaf, TensorDescriber, TensorLayout, is_sharded, local_shard
 from raylaunch.state.tree import Property, SavedContainer, SavedObject, SavedValue
 
 
@@ -321,7 +321,7 @@ class EntryTraversal:
     def _visit_module(self, key: str, module: nn.Module, scope: VisitScope) -> SavedContainer:
         # Call `state_dict` before listing the parameters, because FSDP2 re-registers its sharded parameters in a hook.
         state = module.state_dict()
-        unwrap = objects.unwrapped_names(module)
+        unwrap = objects.make_name_unwrapper(module)
         parameters = {unwrap(name): value for name, value in module.named_parameters(remove_duplicate=False)}
         buffers = {unwrap(name) for name, _ in module.named_buffers(remove_duplicate=False)}
         inner_scope = replace(scope, in_state_dict=True)
@@ -380,7 +380,7 @@ class EntryTraversal:
         leaves = []
         for parameter, given_name in zip(group["params"], given_names, strict=True):
             name = self._parameter_names.get(id(parameter), given_name)
-            layout = self._describer.layout(parameter, local_part(parameter))
+            layout = self._describer.layout(parameter, local_shard(parameter))
             leaves.append(layout.leaf(name))
         return leaves
 
@@ -418,7 +418,7 @@ class EntryTraversal:
         if self.tensors.setdefault(key, tensor) is not tensor:
             raise StateError(f"two tensors have the key {key}, which joins their names by dots. Rename one of them")
 
-        local = local_part(tensor)
+        local = local_shard(tensor)
         layout = self._describer.layout(tensor, local)
         memory = (local.data_ptr(), layout)
         if memory in self._stored_keys:
@@ -439,7 +439,7 @@ class EntryTraversal:
         return stored_key, layout
 
     def _is_stored(self, tensor: torch.Tensor) -> bool:
-        local = local_part(tensor)
+        local = local_shard(tensor)
         return (local.data_ptr(), self._describer.layout(tensor, local)) in self._stored_keys
 
     def _check_tensor(self, key: str, tensor: torch.Tensor, scope: VisitScope) -> None:
@@ -450,7 +450,7 @@ class EntryTraversal:
 
         if nn.parameter.is_lazy(tensor) or tensor.is_meta:
             raise StateError(f"{key} has no values yet. Initialize the module before you create the State")
-        local = local_part(tensor)
+        local = local_shard(tensor)
         if type(local) is not torch.Tensor or local.layout is not torch.strided or local.is_quantized:
             raise StateError(
                 f"{key} is a {type(local).__name__} ({local.layout}), but State saves only dense tensors and DTensors"

@@ -30,7 +30,7 @@ from torch.utils.data import DataLoader
 from raylaunch.errors import StateError
 from raylaunch.state import objects, tree
 from raylaunch.state.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
-from raylaunch.state.generators import derive_seed, get_generators
+from raylaunch.state.generators import derive_seed, get_generator_states
 from raylaunch.state.gpus import wait_for_gpus
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
@@ -42,7 +42,7 @@ from raylaunch.state.tensors import (
     digest,
     element_sum,
     is_sharded,
-    local_part,
+    local_shard,
     memory_key,
 )
 from raylaunch.state.tree import Property, Structure
@@ -228,7 +228,7 @@ class StateContents:
             if not isinstance(value, Leaf):
                 values[key] = value
             elif key in traversal.tensors:
-                values[key] = local_part(traversal.tensors[key])
+                values[key] = local_shard(traversal.tensors[key])
         return values
 
     def value_fingerprints(self) -> dict[str, Any]:
@@ -268,7 +268,7 @@ class StateContents:
             entries=traversal.entries,
             per_rank=traversal.per_rank,
             object_keys=self._inventory.required_object_keys,
-            generators=get_generators(),
+            generators=get_generator_states(),
             saved_at=self.saved_at,
             position=position,
             settings=self._settings,
@@ -374,7 +374,7 @@ class StateContents:
 
     def _checksums(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
         """Return each full tensor's checksum, which doesn't depend on the sharding. All ranks must call this method."""
-        checksums = {key: element_sum(local_part(tensor)) for key, tensor in tensors.items()}
+        checksums = {key: element_sum(local_shard(tensor)) for key, tensor in tensors.items()}
         sharded = {key: tensor for key, tensor in tensors.items() if is_sharded(tensor)}
         if not sharded:
             return checksums
@@ -382,7 +382,7 @@ class StateContents:
         local_shards = {
             (key, self.describer.offsets(tensor)): checksums[key]
             for key, tensor in sharded.items()
-            if local_part(tensor).numel()
+            if local_shard(tensor).numel()
         }
         # Replicas of a shard have the same offsets, so they count once.
         all_shards = {}
@@ -615,7 +615,7 @@ def _has_gradients(owner: Any) -> bool:
     else:
         parameters = [parameter for group in getattr(owner, "param_groups", ()) for parameter in group["params"]]
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
-    return any(local_part(gradient).any() for gradient in gradients)
+    return any(local_shard(gradient).any() for gradient in gradients)
 
 
 def _settings_of(traversal: EntryTraversal) -> dict[str, Any]:

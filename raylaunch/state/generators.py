@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 
-def get_generators(*, cuda: bool = True) -> dict[str, Any]:
+def get_generator_states(*, cuda: bool = True) -> dict[str, Any]:
     """Return the states of the global generators. numpy and CUDA are included only if they are already in use."""
     states = {"python": random.getstate(), "torch": _to_bytes(torch.get_rng_state())}
     if "numpy.random" in sys.modules:
@@ -29,8 +29,8 @@ def get_generators(*, cuda: bool = True) -> dict[str, Any]:
     return states
 
 
-def set_generators(states: dict[str, Any]) -> None:
-    """Restore the result of `get_generators`."""
+def set_generator_states(states: dict[str, Any]) -> None:
+    """Restore the result of `get_generator_states`."""
     random.setstate(states["python"])
     torch.set_rng_state(_to_tensor(states["torch"]))
     if "numpy" in states:
@@ -51,7 +51,7 @@ def reseed_generators(salt: int) -> None:
     Generators that the program has seeded identically on several ranks remain identical, so those ranks still agree on
     random decisions such as dropping a layer.
     """
-    states = get_generators()
+    states = get_generator_states()
     random.seed(derive_seed(salt, repr(states["python"]).encode()))
     torch.manual_seed(derive_seed(salt, states["torch"]))  # This includes the GPUs that aren't initialized yet.
     if "numpy" in states:
@@ -74,11 +74,11 @@ def preserve_cpu_generators() -> Iterator[None]:
     """Restore the generators of Python, numpy and torch's CPU at the end of the block."""
     if "numpy" in sys.modules:
         importlib.import_module("numpy.random")  # numpy 2 imports this module at its first use.
-    states = get_generators(cuda=False)
+    states = get_generator_states(cuda=False)
     try:
         yield
     finally:
-        set_generators(states)
+        set_generator_states(states)
 
 
 def _to_bytes(state: torch.Tensor) -> bytes:

@@ -45,7 +45,7 @@ from raylaunch.context import STEPS_LIMIT, Context
 from raylaunch.errors import PlannedExit, StateError, StateUsageError
 from raylaunch.state.contents import StateContents
 from raylaunch.state.data import BatchSource, DataOrder
-from raylaunch.state.generators import derive_seed, get_generators, reseed_generators, set_generators
+from raylaunch.state.generators import derive_seed, get_generator_states, reseed_generators, set_generator_states
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.saver import FRESH_START_ADVICE, Saver
@@ -362,7 +362,7 @@ class TrainingLoop:
         if self._is_resized:
             reseed_generators(derive_seed(self._saved_generators["torch"], self.position.step))
         else:
-            set_generators(self._saved_generators)
+            set_generator_states(self._saved_generators)
 
     def _steps(self) -> Iterator[int]:
         while self.position.step < self._total:
@@ -376,7 +376,7 @@ class TrainingLoop:
             if self.position.samples:
                 self._begin_prologue_replay()
             else:
-                self.position = replace(self.position, epoch_generators=get_generators())
+                self.position = replace(self.position, epoch_generators=get_generator_states())
             self._epoch_section = EpochSection.PROLOGUE
             yield self.position.epoch
 
@@ -390,16 +390,16 @@ class TrainingLoop:
 
     def _begin_prologue_replay(self) -> None:
         """Prepare to run an epoch's prologue a second time, after a resume in the middle of the epoch."""
-        self._generators_before_replay = get_generators()
+        self._generators_before_replay = get_generator_states()
         self._fingerprints_before_replay = self._contents.value_fingerprints()
         if self.position.epoch_generators is not None:
-            set_generators(self.position.epoch_generators)
+            set_generator_states(self.position.epoch_generators)
 
     def _end_prologue_replay(self) -> None:
         """If a prologue was replayed, undo its effect on the global generators, and warn if it changed an entry."""
         if self._generators_before_replay is None:
             return
-        set_generators(self._generators_before_replay)
+        set_generator_states(self._generators_before_replay)
         self._generators_before_replay = None
         changes = self._contents.value_fingerprints().items() ^ self._fingerprints_before_replay.items()
         if changes:
@@ -549,11 +549,11 @@ class TrainingLoop:
             self._require_same_step("call state.save()", timeout)
             # Before the loop starts, the saved generator states haven't been applied yet. Apply them temporarily, so
             # that the new checkpoint preserves them.
-            generators = get_generators()
+            generators = get_generator_states()
             if self._phase is LoopPhase.SETTING_UP:
                 self._restore_generators()
             self._saver.save_now(self.position.step, self.position, must_succeed=True)
-            set_generators(generators)
+            set_generator_states(generators)
 
     def close(self, timeout: float) -> None:
         """Implement `State.close`: save a loop that was exited by `break`, and release all resources."""

@@ -59,7 +59,7 @@ from raylaunch.state.checksums import UnreadableError
 from raylaunch.state.contents import CapturedState
 from raylaunch.state.parts import HEADER_BYTES, PartLayout, PartMetadata, SnapshotPart, StoredChunk
 from raylaunch.state.peers import PeerGroup
-from raylaunch.state.tensors import Chunk, TensorDescriber, first_non_finite, local_part, raw_bytes
+from raylaunch.state.tensors import Chunk, TensorDescriber, first_non_finite, local_shard, raw_bytes
 
 #: The extra capacity of a new part, which lets the structure grow. Pages use no memory until they are written.
 SLACK_BYTES = 1 << 20
@@ -458,7 +458,7 @@ def _plan_copies(
     """Return the copies that fill the targets. Raise `StateError` if the saved chunks don't cover a target."""
     copies = []
     for key, tensor in targets.items():
-        local = local_part(tensor)
+        local = local_shard(tensor)
         offsets = describer.offsets(tensor)
         covered_elements = 0
         for source in sources[key].values():

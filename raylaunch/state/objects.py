@@ -49,7 +49,7 @@ def is_zero_optimizer(value: Any) -> bool:
 # -- modules ---------------------------------------------------------------------------------------------------------
 
 
-def unwrapped_names(module: nn.Module) -> Callable[[str], str]:
+def make_name_unwrapper(module: nn.Module) -> Callable[[str], str]:
     """Return a function that strips the prefixes of wrappers, such as DDP, from the name of a module's tensor."""
     wrappers = (nn.parallel.DistributedDataParallel, nn.DataParallel)
     prefixes = []
@@ -70,7 +70,7 @@ def unwrapped_names(module: nn.Module) -> Callable[[str], str]:
 
 def find_owner(module: nn.Module, name: str) -> tuple[nn.Module | None, str]:
     """Resolve a tensor's unwrapped name to its submodule and attribute. The submodule is None if it doesn't exist."""
-    unwrap = unwrapped_names(module)
+    unwrap = make_name_unwrapper(module)
     # A wrapper and the wrapped module have the same unwrapped name. The wrapped module is listed later, so it wins.
     owners = {unwrap(f"{path}.").strip("."): child for path, child in module.named_modules(remove_duplicate=False)}
     path, _, attribute = name.rpartition(".")
@@ -96,7 +96,7 @@ def unsaved_metrics(module: nn.Module) -> list[str]:
 def load_module(module: nn.Module, state: Mapping[str, Any]) -> None:
     """Load a state dict with unwrapped names. Frozen parameters that `state` omits keep their current values."""
     state_dict = module.state_dict()
-    unwrap = unwrapped_names(module)
+    unwrap = make_name_unwrapper(module)
     for name, value in state_dict.items():
         state_dict[name] = state.get(unwrap(name), value)
     module.load_state_dict(state_dict)

@@ -24,7 +24,7 @@ from torch import nn
 from raylaunch.errors import StateError
 from raylaunch.state import objects, tree
 from raylaunch.state.capture import EntryTraversal, is_array
-from raylaunch.state.tensors import Leaf, TensorDescriber, digest, is_sharded, local_part, memory_key
+from raylaunch.state.tensors import Leaf, TensorDescriber, digest, is_sharded, local_shard, memory_key
 from raylaunch.state.tree import Property, SavedContainer, SavedObject, SavedValue, Structure
 
 
@@ -223,7 +223,7 @@ class Restoration:
 
     def apply(self, entries: dict[str, Any], per_rank: dict[str, Any]) -> None:
         """Restore the entries from the filled targets. Raise `StateError` if an object rejects its saved state."""
-        self._digests = {key: digest(local_part(target)) for key, target in self.targets.items()}
+        self._digests = {key: digest(local_shard(target)) for key, target in self.targets.items()}
         with torch.no_grad():
             for leaf in self._leaves.values():
                 self._restored_objects[id(leaf)] = self._restore_tensor(leaf)
@@ -356,8 +356,8 @@ class Restoration:
         if tuple(live_tensor.shape) != saved.shape:
             return f"had the shape {saved.shape}, and has {tuple(live_tensor.shape)}"
 
-        local = local_part(live_tensor)
-        target = local_part(self.targets[saved.key])
+        local = local_shard(live_tensor)
+        target = local_shard(self.targets[saved.key])
         if local.shape != target.shape:
             return "is sharded differently"
         if local.stride() != target.stride():

@@ -86,7 +86,7 @@ class TensorLayout:
     """A tensor's metadata, without its values or address. Layouts are cached, and are compared by identity."""
 
     def __init__(self, tensor: torch.Tensor, sharding: Sharding | None) -> None:
-        local = local_part(tensor)
+        local = local_shard(tensor)
         self.dtype = tensor.dtype
         self.shape = tuple(tensor.shape)
         self.strides = dense_strides(local.shape, local.stride())
@@ -126,7 +126,7 @@ class TensorDescriber:
         self._layouts: dict[Hashable, TensorLayout] = {}
 
     def layout(self, tensor: torch.Tensor, local: torch.Tensor) -> TensorLayout:
-        """Return the layout of a dense tensor or a DTensor. `local` must be `local_part(tensor)`."""
+        """Return the layout of a dense tensor or a DTensor. `local` must be `local_shard(tensor)`."""
         sharded = is_sharded(tensor)
         distribution = (tensor.placements, tensor.device_mesh) if sharded else None
         cache_key = (local.dtype, tensor.shape, local.stride(), local.device, local.is_conj(), distribution)
@@ -147,7 +147,7 @@ class TensorDescriber:
 
     def offsets(self, tensor: torch.Tensor) -> tuple[int, ...]:
         """Return the index in the full tensor at which this rank's shard starts."""
-        return self.layout(tensor, local_part(tensor)).offsets
+        return self.layout(tensor, local_shard(tensor)).offsets
 
     def allocate(self, leaf: Leaf, *, may_shard: bool) -> torch.Tensor:
         """Return an uninitialized tensor for a leaf. All ranks must allocate their DTensors in the same order.
@@ -247,14 +247,14 @@ def is_sharded(tensor: Any) -> bool:
     return module is not None and isinstance(tensor, module.DTensor)
 
 
-def local_part(tensor: torch.Tensor) -> torch.Tensor:
+def local_shard(tensor: torch.Tensor) -> torch.Tensor:
     """Return this rank's shard of a DTensor, or a plain tensor itself. The result is detached from autograd."""
     return tensor.detach().to_local() if is_sharded(tensor) else tensor.detach()
 
 
 def memory_key(tensor: torch.Tensor) -> Hashable | None:
     """Return a key that is equal for identical views of the same memory. Return None for an empty tensor."""
-    local = local_part(tensor)
+    local = local_shard(tensor)
     if not local.numel():
         return None
     return (

@@ -13,7 +13,7 @@ from typing import Any
 
 from raylaunch.core.protocol.rank_command import Entry, RankCommand
 from raylaunch.errors import ConfigError
-from raylaunch.plugins.latest_checkpoint.placeholder import patterns_in
+from raylaunch.plugins.latest_checkpoint.placeholder import parse_placeholders
 
 Entrypoint = Callable[..., Any] | str | None
 
@@ -36,7 +36,7 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
     program = args.training_script
     script_args = tuple(args.training_script_args)
 
-    patterns_in(script_args)  # This raises ConfigError for a malformed {latest:GLOB} placeholder.
+    parse_placeholders(script_args)  # This raises ConfigError for a malformed {latest:GLOB} placeholder.
     if args.no_python and pass_local_rank:
         raise ConfigError("When using the '--no-python' flag, you must also set the '--use-env' flag.")
     if args.no_python and args.module and not args.run_path:
@@ -104,7 +104,7 @@ def command_from_entrypoint(entrypoint: Entrypoint, args: Sequence[Any]) -> Rank
         raise ConfigError(f"entrypoint={entrypoint!r}: must be a function, or the name of a program")
 
     string_args = tuple(str(arg) for arg in args)
-    patterns_in(string_args)  # This raises ConfigError for a malformed {latest:GLOB} placeholder.
+    parse_placeholders(string_args)  # This raises ConfigError for a malformed {latest:GLOB} placeholder.
     if entrypoint != sys.executable:
         return RankCommand(Entry.PROGRAM, entrypoint, string_args)
 

@@ -8,7 +8,7 @@ import shlex
 import pytest
 
 from raylaunch.errors import ConfigError
-from raylaunch.plugins.latest_checkpoint.placeholder import fill_in, find_matches, patterns_in
+from raylaunch.plugins.latest_checkpoint.placeholder import fill_in, find_matches, parse_placeholders
 from raylaunch.torchrun.entry import command_from_entrypoint
 from raylaunch.torchrun.parser import parse
 from raylaunch.torchrun.plan import plan
@@ -32,14 +32,14 @@ from raylaunch.torchrun.plan import plan
 )
 def test_an_argument_is_filled_in_or_dropped(line, dropped):
     args, count = shlex.split(line), line.count("{")
-    assert patterns_in(args) == ("*",) * count
+    assert parse_placeholders(args) == ("*",) * count
     assert fill_in(args, ["a\\1 b"] * count) == tuple(arg.replace("{latest:*}", "a\\1 b") for arg in args)
     assert fill_in(args, [None] * count) == tuple(dropped.split())
 
 
 def test_other_braces_are_untouched():
     args = ('{"latest": {"a": 1}}', "--name={latest}-{step:04d}", "a=${latest:b}", "{}", "{", "shard-{0..9}.tar")
-    assert patterns_in(args) == ()
+    assert parse_placeholders(args) == ()
     assert fill_in((*args, "{latest:*}"), ["path"]) == (*args, "path")
 
 

@@ -51,7 +51,7 @@ from raylaunch.core.rank import cpu_pickler, log_settings, process_group, rank_s
 from raylaunch.core.rank.collateral import is_collateral
 from raylaunch.core.rank.hooks import ShardGetter, load_rank_hooks
 from raylaunch.core.rank.preload import add_code_path, describe_import_error, gc_paused, import_without_rank
-from raylaunch.core.rank.process_group import CannotJoinError, DeviceError
+from raylaunch.core.rank.process_group import DeviceError, JoinSetupError
 from raylaunch.core.rank.progress import after_each_step
 from raylaunch.core.rank.worker_process import WorkerProcess
 from raylaunch.core.system.paths import describe_log_error
@@ -365,7 +365,7 @@ def run_function(call: Callable[[], Any], *, no_retry: NoRetry = (), dumps: Dump
 def ending_from_setup_error(error: BaseException) -> Ending:
     """Return the `Ending` of a rank that could not load its function or join the process group."""
     ending = ending_of(error, collateral=is_collateral(error))
-    if not isinstance(error, (PayloadError, CannotJoinError, DeviceError)):
+    if not isinstance(error, (PayloadError, JoinSetupError, DeviceError)):
         return ending
 
     # A broken GPU affects only this node. The other errors would recur after a restart.

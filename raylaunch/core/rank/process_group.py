@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _NO_ADDRESS = "Unable to find address for: "
 
 
-class CannotJoinError(RaylaunchError):
+class JoinSetupError(RaylaunchError):
     """This rank can't join a process group on this node. A restart would not help."""
 
 
@@ -98,13 +98,13 @@ def join(
     Raises:
         JoinError: A peer is missing or unreachable.
         DeviceError: CUDA failed or hung on this node.
-        CannotJoinError: The installation or configuration is wrong, so a restart would not help.
+        JoinSetupError: The installation or configuration is wrong, so a restart would not help.
     """
     import torch.distributed as dist
 
     # A value with a colon lists several backends, such as "cpu:gloo,cuda:nccl" (torch 2.13), and isn't checked here.
     if backend is not None and ":" not in backend and not dist.is_backend_available(backend):
-        raise CannotJoinError(f"backend={backend!r}: torch on {socket.gethostname()} doesn't support this backend")
+        raise JoinSetupError(f"backend={backend!r}: torch on {socket.gethostname()} doesn't support this backend")
 
     device = device_of(assignment, use_gpu=use_gpu, virtual_local_rank=virtual_local_rank)
     errors: list[BaseException] = []
@@ -147,7 +147,7 @@ def _raise_with_explanation(error: BaseException, assignment: Assignment) -> NoR
     text = str(error)
     if _NO_ADDRESS in text:
         interface = text.partition(_NO_ADDRESS)[2]
-        raise CannotJoinError(f"gloo finds no address for {interface}") from error
+        raise JoinSetupError(f"gloo finds no address for {interface}") from error
     if is_collateral(error):
         first_line = text.partition("\n")[0]
         nccl_details = text.partition("\nLast error:\n")[2]
@@ -218,7 +218,7 @@ def _select_device(device: str) -> None:
     import torch
 
     if not torch.backends.cuda.is_built():
-        raise CannotJoinError(
+        raise JoinSetupError(
             f"use_gpu=True, but torch {torch.__version__} was built without CUDA on {socket.gethostname()}: install a"
             f" build with CUDA there, or train on CPUs: use_gpu=False (ElasticLauncher: devices='cpu')"
         )
@@ -233,7 +233,7 @@ def _select_device(device: str) -> None:
     mask = os.environ.get("CUDA_VISIBLE_DEVICES", "")
     # Ask CUDA itself. torch counts devices through NVML, which follows the current mask even if CUDA ignores it.
     if cuda_driver.device_count() > len(mask.split(",")):
-        raise CannotJoinError(
+        raise JoinSetupError(
             f"CUDA shows more GPUs on {socket.gethostname()} than this run's, which are {mask}: a module in preload has"
             f" initialised CUDA before the rank had its GPUs. Remove that module from preload"
         )

@@ -19,8 +19,8 @@ from typing import Any
 import torch
 
 from raylaunch.integrations.lightning.support import CHECKPOINT_ATTRIBUTES, is_instance_by_name
-from raylaunch.state.objects import unwrapped_names
-from raylaunch.state.tensors import local_part
+from raylaunch.state.objects import make_name_unwrapper
+from raylaunch.state.tensors import local_shard
 
 #: Tensors up to this size are converted to plain values, which every rank saves for itself. State saves an ordinary
 #: tensor only once and requires it to be equal on all ranks, but scores and statistics often differ between ranks.
@@ -269,7 +269,7 @@ def peft_keys(module: torch.nn.Module) -> list[str]:
 
     A completely frozen PEFT model is omitted. It may be a moving average, whose weights change and must be saved.
     """
-    unwrap_name = unwrapped_names(module)
+    unwrap_name = make_name_unwrapper(module)
     keys = []
     for name, child in module.named_modules():
         is_peft_model = "peft_config" in vars(child)
@@ -294,13 +294,13 @@ class ModelBackup:
         if not any(_has_custom_start_hook(owner) for owner in (module, *trainer.callbacks)):
             return
 
-        unwrap_name = unwrapped_names(module)
+        unwrap_name = make_name_unwrapper(module)
         prefixes = tuple(f"{key}." for key in skip_frozen)
         for name, value in module.state_dict(keep_vars=True).items():
             is_frozen = isinstance(value, torch.nn.Parameter) and not value.requires_grad
             is_skipped = is_frozen and f"model.{unwrap_name(name)}".startswith(prefixes)
             if isinstance(value, torch.Tensor) and not is_skipped:
-                self._weights[name] = local_part(value.detach()).to("cpu", copy=True)
+                self._weights[name] = local_shard(value.detach()).to("cpu", copy=True)
 
     def restore(self) -> None:
         """Undo the changes since the backup was made."""
@@ -311,7 +311,7 @@ class ModelBackup:
 
         weights = self._trainer.lightning_module.state_dict()
         for name, value in self._weights.items():
-            local_part(weights[name]).copy_(value)
+            local_shard(weights[name]).copy_(value)
 
 
 def _has_custom_start_hook(owner: Any) -> bool:

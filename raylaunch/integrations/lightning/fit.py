@@ -38,7 +38,7 @@ from raylaunch.integrations.lightning.resume import FitProgress, PendingResume
 from raylaunch.integrations.lightning.support import is_instance_by_name, missing_attributes, wrap_method
 from raylaunch.state import SavedState, State
 from raylaunch.state.driven import DrivenState
-from raylaunch.state.generators import get_generators, preserve_cpu_generators
+from raylaunch.state.generators import get_generator_states, preserve_cpu_generators
 
 #: The key under which the position in the data is stored in a Lightning checkpoint.
 CHECKPOINT_KEY = "raylaunch"
@@ -293,7 +293,7 @@ class FitSession:
                 self._begin_steps()
 
         self._group_counts = self._count_groups()
-        self._epoch_generators = get_generators()
+        self._epoch_generators = get_generator_states()
         self._is_in_epoch = True
 
     def _finish_resume(self) -> None:

@@ -19,7 +19,7 @@ from typing import Any
 
 from raylaunch.integrations.lightning import contents, data, support
 from raylaunch.integrations.lightning.resizing import WorldSizeAdapter
-from raylaunch.state.generators import set_generators
+from raylaunch.state.generators import set_generator_states
 
 
 @dataclass(kw_only=True)
@@ -122,7 +122,7 @@ class PendingResume:
         for optimizer, count in zip(self._trainer.optimizers, self.progress.group_counts, strict=True):
             del optimizer.param_groups[count:]
         if self._is_same_size:
-            set_generators(self.progress.epoch_generators)
+            set_generator_states(self.progress.epoch_generators)
 
     def finish(self) -> None:
         """Undo the effects of the hooks that have run since State was loaded. This is stage 3."""

@@ -16,7 +16,7 @@ from typing import Any
 from raylaunch.errors import StateUsageError
 from raylaunch.integrations.common import accumulation_steps, warn_about_world_sizes, warn_once
 from raylaunch.integrations.transformers.support import global_batch_sampler
-from raylaunch.state.generators import get_generators, preserve_cpu_generators, set_generators
+from raylaunch.state.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 
 _ACCUMULATION_OPTION = "gradient_accumulation_steps"
 
@@ -131,11 +131,11 @@ class RepeatableSampler:
 
     def __iter__(self) -> Iterator[int]:
         if self.generators is None:
-            self.generators = get_generators(cuda=False)
+            self.generators = get_generator_states(cuda=False)
             indices = list(self._sampler)
         else:
             with preserve_cpu_generators():
-                set_generators(self.generators)
+                set_generator_states(self.generators)
                 indices = list(self._sampler)
 
         # If the epoch is padded, the extra samples come from its beginning.

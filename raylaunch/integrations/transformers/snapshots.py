@@ -29,7 +29,7 @@ from raylaunch.integrations.transformers.contents import (
 )
 from raylaunch.integrations.transformers.data import RepeatableSampler
 from raylaunch.state import State
-from raylaunch.state.generators import get_generators, set_generators
+from raylaunch.state.generators import get_generator_states, set_generator_states
 
 #: These fields of `TrainerState` aren't copied from a snapshot. Trainer computes them from the current arguments, or
 #: has already read them from the stub checkpoint (see resume.py).
@@ -132,7 +132,7 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             has_evaluated=self._has_evaluated,
             is_stopped_early=is_stopped and self._evaluated_step == state.global_step,
             stopped_in_run=get_context().run_id if is_stopped else None,
-            final_generators=get_generators() if self._is_finished else None,
+            final_generators=get_generator_states() if self._is_finished else None,
         )
 
     def _restore(self, progress: TrainerProgress) -> None:
@@ -324,5 +324,5 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
             if self._start.in_memory and self._state_options["path"] is not None:
                 self._state.save()  # The failure may have interrupted the last checkpoint.
             if progress.final_generators is not None:
-                set_generators(progress.final_generators)
+                set_generator_states(progress.final_generators)
         get_context().progress(state.global_step)

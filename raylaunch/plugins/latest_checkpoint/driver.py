@@ -7,7 +7,7 @@ from dataclasses import replace
 from raylaunch.core.driver.hooks import DriverHooks
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.options import Options
-from raylaunch.plugins.latest_checkpoint.placeholder import patterns_in
+from raylaunch.plugins.latest_checkpoint.placeholder import parse_placeholders
 
 
 def hooks() -> DriverHooks:
@@ -16,4 +16,4 @@ def hooks() -> DriverHooks:
 
 
 def _configure(config: WorkerConfig, _: Options) -> WorkerConfig:
-    return replace(config, spec=replace(config.spec, latest=patterns_in(config.command.args)))
+    return replace(config, spec=replace(config.spec, latest=parse_placeholders(config.command.args)))

@@ -1,7 +1,7 @@
 """Parses, matches and replaces the placeholder `{latest:GLOB}` in a script's arguments.
 
-The driver calls `patterns_in`, and rank 0's store process calls `find_matches`. When the coordinator has chosen among
-the matches, each node agent calls `fill_in`.
+The driver calls `parse_placeholders`, and rank 0's store process calls `find_matches`. When the coordinator has
+chosen among the matches, each node agent calls `fill_in`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _OPTION = re.compile(r"--?[^\W\d][^=\s]*")
 MAX_MATCHES = 5
 
 
-def patterns_in(args: Sequence[str]) -> tuple[str, ...]:
+def parse_placeholders(args: Sequence[str]) -> tuple[str, ...]:
     """Return the patterns of the placeholders, in their order. Raises `ConfigError` if one is malformed."""
     patterns = []
     for arg in filter(_PLACEHOLDER_START.search, args):

@@ -86,7 +86,7 @@ def test_a_hanging_gpu_is_named_in_time(play):
 def test_own_errors_are_raised_unchanged(play):
     (result,) = play("own_faults")
     assert re.search("use_gpu=True.*no GPU", result["no_gpu"]["text"])
-    assert result["no_cuda"]["type"] == result["no_mpi"]["type"] == "CannotJoinError"
+    assert result["no_cuda"]["type"] == result["no_mpi"]["type"] == "JoinSetupError"
     assert not result["no_gpu"]["collateral"]
     assert result["left_alone"]
     assert result["remote"]
