@@ -124,7 +124,7 @@ def _add_logs(commands: Any) -> None:
     logs = commands.add_parser(
         "logs",
         help="show the output of ranks",
-        description="Prints the output of a run's ranks: by default of the rank that has failed, otherwise of rank 0. "
+        description="Prints the output of a run's ranks. The default is the rank that failed, or else rank 0. "
         "Works on every node of the cluster, even after a run has ended. Exit code: 0, or 2 if there is no such "
         "output.",
     )

@@ -79,7 +79,7 @@ class RunFinder(contextlib.ExitStack):
                 raise ConfigError("; ".join(self.cluster_errors))
             message = (
                 f"{NO_CLUSTER}, and none has left a run here: run this command on a node of your cluster. If the run"
-                " had RAY_TMPDIR or TMPDIR, set the same"
+                " was started with RAY_TMPDIR or TMPDIR, set that variable to the same value"
             )
             raise ConfigError(with_other_users_clusters(message))
         return sorted(runs, key=lambda candidate: candidate.status.started)
@@ -219,7 +219,7 @@ def only_run(known: Sequence[FoundRun], cluster_errors: Sequence[str]) -> FoundR
     if cluster_errors:
         doubt = f"there may be more runs ({'; '.join(cluster_errors)})"
     elif idle_launchers:
-        doubt = f"there are launchers between two runs too ({format_run_ids(idle_launchers)})"
+        doubt = f"there are also idle launchers ({format_run_ids(idle_launchers)})"
     elif target.status.driver_user != user_name():
         doubt = f"the only run belongs to the user {target.status.driver_user!r}"
     else:

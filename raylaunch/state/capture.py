@@ -416,7 +416,7 @@ class EntryTraversal:
             The key under which the values are stored, and the tensor's layout.
         """
         if self.tensors.setdefault(key, tensor) is not tensor:
-            raise StateError(f"two tensors have the key {key}, which joins their names by dots. Rename one of them")
+            raise StateError(f"two tensors have the same dotted name, {key}. Rename one of them")
 
         local = local_shard(tensor)
         layout = self._describer.layout(tensor, local)

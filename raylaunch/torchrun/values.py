@@ -122,7 +122,7 @@ def validate_variable_names(option: str, names: Sequence[str], environ: Mapping[
     for name in names:
         if not copied_env(environ, (name,)):
             raise ConfigError(
-                f"{option}={name}: must be set here, and must not be one that is never copied, such as RANK"
+                f"{option}={name}: the variable must be set here, and can't be a reserved variable such as RANK"
             )
     return tuple(names)
 
