@@ -44,8 +44,8 @@ GROWN_AT = 340
 
 #: The pause after each step, in seconds. Without a pause, this small network would be trained before the first failure.
 PAUSE = 0.07
-#: While an event is overdue, longer pauses stretch the remaining steps over this many seconds. This keeps training from
-#: finishing before the scenario does, even on a very busy machine.
+#: While an event is overdue, the pause after each step is this number of seconds divided by the number of remaining
+#: steps. This keeps training from finishing before the scenario does, even on a very busy machine.
 SLOWDOWN_SECONDS = 100.0
 #: The timeout of each wait, in seconds. It expires only if the demo is stuck.
 TIMEOUT = 300.0

@@ -75,7 +75,7 @@ def steer_to_gpus(options: Options, run_id: str, indices: tuple[int, ...]) -> It
         target=_release_when_placed, args=(claims, spec.run_id, stop_event), name="raylaunch-gpus", daemon=True
     )
     try:
-        # The bounds' units are bundles, and the run has one bundle per node.
+        # `min_units` and `max_units` count bundles. The run has one bundle per node, so they also count nodes.
         if len(usable_claims) < spec.bounds.min_units:
             raise ConfigError(_describe_busy_gpus(spec, indices, claims))
 
@@ -104,7 +104,8 @@ def steer_to_gpus(options: Options, run_id: str, indices: tuple[int, ...]) -> It
 def _claim_with_retries(spec: RunSpec, indices: tuple[int, ...]) -> tuple[list[GpuClaim], list[GpuClaim]]:
     """Reserve the free GPUs. Return all claims, and the subset of claims that contain every requested GPU.
 
-    If too few nodes qualify, retry for a while: Ray 2.60 reports a released GPU as free some tenths of a second late.
+    If too few nodes qualify, retry for up to `RETRY_TIMEOUT` seconds. After a GPU is released, Ray 2.60 takes a few
+    tenths of a second to report that the GPU is free.
     """
     deadline = time.monotonic() + RETRY_TIMEOUT
     candidate_nodes = [node for node in placement.total_resources().values() if node.get("GPU", 0) > max(indices)]

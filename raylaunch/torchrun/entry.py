@@ -29,8 +29,8 @@ def command_from_args(args: argparse.Namespace, environ: Mapping[str, str], cwd:
     Raises:
         ConfigError: The options contradict each other, or the program or an argument is invalid.
     """
-    # "Launch style" means behaving like `torch.distributed.launch`, as `python -m raylaunch.launch` does. Only that
-    # program has the --use-env option.
+    # `python -m raylaunch.launch` imitates `torch.distributed.launch`, which is called "launch style" here. Unlike
+    # `raylaunch run`, it has the --use-env option, so the presence of that attribute identifies the style.
     launch_style = hasattr(args, "use_env")
     pass_local_rank = launch_style and not args.use_env
     program = args.training_script

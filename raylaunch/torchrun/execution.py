@@ -1,7 +1,7 @@
 """Executes a `Plan` in the launcher process, for both `raylaunch run` and `elastic_launch`.
 
-`launch` connects to Ray, resolves the options that depend on the cluster, and calls its `execute_run` argument. That
-function uses `launch_or_follow` to find out whether another launcher has already started the same run. If not,
+`launch` connects to Ray, resolves the options that depend on the cluster, and calls its `execute_run` argument.
+`execute_run` uses `launch_or_follow` to find out whether another launcher has already started the same run. If not,
 `run_command` or `run_function` hands the run over to the driver.
 
 During a launch, the signals listed in --signals-to-handle raise an exception in the main thread. The exception unwinds
@@ -172,7 +172,7 @@ def cli_connection(plan: Plan, log: Callable[[str], None]) -> AbstractContextMan
         try:
             plan.command.check_target(plan.command.cwd, os.environ)
         except FileNotFoundError as error:
-            # With a `working_dir`, the program may exist in that directory even though it isn't found here.
+            # The program wasn't found locally, but the `working_dir` of the runtime environment may provide it.
             if "working_dir" not in (plan.options.runtime_env or {}):
                 raise ConfigError(str(error)) from None
 

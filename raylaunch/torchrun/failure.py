@@ -37,8 +37,8 @@ MAX_OTHER_FAILURES = 16
 
 logger = logging.getLogger("raylaunch")
 
-#: If this environment variable is set, a parent launcher started this process and expects to find the root cause in the
-#: file that the variable names.
+#: A parent launcher sets this environment variable to the path of a file. If the run fails, this process writes the
+#: root cause to that file.
 ERROR_FILE_VARIABLE = "TORCHELASTIC_ERROR_FILE"
 #: The name of the error file in a rank's log directory.
 ERROR_FILE_NAME = "error.json"

@@ -58,7 +58,7 @@ _NO_RANK = -1
 class LaunchConfig(torch_api.LaunchConfig):  # type: ignore[misc] # torch's types are not followed
     """torch's `LaunchConfig`, extended with fields for Ray.
 
-    The fields that torch added in releases 2.10 to 2.16 are available whichever release is installed. `rdzv_backend`
+    The fields that were added in torch 2.10 to 2.16 are available even with an older torch release. `rdzv_backend`
     has no effect, because raylaunch's coordinator performs the rendezvous. If you don't need the additional fields, you
     can keep using torch's own class.
 

@@ -101,7 +101,7 @@ def size_for(request: SizeRequest, nodes: Sequence[Mapping[str, float]]) -> Size
 
 
 def _max_workers_per_node(request: SizeRequest, nodes: Sequence[Mapping[str, float]], *, use_gpu: bool) -> int:
-    """Return the largest number of workers that fits on each of the `request.min_nodes` largest nodes."""
+    """Return how many workers each node can run, if the run uses the `request.min_nodes` largest nodes."""
     resources = {"CPU": 1.0, **request.resources}
     if use_gpu:
         resources.setdefault("GPU", 1.0)

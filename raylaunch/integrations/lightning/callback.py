@@ -17,9 +17,9 @@ try:
 except ModuleNotFoundError:
     from pytorch_lightning import Callback
 
-# Import this slow module now, although State needs it only during `fit`. Spare workers speed up a recovery by repeating
-# a rank's imports in advance. An import during `fit` may come too late for that: `seed_everything` changes environment
-# variables, and spares can't repeat most imports that follow such a change.
+# State needs this slow module only during `fit`, but importing it now makes recoveries faster. Spare workers import a
+# rank's modules in advance, but must skip most modules that the rank imported after changing an environment variable.
+# `seed_everything` makes such a change, and usually runs before `fit`.
 import raylaunch.state.storage  # noqa: F401
 from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError
@@ -127,7 +127,7 @@ class Snapshots(Callback):  # type: ignore[misc]
             self._session.on_train_epoch_start()
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-        """Handle the step boundary here if this Lightning version lacks `advance`, which is normally wrapped."""
+        """Handle the step boundary, but only if Lightning has no `advance` method for the session to wrap."""
         if self._session is not None and support.missing_attributes(trainer, support.ADVANCE):
             self._session.before_batch()
 

@@ -29,7 +29,8 @@ _SMALL_TENSOR_BYTES = 8192
 _REPEATED_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
 #: The attributes that change when a submodule is frozen.
 _MODE_ATTRIBUTES = ("training", "track_running_stats")
-#: State normally compares these properties with the saved state. Here `load_structure` restores them instead.
+#: State normally checks that these properties of the model and the optimizers match the saved state. The integration
+#: turns that check off, because `load_structure` restores the properties.
 RESTORED_PROPERTIES = ("requires_grad", "sizes of the groups")
 
 

@@ -298,7 +298,8 @@ class ResumableBatchSampler:
 
         epoch_batches = self._redistributed_batches() if self._is_redistributed else self._original_batch_sampler
         batches = itertools.islice(epoch_batches, finished_batches, None)
-        # Taking the first batch triggers the shuffle. Only the shuffle may see the substituted generator state.
+        # Taking the first batch triggers the shuffle. If `torch_state` is set, the global generator uses that state
+        # during the shuffle, and `fork_rng` then restores the previous state for the rest of the program.
         with torch.random.fork_rng(devices=[], enabled=torch_state is not None):
             if torch_state is not None:
                 _restore_state(torch.default_generator, torch_state)

@@ -76,7 +76,8 @@ class CheckpointFallback:
         a higher step than the latest listed checkpoint.
 
         Args:
-            load: A function that makes Lightning read a checkpoint, and returns its step. The last call takes effect.
+            load: A function that makes Lightning read a checkpoint, and returns its step. If it is called twice,
+                Lightning resumes from the second checkpoint.
             user_path: The `ckpt_path` that the user passed to `fit`, or None.
         """
         newest = self._checkpoints[-1] if self._checkpoints else None

@@ -79,6 +79,7 @@ class FitSession:
         self._steps: Iterator[int] | None = None
         self._entry = contents.ComputedEntry(self._compute_entry)
         self._optimizers: list[Any] = []
+        #: The number of parameter groups that each optimizer had when training began.
         self._first_group_counts: list[int] = []
 
         # The current position in Lightning's loop. `FitProgress` documents the first three attributes.
@@ -396,7 +397,8 @@ class FitSession:
         if self._state is None:
             first_step = trainer.global_step
             if self._saved_state is not None:
-                # The user's checkpoint was preferred. Start after State's saved step, so that State doesn't load it.
+                # Training has resumed from the user's checkpoint, which the saved State must not overwrite. State
+                # doesn't load steps below `first_step`, so choose a value above the saved step.
                 first_step = max(first_step, self._saved_state.step + 1)
             self._create_state(first_step=first_step)
             self._entry.pinned_contents = None

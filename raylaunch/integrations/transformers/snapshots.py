@@ -94,8 +94,8 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
 
     def state_dict(self) -> dict[str, bytes]:
         """Return the pickled progress."""
-        # Pickling keeps State from traversing the whole log history. The underscore tells State that the value isn't a
-        # hyperparameter to compare after a resume.
+        # Pickling keeps State from traversing the whole log history. The key begins with an underscore, because State
+        # would otherwise treat the value as a hyperparameter and compare it after a resume.
         return {"_pickled": self._loaded_progress or pickle.dumps(self._capture_progress())}
 
     def load_state_dict(self, saved: Mapping[str, bytes]) -> None:
@@ -214,7 +214,8 @@ class StateCallback(TrainerCallback):  # type: ignore[misc]
         if self._state.step == step and not has_lost_progress:
             return
 
-        # State has discarded a damaged snapshot, so raise an ordinary error that leads to a restart.
+        # State has already discarded the damaged snapshot, so a restart can succeed. Raise RuntimeError, because a
+        # StateError wouldn't be retried.
         if self._start.in_memory:
             raise RuntimeError(f"the snapshot of step {step} is damaged. The next restart continues from an older step")
         raise StateError(
