@@ -42,8 +42,8 @@ from raylaunch.testing import cluster_reaper
 from raylaunch.testing.background_run import BackgroundRun
 from raylaunch.testing.cluster_reaper import CLUSTER_ID_VARIABLE, KILL_TIMEOUT, cluster_processes
 
-#: With these settings, Ray detects a dead node in about 2 s instead of 15 s. Ray's defaults are, in the same order, 5
-#: s, 3 s, 10 s and 5 failures.
+#: With these settings, Ray detects a dead node in about 2 s instead of 15 s. Ray's defaults are an initial delay
+#: of 5 s, a period of 3 s, a timeout of 10 s and a threshold of 5 failures.
 FAST_HEALTH_CHECKS = {
     "health_check_initial_delay_ms": 1000,
     "health_check_period_ms": 500,
@@ -455,8 +455,8 @@ def _has_raylet_exited(node: Any) -> bool:
 def _rank_pid(worker: Process) -> int:
     """Return the pid of the process that runs a worker's rank.
 
-    Usually this is the worker itself. With `isolation="process"` or a script, the rank is a separate session leader,
-    which is recognized by the worker's open exit record or by a token in its environment.
+    Usually this is the worker itself. With `isolation="process"` or a script, the rank is a separate session leader.
+    That process either has the worker's exit record open, or has the worker's token in its environment.
     """
     exit_record_name = exit_record_path("", worker).name
     for process in psutil.process_iter():

@@ -47,7 +47,7 @@ class ActorWorker(NodeWorker):
         """Create the actor, and return its process once its constructor has finished."""
         # In Ray 2.60, creating a named actor blocks until the GCS replies, so it can't be done on the event loop.
         self._actor = await self._in_thread(self._create_actor)
-        if self._closed:  # `close` was called during the creation, too early to kill the actor.
+        if self._closed:  # `close` was called in the meantime, when there was no actor to kill yet.
             self.close()
 
         try:
@@ -67,17 +67,17 @@ class ActorWorker(NodeWorker):
 
     async def prepare(self) -> int | Ending:
         """Prepare the actor as a spare, and return the port of its store."""
-        reply: int | Ending = await self._future_reply(self._actor.prepare.remote())
+        reply: int | Ending = await self._as_future(self._actor.prepare.remote())
         return reply
 
     async def import_early(self, record: Path) -> tuple[str, ...]:
         """Make the actor import the libraries in an import record. See `NodeWorker.import_early`."""
-        reply: tuple[str, ...] | Ending = await self._future_reply(self._actor.import_early.remote(record))
+        reply: tuple[str, ...] | Ending = await self._as_future(self._actor.import_early.remote(record))
         return check_reply(reply)
 
     async def ping(self) -> None:
         """Ping the actor, and wait for its reply."""
-        await self._future_reply(self._actor.ping.remote())
+        await self._as_future(self._actor.ping.remote())
 
     async def join(self, assignment: Assignment, run: RunConfig) -> None:
         """Promote the actor to a rank, and wait until it has joined the process group.
@@ -87,11 +87,11 @@ class ActorWorker(NodeWorker):
         # Ray would wait for an ObjectRef argument before making the call, but not for an ObjectRef inside a list.
         shards = [run.shards]
         settings = self._rank_settings(assignment, run)
-        joined = self._future_reply(self._actor.join.remote(settings, run.function, shards))
+        joined = self._as_future(self._actor.join.remote(settings, run.function, shards))
 
         # `ps` and `ray list tasks` show this name.
         task_name = f"{run.run_id} rank {assignment.rank} of {assignment.world_size}"
-        self._run_reply = self._future_reply(self._actor.run.options(name=task_name).remote())
+        self._run_reply = self._as_future(self._actor.run.options(name=task_name).remote())
 
         # The startup log is obsolete, because a rank writes to its own log files.
         log_path(self._directory, self._startup_log_name).unlink(missing_ok=True)
@@ -102,13 +102,13 @@ class ActorWorker(NodeWorker):
         # With two references, the agent can check for a failure without fetching the value, which may be large.
         failure_ref, value_ref = self._actor.collect.options(num_returns=2).remote()
         try:
-            failure = await self._future_reply(failure_ref)
+            failure = await self._as_future(failure_ref)
         except ray.exceptions.RayTaskError as error:  # Ray's object store is full.
             failure = unsendable_result_ending(error.cause)
         if failure is not None:
             return failure
 
-        await self._wait_for_exit_handlers(self._future_reply(self._actor.finish.remote()))
+        await self._wait_for_exit_handlers(self._as_future(self._actor.finish.remote()))
         return value_ref
 
     def close(self) -> None:
@@ -146,7 +146,7 @@ class ActorWorker(NodeWorker):
         )
         return actor_class.remote(command.worker, config, str(log_path(self._directory, self._startup_log_name)))
 
-    def _future_reply(self, reference: Any) -> asyncio.Future[Any]:
+    def _as_future(self, reference: Any) -> asyncio.Future[Any]:
         """Wrap the ObjectRef of an actor call in a future that raises `WorkerGoneError` if the process has died.
 
         Ray's error about a dead actor is discarded, because `DeathMonitor` gets the cause from the kernel. The error

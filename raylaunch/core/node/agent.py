@@ -27,7 +27,7 @@ How failures are reported
 -------------------------
 
 1. The worker is alive and describes its own failure, such as an exception in train_fn, with an `Ending`. The agent
-   emits `WorkerFailed`. If the failure precedes training, the `Ending` reaches the agent in a `WorkerFailedError`.
+   emits `WorkerFailed`. Within the agent, a failure before training is raised as a `WorkerFailedError`.
 2. The worker's process dies. `deaths.py` determines the cause, and the agent emits `WorkerLost`.
 3. A call to the worker raises any other exception. This is usually a side effect of case 2, which gives the more
    precise cause. `_handle_call_error` decides whether the exception needs a report of its own.
@@ -113,7 +113,7 @@ from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id
 from raylaunch.options import matching_exclusion
 from raylaunch.version import versions
 
-#: The user is warned when a rank has waited this many seconds for the previous process in its slot to exit.
+#: The user is warned when a rank has waited this many seconds for the previous process on its GPUs to exit.
 GPU_WAIT_WARNING_SECONDS = 5.0
 #: If an actor survives SIGKILL for this many seconds, the agent calls `ray.kill`, which frees the actor's resources.
 RAY_KILL_DELAY = 5.0
@@ -143,8 +143,8 @@ class NodeAgent:
         coordinator = config.coordinator
         agent_process = own_process()
 
-        # Processes are recognized by the agent's token and directory. Both differ between incarnations, so that an
-        # agent can't mistake the processes of another incarnation for its own.
+        # The agent recognizes its processes by a token in their environment, and by their files in its directory. Each
+        # incarnation has its own token and directory, so it can't mistake another incarnation's processes for its own.
         earlier_tokens = [f"{config.token}.{number}" for number in range(1, incarnation)]
         self._earlier_directories = [agent_directory_path(config.spec.run_id, token) for token in earlier_tokens]
         config = _make_node_config(config, node, token=f"{config.token}.{incarnation}")
@@ -399,9 +399,9 @@ class NodeAgent:
         self._background.start(self._run_early_imports(command.worker, self._workers[command.worker], record))
 
     async def _run_early_imports(self, worker_id: int, worker: NodeWorker, record: Path | None) -> None:
-        """Make a spare import the libraries in an import record, and report that the spare is ready again.
+        """Make a spare import the libraries in `record`, and report that the spare is ready again.
 
-        The coordinator waits for this report even if there is no record.
+        `record` is a file that lists the imports of a rank. The coordinator expects the report even without this file.
         """
         try:
             pinned_fields = () if record is None else await worker.import_early(record)
@@ -606,7 +606,10 @@ class NodeAgent:
         self._emit(WorkerLost(worker=worker_id, ending=ending, killed=killed))
 
     def _report_exiting(self, worker_id: int, ending: Ending) -> None:
-        """Report why a process is exiting. A report after the exit could be too late for the root cause analysis."""
+        """Report why a process is exiting, without waiting for the exit to complete.
+
+        An exit can take seconds, and by then the coordinator may have chosen another failure as the root cause.
+        """
         self._emit(WorkerLost(worker=worker_id, ending=ending, killed=False, certain=False))
 
     def _handle_call_error(self, worker_id: int, error: Exception) -> None:
@@ -630,9 +633,9 @@ class NodeAgent:
     async def _handle_heartbeat(self, worker_id: int) -> bool:
         """Relay a worker's heartbeat to the coordinator, and return True, which renews the worker's lease.
 
-        If the coordinator replies that the worker has been replaced, the worker is killed after a delay. The delay
-        leaves time for the `KillWorkers` command, which may arrive later than the reply. That command collects evidence
-        for the root cause, which is possible only while the worker is alive.
+        If the coordinator replies that the worker has been replaced, the agent kills the worker, but only after a
+        delay. A `KillWorkers` command may still be on its way, and that command needs the worker alive in order to
+        collect evidence about the root cause.
         """
         reply = await self._relay.send_heartbeat(worker_id)
         if reply.is_replaced:

@@ -65,7 +65,7 @@ LOG_READ_TIMEOUT = 1.0
 REPORT_TIMEOUT = 0.1
 #: Timeout for a dead worker's children to exit after SIGKILL, in seconds.
 KILL_TIMEOUT = 3.0
-#: Workers that die within this many seconds share one scan of /proc for their descendants.
+#: The delay before /proc is scanned for a dead worker's descendants, in seconds. It lets one scan cover several deaths.
 SCAN_DELAY = 0.05
 
 #: The raylet reaps an actor at once, and Linux before 6.15 then forgets its exit status. Exits and crashes leave an

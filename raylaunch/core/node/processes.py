@@ -87,7 +87,7 @@ class ProcessHandle:
         return self._fd != _NO_PIDFD
 
     def fileno(self) -> int:
-        """Return the pidfd, or -1 if there is none. It becomes readable when the process exits, even as a zombie."""
+        """Return the pidfd, or -1 if there is none. The pidfd is readable once the process is a zombie or gone."""
         return self._fd
 
     def alive(self) -> bool:
@@ -229,8 +229,8 @@ def is_shared_memory_cleaner(pid: int) -> bool:
     """Return whether a process is torch's shm manager or a resource tracker of multiprocessing.
 
     A cleaner waits until the processes that use it have exited, removes their files from /dev/shm, and exits. The shm
-    manager of torch 2.13 waits for another 2 s. Killing a cleaner would leak those files. A stopped cleaner doesn't
-    count, because it would never exit.
+    manager of torch 2.13 waits for another 2 s. Killing a cleaner would leak those files. The result is False for a
+    stopped (SIGSTOP) cleaner, because it would never exit by itself.
     """
     try:
         process = psutil.Process(pid)

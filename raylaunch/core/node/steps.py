@@ -84,7 +84,10 @@ class StepMonitor:
             self._poll_task = asyncio.get_running_loop().create_task(self._poll_loop())
 
     def forget(self, worker: int) -> RankSteps:
-        """Stop monitoring a rank, and report and return its final progress. Call this before reporting its outcome."""
+        """Stop monitoring a rank, and return its final progress.
+
+        This method also emits any progress that hasn't been reported yet, so call it before reporting the outcome.
+        """
         if worker not in self._ranks:
             return RankSteps()
         self._report_first_step()

@@ -80,8 +80,8 @@ class NodeWorker(abc.ABC):
         """Make the worker import the modules that a rank needs, and open a TCPStore.
 
         Returns:
-            The worker's reply, which is the port of the store or an `Ending`. The agent passes the reply to
-            `check_reply` only when the concurrent health check of the node has finished.
+            The port of the store, or an `Ending` on failure. The failure isn't raised, because the agent checks the
+            node's health at the same time, and prefers to report a problem with the node.
         """
 
     @abc.abstractmethod

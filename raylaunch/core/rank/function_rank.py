@@ -120,7 +120,7 @@ class FunctionRank(WorkerProcess):
         return port
 
     def _import_preload_modules(self) -> dict[str, str]:
-        """Import the modules in `preload`. Return each module that read a variable such as RANK, with that variable.
+        """Import the modules in `preload`, and return `{module: variable}` for any that read a variable like RANK.
 
         Such a module has seen a missing or wrong value, so this process must not become a rank. A marker file tells
         later workers on this node to skip the module.
@@ -245,7 +245,7 @@ class FunctionRank(WorkerProcess):
     def finish(self) -> None:
         """Destroy the process group, and run the program's exit handlers. The agent then kills this process.
 
-        Destroying the process group fails any peer that is still waiting for this rank in a collective. By now the
+        If a peer is still waiting for this rank in a collective, that collective raises an error. By now the
         coordinator knows that this rank has returned, so it can report the early return as the cause of such failures.
         """
         process_group.leave()
@@ -267,7 +267,7 @@ class FunctionRank(WorkerProcess):
         self._process_group = process_group.current() or self._process_group
 
     def _pending_error(self) -> Ending | None:
-        """Return the failure to record if the agent is about to kill this rank while train_fn is cleaning up.
+        """Return a failure that train_fn hasn't reported yet. The agent asks for it just before killing this rank.
 
         Consider `try: ... finally: destroy_process_group(); slow_cleanup()`. After an exception, the peers fail as
         soon as the process group is destroyed, but train_fn raises the exception only after the cleanup. Killing

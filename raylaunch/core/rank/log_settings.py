@@ -28,7 +28,8 @@ _LEVEL_VARIABLES = {
     "diffusers": "DIFFUSERS_VERBOSITY",
     "huggingface_hub": "HF_HUB_VERBOSITY",
 }
-#: Verbose levels of these packages aren't copied. The user wants details from the driver, not from every rank.
+#: Log levels below WARNING aren't copied for these packages. A user who enables their debug output wants it from the
+#: driver, not from every rank.
 _DRIVER_PACKAGES = ("ray", "raylaunch")
 
 

@@ -44,8 +44,8 @@ def _register_hook(callback: Callable[[object], None]) -> None:
 
 #: Tracking switches to another optimizer once that optimizer has taken this many steps while the tracked one took none.
 OPTIMIZER_SWITCH_STEPS = 100
-#: During this many initial steps, a jump of the optimizer's `step` counter means that a checkpoint was loaded. Some
-#: programs take one dummy step to create the optimizer's state, and only then load the checkpoint.
+#: Some programs take one dummy step to create the optimizer's state, and only then load a checkpoint. A jump of the
+#: optimizer's `step` counter within the first `LOADING_STEPS` steps is therefore attributed to a checkpoint.
 LOADING_STEPS = 2
 #: With a `GradScaler`, a `step` counter on the GPU is read at this interval, in steps. Each read synchronizes the GPU.
 REREAD_STEPS = 1000
@@ -61,7 +61,7 @@ class StepCounter:
         #: The number of steps that each other optimizer has taken since the last tracked step, by `id(optimizer)`.
         self._untracked_steps: Counter[int] = Counter()
         #: The last value of the optimizer's `step` counter, or None if that counter is missing or unreliable.
-        self._state_step: int | None = 0
+        self._last_counter_value: int | None = 0
         self._uses_cuda_graph = False
 
     def after_step(self, optimizer: Any) -> None:
@@ -106,7 +106,7 @@ class StepCounter:
         page = self._page
         page.optimizer_steps += 1
         self._hook_calls += 1
-        if self._state_step is None:
+        if self._last_counter_value is None:
             return
 
         may_be_loading = self._hook_calls <= LOADING_STEPS
@@ -116,18 +116,18 @@ class StepCounter:
         step = _step_in_state(optimizer, may_synchronize=may_be_loading or correction_is_due)
         if step is None and not may_be_loading:
             return
-        if step is None or step < self._state_step:
+        if step is None or step < self._last_counter_value:
             self._stop_using_optimizer_state()
             return
 
-        has_loaded_checkpoint = may_be_loading and step > self._state_step + 1
+        has_loaded_checkpoint = may_be_loading and step > self._last_counter_value + 1
         if self._hook_calls == 1 or has_loaded_checkpoint:
             page.first_optimizer_step = max(1, step)
-        self._state_step = step
+        self._last_counter_value = step
         page.optimizer_steps = max(1, step - page.first_optimizer_step + 1)
 
     def _stop_using_optimizer_state(self) -> None:
-        self._state_step = None
+        self._last_counter_value = None
         self._page.first_optimizer_step = 0
 
 

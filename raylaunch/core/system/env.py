@@ -19,8 +19,8 @@ if TYPE_CHECKING:  # keeps `import raylaunch` fast
 #: `raylaunch.testing` sets this variable on nodes with fake GPUs. Ranks on such nodes don't use CUDA.
 FAKE_GPUS = "RAYLAUNCH_FAKE_GPUS"
 #: The variables that are set at a promotion, each with the `Assignment` fields on which its value depends. The special
-#: name "run" means that the value depends on the run. A spare whose early imports have read one of these variables can
-#: only be promoted with the same values of those fields.
+#: name "run" means that the value depends on the run. If a spare's early imports read a variable, its fields must not
+#: change afterwards. For example, a spare whose imports have seen RANK=3 can only become rank 3.
 RANK_VARIABLES = {
     "RANK": ("rank",),
     "ROLE_RANK": ("rank",),

@@ -69,8 +69,8 @@ def opener(path: StrPath, flags: int, *, owners: Collection[int] = (), named_by_
         path: The path of the file.
         flags: The flags for `os.open`.
         owners: The ids of additional users whose files are accepted. Links of these users are still rejected.
-        named_by_user: Whether the user chose the file name. Only then may a file that is opened for writing be a
-            symbolic link. Otherwise even the user's own link is rejected.
+        named_by_user: Whether the user chose the file name. If False, opening a symbolic link for writing is
+            an error, even if the link belongs to this user.
 
     Raises:
         UntrustedPathError: The path violates the rules in this module's docstring.
