@@ -16,8 +16,8 @@ from harness import Run, eventually
 import raylaunch
 
 PROGRAMS = Path(__file__).parent / "programs"
-#: How long a test waits for anything, in seconds: at first, DeepSpeed compiles for a minute.
-PATIENCE_SECONDS = 240.0
+#: How long a test waits for anything, in seconds. DeepSpeed's first compilation took 160 s on busy cores.
+PATIENCE_SECONDS = 420.0
 #: The victim of an undisturbed run.
 NO_RANK = -1
 #: The "victim" of a run that a planned change interrupts: all ranks wait for its notice. As in programs/training.py.
