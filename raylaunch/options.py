@@ -42,7 +42,7 @@ LONGEST_TIMEOUT = 1e8
 LARGEST_MINIMUM = 100_000
 #: The maximum length of `world_sizes`. The list must fit into an environment variable.
 MAX_LISTED_SIZES = 4096
-#: The value of `RunSpec.spares` that stands for `spares="auto"`.
+#: `RunSpec.spares` has this value if the user passed `spares="auto"`.
 AUTO_SPARES = -1
 PLACEMENT_STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 BACKENDS = ("gloo", "nccl", "mpi", "ucc", "xccl")

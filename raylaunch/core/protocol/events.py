@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from raylaunch.errors import SIGTERM, Ending
 from raylaunch.options import RunSpec
 
-#: The step number that stands for "no step" in a `StateReport`.
+#: A `StateReport` contains this step number if nothing has been saved.
 NO_STEP = -1
 
 

@@ -33,7 +33,7 @@ class SpecObserver:
         sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """See `importlib.abc.MetaPathFinder`."""
+        """Return the module spec that the remaining finders produce, or None."""
         finders = list(sys.meta_path)
         if self not in finders:
             return None

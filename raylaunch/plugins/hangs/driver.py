@@ -20,7 +20,7 @@ WRITE_TIMEOUT = 1.0
 
 
 class StackWriter:
-    """Writes stacks to the current run's log directory. An empty `log_dir` stands for Ray's session directory."""
+    """Writes stacks to the current run's log directory. An empty `log_dir` selects Ray's session directory."""
 
     def __init__(self, log_dir: str) -> None:
         self._log_dir = log_dir

@@ -18,7 +18,7 @@ from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.costs import Costs, Saved
 from raylaunch.plugins.hangs.coordinator import Idleness
 
-#: The values that stand for a missing step and a missing rank in the published JSON.
+#: The published JSON uses these values for a missing step and a missing rank.
 NO_STEP = -1
 NO_RANK = -1
 
