@@ -17,7 +17,8 @@ ROOT = Path(__file__).parent.parent
 PACKAGE = ROOT / "raylaunch"
 #: All but the actor and its helpers.
 IMPURE_FILES = {PACKAGE / "core" / "coordinator" / name for name in ("actor.py", "journal.py", "liveness.py")}
-COORDINATOR = sorted({*PACKAGE.glob("core/coordinator/*.py"), *PACKAGE.glob("plugins/*/coordinator.py")} - IMPURE_FILES)
+COORDINATOR_FILES = {*PACKAGE.glob("core/coordinator/**/*.py"), *PACKAGE.glob("plugins/*/coordinator.py")}
+COORDINATOR = sorted(COORDINATOR_FILES - IMPURE_FILES)
 #: The modules of raylaunch that the pure modules may import.
 PURE = re.compile(
     r"raylaunch\.(core\.coordinator|core\.protocol\.(events|commands|costs)|core\.plugin_loader|errors|options|text"

@@ -26,7 +26,7 @@ from raylaunch import ray_private
 from raylaunch.api import run
 from raylaunch.cli.clusters import NoAnswerError, address_from_env, connected, running_clusters
 from raylaunch.cli.node_probe import TORCH_TIMEOUT, NodeInfo, NodeProbe
-from raylaunch.core.coordinator.handlers import version_mismatch
+from raylaunch.core.coordinator.decisions.handlers import version_mismatch
 from raylaunch.core.driver.discovery import NO_CLUSTER, with_other_users_clusters
 from raylaunch.core.system import cuda_driver
 from raylaunch.core.system.paths import session_folder

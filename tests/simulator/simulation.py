@@ -20,8 +20,8 @@ from unittest import mock
 
 from specs import make_event
 
-from raylaunch.core.coordinator import exclusion, spares
 from raylaunch.core.coordinator.cluster_state import BundleState
+from raylaunch.core.coordinator.decisions import exclusion, spares
 from raylaunch.core.coordinator.machine import Coordinator, Decision
 from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import events as e

@@ -19,30 +19,18 @@ These terms are used throughout the package:
 - A *snapshot* is the copy of the training state that `raylaunch.State` keeps in memory. A *checkpoint* is on storage.
 - An `Ending` is the record of how a worker terminated.
 
-Read the modules in this order. The first four are enough to understand the design.
+Read the modules in this order. `machine.py`, `state.py` and the first two modules of `decisions/` are enough to
+understand the design.
 
 The state machine:
     machine.py            how an event is processed, and which phase may follow which
     state.py              the state, with its parts in cluster_state.py, run.py and generation.py
-    handlers.py           one function per event
-    transitions.py        one function per phase
+    decisions/            the functions that react to events: the rendezvous, failures and planned changes
 
-Starting a generation:
-    formation.py          the rendezvous, which waits until enough workers are ready
+Rules that need only their own part of the state, and that the functions in `decisions/` call:
     ranks.py              the assignment of ranks
-    spares.py             preparing the workers of the next generation in advance
-
-Failures:
-    failures.py           ending a generation or a run
     root_cause.py         finding the failure that caused the others
     restart_policy.py     whether to restart, and after which delay
-    startup_failures.py   workers that fail before their promotion
-    exclusion.py          avoiding nodes that fail repeatedly
-    recovery.py           log messages about the progress of a recovery
-
-Planned changes:
-    scaling.py            growing, and moving off nodes that are being drained
-    graceful_exit.py      asking the ranks to save and exit
 
 Around the state machine:
     hooks.py              the interface for plugins

@@ -106,7 +106,7 @@ class Worker:
     deferred_ready: WorkerReady | None = None
     #: The command that promoted the worker.
     promotion: Promote | None = None
-    #: The rank assignment with which this spare performs its early imports, if any. See `spares.py`.
+    #: The rank assignment with which this spare performs its early imports, if any. See `decisions/spares.py`.
     imported_as: Assignment | None = None
     #: The fields of `imported_as` on which the imported libraries depend. See `WorkerReady.pinned`.
     pinned: tuple[str, ...] = ()
@@ -418,7 +418,7 @@ class ClusterState:
         return self.nodes[node]
 
     def clear_nodes_changed(self) -> None:
-        """Reset `nodes_changed`. `scaling.py` calls this after it has updated the constraints for growth groups."""
+        """Reset `nodes_changed`. The caller has just updated the constraints for growth groups."""
         self.nodes_changed = False
 
     def set_suspect(self, node: str, *, suspect: bool) -> None:

@@ -1,6 +1,7 @@
 """The parts of the coordinator's state that last for one generation, or for the rendezvous that precedes it.
 
-`state.py` creates these objects. `formation.py` explains the rendezvous, and `scaling.py` explains planned changes.
+`state.py` creates these objects. `decisions/formation.py` explains the rendezvous, and `decisions/scaling.py` explains
+planned changes.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Rendezvous:
         self.began_at = began_at
         #: The rendezvous waits up to `timeouts.start` for this many bundles to become usable. A planned change sets
         #: this, so that slow workers don't make the run shrink. Bundles beyond this number only get a short *last
-        #: call* (see `formation.py`), because training is paused during the wait.
+        #: call* (see `decisions/formation.py`), because training is paused during the wait.
         self.expected_bundles = expected_bundles
         #: When enough bundles for the minimum size became ready, or None while too few are ready.
         self.minimum_ready_at: float | None = None
@@ -128,7 +129,10 @@ class Rendezvous:
 
 @dataclass(slots=True, eq=False)
 class PlannedChange:
-    """A restart for growth or for a drain, which is postponed until the spares are ready. `scaling.py` modifies it."""
+    """A restart for growth or for a drain, which is postponed until the spares are ready.
+
+    `decisions/scaling.py` modifies the fields.
+    """
 
     reason: str
     #: The ids of the spares to wait for. These spares share their slots with running ranks, and weren't ready yet when
@@ -143,7 +147,7 @@ class PlannedChange:
 
 @dataclass(slots=True, eq=False)
 class ExitRequest:
-    """A request that the ranks save a checkpoint and exit. `graceful_exit.py` modifies it."""
+    """A request that the ranks save a checkpoint and exit. `decisions/graceful_exit.py` modifies it."""
 
     reason: str
     #: The time between SIGTERM and SIGKILL, if the program ignores notices.
@@ -175,7 +179,7 @@ class Generation:
     #: The number of ranks that have joined, and the number whose return values the driver has collected.
     joined: int = 0
     collected: int = 0
-    #: The earliest time at which `spares.py` prepares further spares, or None if no spares are needed.
+    #: The earliest time at which `decisions/spares.py` prepares further spares, or None if no spares are needed.
     spares_due_at: float | None = None
     plan: PlannedChange | None = None
     exit_request: ExitRequest | None = None
@@ -245,6 +249,6 @@ class Generation:
         return self.exit_request
 
     def cancel_change(self) -> None:
-        """Discard the planned change and the exit request, so that `scaling.py` decides on both again."""
+        """Discard the planned change and the exit request, so that `decisions/scaling.py` decides on both again."""
         self.plan = None
         self.exit_request = None

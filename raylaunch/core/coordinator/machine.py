@@ -35,9 +35,9 @@ each other, because an event such as the loss of a node can occur in any phase. 
 deciding what to do next, and `Coordinator.handle` works in three steps:
 
 1. Validate the event. An impossible event raises `InternalError`, and leaves the state unchanged.
-2. Call the event's *handler*, in `handlers.py` or in a plugin. The handler records the event in the state.
-3. Call the *transition function* of the current phase, in `transitions.py`. This function sees only the state, not the
-   event, and may enter another phase. Repeat this step until the phase no longer changes.
+2. Call the event's *handler*, in `decisions/handlers.py` or in a plugin. The handler records the event in the state.
+3. Call the *transition function* of the current phase, in `decisions/transitions.py`. This function sees only the
+   state, not the event, and may enter another phase. Repeat this step until the phase no longer changes.
 
 An event is *late* if it concerns something that is already over, such as a worker of an earlier generation. Late
 events are normal. The handler calls `state.output.ignore` for them, which skips step 3.
@@ -53,7 +53,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from raylaunch.core.coordinator import handlers, recovery, transitions
+from raylaunch.core.coordinator.decisions import handlers, recovery, transitions
 from raylaunch.core.coordinator.hooks import Handler
 from raylaunch.core.coordinator.state import CoordinatorState, Output, Phase
 from raylaunch.core.protocol import events

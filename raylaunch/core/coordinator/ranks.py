@@ -1,8 +1,9 @@
 """Selects the bundles of a generation, and assigns ranks to their slots.
 
-`formation.py` uses this module in three steps: `select_bundles` chooses the bundles, `RankOrder.order` sorts them, and
-`build_promotions` creates the commands for their spares. Ranks should change as little as possible across restarts,
-because a node may store checkpoints or snapshots for its ranks, and spares may be pinned to a rank (see `spares.py`).
+`decisions/formation.py` uses this module in three steps: `select_bundles` chooses the bundles, `RankOrder.order` sorts
+them, and `build_promotions` creates the commands for their spares. Ranks should change as little as possible across
+restarts, because a node may store checkpoints or snapshots for its ranks, and spares may be pinned to a rank (see
+`decisions/spares.py`).
 
 The ranks of a node are contiguous and in GPU order. Nodes may have different numbers of slots. These rules determine
 the order of the nodes:

@@ -10,8 +10,8 @@ never reported a step, a generation that has run for `PROGRESS_SECONDS` counts a
 3. After several consecutive failures without progress, the next generation is delayed. A file system or a network that
    the ranks need may be overloaded or restarting.
 
-`failures.py` calls `RestartPolicy.charge` for each incident that counts against these limits. The loss of a draining
-node doesn't count, and a fatal error ends the run regardless of the limits.
+`decisions/failures.py` calls `RestartPolicy.charge` for each incident that counts against these limits. The loss of a
+draining node doesn't count, and a fatal error ends the run regardless of the limits.
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ Three further rules apply:
 - The run normally restarts without waiting for the incident to be settled, so the next generation can fail within the
   same window. Such a failure is treated as collateral, unless it is fatal or reveals a lost node.
 
-`failures.py` opens and settles the incidents. This module also records the recovery from each incident, from which
-`run.py` computes what the failures have cost.
+`decisions/failures.py` opens and settles the incidents. This module also records the recovery from each incident, from
+which `run.py` computes what the failures have cost.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ class RootCause(NamedTuple):
 
 @dataclass(slots=True)
 class Incident:
-    """The failures that share one root cause. `failures.py` sets the fields `charged` and `logged_cause`."""
+    """The failures that share one root cause. `decisions/failures.py` sets the fields `charged` and `logged_cause`."""
 
     opened_at: float
     #: The generation that the incident ended, or 0 if the incident began with a worker that failed to start.

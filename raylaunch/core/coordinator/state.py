@@ -20,7 +20,8 @@ Two rules keep the state consistent:
 
 Plugins store their state in `run.plugins` and `generation.plugins`, so the first rule applies to them too.
 
-The state only records facts. Decisions are made in `handlers.py`, `transitions.py` and the modules that they call.
+The state only records facts. Decisions are made in `decisions/handlers.py`, `decisions/transitions.py` and the modules
+that they call.
 """
 
 from __future__ import annotations

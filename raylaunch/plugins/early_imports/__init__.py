@@ -14,7 +14,7 @@ early imports stop at the first library whose import might turn out differently 
 
 Some libraries read variables such as LOCAL_RANK during their import. A spare that has imported such a library is
 *pinned*: it can only become a rank with the same values. The coordinator replaces a pinned spare if the values change.
-The coordinator also decides when spares replay a record (`core/coordinator/spares.py`).
+The coordinator also decides when spares replay a record (`core/coordinator/decisions/spares.py`).
 
     forkserver.py         runs the head of a script
     rank.py               replays a record in a spare, and starts the recording in a rank

@@ -20,8 +20,8 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from raylaunch.core.coordinator import failures
 from raylaunch.core.coordinator.cluster_state import Worker, WorkerState
+from raylaunch.core.coordinator.decisions import failures
 from raylaunch.core.coordinator.hooks import CoordinatorHooks
 from raylaunch.core.coordinator.root_cause import format_ranks
 from raylaunch.core.coordinator.state import CoordinatorState, Phase

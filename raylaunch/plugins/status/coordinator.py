@@ -11,9 +11,9 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any
 
+from raylaunch.core.coordinator.decisions.recovery import is_setting_up
 from raylaunch.core.coordinator.generation import Shortage
 from raylaunch.core.coordinator.hooks import CoordinatorHooks
-from raylaunch.core.coordinator.recovery import is_setting_up
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.costs import Costs, Saved
 from raylaunch.plugins.hangs.coordinator import Idleness

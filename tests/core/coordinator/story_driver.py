@@ -13,8 +13,8 @@ from simulator.invariants import check
 from simulator.witness import Witness
 from specs import make_event, make_spec
 
+from raylaunch.core.coordinator.decisions.spares import SECONDS_AFTER_FIRST_STEP, SECONDS_WITHOUT_STEPS
 from raylaunch.core.coordinator.machine import Coordinator, Decision
-from raylaunch.core.coordinator.spares import SECONDS_AFTER_FIRST_STEP, SECONDS_WITHOUT_STEPS
 from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e

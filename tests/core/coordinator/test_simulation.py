@@ -14,7 +14,7 @@ from simulator import fake_memory
 from simulator.schedules import KINDS, Fault, draw
 from simulator.simulation import SimulationFailed, simulate
 
-from raylaunch.core.coordinator import exclusion
+from raylaunch.core.coordinator.decisions import exclusion
 from raylaunch.core.coordinator.machine import Coordinator, Decision
 from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c

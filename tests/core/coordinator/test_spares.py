@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from story_driver import Story
 
-from raylaunch.core.coordinator.spares import CHECK_SECONDS, SECONDS_AFTER_FIRST_STEP, SECONDS_WITHOUT_STEPS
+from raylaunch.core.coordinator.decisions.spares import CHECK_SECONDS, SECONDS_AFTER_FIRST_STEP, SECONDS_WITHOUT_STEPS
 from raylaunch.core.coordinator.state import Phase
 from raylaunch.core.protocol import commands as c
 from raylaunch.core.protocol import events as e

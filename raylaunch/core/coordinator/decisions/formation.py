@@ -30,8 +30,8 @@ from __future__ import annotations
 
 import math
 
-from raylaunch.core.coordinator import exclusion, spares
 from raylaunch.core.coordinator.cluster_state import Bundle, BundleState, Node, WorkerState
+from raylaunch.core.coordinator.decisions import exclusion, spares
 from raylaunch.core.coordinator.generation import Reminder, Shortage
 from raylaunch.core.coordinator.ranks import build_promotions, select_bundles
 from raylaunch.core.coordinator.restart_policy import jitter

@@ -33,8 +33,8 @@ and only asks the ranks to save checkpoints.
 
 from __future__ import annotations
 
-from raylaunch.core.coordinator import exclusion, failures, formation, graceful_exit, spares
 from raylaunch.core.coordinator.cluster_state import PREPARING_STATES, BundleState, Node, Worker
+from raylaunch.core.coordinator.decisions import exclusion, failures, formation, graceful_exit, spares
 from raylaunch.core.coordinator.generation import PlannedChange
 from raylaunch.core.coordinator.state import CoordinatorState, NodeConstraints, Phase
 from raylaunch.core.protocol.commands import Level

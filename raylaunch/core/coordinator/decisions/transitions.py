@@ -7,17 +7,17 @@ recorded an event. The function does any work that has become due, and then eith
 
 from __future__ import annotations
 
-from raylaunch.core.coordinator import (
+from raylaunch.core.coordinator import root_cause
+from raylaunch.core.coordinator.cluster_state import BUSY_STATES, BundleState, WorkerState
+from raylaunch.core.coordinator.decisions import (
     failures,
     formation,
     graceful_exit,
     recovery,
-    root_cause,
     scaling,
     spares,
     startup_failures,
 )
-from raylaunch.core.coordinator.cluster_state import BUSY_STATES, BundleState, WorkerState
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Level, Outcome
 from raylaunch.errors import Ending, EndKind

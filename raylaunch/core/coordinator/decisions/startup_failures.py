@@ -12,8 +12,8 @@ The handlers call this module when a spare fails, and `transitions.py` calls it 
 
 from __future__ import annotations
 
-from raylaunch.core.coordinator import exclusion, failures, spares
 from raylaunch.core.coordinator.cluster_state import MAX_FAILED_STARTS, BundleState, Node, Worker, WorkerState
+from raylaunch.core.coordinator.decisions import exclusion, failures, spares
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import Level
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, Failure, short_id

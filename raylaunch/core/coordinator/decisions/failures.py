@@ -19,8 +19,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raylaunch.core.coordinator import exclusion, formation, root_cause
+from raylaunch.core.coordinator import root_cause
 from raylaunch.core.coordinator.cluster_state import MEMBER_STATES, Worker, WorkerState
+from raylaunch.core.coordinator.decisions import exclusion, formation
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol.commands import CollectResult, Finish, Level, Log, Outcome
 from raylaunch.errors import SIGTERM, UNHEALTHY, Ending, EndKind, Failure

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raylaunch.core.coordinator import (
+from raylaunch.core.coordinator.cluster_state import MEMBER_STATES, PREPARING_STATES, Bundle, Worker, WorkerState
+from raylaunch.core.coordinator.decisions import (
     exclusion,
     failures,
     formation,
@@ -22,7 +23,6 @@ from raylaunch.core.coordinator import (
     spares,
     startup_failures,
 )
-from raylaunch.core.coordinator.cluster_state import MEMBER_STATES, PREPARING_STATES, Bundle, Worker, WorkerState
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
 from raylaunch.core.protocol import events
 from raylaunch.core.protocol.commands import CollectResult, Level, Outcome, Process

@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import math
 
-from raylaunch.core.coordinator import spares
 from raylaunch.core.coordinator.cluster_state import BundleState, Node
+from raylaunch.core.coordinator.decisions import spares
 from raylaunch.core.coordinator.generation import Shortage
 from raylaunch.core.coordinator.root_cause import Incident
 from raylaunch.core.coordinator.state import CoordinatorState, Phase
