@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raylaunch.core.protocol.agent_socket import IS_CURRENT, ask_agent
-from raylaunch.core.protocol.world_sizes import decode_world_sizes
+from raylaunch.core.system.env import decode_world_sizes
 from raylaunch.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+_MINUTE = 60
+_HOUR = 60 * _MINUTE
+_DAY = 24 * _HOUR
+
 
 def plural(count: int, singular_noun: str, plural_noun: str | None = None) -> str:
     """Return a count with the matching form of a noun, such as "1 node" or "3 nodes".
@@ -13,3 +17,22 @@ def plural(count: int, singular_noun: str, plural_noun: str | None = None) -> st
     if plural_noun is None:
         plural_noun = f"{singular_noun}s"
     return f"{count} {plural_noun}"
+
+
+def duration(seconds: float) -> str:
+    """Return a duration as text, such as `6 h 12 min` or `0.3 s`."""
+    if seconds < 59.5:
+        decimals = 1 if seconds < 9.95 else 0
+        return f"{round(seconds, decimals):g} s"
+
+    # Use the largest unit that applies, together with the next smaller unit.
+    symbols = {_DAY: "d", _HOUR: "h", _MINUTE: "min", 1: "s"}
+    for major_unit, minor_unit in ((_DAY, _HOUR), (_HOUR, _MINUTE), (_MINUTE, 1)):
+        total_minor_units = round(seconds / minor_unit)
+        major_count, minor_count = divmod(total_minor_units, major_unit // minor_unit)
+        if major_count:
+            text = f"{major_count} {symbols[major_unit]}"
+            if minor_count:
+                text += f" {minor_count} {symbols[minor_unit]}"
+            return text
+    raise AssertionError(seconds)

@@ -8,7 +8,7 @@ import pytest
 from specs import make_spec
 
 from raylaunch import Context
-from raylaunch.core.protocol.world_sizes import decode_world_sizes, encode_world_sizes
+from raylaunch.core.system.env import decode_world_sizes, encode_world_sizes
 from raylaunch.options import RunSpec
 from raylaunch.plugins.starvation.driver import no_cpu_warning
 

@@ -24,11 +24,12 @@ from raylaunch.cli import charts
 from raylaunch.cli.history import FailureRecord, GenerationRecord, History, NodeRecord, RunRecord, Stage
 from raylaunch.cli.timeline import Timeline
 from raylaunch.core.protocol.commands import Outcome
-from raylaunch.core.protocol.costs import Costs, Recovery, Saved, describe_parts, duration
+from raylaunch.core.protocol.costs import Costs, Recovery, Saved, describe_parts
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.paths import rank_folder
 from raylaunch.errors import EndKind, short_id
 from raylaunch.plugins.reports.curves import MAX_CURVES, MAX_NAME_LENGTH
+from raylaunch.text import duration
 
 #: The placeholders for absent and for unknown values.
 NONE = "-"

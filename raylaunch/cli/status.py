@@ -10,10 +10,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from raylaunch.core.coordinator.root_cause import format_ranks
-from raylaunch.core.protocol.costs import Saved, duration
+from raylaunch.core.protocol.costs import Saved
 from raylaunch.errors import printable, short_id
 from raylaunch.plugins.status.coordinator import ENDED, Activity, NodeRanks, RunStatus
-from raylaunch.text import plural
+from raylaunch.text import duration, plural
 
 #: How many ended runs the list of runs shows.
 MAX_ENDED_RUNS = 5

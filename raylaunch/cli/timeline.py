@@ -11,8 +11,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from raylaunch.cli.history import GenerationRecord, History, Stage
-from raylaunch.core.protocol.costs import duration
-from raylaunch.text import plural
+from raylaunch.text import duration, plural
 
 #: Bars narrower than this share of the width, in percent, are merged with their neighbours.
 MIN_BAR_WIDTH = 0.4

@@ -20,10 +20,10 @@ from raylaunch.cli.history import History, Stage
 from raylaunch.cli.report import page
 from raylaunch.core.coordinator.journal import Journal
 from raylaunch.core.protocol.commands import Outcome
-from raylaunch.core.protocol.costs import duration
 from raylaunch.core.protocol.events import RunRequested
 from raylaunch.options import Timeouts
 from raylaunch.result import RunResult
+from raylaunch.text import duration
 
 DAY = 86400.0
 SPEC = make_spec(num_workers=(2, 4), run_id="story", timeouts=Timeouts(last_call=10))

@@ -21,7 +21,7 @@ from harness import CONDA, nothing_is_left
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import raylaunch
-from raylaunch.core.protocol.driver_settings import program_arguments
+from raylaunch.core.driver.session import program_arguments
 from raylaunch.core.protocol.rank_command import Entry, RankCommand
 
 #: A node with 4 CPUs and 4 GPUs, and one with 2 CPUs and 2 GPUs; lives until its stdin is closed.

@@ -63,13 +63,18 @@ from raylaunch.core.driver.signals import (
 )
 from raylaunch.core.pickling.pickled_call import PickledCall
 from raylaunch.core.pickling.serialization import pack
-from raylaunch.core.protocol.config import RunConfig, WorkerConfig
-from raylaunch.core.protocol.driver_settings import DriverSettings, program_arguments, working_directory
+from raylaunch.core.protocol.config import DriverSettings, RunConfig, WorkerConfig
 from raylaunch.core.protocol.rank_command import Entry, Logs, RankCommand
 from raylaunch.core.rank.log_settings import current_log_settings
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.env import without_values
-from raylaunch.core.system.paths import describe_log_error, log_root, make_as_rays_user, session_folder
+from raylaunch.core.system.paths import (
+    describe_log_error,
+    log_root,
+    make_as_rays_user,
+    session_folder,
+    working_directory,
+)
 from raylaunch.core.system.user_env import copied_env, machine_env
 from raylaunch.errors import ConfigError
 from raylaunch.options import Options, RunOptions, RunSpec, plain
@@ -508,3 +513,14 @@ def _ray_user_id(ray_session_directory: str) -> int:
 
     is_own_ray = any(raylet.is_own and raylet.session == ray_session_directory for raylet in raylets())
     return os.geteuid() if is_own_ray else owner
+
+
+def program_arguments() -> tuple[str, ...]:
+    """Return the `sys.argv` for the ranks.
+
+    Inside a Ray task or a Tune trial, `sys.argv` contains the options of Ray's worker process. Only the path of the
+    interpreter is returned in that case.
+    """
+    argv = tuple(map(str, sys.argv))
+    is_ray_worker = any(argument.startswith("--raylet-name=") for argument in argv)
+    return (sys.executable,) if is_ray_worker else argv

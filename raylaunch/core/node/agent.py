@@ -97,11 +97,10 @@ from raylaunch.core.protocol.events import (
 )
 from raylaunch.core.protocol.exit_record import REPLACED
 from raylaunch.core.protocol.messages import AgentEvent, AgentReport, CommandBatch, UserMessage
-from raylaunch.core.protocol.worker_calls import own_process
 from raylaunch.core.system import cuda_driver, shared_folders
 from raylaunch.core.system.background import Background
 from raylaunch.core.system.env import FAKE_GPUS, device_order, rocm_conflict
-from raylaunch.core.system.linux import start_time, usable_cpus
+from raylaunch.core.system.linux import own_process, start_time, usable_cpus
 from raylaunch.core.system.paths import (
     agent_directory_path,
     log_root,

@@ -23,8 +23,8 @@ from raylaunch.core.node.helper_process import log_path, startup_log_name
 from raylaunch.core.node.processes import ProcessHandle
 from raylaunch.core.protocol.commands import Assignment, Process
 from raylaunch.core.protocol.config import RunConfig, WorkerConfig
-from raylaunch.core.protocol.driver_settings import working_directory
 from raylaunch.core.protocol.worker_calls import RankSettings
+from raylaunch.core.system.paths import working_directory
 from raylaunch.errors import SIGTERM, Ending
 
 T = TypeVar("T")

@@ -17,9 +17,8 @@ Between the coordinator and the driver:
 Between the driver and the agents:
 
     messages.py          numbered batches of commands and events, which can safely be sent twice
-    config.py            the settings of agents and workers, and the settings of each run
+    config.py            the settings of agents and workers, of each run, and those that ranks inherit from the driver
     rank_command.py      the script or program that each rank runs, and the destination of its output
-    driver_settings.py   the arguments, working directory and logging setup that ranks inherit from the driver
 
 Between an agent and its workers:
 
@@ -27,5 +26,4 @@ Between an agent and its workers:
     agent_socket.py      a worker's requests to the agent, over a Unix socket
     control_page.py      shared memory for a rank's step count and for notices
     exit_record.py       a file in which a worker records how it terminated
-    world_sizes.py       the encoding of the run's possible world sizes in an environment variable
 """

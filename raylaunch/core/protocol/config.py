@@ -6,15 +6,15 @@ A session executes either a single run or all runs of a `Launcher`. `WorkerConfi
 
 from __future__ import annotations
 
+import logging
 import os
 from dataclasses import dataclass, field
 from typing import Any
 
 from raylaunch.core.protocol.commands import Process
-from raylaunch.core.protocol.driver_settings import DriverSettings, can_enter, working_directory
 from raylaunch.core.protocol.rank_command import Entry, Logs, RankCommand
-from raylaunch.core.protocol.world_sizes import encode_world_sizes
-from raylaunch.core.system.env import import_env, process_env
+from raylaunch.core.system.env import encode_world_sizes, import_env, process_env
+from raylaunch.core.system.paths import can_enter, working_directory
 from raylaunch.options import RunSpec
 
 
@@ -135,6 +135,47 @@ class WorkerConfig:
         if self.calls_function:
             environ.update(import_env(use_gpu=self.use_gpu))
         return environ
+
+
+@dataclass(frozen=True)
+class LogOutput:
+    """How the driver shows a logger's records. The defaults describe Python's behavior without any handler."""
+
+    level: int = logging.WARNING
+    #: A pickled `logging.Formatter`, or None to show only the message.
+    formatter: bytes | None = None
+    uses_stdout: bool = False
+
+
+@dataclass(frozen=True)
+class LogSettings:
+    """The logging configuration of the driver. The name of the root logger is ""."""
+
+    #: The levels that have been set, by the name of the logger.
+    levels: dict[str, int]
+    #: The loggers that use a subclass of `logging.Logger`. A rank must not create these loggers in advance, because
+    #: libraries such as astropy fail if their logger already exists.
+    custom_loggers: frozenset[str]
+    #: The argument of `logging.disable`.
+    disabled_level: int
+    #: The output of each logger that has handlers or doesn't propagate. Other loggers inherit an ancestor's output.
+    outputs: dict[str, LogOutput]
+    #: The driver's values of variables such as TORCH_LOGS, by package. See `rank/log_settings.py`.
+    variables: dict[str, str | None]
+
+
+@dataclass(frozen=True)
+class DriverSettings:
+    """The driver's arguments, working directory and logging configuration at the time when it requested a run.
+
+    A child process of `multiprocessing` inherits such settings, but a Ray actor doesn't. The driver therefore captures
+    the settings when a run is requested, and each rank that calls a function applies them.
+    """
+
+    argv: tuple[str, ...]
+    #: If this is "", the ranks run in the directory of Ray's workers, which is runtime_env's `working_dir`.
+    cwd: str
+    logs: LogSettings
 
 
 @dataclass

@@ -7,11 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raylaunch.text import plural
-
-_MINUTE = 60
-_HOUR = 60 * _MINUTE
-_DAY = 24 * _HOUR
+from raylaunch.text import duration, plural
 
 
 @dataclass(frozen=True)
@@ -135,22 +131,3 @@ def describe_parts(reforming: float, setup: float | None) -> str:
     """Format the two parts of a recovery's duration, for example as `re-forming 1 s, set-up 8 s`."""
     setup_text = "unknown" if setup is None else duration(setup)
     return f"re-forming {duration(reforming)}, set-up {setup_text}"
-
-
-def duration(seconds: float) -> str:
-    """Return a duration as text, such as `6 h 12 min` or `0.3 s`."""
-    if seconds < 59.5:
-        decimals = 1 if seconds < 9.95 else 0
-        return f"{round(seconds, decimals):g} s"
-
-    # Use the largest unit that applies, together with the next smaller unit.
-    symbols = {_DAY: "d", _HOUR: "h", _MINUTE: "min", 1: "s"}
-    for major_unit, minor_unit in ((_DAY, _HOUR), (_HOUR, _MINUTE), (_MINUTE, 1)):
-        total_minor_units = round(seconds / minor_unit)
-        major_count, minor_count = divmod(total_minor_units, major_unit // minor_unit)
-        if major_count:
-            text = f"{major_count} {symbols[major_unit]}"
-            if minor_count:
-                text += f" {minor_count} {symbols[minor_unit]}"
-            return text
-    raise AssertionError(seconds)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from dataclasses import dataclass
 
-from raylaunch.core.protocol.commands import Assignment, Process
-from raylaunch.core.protocol.driver_settings import DriverSettings
-from raylaunch.core.system.linux import start_time
+from raylaunch.core.protocol.commands import Assignment
+from raylaunch.core.protocol.config import DriverSettings
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, ending_of
 
 
@@ -40,9 +38,3 @@ def unsendable_result_ending(error: BaseException) -> Ending:
     message = f"its return value can't be sent to the driver: {error!r}"
     trace = ending_of(error).traceback
     return Ending(EndKind.CANNOT_WORK, message=message, traceback=trace, fatal=True)
-
-
-def own_process() -> Process:
-    """Return the pid and the start time of the current process."""
-    pid = os.getpid()
-    return Process(pid=pid, started=start_time(pid) or 0)

@@ -17,7 +17,7 @@ import pickle
 import sys
 from collections.abc import Iterator
 
-from raylaunch.core.protocol.driver_settings import LogOutput, LogSettings
+from raylaunch.core.protocol.config import LogOutput, LogSettings
 
 #: Libraries that read their log level from an environment variable. If the variable differs between a rank and the
 #: driver, the rank keeps the level from its own variable.

@@ -21,13 +21,12 @@ from raylaunch.context import step_loop
 from raylaunch.core.protocol.agent_socket import SHOW_MESSAGE_ONCE, ask_agent
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.control_page import STACKS_SIGNAL, control_page_path
-from raylaunch.core.protocol.driver_settings import can_enter
 from raylaunch.core.protocol.worker_calls import RankSettings
 from raylaunch.core.rank.hooks import RankHooks
 from raylaunch.core.rank.import_hooks import when_imported
 from raylaunch.core.rank.progress import count_steps
 from raylaunch.core.system import env, shared_folders
-from raylaunch.core.system.paths import RankFiles, make_rank_directory
+from raylaunch.core.system.paths import RankFiles, can_enter, make_rank_directory
 
 #: How long the agent may take to accept a message for the user, in seconds.
 DELIVERY_TIMEOUT = 10.0

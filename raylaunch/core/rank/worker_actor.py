@@ -24,11 +24,11 @@ from raylaunch.core.pickling.pickled_call import PickledCall, PickledValue
 from raylaunch.core.protocol.commands import Process
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.exit_record import record_session
-from raylaunch.core.protocol.worker_calls import RankSettings, own_process
+from raylaunch.core.protocol.worker_calls import RankSettings
 from raylaunch.core.rank.function_rank import FunctionRank
 from raylaunch.core.rank.rank_setup import replace_environ
 from raylaunch.core.system.env import ray_variables
-from raylaunch.core.system.linux import start_time
+from raylaunch.core.system.linux import own_process, start_time
 from raylaunch.errors import Ending
 
 

@@ -20,10 +20,11 @@ from typing import Any
 from raylaunch.core.protocol.agent_socket import HEARTBEAT, agent_connection
 from raylaunch.core.protocol.config import WorkerConfig
 from raylaunch.core.protocol.exit_record import ExitRecord, worker_token
-from raylaunch.core.protocol.worker_calls import RankSettings, own_process
+from raylaunch.core.protocol.worker_calls import RankSettings
 from raylaunch.core.rank import process_group, rank_setup
 from raylaunch.core.rank.network_interface import gloo_interface
 from raylaunch.core.system import shared_folders
+from raylaunch.core.system.linux import own_process
 from raylaunch.core.system.paths import RankFiles
 
 

@@ -45,6 +45,8 @@ RANK_VARIABLES = {
 GENERATION_VARIABLES = frozenset(
     {"MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "RAYLAUNCH_GENERATION"}
 )
+#: RAYLAUNCH_WORLD_SIZES doesn't list the sizes of a range that is longer than this.
+MAX_EXPANDED_SIZES = 1024
 #: The variables that are read before an actor's constructor can set them. The readers are the dynamic loader, libc,
 #: Python, Ray, numpy and pyarrow (Ray 2.60 imports the last two). Only these variables are passed in a runtime_env,
 #: because a runtime_env is visible in `ps` and in Ray's dashboard, and other variables may contain secrets.
@@ -268,3 +270,22 @@ def rocm_conflict(environ: Mapping[str, str], devices: Sequence[str]) -> str:
 
 def _parse_mask(mask: str) -> tuple[str, ...]:
     return tuple(mask.split(",")) if mask else ()
+
+
+def encode_world_sizes(sizes: Sequence[int]) -> str:
+    """Encode a sorted sequence of world sizes as the value of RAYLAUNCH_WORLD_SIZES.
+
+    The value is normally a list, such as `8,16,32`. The maximum size of an elastic run may be arbitrarily large, so a
+    long range is written as `start:stop:step` instead.
+    """
+    if isinstance(sizes, range) and len(sizes) > MAX_EXPANDED_SIZES:
+        return f"{sizes.start}:{sizes.stop}:{sizes.step}"
+    return ",".join(map(str, sizes))
+
+
+def decode_world_sizes(text: str) -> Sequence[int]:
+    """Decode the value of RAYLAUNCH_WORLD_SIZES, which may be empty. Raises `ValueError` if the value is malformed."""
+    if ":" in text:
+        start, stop, step = map(int, text.split(":"))
+        return range(start, stop, step)
+    return tuple(int(size) for size in text.split(",") if size)

@@ -19,6 +19,8 @@ from pathlib import Path
 
 from setproctitle import setproctitle
 
+from raylaunch.core.protocol.commands import Process
+
 #: The numbers of the system calls, which are the same on every architecture that torch supports.
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
@@ -205,3 +207,9 @@ def usable_cpus(cgroups: str = "/sys/fs/cgroup") -> int:
             if quota > 0:
                 cpus = min(cpus, max(1, quota // period))
     return cpus
+
+
+def own_process() -> Process:
+    """Return the pid and the start time of the current process."""
+    pid = os.getpid()
+    return Process(pid=pid, started=start_time(pid) or 0)

@@ -3,6 +3,8 @@
 - The agent's directory contains sockets, exit records and control pages. It is private, and is removed with the agent.
 - The log directory outlives the run. A rank's files are in `<root>/<run id>/generation_<n>/<rank>/`, where the root is
   the `log_dir` option or, by default, a directory in Ray's session directory.
+
+The module also has two helpers for choosing the working directory of a process.
 """
 
 from __future__ import annotations
@@ -174,3 +176,16 @@ def describe_log_error(root: str, error: OSError) -> str:
     if isinstance(error, PermissionError):
         return f"{reason}. Set log_dir or --log-dir to a directory that you own"
     return reason
+
+
+def working_directory() -> str:
+    """Return the working directory of this process, or "" if the directory has been deleted."""
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return ""
+
+
+def can_enter(directory: str) -> bool:
+    """Return whether a directory exists and this process has permission to change into it."""
+    return os.path.isdir(directory) and os.access(directory, os.X_OK)

@@ -26,9 +26,9 @@ from typing import IO
 from raylaunch.core.node.hooks import AgentHooks, AgentServices
 from raylaunch.core.node.worker import WorkerFailedError
 from raylaunch.core.protocol.commands import Process, StartWorker
-from raylaunch.core.protocol.driver_settings import can_enter
 from raylaunch.core.protocol.exit_record import worker_token
 from raylaunch.core.protocol.messages import UserMessage
+from raylaunch.core.system.paths import can_enter
 from raylaunch.errors import UNHEALTHY, Ending, EndKind, short_id, signal_name
 
 #: How long a health check may take, in seconds.

@@ -37,13 +37,12 @@ from typing import Any, NoReturn
 
 from raylaunch.core.protocol.exit_record import record_session
 from raylaunch.core.protocol.rank_command import Entry
-from raylaunch.core.protocol.worker_calls import own_process
 from raylaunch.core.rank import rank_setup
 from raylaunch.core.rank.function_rank import ending_from_setup_error
 from raylaunch.core.rank.hooks import load_rank_hooks
 from raylaunch.core.rank.import_hooks import when_imported
 from raylaunch.core.rank.progress import after_each_step
-from raylaunch.core.system.linux import high_descriptor, open_memory_file, set_title
+from raylaunch.core.system.linux import high_descriptor, open_memory_file, own_process, set_title
 from raylaunch.plugins.early_imports.forkserver import ScriptHead, script_directory, shadowed_modules
 from raylaunch.plugins.early_imports.rank import EarlyImports
 from raylaunch.plugins.early_imports.rank_advice import send_advice

@@ -10,9 +10,9 @@ from __future__ import annotations
 from raylaunch.core.coordinator.root_cause import RecoveryRecord
 from raylaunch.core.coordinator.state import CoordinatorState
 from raylaunch.core.protocol.commands import Level, Log
-from raylaunch.core.protocol.costs import describe_parts, duration
+from raylaunch.core.protocol.costs import describe_parts
 from raylaunch.core.protocol.events import EarlierRanksRemain, StepReached, StepSource
-from raylaunch.text import plural
+from raylaunch.text import duration, plural
 
 
 def record_first_step(state: CoordinatorState, generation: int, at: float) -> None:
