@@ -39,29 +39,16 @@ The public API and the training loop (start reading here):
     candidates.py   decides which snapshot or checkpoint to load, and which snapshots to free
     timing.py       measures the cost of snapshots, and computes the interval between them
 
-Converting between the program's objects and the saved data:
+The saved data. Checkpoints refer to the classes in these modules by their import paths:
 
-    contents.py     owns the entries, and checks that they are restored exactly
-    capture.py      converts the entries to a tree and a list of chunks
-    restore.py      applies a saved tree to the entries
     tree.py         defines and pickles the tree
-    objects.py      handles the special cases of modules and optimizers
     tensors.py      describes, allocates and compares tensors
-    generators.py   saves and seeds the global random generators
 
-Snapshots:
+Producing and storing the saved data:
 
-    memory.py       writes, mirrors and loads snapshots
-    parts.py        the format of the in-memory files that make up a snapshot
-    gpus.py         copies tensors from a GPU into those files
-
-Checkpoints:
-
-    storage.py      writes and loads checkpoints
-    directories.py  names, commits and deletes checkpoint directories
-    files.py        file operations, and the adapter for DCP
-    checksums.py    detects damaged files
-    urls.py         parses URLs, and hides their passwords
+    entries/        converts between the program's objects and the saved data
+    snapshots/      keeps the saved data in the memory of the nodes
+    checkpoints/    keeps the saved data on storage
 
 Communication:
 

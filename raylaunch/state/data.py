@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader, default_collate, get_worker_info
 
-from raylaunch.state.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
+from raylaunch.state.entries.generators import derive_seed, preserve_cpu_generators, seed_cpu_generators
 
 
 @dataclass(frozen=True, kw_only=True)

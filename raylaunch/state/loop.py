@@ -43,9 +43,14 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from raylaunch import torch_private
 from raylaunch.context import STEPS_LIMIT, Context
 from raylaunch.errors import PlannedExit, StateError, StateUsageError
-from raylaunch.state.contents import StateContents
 from raylaunch.state.data import BatchSource, DataOrder
-from raylaunch.state.generators import derive_seed, get_generator_states, reseed_generators, set_generator_states
+from raylaunch.state.entries.contents import StateContents
+from raylaunch.state.entries.generators import (
+    derive_seed,
+    get_generator_states,
+    reseed_generators,
+    set_generator_states,
+)
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.saver import FRESH_START_ADVICE, Saver

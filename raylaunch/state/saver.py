@@ -37,19 +37,24 @@ import torch
 from raylaunch.core.rank.progress import wait_until
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state.candidates import CheckpointId, SnapshotId
-from raylaunch.state.checksums import UnreadableError
-from raylaunch.state.contents import DIFFERENT_TENSORS_MESSAGE, CapturedState, StateContents, replica_mismatch_error
-from raylaunch.state.gpus import wait_for_gpus
-from raylaunch.state.memory import NoMemoryError, SnapshotStore, require_memory
+from raylaunch.state.checkpoints.checksums import UnreadableError
+from raylaunch.state.entries.contents import (
+    DIFFERENT_TENSORS_MESSAGE,
+    CapturedState,
+    StateContents,
+    replica_mismatch_error,
+)
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
+from raylaunch.state.snapshots.gpus import wait_for_gpus
+from raylaunch.state.snapshots.memory import NoMemoryError, SnapshotStore, require_memory
 from raylaunch.state.sources import find_sources, read_on_all_ranks
 from raylaunch.state.tensors import Chunk, NotFiniteError, digest, not_finite_message
 from raylaunch.state.timing import NOT_SAVED, UNMEASURED, CostMeter, Durations, RecentDurations, snapshot_interval
 from raylaunch.state.tree import Structure
 
 if TYPE_CHECKING:
-    from raylaunch.state.storage import CheckpointStore
+    from raylaunch.state.checkpoints.storage import CheckpointStore
 
 #: How long to wait for the background threads after an early exit from the loop, in seconds. The wait is bounded
 #: because another rank may be hanging.

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from raylaunch.errors import CheckpointError, StateError
 from raylaunch.state import tree
 from raylaunch.state.candidates import CheckpointId, SnapshotId, candidates
-from raylaunch.state.checksums import UnreadableError
-from raylaunch.state.memory import SnapshotStore
+from raylaunch.state.checkpoints.checksums import UnreadableError
 from raylaunch.state.peers import PeerGroup
+from raylaunch.state.snapshots.memory import SnapshotStore
 from raylaunch.state.tensors import Leaf
 
 if TYPE_CHECKING:
-    from raylaunch.state.storage import CheckpointStore
+    from raylaunch.state.checkpoints.storage import CheckpointStore
 
 T = TypeVar("T")
 

@@ -18,19 +18,19 @@ import torch.distributed as dist
 from raylaunch.context import Context, get_context
 from raylaunch.errors import StateUsageError
 from raylaunch.state.arguments import check_arguments, check_loader_arguments, check_name, check_path, integer
-from raylaunch.state.contents import StateContents
 from raylaunch.state.data import BatchSource, DataOrder
+from raylaunch.state.entries.contents import StateContents
 from raylaunch.state.loader import Loader
 from raylaunch.state.loop import PEER_TIMEOUT, Position, TrainingLoop
-from raylaunch.state.memory import SnapshotStore
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.saver import Saver
+from raylaunch.state.snapshots.memory import SnapshotStore
 from raylaunch.state.sources import SavedState, peek
 from raylaunch.state.timing import CostMeter
 
 if TYPE_CHECKING:
-    from raylaunch.state.storage import CheckpointStore
+    from raylaunch.state.checkpoints.storage import CheckpointStore
 
 ONLY_IN_MEMORY_MESSAGE = (
     "the state is kept only in memory. It is lost when the run ends, or when a drain or a failure removes all nodes"
@@ -514,7 +514,7 @@ def _open_snapshot_store(
 def _open_checkpoint_store(
     path: str | os.PathLike[str], context: Context, messages: Messages, *, keep: int
 ) -> CheckpointStore:
-    from raylaunch.state.storage import CheckpointStore  # DCP takes a second to import.
+    from raylaunch.state.checkpoints.storage import CheckpointStore  # DCP takes a second to import.
 
     return CheckpointStore(
         os.fspath(path), keep=keep, run_id=context.run_id, is_current=context.is_current, messages=messages

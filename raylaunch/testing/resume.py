@@ -20,10 +20,10 @@ from raylaunch.context import get_context
 from raylaunch.errors import ConfigError
 from raylaunch.state import state as state_module
 from raylaunch.state.arguments import integer
-from raylaunch.state.capture import is_array
-from raylaunch.state.contents import StateContents
+from raylaunch.state.entries.capture import is_array
+from raylaunch.state.entries.contents import StateContents
+from raylaunch.state.entries.restore import is_comparable, is_same
 from raylaunch.state.loop import Position
-from raylaunch.state.restore import is_comparable, is_same
 from raylaunch.state.saver import Saver
 
 #: Tensors with up to this many elements are recorded in full. A larger tensor is split into about this many blocks,

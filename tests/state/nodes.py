@@ -36,7 +36,7 @@ from raylaunch.plugins.snapshots.agent import SnapshotHolder
 PRELOAD = [
     "torch._dynamo",
     "torch.distributed.fsdp",
-    "raylaunch.state.storage",
+    "raylaunch.state.checkpoints.storage",
     "raylaunch.state",
     "pytest",
     "trainings",

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from test_state import error_of
 
 import raylaunch
-from raylaunch.state import storage
+from raylaunch.state.checkpoints import storage
 
 
 def counts(path, total, entries=(), per_rank=(), during=lambda *_: None):

@@ -15,7 +15,8 @@ from test_state import error_of, steps_in
 from trainings import die
 
 import raylaunch
-from raylaunch.state import parts, storage
+from raylaunch.state.checkpoints import storage
+from raylaunch.state.snapshots import parts
 
 
 @pytest.mark.parametrize(

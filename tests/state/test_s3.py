@@ -13,7 +13,7 @@ from test_state import error_of, first_step
 from trainings import die, train
 
 import raylaunch
-from raylaunch.state import storage
+from raylaunch.state.checkpoints import storage
 
 
 def train_at(bucket, *args, **options):

@@ -23,10 +23,11 @@ from raylaunch import ConfigError, StateError
 from raylaunch.context import step_loop
 from raylaunch.core.protocol.control_page import read_steps
 from raylaunch.core.rank.progress import StepCounter
-from raylaunch.state import memory, parts, storage
-from raylaunch.state.contents import StateContents
+from raylaunch.state.checkpoints import storage
+from raylaunch.state.entries.contents import StateContents
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
+from raylaunch.state.snapshots import memory, parts
 from raylaunch.state.timing import Durations, snapshot_interval
 
 

@@ -26,7 +26,7 @@ from torch.distributed.fsdp import fully_shard
 
 import raylaunch
 from raylaunch.errors import CheckpointError, StateError
-from raylaunch.state import checksums, files, storage
+from raylaunch.state.checkpoints import checksums, files, storage
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:TypedStorage is deprecated",  # in torch 2.9

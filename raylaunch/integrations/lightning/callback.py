@@ -20,7 +20,7 @@ except ModuleNotFoundError:
 # State needs this slow module only during `fit`, but importing it now makes recoveries faster. Spare workers import a
 # rank's modules in advance, but must skip most modules that the rank imported after changing an environment variable.
 # `seed_everything` makes such a change, and usually runs before `fit`.
-import raylaunch.state.storage  # noqa: F401
+import raylaunch.state.checkpoints.storage  # noqa: F401
 from raylaunch.context import get_context
 from raylaunch.errors import PlannedExit, StateUsageError
 from raylaunch.integrations.common import warn_once

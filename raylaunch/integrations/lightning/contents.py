@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from raylaunch.integrations.lightning.support import CHECKPOINT_ATTRIBUTES, is_instance_by_name
-from raylaunch.state.objects import make_name_unwrapper
+from raylaunch.state.entries.objects import make_name_unwrapper
 from raylaunch.state.tensors import local_shard
 
 #: Tensors up to this size are converted to plain values, which every rank saves for itself. State saves an ordinary

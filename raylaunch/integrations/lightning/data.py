@@ -35,7 +35,7 @@ from raylaunch import torch_private
 from raylaunch.errors import StateUsageError
 from raylaunch.integrations.common import warn_once
 from raylaunch.integrations.lightning.support import WRAPPED_SAMPLER
-from raylaunch.state.generators import derive_seed
+from raylaunch.state.entries.generators import derive_seed
 
 #: These samplers shuffle when their first index is requested, using either torch's global generator or their own.
 _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)

@@ -38,7 +38,7 @@ from raylaunch.integrations.lightning.resume import FitProgress, PendingResume
 from raylaunch.integrations.lightning.support import is_instance_by_name, missing_attributes, wrap_method
 from raylaunch.state import SavedState, State
 from raylaunch.state.driven import DrivenState
-from raylaunch.state.generators import get_generator_states, preserve_cpu_generators
+from raylaunch.state.entries.generators import get_generator_states, preserve_cpu_generators
 
 #: The key under which the position in the data is stored in a Lightning checkpoint.
 CHECKPOINT_KEY = "raylaunch"

@@ -10,7 +10,7 @@ from typing import Any
 
 from raylaunch.integrations.lightning import data
 from raylaunch.integrations.lightning.resizing import WorldSizeAdapter
-from raylaunch.state.generators import preserve_cpu_generators
+from raylaunch.state.entries.generators import preserve_cpu_generators
 
 
 class LoaderTracker:

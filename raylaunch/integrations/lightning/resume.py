@@ -19,7 +19,7 @@ from typing import Any
 
 from raylaunch.integrations.lightning import contents, data, support
 from raylaunch.integrations.lightning.resizing import WorldSizeAdapter
-from raylaunch.state.generators import set_generator_states
+from raylaunch.state.entries.generators import set_generator_states
 
 
 @dataclass(kw_only=True)

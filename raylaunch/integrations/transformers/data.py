@@ -16,7 +16,7 @@ from typing import Any
 from raylaunch.errors import StateUsageError
 from raylaunch.integrations.common import accumulation_steps, warn_about_world_sizes, warn_once
 from raylaunch.integrations.transformers.support import global_batch_sampler
-from raylaunch.state.generators import get_generator_states, preserve_cpu_generators, set_generator_states
+from raylaunch.state.entries.generators import get_generator_states, preserve_cpu_generators, set_generator_states
 
 _ACCUMULATION_OPTION = "gradient_accumulation_steps"
 

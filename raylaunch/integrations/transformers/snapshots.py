@@ -29,7 +29,7 @@ from raylaunch.integrations.transformers.contents import (
 )
 from raylaunch.integrations.transformers.data import RepeatableSampler
 from raylaunch.state import State
-from raylaunch.state.generators import get_generator_states, set_generator_states
+from raylaunch.state.entries.generators import get_generator_states, set_generator_states
 
 #: These fields of `TrainerState` aren't copied from a snapshot. Trainer computes them from the current arguments, or
 #: has already read them from the stub checkpoint (see resume.py).

@@ -22,7 +22,7 @@ import raylaunch
 from raylaunch.context import step_loop
 from raylaunch.integrations import transformers as integration
 from raylaunch.integrations.transformers import support
-from raylaunch.state.checksums import BLOCK_BYTES
+from raylaunch.state.checkpoints.checksums import BLOCK_BYTES
 
 #: The logged values that depend on the clock.
 TIMES = ("runtime", "per_second")

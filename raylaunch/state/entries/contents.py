@@ -28,13 +28,14 @@ import torch
 from torch.utils.data import DataLoader
 
 from raylaunch.errors import StateError
-from raylaunch.state import objects, tree
-from raylaunch.state.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
-from raylaunch.state.generators import derive_seed, get_generator_states
-from raylaunch.state.gpus import wait_for_gpus
+from raylaunch.state import tree
+from raylaunch.state.entries import objects
+from raylaunch.state.entries.capture import EntryTraversal, InitialInventory, is_array, is_random_generator
+from raylaunch.state.entries.generators import derive_seed, get_generator_states
+from raylaunch.state.entries.restore import Restoration, is_comparable, is_same, short_repr
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
-from raylaunch.state.restore import Restoration, is_comparable, is_same, short_repr
+from raylaunch.state.snapshots.gpus import wait_for_gpus
 from raylaunch.state.tensors import (
     Chunk,
     Leaf,

@@ -23,8 +23,8 @@ from typing import Any, NamedTuple
 from fsspec.implementations.local import LocalFileSystem
 from torch.distributed.checkpoint.filesystem import FileSystemBase
 
-from raylaunch.state.checksums import ChecksumWriter, FileChecksums, VerifyingReader
-from raylaunch.state.urls import describe_error, open_file_system, without_password
+from raylaunch.state.checkpoints.checksums import ChecksumWriter, FileChecksums, VerifyingReader
+from raylaunch.state.checkpoints.urls import describe_error, open_file_system, without_password
 
 #: The pauses between the attempts to read a file, in seconds.
 RETRY_SECONDS = (0.1, 0.4, 1.5)

@@ -24,7 +24,7 @@ from typing import NamedTuple
 import torch
 
 from raylaunch.state.candidates import PartLabel, SnapshotId
-from raylaunch.state.gpus import HostCopier
+from raylaunch.state.snapshots.gpus import HostCopier
 from raylaunch.state.tensors import Chunk, Leaf
 
 HEADER_BYTES = 128

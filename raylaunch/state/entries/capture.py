@@ -29,7 +29,8 @@ from torch import nn
 from torch.optim import Optimizer
 
 from raylaunch.errors import StateError
-from raylaunch.state import objects, tree
+from raylaunch.state import tree
+from raylaunch.state.entries import objects
 from raylaunch.state.tensors import PLAIN_TYPES, Chunk, Leaf, TensorDescriber, TensorLayout, is_sharded, local_shard
 from raylaunch.state.tree import Property, SavedContainer, SavedObject, SavedValue
 

@@ -26,8 +26,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raylaunch.state.candidates import CheckpointId
-from raylaunch.state.checksums import CommitMarker
-from raylaunch.state.files import DirectoryEntry, StorageRoot
+from raylaunch.state.checkpoints.checksums import CommitMarker
+from raylaunch.state.checkpoints.files import DirectoryEntry, StorageRoot
 from raylaunch.state.messages import Messages
 
 OWNER_MARKER = ".raylaunch"

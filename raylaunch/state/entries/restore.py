@@ -22,8 +22,9 @@ import torch
 from torch import nn
 
 from raylaunch.errors import StateError
-from raylaunch.state import objects, tree
-from raylaunch.state.capture import EntryTraversal, is_array
+from raylaunch.state import tree
+from raylaunch.state.entries import objects
+from raylaunch.state.entries.capture import EntryTraversal, is_array
 from raylaunch.state.tensors import Leaf, TensorDescriber, digest, is_sharded, local_shard, memory_key
 from raylaunch.state.tree import Property, SavedContainer, SavedObject, SavedValue, Structure
 

@@ -35,15 +35,15 @@ from torch.distributed.checkpoint.storage import WriteResult
 from raylaunch.core.rank.progress import wait_until
 from raylaunch.errors import CheckpointError, StateError, StateUsageError
 from raylaunch.state.candidates import CheckpointId
-from raylaunch.state.capture import rank_key
-from raylaunch.state.checksums import CommitMarker, FileChecksums, UnreadableError
-from raylaunch.state.contents import DIFFERENT_TENSORS_MESSAGE, CapturedState
-from raylaunch.state.directories import COMMIT_MARKER, OWNER_MARKER, DirectoryManager
-from raylaunch.state.files import CheckpointFiles, StorageRoot
+from raylaunch.state.checkpoints.checksums import CommitMarker, FileChecksums, UnreadableError
+from raylaunch.state.checkpoints.directories import COMMIT_MARKER, OWNER_MARKER, DirectoryManager
+from raylaunch.state.checkpoints.files import CheckpointFiles, StorageRoot
+from raylaunch.state.checkpoints.urls import describe_error, without_password
+from raylaunch.state.entries.capture import rank_key
+from raylaunch.state.entries.contents import DIFFERENT_TENSORS_MESSAGE, CapturedState
 from raylaunch.state.messages import Messages
 from raylaunch.state.peers import PeerGroup
 from raylaunch.state.tensors import Chunk, Leaf, NotFiniteError, first_non_finite, not_finite_message
-from raylaunch.state.urls import describe_error, without_password
 
 T = TypeVar("T")
 

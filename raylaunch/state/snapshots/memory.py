@@ -55,10 +55,10 @@ from raylaunch.state.candidates import (
     parts_to_free,
     snapshots_to_keep,
 )
-from raylaunch.state.checksums import UnreadableError
-from raylaunch.state.contents import CapturedState
-from raylaunch.state.parts import HEADER_BYTES, PartLayout, PartMetadata, SnapshotPart, StoredChunk
+from raylaunch.state.checkpoints.checksums import UnreadableError
+from raylaunch.state.entries.contents import CapturedState
 from raylaunch.state.peers import PeerGroup
+from raylaunch.state.snapshots.parts import HEADER_BYTES, PartLayout, PartMetadata, SnapshotPart, StoredChunk
 from raylaunch.state.tensors import Chunk, TensorDescriber, first_non_finite, local_shard, raw_bytes
 
 #: The extra capacity of a new part, which lets the structure grow. Pages use no memory until they are written.

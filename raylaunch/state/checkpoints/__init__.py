@@ -1,0 +1,10 @@
+"""Stores checkpoints, which are directories in the format of `torch.distributed.checkpoint` (DCP).
+
+A checkpoint is on storage that all nodes share, either at a path or at an fsspec URL. Begin with `storage.py`:
+
+    storage.py      writes and loads checkpoints
+    directories.py  names, commits and deletes checkpoint directories
+    files.py        file operations, and the adapter for DCP
+    checksums.py    detects damaged files
+    urls.py         parses URLs, and hides their passwords
+"""

@@ -1,0 +1,9 @@
+"""Stores snapshots, which are copies of the training state in the memory of the nodes.
+
+The ranks write and read the snapshots with this package. The node agents only keep the memory open, so that a snapshot
+outlives the ranks (`plugins/snapshots/agent.py`). Begin with `memory.py`:
+
+    memory.py   writes, mirrors and loads snapshots
+    parts.py    the format of the in-memory files that make up a snapshot
+    gpus.py     copies tensors from a GPU into those files
+"""
