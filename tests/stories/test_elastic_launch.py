@@ -120,6 +120,38 @@ def test_a_command_has_its_own_exit_code(config, tmp_path):
     assert raised.value.name == shutil.which("sh")
 
 
+REMOVES_ITS_DIRECTORY = """
+import json, os, pathlib, sys
+generation = os.environ["RAYLAUNCH_GENERATION"]
+pathlib.Path(sys.argv[1], f"seen-{generation}").write_text(json.dumps([os.getcwd(), os.environ["PWD"]]))
+if generation == "1":
+    os.rmdir(os.getcwd())
+    sys.exit(1)
+"""
+
+
+def test_a_script_that_lacks_the_launchers_directory_runs_elsewhere_with_a_warning(
+    config, tmp_path, monkeypatch, caplog
+):
+    """While the directory exists, PWD keeps the shell's path through a symbolic link, as under torchrun."""
+    script = tmp_path / "train.py"
+    script.write_text(REMOVES_ITS_DIRECTORY)
+    project = tmp_path / "project"
+    project.mkdir()
+    link = tmp_path / "link"
+    link.symlink_to(project)
+    monkeypatch.chdir(link)
+    monkeypatch.setenv("PWD", str(link))
+
+    elastic_launch(config(nproc_per_node=1, max_restarts=1), sys.executable)(str(script), str(tmp_path))
+
+    assert json.loads((tmp_path / "seen-1").read_text()) == [str(project), str(link)]
+    directory, pwd = json.loads((tmp_path / "seen-2").read_text())
+    assert pwd == directory
+    (warning,) = [message for message in caplog.messages if str(project) in message]
+    assert directory in warning
+
+
 def test_no_room_is_torchs_timeout(config):
     from torch.distributed.elastic.rendezvous.api import RendezvousTimeoutError
 

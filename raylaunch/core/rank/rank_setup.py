@@ -113,7 +113,13 @@ def enter_driver_directory(config: WorkerConfig, directory: str, *, fallback: st
         )
         message = {"topic": f"working directory {directory}", "text": text}
         ask_agent(config.directory, f"{SHOW_MESSAGE_ONCE} {json.dumps(message)}", DELIVERY_TIMEOUT)
-    os.environ["PWD"] = os.getcwd()
+
+    # A shell's PWD may lead to the directory through symbolic links. Keep such a value, as torchrun 2.13 does.
+    current_directory = os.getcwd()
+    pwd = os.environ.get("PWD", "")
+    is_pwd_valid = os.path.isabs(pwd) and os.path.realpath(pwd) == current_directory
+    if not is_pwd_valid:
+        os.environ["PWD"] = current_directory
 
 
 def publish_progress(exit_record: Path, hooks: Sequence[RankHooks]) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import socket
 from collections.abc import Callable
 from dataclasses import replace
@@ -115,7 +114,7 @@ class CommandWorker(ForkWorker):
                 handle.kill(SIGCONT)
 
         rank = self._rank_settings(assignment, run)
-        reply: ForkRequest | Ending = await self._client.call("join", rank, os.getcwd())
+        reply: ForkRequest | Ending = await self._client.call("join", rank, self._config.command.cwd)
         request = check_reply(reply)
         if self._client.closed:
             raise WorkerGoneError

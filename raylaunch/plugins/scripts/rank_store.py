@@ -12,6 +12,7 @@ import string
 import time
 
 from raylaunch.core.protocol.worker_calls import RankSettings, unhealthy_node_ending
+from raylaunch.core.rank.rank_setup import enter_driver_directory
 from raylaunch.core.rank.worker_process import WorkerProcess
 from raylaunch.core.system.env import rank_title
 from raylaunch.core.system.linux import set_title
@@ -44,10 +45,11 @@ class StoreProcess(WorkerProcess):
         set_title(f"raylaunch store at port {port}")
         return port
 
-    def join(self, rank: RankSettings, cwd: str) -> ForkRequest | Ending:
+    def join(self, rank: RankSettings, launcher_cwd: str) -> ForkRequest | Ending:
         """Create the rank's log files, and return the request for the rank process, or an `Ending` on failure.
 
-        `cwd` is the working directory to use if the launcher's working directory doesn't exist on this node.
+        `launcher_cwd` is the launcher's working directory, which this node may lack. The agent passes it, because the
+        config of a forkserver contains the directory that was available when the forkserver started.
         """
         config = self._config
         command = config.command
@@ -62,6 +64,7 @@ class StoreProcess(WorkerProcess):
             files = self._set_up(rank)
         except OSError as error:
             return unhealthy_node_ending(config.host, describe_log_error(config.log_dir, error))
+        enter_driver_directory(config, launcher_cwd, fallback=rank.ray_cwd)
 
         master_port = command.master_port or rank.assignment.master_port
         env = {**os.environ, "MASTER_PORT": str(master_port)}
@@ -69,7 +72,7 @@ class StoreProcess(WorkerProcess):
             entry=command.entry,
             target=command.target,
             args=tuple(string.Template(arg).safe_substitute(local_rank=env["LOCAL_RANK"]) for arg in command.args),
-            cwd=command.cwd if os.path.isdir(command.cwd) else cwd,
+            cwd=os.getcwd(),
             env=env,
             stdout=files.stdout,
             stderr=files.stderr,
