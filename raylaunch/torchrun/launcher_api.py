@@ -269,6 +269,8 @@ def _size_request(config: Any) -> SizeRequest:
 
     resources = dict(_field_value(config, "resources_per_worker") or {})
     use_gpu = _field_value(config, "use_gpu")
+    if use_gpu is False and resources.get("GPU"):
+        raise ConfigError(f"resources_per_worker={resources!r}: can't reserve GPUs together with use_gpu=False")
     if use_gpu is None and "GPU" in resources:
         use_gpu = resources["GPU"] > 0
     return SizeRequest(per_node=per_node, use_gpu=use_gpu, resources=resources, min_nodes=min_nodes)

@@ -130,6 +130,11 @@ def test_a_config_that_cannot_work_is_refused(changes):
         plan_from_config(config(**changes), train, ())
 
 
+def test_a_gpu_in_the_resources_is_refused_without_use_gpu():
+    with pytest.raises(ConfigError, match=r"resources_per_worker=.*use_gpu=False"):
+        plan_from_config(config(use_gpu=False, resources_per_worker={"GPU": 1}), train, ())
+
+
 def test_an_entrypoint_that_cannot_work_is_refused():
     with pytest.raises(ConfigError, match=r"entrypoint=None:.*function"):
         plan_from_config(config(), None, ())
