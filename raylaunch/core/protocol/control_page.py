@@ -28,7 +28,6 @@ import ctypes
 import functools
 import mmap
 import os
-import signal
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -41,9 +40,6 @@ if TYPE_CHECKING:
 FIRST_STEPS = 5
 #: Maximum length of a notice's reason, in bytes.
 REASON_BYTES = 200
-#: On this signal, faulthandler writes a rank's stacks to its stderr. Doing so can crash a rank that is executing Python
-#: code at that moment.
-STACKS_SIGNAL = signal.SIGRTMIN + 9
 
 
 class SaveStatistics(NamedTuple):

@@ -9,7 +9,6 @@ these settings (`plugins/scripts/rank_fork.py`).
 from __future__ import annotations
 
 import contextlib
-import faulthandler
 import json
 import os
 import socket
@@ -20,7 +19,7 @@ from raylaunch import torch_private
 from raylaunch.context import step_loop
 from raylaunch.core.protocol.agent_socket import SHOW_MESSAGE_ONCE, ask_agent
 from raylaunch.core.protocol.config import WorkerConfig
-from raylaunch.core.protocol.control_page import STACKS_SIGNAL, control_page_path
+from raylaunch.core.protocol.control_page import control_page_path
 from raylaunch.core.protocol.worker_calls import RankSettings
 from raylaunch.core.rank.hooks import RankHooks
 from raylaunch.core.rank.import_hooks import when_imported
@@ -123,12 +122,11 @@ def enter_driver_directory(config: WorkerConfig, directory: str, *, fallback: st
 
 
 def publish_progress(exit_record: Path, hooks: Sequence[RankHooks]) -> None:
-    """Make this process's step count and stack traces available to the agent.
+    """Make this process's step count available to the agent, and let the plugins publish their data too.
 
     The data is exchanged through files next to the worker's `exit_record`. This function doesn't import torch. Step
     counting begins when the program imports it.
     """
-    faulthandler.register(STACKS_SIGNAL, 2, all_threads=True)
     for plugin in hooks:
         if plugin.progress_published is not None:
             plugin.progress_published(exit_record)

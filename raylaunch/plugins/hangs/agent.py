@@ -30,13 +30,13 @@ from raylaunch.core.node.hooks import AgentHooks, AgentServices, JoinedRank
 from raylaunch.core.node.processes import ProcessHandle
 from raylaunch.core.node.steps import POLL_INTERVAL
 from raylaunch.core.protocol.commands import Process
-from raylaunch.core.protocol.control_page import STACKS_SIGNAL, RankSteps, control_page_path, read_steps
+from raylaunch.core.protocol.control_page import RankSteps, control_page_path, read_steps
 from raylaunch.core.protocol.events import Event
 from raylaunch.core.system import shared_folders
 from raylaunch.core.system.linux import start_time
 from raylaunch.plugins.hangs.agent_activity import Usage, measure_usage
 from raylaunch.plugins.hangs.events import RankAbsent, RankActive, RankIdle
-from raylaunch.plugins.hangs.messages import Inspection, inspect_rank
+from raylaunch.plugins.hangs.messages import STACKS_SIGNAL, Inspection, inspect_rank
 
 logger = logging.getLogger("raylaunch")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import signal
 import socket
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +19,9 @@ from raylaunch.plugins.hangs.events import Collective
 
 #: Timeout for a rank's answer, in seconds.
 ANSWER_TIMEOUT = 1.0
+#: On this signal, faulthandler writes a rank's stacks to its stderr. Doing so can crash a rank that is executing Python
+#: code at that moment.
+STACKS_SIGNAL = signal.SIGRTMIN + 9
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import _thread
 import atexit
 import contextlib
+import faulthandler
 import gc
 import json
 import os
@@ -34,7 +35,7 @@ from raylaunch.core.rank.collateral import is_collateral
 from raylaunch.core.rank.hooks import RankHooks
 from raylaunch.core.rank.progress import wait_until
 from raylaunch.core.system.linux import high_descriptor, short_path
-from raylaunch.plugins.hangs.messages import ANSWER_TIMEOUT, Inspection
+from raylaunch.plugins.hangs.messages import ANSWER_TIMEOUT, STACKS_SIGNAL, Inspection
 from raylaunch.plugins.hangs.rank_flight_recorder import FlightRecorder, longest_timeout
 
 #: Matches the file names of installed packages, the standard library, raylaunch and generated code.
@@ -55,10 +56,12 @@ class Frame(NamedTuple):
 
 def hooks() -> RankHooks:
     """Return the hook that starts the inspector thread. The core calls this hook before the user's program starts."""
-    return RankHooks(progress_published=_try_to_start_inspector)
+    return RankHooks(progress_published=_publish_stacks)
 
 
-def _try_to_start_inspector(exit_record: Path) -> None:
+def _publish_stacks(exit_record: Path) -> None:
+    # The signal is the agent's last resort, for a rank whose inspector can't take the GIL.
+    faulthandler.register(STACKS_SIGNAL, file=2, all_threads=True)
     with contextlib.suppress(OSError):  # The disk may be full, for example. The rank can train anyway.
         start_inspector(inspector_path(exit_record))
 
