@@ -10,8 +10,13 @@ never reported a step, a generation that has run for `PROGRESS_SECONDS` counts a
 3. After several consecutive failures without progress, the next generation is delayed. A file system or a network that
    the ranks need may be overloaded or restarting.
 
-`decisions/failures.py` calls `RestartPolicy.charge` for each incident that counts against these limits. The loss of a
-draining node doesn't count, and a fatal error ends the run regardless of the limits.
+`decisions/failures.py` calls `RestartPolicy.charge` once for each incident. Three kinds of failure never reach the
+policy:
+
+- The loss of a draining node was announced, so the run restarts without counting it.
+- A fatal error ends the run regardless of the limits. The exception is a node that turns out to be unable to run a
+  rank after the first generation. That node is excluded, and the incident is counted as usual.
+- A spare that fails interrupts no training. `decisions/startup_failures.py` limits how often the spare is replaced.
 """
 
 from __future__ import annotations
