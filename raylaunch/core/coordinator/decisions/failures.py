@@ -50,10 +50,8 @@ def fail(state: CoordinatorState, worker: Worker, ending: Ending, *, ago: float 
     _require_health_check(state, worker, ending)
     end_generation(state, collect_errors=ending.collateral)
 
-    if _is_node_defect(state, failure):
-        _exclude_defective_node(state, failure)
-    elif ending.fatal:
-        fail_run(state, fatal_reason(ending))
+    has_failed_run = _handle_if_fatal(state, failure)
+    if has_failed_run:
         return
     may_restart = charge_restart(state, incident, worker)
     if not may_restart:
@@ -73,16 +71,19 @@ def _failure_time(state: CoordinatorState, ago: float) -> float:
     return max(state.now - ago, generation.first_step_at or 0, started_at)
 
 
-def _is_node_defect(state: CoordinatorState, failure: Failure) -> bool:
-    """Return whether a failure should exclude the rank's node instead of failing the run.
+def _handle_if_fatal(state: CoordinatorState, failure: Failure) -> bool:
+    """Fail the run or exclude a node if a restart can't repair a failure. Return whether the run has failed.
 
     If a rank can't initialize in the first generation, the run fails. In later generations, the rank's node is blamed.
     """
-    return failure.ending.error_type == UNHEALTHY and failure.generation > state.run.first_generation
-
-
-def _exclude_defective_node(state: CoordinatorState, failure: Failure) -> None:
-    exclusion.exclude(state, state.cluster.node(failure.node), reason="can't run a rank")
+    ending = failure.ending
+    is_node_defect = ending.error_type == UNHEALTHY and failure.generation > state.run.first_generation
+    if is_node_defect:
+        exclusion.exclude(state, state.cluster.node(failure.node), reason="can't run a rank")
+        return False
+    if ending.fatal:
+        fail_run(state, fatal_reason(ending))
+    return ending.fatal
 
 
 def _require_health_check(state: CoordinatorState, worker: Worker, ending: Ending) -> None:
@@ -283,10 +284,7 @@ def record_late_failure(state: CoordinatorState, worker_id: int, ending: Ending)
         _require_health_check(state, state.cluster.workers[worker_id], ending)
 
     if state.phase in (Phase.RENDEZVOUS, Phase.PINGING, Phase.FORMING, Phase.RUNNING):
-        if _is_node_defect(state, failure):
-            _exclude_defective_node(state, failure)
-        elif ending.fatal:
-            fail_run(state, fatal_reason(ending))
+        _handle_if_fatal(state, failure)
 
 
 def fatal_reason(ending: Ending) -> str:
