@@ -13,6 +13,15 @@ Both run in the process that the user starts, which this package calls the launc
 3. `execution.py` connects to Ray, determines the number of workers per node, and starts the run.
 4. If the run fails, `failure.py` reports the failure in torchrun's formats.
 
+The other modules serve these stages:
+
+    entry.py                builds the command that each rank runs
+    values.py               parses the values of options
+    rendezvous_options.py   interprets torchrun's rendezvous options
+    logs_specs.py           translates torch's `LogsSpecs`
+    attach.py               lets several launchers with the same run id share one run
+    event_records.py        reports the outcome through `torch.distributed.elastic.events`
+
 The Python API needs torch, but `raylaunch run` doesn't. The names of the API are therefore imported on first use.
 """
 

@@ -16,6 +16,8 @@ Some libraries read variables such as LOCAL_RANK during their import. A spare th
 *pinned*: it can only become a rank with the same values. The coordinator replaces a pinned spare if the values change.
 The coordinator also decides when spares replay a record (`core/coordinator/decisions/spares.py`).
 
+A rank sends its advice to the agent with the request `IMPORT_ADVICE`, over the agent's Unix socket.
+
     forkserver.py         runs the head of a script
     rank.py               replays a record in a spare, and starts the recording in a rank
     rank_record.py        records the imports, and decides where the cutoff is

@@ -7,5 +7,9 @@ it open for the ranks of the next generation.
 That is all that this plugin does. The package `raylaunch.state` writes and reads the snapshots in the ranks. It also
 mirrors them to other nodes and writes checkpoints, for which it uses its own gloo process groups.
 
+The ranks send the requests `KEEP_SNAPSHOT` and `DROP_SNAPSHOTS` over the agent's Unix socket. For each memfd that it
+keeps, the agent creates a symbolic link in its directory `snapshots/`, through which later ranks open the memfd. These
+names are defined in `core/protocol/agent_socket.py`, because `raylaunch.state` imports no plugin.
+
     agent.py   keeps and releases memfds at the ranks' request
 """
