@@ -114,7 +114,7 @@ class CommandWorker(ForkWorker):
                 handle.kill(SIGCONT)
 
         rank = self._rank_settings(assignment, run)
-        reply: ForkRequest | Ending = await self._client.call("join", rank, self._config.command.cwd)
+        reply: ForkRequest | Ending = await self._client.call("join", rank)
         request = check_reply(reply)
         if self._client.closed:
             raise WorkerGoneError

@@ -45,12 +45,8 @@ class StoreProcess(WorkerProcess):
         set_title(f"raylaunch store at port {port}")
         return port
 
-    def join(self, rank: RankSettings, launcher_cwd: str) -> ForkRequest | Ending:
-        """Create the rank's log files, and return the request for the rank process, or an `Ending` on failure.
-
-        `launcher_cwd` is the launcher's working directory, which this node may lack. The agent passes it, because the
-        config of a forkserver contains the directory that was available when the forkserver started.
-        """
+    def join(self, rank: RankSettings) -> ForkRequest | Ending:
+        """Create the rank's log files, and return the request for the rank process, or an `Ending` on failure."""
         config = self._config
         command = config.command
         if command.master_port and rank.assignment.rank == 0:
@@ -64,7 +60,7 @@ class StoreProcess(WorkerProcess):
             files = self._set_up(rank)
         except OSError as error:
             return unhealthy_node_ending(config.host, describe_log_error(config.log_dir, error))
-        enter_driver_directory(config, launcher_cwd, fallback=rank.ray_cwd)
+        enter_driver_directory(config, command.cwd, fallback=rank.ray_cwd)
 
         master_port = command.master_port or rank.assignment.master_port
         env = {**os.environ, "MASTER_PORT": str(master_port)}
