@@ -265,7 +265,7 @@ def survey(spec: RunSpec, unhealthy: frozenset[str] = frozenset()) -> Survey:
     # For PACK and SPREAD, Ray's feasibility check only requires that each single bundle fits on some node. The total
     # capacity must therefore be checked too.
     is_infeasible = any(info["stats"]["scheduling_state"] == "INFEASIBLE" for info in minimum_groups)
-    capacity = sum(count_fitting(spec.bundle_resources, node["Resources"]) for node in usable_nodes)
+    capacity = sum(_capacity_by_node(spec, usable_nodes).values())
 
     drain_deadlines = ask_ray(ray_private.draining_nodes)
     return Survey(

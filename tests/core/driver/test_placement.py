@@ -104,6 +104,16 @@ def test_a_group_may_need_an_excluded_node(monkeypatch):
     assert (seen.others_waiting, seen.nodes) == (("theirs",), 0)
 
 
+@pytest.mark.parametrize(("workers", "enough"), [(4, True), (5, False)])
+def test_only_nodes_with_the_selected_labels_count_as_capacity(monkeypatch, workers, enough):
+    node = {"Alive": True, "NodeManagerAddress": "10.0.0.7", "NodeManagerHostname": "gpu", "Resources": {"CPU": 4.0}}
+    nodes = [{**node, "NodeID": model, "Labels": {"model": model}} for model in ("a", "b")]
+    answers = {ray.nodes: nodes, placement_group_table: {}, ray_private.draining_nodes: {}}
+    monkeypatch.setattr(placement, "ask_ray", answers.get)
+    monkeypatch.setattr(placement, "_cluster_growth", lambda _: Growth.BY_HAND)  # it would start Ray
+    assert survey(make_spec(num_workers=workers, label_selector={"model": "a"})).enough == enough
+
+
 @pytest.mark.parametrize(
     ("options", "needed"),
     [
