@@ -23,7 +23,7 @@ The remaining modules can be read in any order:
     caller.py             supports runs that are started by a Ray task or actor, such as a Tune trial
     console.py            shows the output of the ranks
     console_logging.py    shows raylaunch's own messages
-    signals.py            handles SIGINT, SIGTERM and SIGUSR1
+    signals.py            installs the handlers for SIGINT, SIGTERM and SIGUSR1; session.py then stops the run
     hooks.py              defines the interface between the driver and the plugins
 
 Many functions check `ray.is_initialized()` before they call Ray. The user may call `ray.shutdown()` at any time, and

@@ -5,6 +5,8 @@ on each node manages the workers on that node:
 
     coordinator <--> driver <--> node agents <--> workers
 
+The agents also call the coordinator directly, to forward heartbeats and to ask whether a generation is current.
+
 This package contains the definitions that both ends of each connection share. Begin with `events.py` and `commands.py`,
 because the rest of the core is written in their vocabulary.
 
