@@ -67,6 +67,29 @@ def test_killed_while_forming_training_and_collecting_it_costs_no_restart(one_no
     assert list(run.result()) == [(0, 2, 1), (1, 2, 1)]
 
 
+def test_a_coordinator_that_hangs_while_it_is_restored_is_replaced(
+    one_node, start, gate, tmp_path, snapshots, monkeypatch
+):
+    frozen = []
+
+    async def freeze_and_restore(link, *, original=CoordinatorLink._restore, **counts):
+        if not frozen:
+            frozen.append(coordinator_pid(one_node))
+            os.kill(frozen[0], signal.SIGSTOP)
+        await original(link, **counts)
+
+    monkeypatch.setattr(CoordinatorLink, "_restore", freeze_and_restore)
+    run = start(step_until, args=(gate("enough"), tmp_path))
+    run.running()
+    eventually(lambda: any(snapshots), "a snapshot")
+
+    kill_coordinator(one_node)
+    eventually(lambda: frozen, "the driver restores the next coordinator")
+    eventually(lambda: not runs(frozen[0]), "the driver kills the frozen coordinator")
+    gate("enough").touch()
+    assert run.result().restarts == 0
+
+
 def answer_and_wait(question: Path, answer: Path, enough: Path) -> None:
     wait_for_file(question)
     if raylaunch.get_context().is_current():

@@ -141,7 +141,8 @@ class CoordinatorLink:
         """Bring a restarted coordinator, which has handled `handled_count` events, up to `target_count` events."""
         backup = self._backup
         if handled_count < backup.event_count:
-            await self._actor.restore.remote(backup.event_count, backup.state)
+            reference = self._actor.restore.remote(backup.event_count, backup.state)
+            await asyncio.wait_for(asyncio.wrap_future(reference.future()), REPLY_TIMEOUT)
 
         events = self._history[: target_count - backup.event_count]
         first_missing_index = max(0, handled_count - backup.event_count)
