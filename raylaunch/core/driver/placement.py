@@ -134,27 +134,23 @@ def label_values(label: str) -> dict[str, str]:
 def node_condition(user_condition: str | None, only_nodes: Sequence[str], avoid_nodes: Sequence[str]) -> str | None:
     """Return a label selector condition on the node id for a placement group, or None if any node is acceptable.
 
-    Ray accepts only one condition per label, so the run's restrictions must be merged into the user's condition. This
-    is only possible if the user's condition has the form `in(...)`, and some of its nodes remain. Otherwise the user's
-    condition is returned unchanged. If `only_nodes` isn't empty, `avoid_nodes` is ignored.
+    Ray accepts only one condition per label, so the run's restrictions must be merged into the user's condition. If no
+    node would remain, the user's condition is returned unchanged. If `only_nodes` isn't empty, `avoid_nodes` is
+    ignored.
     """
-    if user_condition is not None:
-        match = re.fullmatch(r"in\(([^()]*)\)", user_condition)
-        if match is None:
-            return user_condition
-
-        user_nodes = match[1].split(",")
-        if only_nodes:
-            allowed_nodes = [node for node in user_nodes if node in only_nodes]
-        else:
-            allowed_nodes = [node for node in user_nodes if node not in avoid_nodes]
-        return f"in({','.join(allowed_nodes)})" if allowed_nodes else user_condition
+    if not only_nodes and not avoid_nodes:
+        return user_condition
 
     if only_nodes:
-        return f"in({','.join(only_nodes)})"
-    if avoid_nodes:
+        allowed_nodes = [node for node in only_nodes if user_condition is None or _label_matches(node, user_condition)]
+    elif user_condition is None:
         return f"!in({','.join(avoid_nodes)})"
-    return None
+    elif user_condition.startswith("!"):
+        forbidden_nodes = sorted({*_listed_values(user_condition), *avoid_nodes})
+        return f"!in({','.join(forbidden_nodes)})"
+    else:
+        allowed_nodes = [node for node in _listed_values(user_condition) if node not in avoid_nodes]
+    return f"in({','.join(allowed_nodes)})" if allowed_nodes else user_condition
 
 
 def nodes_of(group: PlacementGroup) -> tuple[str, ...]:
@@ -204,11 +200,16 @@ def suitable_nodes(spec: RunSpec) -> set[str]:
 
 def _label_matches(label_value: str | None, condition: str) -> bool:
     """Return whether a label's value satisfies a condition in Ray's syntax: `a`, `!a`, `in(a,b)` or `!in(a,b)`."""
-    values = condition.removeprefix("!").removeprefix("in(").removesuffix(")").split(",")
-    is_listed = label_value in [value.strip() for value in values]
+    is_listed = label_value in _listed_values(condition)
     if condition.startswith("!"):
         return not is_listed
     return is_listed
+
+
+def _listed_values(condition: str) -> list[str]:
+    """Return the label values that a condition names, whether it requires or forbids them."""
+    values = condition.removeprefix("!").removeprefix("in(").removesuffix(")").split(",")
+    return [value.strip() for value in values]
 
 
 def nodes_of_run(run_id: str) -> set[str]:

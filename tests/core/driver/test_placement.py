@@ -33,8 +33,12 @@ from raylaunch.options import count_fitting, matching_exclusion
         ("in(a,b,c)", (), ("a",), "in(b,c)"),
         ("in(a,b,c)", ("b", "d"), (), "in(b)"),
         ("in(a)", (), ("a",), "in(a)"),  # no other node is left: only the user's condition
-        ("a", (), ("b",), "a"),
-        ("!in(a)", (), ("b",), "!in(a)"),
+        ("a", (), ("b",), "in(a)"),
+        ("!in(a)", (), ("b",), "!in(a,b)"),
+        ("!a", (), ("a", "b"), "!in(a,b)"),
+        ("!a", ("b",), (), "in(b)"),
+        ("!a", (), (), "!a"),
+        ("in(a, b)", (), ("b",), "in(a)"),
     ],
 )
 def test_the_nodes_of_a_group(own, only, avoid, condition):
