@@ -636,6 +636,13 @@ class Options(SharedOptions):
                 " must be a whole number, or at most one"
             )
 
+        # A worker can't use parts of two GPUs, so the workers' shares must fill each GPU of a node exactly.
+        if gpus < 1 < gpus_per_node and not math.isclose(1 / gpus, round(1 / gpus)):
+            raise ConfigError(
+                f"{argument}: with workers_per_node={self.workers_per_node}, some GPUs would have more workers than"
+                " they have room for; use a share that divides a GPU evenly, such as 0.5 or 0.25"
+            )
+
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class RunOptions:

@@ -107,6 +107,16 @@ def refused(train_fn=trains, **arguments) -> str:
             {"use_gpu": True, "resources_per_worker": {"GPU": 0.5}},
             "resources_per_worker['GPU']=0.5: ... backend='gloo'",
         ),
+        (
+            {
+                "num_workers": 5,
+                "workers_per_node": 5,
+                "use_gpu": True,
+                "backend": "gloo",
+                "resources_per_worker": {"GPU": 0.4},
+            },
+            "resources_per_worker['GPU']=0.4: ... workers_per_node=5 ... 0.5",
+        ),
         ({"use_gpu": True, "resources_per_worker": {"GPU": 0}}, "no GPU ... use_gpu=True"),
         ({"resources_per_worker": {"GPU": 1}}, "resources_per_worker={'GPU': 1} asks for GPUs"),
         ({"resources_per_worker": {"CPU": -1}}, "resources_per_worker['CPU']=-1: ... number ... 0"),
