@@ -82,6 +82,15 @@ def test_coordinator_never_awaits(path: Path) -> None:
     assert not [node for node in ast.walk(tree) if isinstance(node, (ast.AsyncFunctionDef, ast.Await, ast.AsyncFor))]
 
 
+def test_a_plugins_helper_modules_keep_the_order_of_the_processes() -> None:
+    """import-linter checks `agent.py` and `rank.py`, but has no pattern for names such as `rank_record.py`."""
+    processes = ["coordinator", "rank", "agent", "driver"]
+    for level, process in enumerate(processes[:-1]):
+        higher_module = re.compile(rf"raylaunch\.plugins\.\w+\.({'|'.join(processes[level + 1 :])})")
+        for path in PACKAGE.glob(f"plugins/*/{process}*.py"):
+            assert not [name for name in imports(path) if higher_module.match(name)], path
+
+
 def test_imports_have_no_cycles() -> None:
     """This includes imports under TYPE_CHECKING and inside functions."""
     names = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in PACKAGE.rglob("*.py")}
