@@ -67,9 +67,7 @@ def test_killed_while_forming_training_and_collecting_it_costs_no_restart(one_no
     assert list(run.result()) == [(0, 2, 1), (1, 2, 1)]
 
 
-def test_a_coordinator_that_hangs_while_it_is_restored_is_replaced(
-    one_node, start, gate, tmp_path, snapshots, monkeypatch
-):
+def test_a_coordinator_that_hangs_while_it_is_restored_is_replaced(one_node, start, gate, snapshots, monkeypatch):
     frozen = []
 
     async def freeze_and_restore(link, *, original=CoordinatorLink._restore, **counts):
@@ -79,7 +77,7 @@ def test_a_coordinator_that_hangs_while_it_is_restored_is_replaced(
         await original(link, **counts)
 
     monkeypatch.setattr(CoordinatorLink, "_restore", freeze_and_restore)
-    run = start(step_until, args=(gate("enough"), tmp_path))
+    run = start(wait_for_file, args=(gate("enough"),))
     run.running()
     eventually(lambda: any(snapshots), "a snapshot")
 
