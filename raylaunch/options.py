@@ -640,7 +640,7 @@ class Options(SharedOptions):
         if gpus < 1 < gpus_per_node and not math.isclose(1 / gpus, round(1 / gpus)):
             raise ConfigError(
                 f"{argument}: with workers_per_node={self.workers_per_node}, some GPUs would have more workers than"
-                " they have room for; use a share that divides a GPU evenly, such as 0.5 or 0.25"
+                " they have room for; use a share that divides a GPU evenly, such as 0.5 with an even workers_per_node"
             )
 
 
