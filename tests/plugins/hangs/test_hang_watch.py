@@ -7,8 +7,10 @@ import contextlib
 import os
 import signal
 import socket
+import socketserver
 import subprocess
 import sys
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -86,32 +88,48 @@ print(flush=True)
 """
 
 
-async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    kind = await reader.read(1)
-    with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
-        while kind == b"w" or await reader.read(1000):
-            writer.write(bytes(1000 * (kind == b"w")))
-            await writer.drain()
-            await asyncio.sleep(0.05)
+class SlowPeer(socketserver.BaseRequestHandler):
+    """The other end of a connection from `peer`. It writes or reads 20 kB/s until its server is stopping."""
+
+    def handle(self) -> None:
+        connection = self.request
+        with contextlib.suppress(ConnectionError):
+            writes = connection.recv(1) == b"w"
+            while not self.server.stopping.wait(0.05):
+                if writes:
+                    connection.sendall(bytes(1000))
+                elif not connection.recv(1000):
+                    return
+
+
+@pytest.fixture
+def peer_port(stack: contextlib.ExitStack) -> int:
+    """The port of a server for `SlowPeer`. The server closes all its connections after the test's programs have ended.
+
+    The server uses threads, because a server of asyncio leaks a connection that arrives while the event loop ends.
+    """
+    server = stack.enter_context(socketserver.ThreadingTCPServer(("127.0.0.1", 0), SlowPeer))
+    server.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2000)  # so that a sender advances in small steps
+    server.stopping = threading.Event()
+    threading.Thread(target=server.serve_forever).start()
+    stack.callback(server.shutdown)
+    stack.callback(server.stopping.set)
+    return server.server_address[1]
 
 
 @pytest.mark.heavy
-def test_ranks_that_compute_send_or_receive_are_not_idle(tmp_path: Path, stack: contextlib.ExitStack):
+def test_ranks_that_compute_send_or_receive_are_not_idle(tmp_path: Path, stack: contextlib.ExitStack, peer_port: int):
     async def idle_programs() -> set[str]:
-        listener = socket.socket()
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2000)  # so that a sender advances in small steps
-        listener.bind(("127.0.0.1", 0))
         events: asyncio.Queue[Event] = asyncio.Queue()
         watch, programs = polled_watch(2.0, events.put_nowait, tmp_path), list(PROGRAMS)
-        with contextlib.closing(await asyncio.start_server(serve, sock=listener, limit=1000)):
-            for number, program in enumerate(programs):
-                path = tmp_path / f"{number}.txt"
-                pid = rank(stack, program, path, listener.getsockname()[1]).pid
-                watch.watch(number, MonitoredRank(1, lambda pid=pid: pid, path, tmp_path / "log"))
-            reports: Counter[str] = Counter()
-            while any(reports[program] < 2 for program, idle in PROGRAMS.items() if idle):
-                event = await events.get()
-                reports[programs[event.worker]] += isinstance(event, RankIdle)
+        for number, program in enumerate(programs):
+            path = tmp_path / f"{number}.txt"
+            pid = rank(stack, program, path, peer_port).pid
+            watch.watch(number, MonitoredRank(1, lambda pid=pid: pid, path, tmp_path / "log"))
+        reports: Counter[str] = Counter()
+        while any(reports[program] < 2 for program, idle in PROGRAMS.items() if idle):
+            event = await events.get()
+            reports[programs[event.worker]] += isinstance(event, RankIdle)
         return set(+reports)
 
     assert asyncio.run(idle_programs()) == {program for program, idle in PROGRAMS.items() if idle}
