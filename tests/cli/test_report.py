@@ -20,6 +20,7 @@ from raylaunch.cli.history import History, Stage
 from raylaunch.cli.report import page
 from raylaunch.core.coordinator.journal import Journal
 from raylaunch.core.protocol.commands import Outcome
+from raylaunch.core.protocol.costs import Saved
 from raylaunch.core.protocol.events import RunRequested
 from raylaunch.options import Timeouts
 from raylaunch.result import RunResult
@@ -73,6 +74,16 @@ def test_a_journal_tells_the_whole_run(path: str):
     assert run.costs.repeated_steps == sum(one.repeated_steps for one in run.finish.recoveries)
     seen = Page(page(history)).text
     for fact in ("story", "ValueError: no such column", lost.cause.node, "10,000", duration(run.costs.seconds)):
+        assert fact in seen
+
+
+def test_the_page_shows_what_a_state_has_saved(path: str):
+    history = History(path)
+    history.runs[-1].saved = Saved(
+        snapshot_step=9_871, checkpoint_step=9_432, steps_at_risk=129, steps_since_checkpoint=568, overhead=0.013
+    )
+    seen = Page(page(history)).text
+    for fact in ("step 9,871", "step 9,432", "129", "568 not in storage", "1.3 %"):
         assert fact in seen
 
 

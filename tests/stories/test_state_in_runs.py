@@ -18,7 +18,6 @@ from steps import any_rank, record_step, steps_made, wait_for_steps
 import raylaunch
 from raylaunch import Timeouts
 from raylaunch.cli.history import History
-from raylaunch.cli.report import page
 from raylaunch.cli.status import format_details
 from raylaunch.core.coordinator.journal import decode
 from raylaunch.core.system.linux import open_files
@@ -156,11 +155,9 @@ def test_each_run_of_a_launcher_has_its_own_state(one_node, tmp_path, caplog):
         assert isinstance(refused.value.__cause__, raylaunch.StateError)
         assert refused.value.root_cause.generation == generations + 3, "each later run has had one generation"
 
-    history = History(failed.value.journal)
-    saved = history.runs[0].saved
+    saved = History(failed.value.journal).runs[0].saved
     assert (saved.checkpoint_step, saved.steps_since_checkpoint) == (None, 5)
     assert 0 < saved.snapshot_step == 5 - saved.steps_at_risk
-    assert f"step {saved.snapshot_step}" in page(history)
 
 
 def count_until(enough: Path, **options) -> None:
