@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import random
+import signal
 import time
 
 import pytest
@@ -150,7 +151,16 @@ def test_a_rank_that_breaks_alone_gets_an_error(cluster, tmp_path, other_rank):
                 break
         state.close(timeout=1 if other_rank == "goes on" else 100)
 
-    assert "together" in error_of(cluster.run("aa", breaks, agents=False))
+    def reports_only_state_errors():
+        try:
+            breaks()
+        except raylaunch.StateError:
+            raise
+        except RuntimeError:
+            # Rank 1's timeout closes rank 0's connection too. If rank 0 exited, rank 1 could be killed too early.
+            signal.pause()
+
+    assert "together" in error_of(cluster.run("aa", reports_only_state_errors, agents=False))
     assert list(tmp_path.glob("run/step-*")) == []
 
 
