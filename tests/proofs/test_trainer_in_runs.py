@@ -7,6 +7,8 @@ import importlib
 import pytest
 from starting import PATIENCE_SECONDS
 
+from raylaunch import Timeouts
+
 pytestmark = [pytest.mark.proof, pytest.mark.quick]
 
 
@@ -16,7 +18,14 @@ def elastic_trainer(folder):
 
 def test_a_kill_costs_a_step_and_a_drain_costs_none(changing_nodes, start, tmp_path):
     """Rank 0 is killed in an evaluation. Then one of the two nodes is drained."""
-    run = start(elastic_trainer, args=(tmp_path,), num_workers=(1, 2), resources_per_worker={"CPU": 2}, max_restarts=1)
+    run = start(
+        elastic_trainer,
+        args=(tmp_path,),
+        num_workers=(1, 2),
+        resources_per_worker={"CPU": 2},
+        max_restarts=1,
+        timeouts=Timeouts(last_call=60),  # The first generation needs both nodes, even if one of them starts slowly.
+    )
     run.wait_until(lambda: len(list(tmp_path.glob("waits-*"))) == 2, "two ranks in a step", seconds=PATIENCE_SECONDS)
     changing_nodes.drain_node(changing_nodes.nodes[1], seconds=600)
     result = run.result(PATIENCE_SECONDS)

@@ -51,7 +51,8 @@ wait_for("enough")
 
 
 def test_changing_nodes_re_form_the_group(two_nodes, command):
-    run = command("LOGS --nnodes=1:2 --nproc-per-node=2 --max-restarts=3 train.py", ELASTIC)
+    waits_for_both_nodes = "--rdzv-conf=last_call_timeout=60"
+    run = command(f"LOGS --nnodes=1:2 --nproc-per-node=2 --max-restarts=3 {waits_for_both_nodes} train.py", ELASTIC)
     assert json.loads(run.wait_for("1-3-of-4")) == "2"
     two_nodes.kill_node(two_nodes.nodes[1])
     assert json.loads(run.wait_for("2-1-of-2")) == "1"
