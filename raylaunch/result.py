@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import html
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, overload
@@ -12,6 +14,8 @@ from raylaunch.core.protocol.costs import Costs, Recovery
 @dataclass(frozen=True, repr=False)
 class RunResult(Sequence[Any]):
     """The result of a successful run. It is a sequence of the return values of `train_fn`, indexed by rank.
+
+    A notebook displays the result as a table that summarizes the run.
 
     Example:
         Print the return value of rank 0 and the number of restarts::
@@ -52,11 +56,20 @@ class RunResult(Sequence[Any]):
     def __repr__(self) -> str:
         return f"<RunResult of {self.run_id}: values of {len(self.values)} rank(s), restarts={self.restarts}>"
 
-    def _repr_html_(self) -> str | None:
-        """Return the HTML report for display in a notebook, or None if it can't be rendered on this host."""
-        from raylaunch.cli.report import notebook_iframe
+    def _repr_html_(self) -> str:
+        """Return a summary table for a notebook. The table omits the return values, which may be large."""
+        rows = [
+            ("Run", self.run_id),
+            ("World size", str(self.world_size)),
+            ("Restarts", str(self.restarts)),
+            ("Time", self.costs.with_time()),
+        ]
+        if self.recoveries:
+            rows.append(("Last failure", self.recoveries[-1].cause))
+        rows.append(("Full report", f"raylaunch report {shlex.quote(self.journal)}"))
 
-        return notebook_iframe(self.journal)
+        html_rows = [f"<tr><th>{name}</th><td>{html.escape(value)}</td></tr>" for name, value in rows]
+        return f"<table>{''.join(html_rows)}</table>"
 
     def __len__(self) -> int:
         return len(self.values)

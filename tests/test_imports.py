@@ -99,6 +99,4 @@ def test_imports_have_no_cycles() -> None:
         - {name}
         for name, path in names.items()
     }
-    # A notebook renders a result with the report of the command line. The layers in pyproject.toml exempt this too.
-    graph["raylaunch.result"].remove("raylaunch.cli.report")
     TopologicalSorter(graph).prepare()  # raises CycleError

@@ -67,7 +67,7 @@ with LocalCluster(nodes=1, cpus=2):
     with raylaunch.Launcher(name="held", num_workers=2, spares=0, isolation="process", log_dir=Path.cwd()) as launcher:
         result = launcher.run(collectives)
         assert list(result) == [torch.tensor([1])] * 2
-        assert "<iframe" in result._repr_html_()
+        assert result.run_id in result._repr_html_()
 
         training = launcher.submit(train, args=(Path.cwd(),))
         while not Path("stepped").exists():

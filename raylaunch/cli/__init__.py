@@ -7,8 +7,7 @@ The *journal* lists every event. Replaying the journal through the coordinator r
     commands.py                         parses the arguments, and calls the subcommand
     clusters.py, runs.py, journals.py   find clusters, runs and journals; implement `stop` and `replay`
     status.py, logs.py, stacks.py       implement the subcommands of the same names
-    history.py                          reconstructs a run's history from its journal
-    report.py, charts.py, timeline.py   turn that history into the HTML report, using `templates/`
+    report/                             turns a run's journal into the HTML report
     doctor.py, node_probe.py            check whether a cluster is ready for runs
 
 `raylaunch run` is implemented in `raylaunch/torchrun/`.

@@ -194,9 +194,9 @@ def _add_report(commands: Any) -> None:
 
 
 def _report(args: argparse.Namespace) -> int:
-    from raylaunch.cli.history import History
     from raylaunch.cli.journals import journal_of
-    from raylaunch.cli.report import page
+    from raylaunch.cli.report.history import History
+    from raylaunch.cli.report.page import page
 
     with journal_of(args.run) as path:
         history = History(path)

@@ -15,7 +15,7 @@ import pytest
 from harness import cli, eventually, nothing_is_left
 
 import raylaunch
-from raylaunch.cli.history import History
+from raylaunch.cli.report.history import History
 from raylaunch.cli.status import format_details
 from raylaunch.plugins.status.driver import published_statuses
 

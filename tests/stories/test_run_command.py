@@ -18,7 +18,7 @@ from command_lines import PRELUDE, SEES, CommandLine, said
 from facts import facts
 from harness import eventually, runs
 
-from raylaunch.cli.history import History
+from raylaunch.cli.report.history import History
 from raylaunch.core.driver.signals import DEBOUNCE_SECONDS
 
 LAUNCH = ("raylaunch.launch",)

@@ -17,7 +17,7 @@ import pytest
 from command_lines import PRELUDE, CommandLine, said
 from harness import LONGEST, eventually, runs
 
-from raylaunch.cli.history import History
+from raylaunch.cli.report.history import History
 from raylaunch.core.driver.discovery import cluster_to_join
 
 SCRIPT = """

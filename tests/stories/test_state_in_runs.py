@@ -17,7 +17,7 @@ from steps import any_rank, record_step, steps_made, wait_for_steps
 
 import raylaunch
 from raylaunch import Timeouts
-from raylaunch.cli.history import History
+from raylaunch.cli.report.history import History
 from raylaunch.cli.status import format_details
 from raylaunch.core.coordinator.journal import decode
 from raylaunch.core.system.linux import open_files

@@ -12,7 +12,7 @@ from command_lines import said
 from harness import eventually
 
 import raylaunch
-from raylaunch.cli.history import History
+from raylaunch.cli.report.history import History
 
 SCRIPT = """
 import torch

@@ -14,7 +14,7 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from raylaunch.cli.history import FailureRecord, GenerationRecord, History, RunRecord
+from raylaunch.cli.report.history import FailureRecord, GenerationRecord, History, RunRecord
 from raylaunch.errors import EndKind
 from raylaunch.plugins.reports.curves import Curve, Point, RunMetrics
 

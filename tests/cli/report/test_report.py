@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import random
-from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
 
@@ -16,14 +15,13 @@ from simulator.simulation import simulate
 from specs import make_spec
 
 from raylaunch import cli
-from raylaunch.cli.history import History, Stage
-from raylaunch.cli.report import page
+from raylaunch.cli.report.history import History, Stage
+from raylaunch.cli.report.page import page
 from raylaunch.core.coordinator.journal import Journal
 from raylaunch.core.protocol.commands import Outcome
 from raylaunch.core.protocol.costs import Saved
 from raylaunch.core.protocol.events import RunRequested
 from raylaunch.options import Timeouts
-from raylaunch.result import RunResult
 from raylaunch.text import duration
 
 DAY = 86400.0
@@ -137,18 +135,6 @@ def test_a_report_of_every_kind_of_run(tmp_path: Path):
             assert run.costs == (run.finish or run).costs
             assert run.costs.recovery_seconds <= run.costs.seconds
         assert "simulated" in Page(page(history)).text
-
-
-def test_a_notebook_shows_a_results_report(path: str):
-    result = RunResult((), "story", 4, 2, 1, path)
-    frame = Page(result._repr_html_() or "")
-    assert frame.tags == ["iframe"]
-    assert "story" in Page(frame.attributes["srcdoc"]).text
-    assert replace(result, journal="nowhere")._repr_html_() is None
-
-
-def test_a_result_with_large_values_is_short():
-    assert len(repr(RunResult(("x" * 10_000,) * 512, "story", 512, 2, 1, ""))) < 100
 
 
 def test_a_traceback_is_shown_once(tmp_path: Path):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from raylaunch.cli.history import GenerationRecord, History, Stage
+from raylaunch.cli.report.history import GenerationRecord, History, Stage
 from raylaunch.text import duration, plural
 
 #: Bars narrower than this share of the width, in percent, are merged with their neighbours.

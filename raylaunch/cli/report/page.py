@@ -14,15 +14,14 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
-from html import escape
 from pathlib import Path
 from typing import Any
 
 import jinja2
 
-from raylaunch.cli import charts
-from raylaunch.cli.history import FailureRecord, GenerationRecord, History, NodeRecord, RunRecord, Stage
-from raylaunch.cli.timeline import Timeline
+from raylaunch.cli.report import charts
+from raylaunch.cli.report.history import FailureRecord, GenerationRecord, History, NodeRecord, RunRecord, Stage
+from raylaunch.cli.report.timeline import Timeline
 from raylaunch.core.protocol.commands import Outcome
 from raylaunch.core.protocol.costs import Costs, Recovery, Saved, describe_parts
 from raylaunch.core.system import shared_folders
@@ -99,16 +98,6 @@ def page(history: History, *, ask_cluster: bool = False) -> str:
         nodes=_node_rows(history),
         settings=_settings(run),
     )
-
-
-def notebook_iframe(journal: str) -> str | None:
-    """Return a run's report for a notebook, or None if there is no such journal."""
-    try:
-        report = page(History(journal))
-    except (OSError, ValueError):
-        return None
-    # A frame keeps the notebook's styles out of the report.
-    return f'<iframe sandbox srcdoc="{escape(report)}" style="border: 0; width: 100%; height: 24em"></iframe>'
 
 
 def _has_failed(run: RunRecord) -> bool:

@@ -15,9 +15,9 @@ from simulator.long_run import write_long_run
 from simulator.schedules import Fault
 from specs import make_spec
 
-from raylaunch.cli.charts import Chart, sections
-from raylaunch.cli.history import History
-from raylaunch.cli.report import page
+from raylaunch.cli.report.charts import Chart, sections
+from raylaunch.cli.report.history import History
+from raylaunch.cli.report.page import page
 from raylaunch.core.coordinator.journal import read_header
 from raylaunch.options import Timeouts
 from raylaunch.plugins.reports.curves import MAX_CURVES, Summary, encode_summary, summary_path
