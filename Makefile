@@ -90,7 +90,7 @@ test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and
 	$(CUDA_VENV)/bin/pytest tests/cuda
 
 core: $(READY)  ## only the coordinator's tests: without Ray and torch, in seconds
-	$(BIN)/pytest tests/core/coordinator -m "not heavy"
+	$(BIN)/pytest -p without_torch tests/core/coordinator -m "not heavy"
 
 soak: $(READY)  ## a million random schedules for the coordinator, about an hour on 2 cores
 	PYTHONPATH=tests $(BIN)/python -m simulator

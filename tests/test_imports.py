@@ -51,6 +51,13 @@ def test_importing_loads_neither_torch_nor_ray_nor_numpy() -> None:
     assert not {"torch", "ray", "numpy"} & set(json.loads(out))
 
 
+def test_the_coordinators_tests_load_neither_torch_nor_ray() -> None:
+    """Collecting the tests of `make core` imports their modules, the simulator and the fixtures."""
+    command = [sys.executable, "-m", "pytest", "-p", "without_torch", "--collect-only", "-qq", "tests/core/coordinator"]
+    collection = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert collection.returncode == 0, collection.stdout + collection.stderr
+
+
 def imports(path: Path) -> set[str]:
     """Return everything that a file imports, anywhere in it."""
     found: set[str] = set()

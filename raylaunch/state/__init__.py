@@ -54,10 +54,26 @@ Communication:
 
     peers.py        collectives in a process group that is separate from the training's
     messages.py     messages for the user
+
+Each public name is imported on first use. So the coordinator's simulator can use `candidates.py` without torch.
 """
 
-from raylaunch.state.loader import Loader
-from raylaunch.state.sources import SavedState
-from raylaunch.state.state import State
+from __future__ import annotations
 
+import importlib
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from raylaunch.state.loader import Loader
+    from raylaunch.state.sources import SavedState
+    from raylaunch.state.state import State
+
+_MODULES = {"Loader": "loader", "SavedState": "sources", "State": "state"}
 __all__ = ["Loader", "SavedState", "State"]
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    module = importlib.import_module(f"{__name__}.{_MODULES[name]}")
+    return getattr(module, name)

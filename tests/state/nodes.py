@@ -37,7 +37,7 @@ PRELOAD = [
     "torch._dynamo",
     "torch.distributed.fsdp",
     "raylaunch.state.checkpoints.storage",
-    "raylaunch.state",
+    "raylaunch.state.state",
     "pytest",
     "trainings",
     "nodes",

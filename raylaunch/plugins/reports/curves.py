@@ -1,8 +1,8 @@
 """Summarizes the metrics from `Context.report` in a bounded amount of memory and disk space (ADR 33).
 
 The driver adds each report to the summary (`driver_curves.py`), and `raylaunch report` draws the summary
-(`cli/report/charts.py`). Each numeric metric has a curve. A *position* on a curve is the report's step. If the report has no
-step, the position is the number of times that the rank has reported the metric.
+(`cli/report/charts.py`). Each numeric metric has a curve. A *position* on a curve is the report's step. If the report
+has no step, the position is the number of times that the rank has reported the metric.
 
 A curve has one segment for each generation, because a generation may repeat the steps of an earlier generation. A point
 of a segment summarizes the values of all ranks in a range of positions. When a curve has too many points, the width of
