@@ -15,12 +15,13 @@ CUDA_READY := $(CUDA_VENV)/.ready
 
 # Two test files run at a time, in the order of tests/conftest.py, which lets them share clusters.
 # After the crash of a test process, pytest-xdist 3.8 would start another process, and then wait forever.
-PYTEST := $(BIN)/pytest -n 2 --dist loadfile --no-loadscope-reorder --max-worker-restart=0 --durations=10
+PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder --max-worker-restart=0 --durations=10
+PYTEST := $(BIN)/pytest $(PARALLEL)
 # pyproject.toml explains the marks.
 FAST_TESTS := spec or not (story or heavy)
 ORDINARY_TESTS := not proof and not hosts
 
-.PHONY: help demo examples test test-stories test-left-out test-all test-hosts test-cuda core soak proofs proofs-quick matrix bench bench-quick gpu-check lint types docs dist test-dist diagram recording clean
+.PHONY: help check demo examples test test-stories test-left-out test-all test-hosts test-cuda core soak proofs proofs-quick matrix bench bench-quick gpu-check lint types docs dist test-dist diagram recording clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 12
@@ -70,6 +71,8 @@ examples: $(READY)  ## the small examples
 	$(BIN)/python examples/elastic_launcher.py --eager
 	$(BIN)/python examples/a_day.py
 
+check: lint types test  ## what to run before a commit: lint, types and test
+
 test: $(READY)  ## the fast tests, and the stories that show the specification: about 5 minutes on 2 cores
 	$(PYTEST) -m "($(FAST_TESTS)) and not slow and $(ORDINARY_TESTS)"
 
@@ -83,11 +86,12 @@ test-left-out: $(PROOFS_READY) examples  ## only what CI leaves out; CONTRIBUTIN
 
 test-all: test test-stories test-dist test-cuda test-hosts proofs-quick test-left-out  ## every test: needs root and gcc
 
+# One file at a time: the test of a lost host measures how long the recovery takes.
 test-hosts: $(READY)  ## tests on several hosts, simulated by network namespaces: needs root, under 6 minutes
-	$(BIN)/pytest -m hosts
+	$(BIN)/pytest -m hosts --durations=10 tests/hosts
 
 test-cuda: $(CUDA_READY)  ## torch's CUDA build on simulated GPUs: needs gcc and 6 GB of disk, under 15 minutes
-	$(CUDA_VENV)/bin/pytest tests/cuda
+	$(CUDA_VENV)/bin/pytest $(PARALLEL) tests/cuda
 
 core: $(READY)  ## only the coordinator's tests: without Ray and torch, in seconds
 	$(BIN)/pytest -p without_torch tests/core/coordinator -m "not heavy"
@@ -98,7 +102,7 @@ soak: $(READY)  ## a million random schedules for the coordinator, about an hour
 proofs: $(PROOFS_READY)  ## training with Accelerate, Trainer, Lightning, DeepSpeed, DCP, FSDP2, trackers, Ray Data and Tune: over half an hour on 2 cores
 	$(PYTEST) -m proof
 
-proofs-quick: $(PROOFS_READY)  ## one proof for each library, as in CI
+proofs-quick: $(PROOFS_READY)  ## the proofs that CI runs: at least one for each library
 	$(PYTEST) -m "proof and quick"
 
 matrix:  ## the demo and some tests on every supported Python, with old and new torch, Ray and frameworks: about an hour, downloads gigabytes

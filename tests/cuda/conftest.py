@@ -1,7 +1,8 @@
 """The fixtures of the tests on simulated GPUs. `make test-cuda` runs them, with torch's CUDA build.
 
-All tests share one cluster. Its first node is the driver's, and has no GPU. Kernels and collectives compute nothing, so
-only values that are copied to a GPU are defined: `torch.tensor([1.5], device="cuda")`, but not `torch.ones`.
+The tests of a pytest process share one cluster. Its first node is the driver's, and has no GPU. Kernels and collectives
+compute nothing, so only values that are copied to a GPU are defined: `torch.tensor([1.5], device="cuda")`, but not
+`torch.ones`.
 """
 
 from __future__ import annotations

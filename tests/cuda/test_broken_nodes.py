@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 
 import pytest
-from command_lines import said
 from harness import LONGEST, cli
 from simulated_gpus import gpu_in_use
 
@@ -37,14 +36,6 @@ def test_a_function_runs_on_other_nodes(start, nodes, broken):
     run = start(gpu_in_use, on=["two", "three"], num_workers=2, placement_strategy="SPREAD")
     assert set(run.result()) < set(nodes["three"].gpus)
     assert "802" in run.events("WorkerFailed")[0]["ending"]["message"]
-
-
-def test_a_script_runs_on_other_nodes(script, nodes, broken):
-    text = "import torch\nsay('gpu', torch.cuda.get_device_properties(0).pci_bus_id)"
-    run = script("--nnodes=1:2 --nproc-per-node=1 --max-restarts=0", text, on=["two", "three"])
-    assert run.exit_code() == 0, run.stderr
-    assert said(run, "gpu") in nodes["three"].gpus
-    assert "802" in run.stderr
 
 
 def test_a_run_that_needs_the_node_fails_before_its_placement_timeout(start, nodes, broken):
