@@ -99,6 +99,9 @@ def run(
     If this process is already connected to Ray, the run uses that connection. Otherwise raylaunch connects to your
     cluster or, if there is none, starts a local Ray instance that exits with this process.
 
+    Most programs need only `train_fn`, `args`, `num_workers`, `use_gpu` and `max_restarts`. These arguments are
+    described first, and the others follow in the groups of docs/reference/configuration.md.
+
     Example:
         Run on two to four workers, depending on the capacity of the cluster::
 
@@ -114,25 +117,21 @@ def run(
             defined in `__main__`.
         args: The positional arguments for `train_fn`, which are the same on every rank. A Ray `ObjectRef` is passed on
             without being resolved.
-        kwargs: The keyword arguments for `train_fn`.
-        datasets: Ray Data datasets, by name. Each dataset is split evenly among the ranks of a generation. A rank
-            obtains its shard from `Context.dataset_shard`.
+        num_workers: The number of ranks, or a pair `(minimum, maximum)` for an elastic run. The default is 1.
+        use_gpu: Whether to reserve a GPU for each worker.
         max_restarts: The number of restarts that are allowed without progress, or -1 for no limit. The count is reset
             whenever training passes its highest step so far, as reported through `State` or `Context.progress`. If the
             program reports no steps, the limit applies to the whole run. The loss of a node counts as one failure.
             Planned restarts, which add workers or move off a node that Ray is draining, don't count.
-        no_retry: Exception types that fail the run immediately, without a restart.
+        kwargs: The keyword arguments for `train_fn`.
+        datasets: Ray Data datasets, by name. Each dataset is split evenly among the ranks of a generation. A rank
+            obtains its shard from `Context.dataset_shard`.
         on_report: A callback that receives a `Report` whenever a rank calls `Context.report`. It runs in the thread
             that called `run`.
-        num_workers: The number of ranks, or a pair `(minimum, maximum)` for an elastic run. The default is 1.
-        world_sizes: The world sizes to which an elastic run is restricted, such as `(8, 16, 32)`. The run uses the
-            largest size that fits the cluster, and grows only when a larger size fits. With this option you can omit
-            `num_workers`. If you pass both, every size must lie within the bounds of `num_workers`.
-        use_gpu: Whether to reserve a GPU for each worker.
-        workers_per_node: The number of workers to place on each node. If it is set, the run grows and shrinks by whole
-            nodes.
         resources_per_worker: The Ray resources to reserve for each worker, such as `{"CPU": 4}`. The default is one
             CPU, plus one GPU if `use_gpu` is true.
+        workers_per_node: The number of workers to place on each node. If it is set, the run grows and shrinks by whole
+            nodes.
         placement_strategy: Ray's placement group strategy: "PACK", "SPREAD", "STRICT_PACK" or "STRICT_SPREAD". In an
             elastic run, it doesn't apply to the workers beyond the minimum.
         label_selector: The Ray labels that a node must have to be used.
@@ -140,31 +139,35 @@ def run(
             same value are assigned neighbouring ranks.
         exclude_nodes: Nodes that the run must not use. Identify each node by its address, its hostname, or at least the
             first 8 characters of its id.
-        backend: The backend of the process group, which raylaunch initialises before it calls `train_fn`. "auto"
-            selects NCCL on GPUs and gloo on CPUs. Pass None if your framework initialises the process group itself.
+        world_sizes: The world sizes to which an elastic run is restricted, such as `(8, 16, 32)`. The run uses the
+            largest size that fits the cluster, and grows only when a larger size fits. With this option you can omit
+            `num_workers`. If you pass both, every size must lie within the bounds of `num_workers`.
+        grow: Whether to re-form a running process group with more ranks when resources become available.
+        no_retry: Exception types that fail the run immediately, without a restart.
         no_progress: The run fails when this many consecutive generations have failed without passing the highest step
             so far. This stops a crash loop when `max_restarts` is large or unlimited. The check applies only to
             programs that report their steps, and None disables it.
-        grow: Whether to re-form a running process group with more ranks when resources become available.
-        spares: The number of spare workers on each node. A spare is a process that is started in advance, so that a
-            recovery needn't wait for a new process. "auto" starts one spare for each rank.
-        preload: The modules that each worker process imports in advance, before it is assigned a rank.
-        timeouts: The timeouts of the run. None selects the defaults of `Timeouts`.
-        virtual_local_rank: If true, each worker sees only its own GPU, as device 0, and its LOCAL_RANK is 0.
-        isolation: With "actor", each rank is a Ray actor. With "process", each rank is a plain process that isn't
-            connected to Ray.
         health_check: A function without arguments, or a command line as a list of strings. After a rank has failed, the
             check runs on its node before another rank starts there. The node is excluded if the check returns False,
             raises an exception, or exits with a nonzero code.
+        spares: The number of spare workers on each node. A spare is a process that is started in advance, so that a
+            recovery needn't wait for a new process. "auto" starts one spare for each rank.
+        timeouts: The timeouts of the run. None selects the defaults of `Timeouts`.
+        backend: The backend of the process group, which raylaunch initialises before it calls `train_fn`. "auto"
+            selects NCCL on GPUs and gloo on CPUs. Pass None if your framework initialises the process group itself.
+        isolation: With "actor", each rank is a Ray actor. With "process", each rank is a plain process that isn't
+            connected to Ray.
+        preload: The modules that each worker process imports in advance, before it is assigned a rank.
+        virtual_local_rank: If true, each worker sees only its own GPU, as device 0, and its LOCAL_RANK is 0.
         env: Environment variables to set in the workers.
         copy_env: Glob patterns, such as `("MY_*",)`. The driver's environment variables whose names match a pattern are
             copied to the workers.
         runtime_env: The Ray runtime environment of the workers.
+        run_id: The id of the run, which consists of up to 64 letters, digits, dots, underscores and hyphens. The
+            default is a random id.
         log_dir: The directory in which raylaunch creates a subdirectory, named after the run id, for the journal and
             the output of the ranks. By default the logs are stored with Ray's session logs. The driver also prints the
             output of up to 16 ranks.
-        run_id: The id of the run, which consists of up to 64 letters, digits, dots, underscores and hyphens. The
-            default is a random id.
 
     Returns:
         A `RunResult`, which contains the return value of each rank and information about the run.

@@ -41,7 +41,7 @@ def test_the_parameters_equal_the_fields(function, options_class):
 def test_every_parameter_is_documented(function, options_class):
     args_section = inspect.getdoc(function).split("Args:\n")[1].split("\n\n")[0]
     documented_names = re.findall(r"^    (\w+): ", args_section, flags=re.MULTILINE)
-    assert documented_names == [field.name for field in fields(options_class)]
+    assert sorted(documented_names) == sorted(field.name for field in fields(options_class))
 
 
 def test_every_argument_is_passed_on(function, options_class, monkeypatch):

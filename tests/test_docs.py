@@ -114,7 +114,11 @@ def rows(path: Path, heading: str) -> dict[str, list[str]]:
 
 
 def test_every_argument_of_run_is_documented() -> None:
-    documented = rows(DOCS / "reference/configuration.md", "## `raylaunch.run`")
+    reference = DOCS / "reference/configuration.md"
+    section, _, _ = text_of(reference).partition("\n## `raylaunch.Launcher`\n")
+    documented = {}
+    for group in re.findall(r"^### .*$", section, flags=re.MULTILINE):
+        documented |= rows(reference, group)
     parameters = inspect.signature(raylaunch.run).parameters
     assert set(documented) == set(parameters)
     for name, (meaning, default) in documented.items():
