@@ -23,8 +23,6 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-import ray
-
 from raylaunch.core.coordinator.cluster_state import Worker, WorkerState
 from raylaunch.options import Timeouts
 
@@ -130,6 +128,8 @@ Address = tuple[str, int]
 
 def raylet_addresses() -> dict[str, Address]:
     """Return the address of each node's raylet, by node id."""
+    import ray  # Imported late, so that `make core` can test this module without Ray.
+
     return {node["NodeID"]: (node["NodeManagerAddress"], node["NodeManagerPort"]) for node in ray.nodes()}
 
 
