@@ -84,7 +84,11 @@ def changing_nodes(clusters: Any) -> Iterator[Any]:
 
 @pytest.fixture
 def start(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[..., Run]]:
-    """Start a run on the module's cluster; afterwards nothing of any run may be left."""
+    """Start a run on the module's cluster; afterwards nothing of any run may be left.
+
+    The stories of the specification get the same defaults as users. In other tests, `spares` is 0 unless the test sets
+    it, because each spare costs seconds of CPU time.
+    """
     yield from _starter(request, tmp_path, Run)
 
 
@@ -100,7 +104,8 @@ def _starter(request: pytest.FixtureRequest, tmp_path: Path, kind: Any) -> Itera
     runs: list[Run] = []
 
     def start(what: Any, **arguments: Any) -> Run:
-        arguments.setdefault("spares", 0)  # they cost a core each: a test that needs them asks for them
+        if not request.node.get_closest_marker("spec"):
+            arguments.setdefault("spares", 0)
         run: Run = kind(cluster, what, {"log_dir": tmp_path / "runs", **arguments})
         runs.append(run)
         return run

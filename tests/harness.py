@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -23,6 +24,9 @@ from raylaunch.testing.background_run import DEFAULT_TIMEOUT as LONGEST
 
 #: With this folder on PYTHONPATH, any Python behaves like conda's.
 CONDA = str(Path(__file__).with_name("conda"))
+
+#: The options for ranks without a process group. Such ranks start faster, because they don't import torch.
+NO_GROUP = {"backend": None, "preload": ()}
 
 
 def eventually(condition: Callable[[], Any], what: str, seconds: float = LONGEST) -> Any:
@@ -50,6 +54,20 @@ class Run(BackgroundRun):
         """Wait until the journal has `count` events of this kind; return the last."""
         return eventually(lambda: len(found := self.events(name)) >= count and found[-1], f"{name} in {self.journal}")
 
+    def living_workers(self) -> set[int]:
+        """Return the pids of the run's ranks and spares."""
+        return {event["pid"] for event in self.events("WorkerStarted") if runs(event["pid"])}
+
+    def wait_for_spares(self, count: int) -> set[int]:
+        """Wait until exactly `count` spares are ready beside the running ranks, and return the spares' pids."""
+
+        def pids_if_ready() -> set[int] | None:
+            ranks = pids_of(self.running(spares=count))
+            spares = self.living_workers() - ranks  # The journal may be behind the status.
+            return spares if len(spares) == count else None
+
+        return self.wait_until(pids_if_ready, f"{count} spares")
+
     def events(self, name: str) -> list[dict[str, Any]]:
         """Return the journal's events of one kind."""
         return [line for line in journal_lines(self.journal) if line.get("event") == name]
@@ -69,6 +87,16 @@ class CommandRun(Run):
         return launch_command(
             Options(copy_env=(), **arguments), run_id, max_restarts, train_fn(), logs, plugins=PLUGINS
         )
+
+
+def pids_of(status: Any) -> set[int]:
+    """Return the pids of the ranks in a run's status."""
+    return {member.process.pid for member in status.members.values()}
+
+
+def nodes_of(status: Any) -> set[str]:
+    """Return the ids of the ranks' nodes in a run's status."""
+    return {member.node for member in status.members.values()}
 
 
 def journal_lines(path: Path) -> list[dict[str, Any]]:
@@ -134,6 +162,24 @@ def actor_pids(node: Any, name: str) -> list[int]:
             if name in " ".join(process.cmdline()):
                 found.append(process.pid)
     return found
+
+
+def coordinator_pid(cluster: Any) -> int:
+    """Wait until the cluster's first node has exactly one coordinator actor, and return its pid."""
+
+    def find() -> list[int] | None:
+        found = actor_pids(cluster.nodes[0], "CoordinatorActor")
+        return found if len(found) == 1 else None
+
+    (pid,) = eventually(find, "the coordinator's process")
+    return pid
+
+
+def kill_coordinator(cluster: Any) -> None:
+    """Kill the coordinator of the cluster's only run, and wait until its process is gone."""
+    pid = coordinator_pid(cluster)
+    os.kill(pid, signal.SIGKILL)
+    eventually(lambda: not psutil.pid_exists(pid), "the coordinator is gone")
 
 
 def _same_process(pid: int, started: int) -> bool:

@@ -9,7 +9,10 @@ from harness import nothing_is_left
 
 @pytest.fixture
 def command(request, tmp_path):
-    """Start command lines with this script on the module's cluster; afterwards none of their processes may be left."""
+    """Start command lines with this script on the module's cluster; afterwards none of their processes may be left.
+
+    In a line, LOGS stands for the test's log directory and `--spares 0`, and HERE for the test's folder.
+    """
     name = next((one for one in ("two_nodes", "gpu_node") if one in request.fixturenames), "one_node")
     cluster = request.getfixturevalue(name)
     lines: list[CommandLine] = []

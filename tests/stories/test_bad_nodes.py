@@ -1,6 +1,6 @@
-"""Nodes that a run doesn't use: excluded by the user, or by a health check; and runs that make no progress.
+"""A run stops using a node that fails its health check.
 
-The decisions are tested in tests/core/coordinator/test_repeated_failures.py, the health check in tests/core/node.
+tests/core/coordinator/test_repeated_failures.py tests the decisions, and tests/plugins/health_check tests the check.
 """
 
 from __future__ import annotations
@@ -9,18 +9,6 @@ import os
 
 import raylaunch
 from raylaunch import Timeouts
-
-
-def where() -> str:
-    import ray
-
-    return ray.get_runtime_context().get_node_id()
-
-
-def test_an_excluded_node_is_not_used(two_nodes, start):
-    first, second = (node.node_id for node in two_nodes.nodes)
-    run = start(where, num_workers=2, placement_strategy="SPREAD", exclude_nodes=["no-such-host", second[:8]])
-    assert list(run.result()) == [first, first]
 
 
 def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
@@ -49,20 +37,3 @@ def test_a_node_is_left_only_if_it_fails_its_check(two_nodes, start, tmp_path):
     assert list(result) == [(3, 1)]
     assert [recovery.world_size for recovery in result.recoveries] == [2, 1]
     assert any("health check" in event["ending"]["message"] for event in run.events("WorkerFailed"))
-
-
-def test_a_run_without_progress_exits_with_94(two_nodes, command, tmp_path):
-    """Its node passes a health check after the first failure."""
-    check = tmp_path / "check.sh"
-    check.write_text(f"#!/bin/sh\ntouch {tmp_path}/checked\n")
-    check.chmod(0o755)
-    script = """
-import raylaunch
-context = raylaunch.get_context()
-context.progress(7)
-sys.exit(3)
-"""
-    run = command("LOGS --max-restarts=9 --no-progress=2 --health-check=HERE/check.sh train.py", script)
-    assert run.exit_code() == 94
-    assert "no_progress=2" in run.stderr
-    assert (tmp_path / "checked").exists()

@@ -36,23 +36,23 @@ def gcs(one_node):
 
 
 def test_training_survives_the_control_stores_restart(one_node, gcs, start, gate, tmp_path):
-    run = start(step_until, args=(gate("enough"), tmp_path), spares=1)
-    run.running(spares=1)
+    run = start(step_until, args=(gate("enough"), tmp_path))
+    rank = run.running().members[0].process
+
     gcs.kill_gcs_server()
     wait_for_more_steps(run, tmp_path, generation=1)
     gcs.start_gcs_server()
-    one_node.kill_worker(run.id, 0)  # after the restart
-    victim = run.running(generation=2, spares=1).members[0].process
+    assert run.running().generation == 1
 
+    # A rank dies while there is no control store, which Ray needs to create the next actor.
     gcs.kill_gcs_server()
-    os.kill(victim.pid, signal.SIGKILL)  # while there is no control store
-    eventually(lambda: not runs(victim.pid), "the rank is gone")
+    os.kill(rank.pid, signal.SIGKILL)
+    eventually(lambda: not runs(rank.pid), "the rank is gone")
     gcs.start_gcs_server()
-    wait_for_more_steps(run, tmp_path, generation=3)
+    wait_for_more_steps(run, tmp_path, generation=2)
     gate("enough").touch()
-    result = run.result()
-    assert result.restarts == 2
-    assert ["SIGKILL" in recovery.cause for recovery in result.recoveries] == [True, True]
+    (recovery,) = run.result().recoveries
+    assert "SIGKILL" in recovery.cause
 
 
 def test_a_closed_session_is_not_started_again(one_node, monkeypatch):

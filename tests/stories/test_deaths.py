@@ -13,7 +13,7 @@ import signal
 from pathlib import Path
 
 import ray
-from harness import eventually, runs
+from harness import eventually, pids_of
 from steps import step_until
 
 import raylaunch
@@ -27,24 +27,22 @@ from raylaunch.core.system.linux import open_files
 def ignore_sigterm_and_step(enough: Path, gates: Path) -> tuple[int, int, int]:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     context = raylaunch.get_context()
+    context.progress(context.generation)  # Spares start sooner after a step.
     (gates / f"deaf-{context.generation}-{context.rank}").touch()
     return step_until(enough)
 
 
-def living_workers(run) -> set[int]:
-    """Return the pids of the run's ranks and spares."""
-    return {event["pid"] for event in run.events("WorkerStarted") if runs(event["pid"])}
-
-
-def pids_of_ranks(status) -> set[int]:
-    return {member.process.pid for member in status.members.values()}
-
-
 def test_ranks_and_spares_are_killed_in_turn(one_node, start, gate, tmp_path):
     run = start(ignore_sigterm_and_step, args=(gate("enough"), tmp_path), num_workers=2, spares="auto", max_restarts=5)
-    ranks = pids_of_ranks(run.running(spares=2))
-    eventually(lambda: len(living_workers(run)) == 4, "the journal has the spares")
-    spares = living_workers(run) - ranks
+    ranks = pids_of(run.running())
+
+    # A dead spare is replaced while the ranks keep training.
+    dead_spare = min(run.wait_for_spares(2))
+    os.kill(dead_spare, signal.SIGKILL)
+    run.wait_for_event("WorkerStarted", count=5)
+    spares = run.wait_for_spares(2)
+    assert dead_spare not in spares
+    assert pids_of(run.running()) == ranks
     for pid in spares:  # A spare is warm, but has not opened a GPU.
         assert "libtorch" in Path(f"/proc/{pid}/maps").read_text()
         assert not [path for path in open_files(pid) if path.startswith("/dev/nvidia")]
@@ -53,12 +51,12 @@ def test_ranks_and_spares_are_killed_in_turn(one_node, start, gate, tmp_path):
     eventually((tmp_path / "deaf-1-0").exists, "rank 0 ignores SIGTERM")
     one_node.pause_worker(run.id, 0)
     one_node.kill_worker(run.id, 1)
-    assert pids_of_ranks(run.running(generation=2, spares=2)) == spares
-    eventually(lambda: not ranks & living_workers(run), "the first generation's ranks are gone")
+    assert pids_of(run.running(generation=2)) == spares
+    eventually(lambda: not ranks & run.living_workers(), "the first generation's ranks are gone")
 
     # All workers die together. By now the driver has already forgotten some workers.
-    eventually(lambda: len(living_workers(run)) == 4, "the journal has the new spares")
-    victims = living_workers(run)
+    run.wait_for_spares(2)
+    victims = run.living_workers()
     for number in (signal.SIGSTOP, signal.SIGKILL):  # Stopped first, so that no worker reacts to another's death.
         for pid in victims:
             with contextlib.suppress(ProcessLookupError):  # The agent has been faster.

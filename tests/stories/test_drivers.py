@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import ray
 from drivers import Driver
-from harness import eventually, leftovers, listens, nothing_is_left
-from steps import step_until
+from harness import NO_GROUP, eventually, kill_coordinator, leftovers, listens, nothing_is_left
+from steps import wait_for_file
 
 import raylaunch
 
@@ -44,7 +44,7 @@ def test_a_killed_ray_actor_leaves_nothing(one_node, tmp_path, gate):
     @ray.remote(num_cpus=0, runtime_env=CODE)
     class Pipeline:
         def train(self, log_dir, enough):
-            return raylaunch.run(step_until, args=(enough,), spares=0, log_dir=log_dir, run_id="inner")
+            return raylaunch.run(wait_for_file, args=(enough,), spares=0, log_dir=log_dir, run_id="inner", **NO_GROUP)
 
     pipeline = Pipeline.remote()
     pipeline.train.remote(str(tmp_path / "runs"), gate("never"))
@@ -86,7 +86,8 @@ def is_running(cluster, run_id: str) -> bool:
 # -- how a driver ends -----------------------------------------------------------------------------------------------
 
 
-#: A notebook's session. The first cell is interrupted. The second cell runs in an event loop, and fails.
+#: A notebook's session. The first cell is interrupted while it trains, and the second cell while it waits for
+#: resources. The third cell runs in an event loop, and fails.
 NOTEBOOK = """
 import asyncio
 
@@ -105,8 +106,8 @@ def train():
 def diverge():
     raise Diverged(7.0, step=3)
 
-async def second_cell():
-    raylaunch.run(diverge, spares=0, log_dir=log_dir, max_restarts=0)
+async def third_cell():
+    raylaunch.run(diverge, spares=0, log_dir=log_dir, max_restarts=0, backend=None, preload=())
 
 try:
     raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir)
@@ -114,7 +115,12 @@ except KeyboardInterrupt:
     say("interrupted")
 wait_for("continue")
 try:
-    asyncio.run(second_cell())
+    raylaunch.run(print, num_workers=9, run_id="waiting", log_dir=log_dir, timeouts=raylaunch.Timeouts(placement=600))
+except KeyboardInterrupt:
+    say("interrupted-again")
+wait_for("continue-again")
+try:
+    asyncio.run(third_cell())
 except Diverged as error:
     assert isinstance(error, raylaunch.RunFailedError)
     say("error", error)
@@ -132,41 +138,41 @@ def test_an_interrupt_lets_ranks_clean_up_and_another_run_can_follow(one_node, d
     nothing_is_left(driver.log_dir, port=port)
 
     (driver.gates / "continue").touch()
+    eventually(lambda: any("PENDING" in leftover for leftover in leftovers(driver.log_dir)), "the second run waits")
+    driver.signal(signal.SIGINT)
+    driver.wait_for("interrupted-again")
+    nothing_is_left(driver.log_dir)
+
+    (driver.gates / "continue-again").touch()
     assert "Diverged: loss 7.0 at step 3" in driver.wait_for("error")
     assert driver.exit_code() == 0, driver.said()
     assert "KeyboardInterrupt in the driver" in driver.said()
     nothing_is_left(driver.log_dir)
 
 
-def test_ranks_have_timeouts_stop_after_sigterm(one_node, drive):
+def test_ranks_have_timeouts_stop_after_sigterm_even_if_the_coordinator_dies(one_node, drive):
     driver = drive("""
 def train():
     try:
         say("up")
         wait_for("never")
     finally:
+        say("stopping")
         time.sleep(4)  # Ray 2.60 by itself aborts a driver three seconds after its SIGTERM
+        wait_for("enough")
         say("saved")
 
-raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir, timeouts=raylaunch.Timeouts(stop=600))
+timeouts = raylaunch.Timeouts(stop=600)
+raylaunch.run(train, spares=0, run_id=run_id, log_dir=log_dir, timeouts=timeouts, backend=None, preload=())
 """)
     driver.wait_for("up")
     driver.signal(signal.SIGTERM)
     driver.signal(signal.SIGTERM)  # `timeout` sends two signals, which are one request
+    driver.wait_for("stopping")
+    kill_coordinator(one_node)
+    (driver.gates / "enough").touch()
     assert driver.exit_code() == signal.SIGTERM
     assert (driver.gates / "saved").exists()
-    nothing_is_left(driver.log_dir)
-
-
-def test_an_interrupt_while_waiting_leaves_nothing(one_node, drive):
-    driver = drive("""
-waits = raylaunch.Timeouts(placement=600)
-raylaunch.run(time.sleep, args=(0,), num_workers=9, spares=0, run_id=run_id, log_dir=log_dir, timeouts=waits)
-""")
-    driver.wait_for_event("RunRequested")
-    driver.signal(signal.SIGINT)
-    assert driver.exit_code() != 0
-    assert "KeyboardInterrupt" in driver.said()
     nothing_is_left(driver.log_dir)
 
 
@@ -175,15 +181,15 @@ raylaunch.run(time.sleep, args=(0,), num_workers=9, spares=0, run_id=run_id, log
 
 def test_runs_at_once_do_not_disturb_each_other(one_node, start, gate):
     threads = set(threading.enumerate())
-    failing = start(step_until, args=(gate("enough"),))
-    other = start(step_until, args=(gate("enough"),))
+    failing = start(wait_for_file, args=(gate("enough"),), **NO_GROUP)
+    other = start(wait_for_file, args=(gate("enough"),), **NO_GROUP)
     failing.running()
     other.running()
     one_node.kill_worker(failing, 0)
     failing.running(generation=2)
     gate("enough").touch()
-    assert list(failing.result()) == [(0, 1, 2)]
-    assert list(other.result()) == [(0, 1, 1)]
+    assert failing.result().generation == 2
+    assert other.result().generation == 1
 
     def threads_of_runs():
         return [thread for thread in set(threading.enumerate()) - threads if thread.name.startswith("raylaunch-")]
@@ -197,11 +203,11 @@ def test_runs_at_once_do_not_disturb_each_other(one_node, start, gate):
 def test_a_drivers_lost_node_leaves_nothing_reserved(one_node, tmp_path, gate):
     """The coordinator, which should remove the placement groups, was on the same node."""
     node = one_node.add_node(cpus=0, resources={"driver": 1})
-    options = {"resources_per_worker": {"CPU": 4}, "spares": 0}
+    options = {"resources_per_worker": {"CPU": 4}, "spares": 0, **NO_GROUP}
 
     @ray.remote(num_cpus=0, resources={"driver": 1}, max_retries=0, runtime_env=CODE)
     def pipeline(log_dir, enough):
-        raylaunch.run(step_until, args=(enough,), log_dir=log_dir, run_id="lost", **options)
+        raylaunch.run(wait_for_file, args=(enough,), log_dir=log_dir, run_id="lost", **options)
 
     pipeline.remote(str(tmp_path / "lost"), gate("never"))
     eventually(lambda: is_running(one_node, "lost"), "the task's run is running")

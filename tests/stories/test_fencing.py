@@ -11,9 +11,8 @@ import time
 from pathlib import Path
 
 import psutil
-from harness import actor_pids, eventually, runs
+from harness import NO_GROUP, actor_pids, coordinator_pid, eventually, runs
 from steps import step_until, wait_for_file
-from test_coordinator_dies import coordinator_pid
 
 import raylaunch
 from raylaunch import Timeouts
@@ -40,31 +39,37 @@ def signal_all(processes: list[psutil.Process], number: signal.Signals) -> None:
             process.send_signal(number)
 
 
-def test_a_stopped_rank_is_given_up(two_nodes, start, gate):
-    run = start(wait_for_file, args=(gate("never"),), max_restarts=0, timeouts=Timeouts(unresponsive=SILENCE))
-    run.running()
-    stopped = two_nodes.pause_worker(run.id, 0)
-    assert re.search("rank 0.*unresponsive", str(run.error()))
-    eventually(lambda: not runs(stopped), "the stopped rank is killed")
+def answer_and_wait(question: Path, answer: Path, enough: Path) -> None:
+    wait_for_file(question)
+    if raylaunch.get_context().is_current():
+        answer.touch()
+    wait_for_file(enough)
 
 
-def test_a_short_stop_costs_nothing(two_nodes, start, gate, caplog):
-    """The rank's lease expires while the rank is stopped, but its generation is still the live one."""
-    run = start(wait_for_file, args=(gate("enough"),), timeouts=Timeouts(lease=SILENCE))
+def test_a_stopped_rank_is_replaced_only_if_it_stays_silent(two_nodes, start, gate, caplog):
+    timeouts = Timeouts(lease=SILENCE, unresponsive=2 * SILENCE)
+    run = start(answer_and_wait, args=(gate("question"), gate("answer"), gate("enough")), timeouts=timeouts, **NO_GROUP)
     run.running()
-    stopped = two_nodes.pause_worker(run.id, 0)
+
+    # The rank's lease expires while the rank is stopped, but its generation is still the live one.
+    stopped = two_nodes.pause_worker(run, 0)
     try:
-        # Not the event HeartbeatMissed: a worker may also have missed heartbeats while it imported torch.
         run.wait_until(lambda: re.search("rank 0.*no heartbeat", caplog.text), "a warning about the rank")
     finally:
         os.kill(stopped, signal.SIGCONT)
+    gate("question").touch()
+    run.wait_until(gate("answer").exists, "the answer that the rank is current")
+
+    os.kill(stopped, signal.SIGSTOP)
+    eventually(lambda: not runs(stopped), "the stopped rank is killed")
     gate("enough").touch()
-    assert run.result().generation == 1
+    (recovery,) = run.result().recoveries
+    assert re.search("rank 0.*unresponsive", recovery.cause)
 
 
 def test_a_rank_ends_if_its_agent_or_its_coordinator_is_stopped(two_nodes, start, gate, monkeypatch):
     monkeypatch.setattr(coordinator_link, "REPLY_TIMEOUT", 600)  # The driver must not replace the coordinator first.
-    run = start(wait_for_file, args=(gate("enough"),), timeouts=Timeouts(lease=SILENCE))
+    run = start(wait_for_file, args=(gate("enough"),), timeouts=Timeouts(lease=SILENCE), **NO_GROUP)
     rank = run.running().members[0]
     agent = agent_pid(two_nodes, rank.node)
     os.kill(agent, signal.SIGSTOP)
@@ -83,9 +88,14 @@ def test_a_rank_ends_if_its_agent_or_its_coordinator_is_stopped(two_nodes, start
     assert "lease" in after_coordinator.cause
 
 
+def report_a_step_and_wait(enough: Path) -> None:
+    raylaunch.get_context().progress(1)  # Spares start sooner after a step.
+    wait_for_file(enough)
+
+
 def test_a_killed_agent_is_one_recovery(two_nodes, start, gate):
     """The dead agent's spare is gone too, and no generation must be wasted on it."""
-    run = start(wait_for_file, args=(gate("enough"),), spares="auto")
+    run = start(report_a_step_and_wait, args=(gate("enough"),), spares="auto", **NO_GROUP)
     rank = run.running(spares=1).members[0]
     os.kill(agent_pid(two_nodes, rank.node), signal.SIGKILL)
     eventually(lambda: not runs(rank.process.pid), "the agent's rank is gone")
@@ -109,7 +119,7 @@ def commit_while_current(enough: Path, commits: Path) -> int:
 
 def test_a_frozen_rank_0_commits_nothing(two_nodes, start, gate, tmp_path):
     head, frozen = two_nodes.nodes
-    run = start(commit_while_current, args=(gate("enough"), tmp_path), exclude_nodes=[head.node_id])
+    run = start(commit_while_current, args=(gate("enough"), tmp_path), exclude_nodes=[head.node_id], **NO_GROUP)
     pid = run.running().members[0].process.pid
     eventually((tmp_path / "1").exists, "rank 0 has committed")
     two_nodes.add_node()
@@ -142,7 +152,10 @@ def step_with_children(enough: Path, pids: Path) -> tuple[int, int, int]:
 
 
 def test_two_killed_raylets_are_one_recovery_and_leave_nothing(two_nodes, start, gate):
-    """One of their ranks is stopped, so it can't notice the end of its raylet."""
+    """One of their ranks is stopped, so it can't notice the end of its raylet.
+
+    This story comes last, because it doesn't replace the lost nodes.
+    """
     two_nodes.add_node()
     lost = two_nodes.nodes[1:]
     pids = gate("pids")
@@ -170,4 +183,3 @@ def test_two_killed_raylets_are_one_recovery_and_leave_nothing(two_nodes, start,
     gate("enough").touch()
     result = run.result()
     assert (result.world_size, result.restarts) == (1, 1)
-    two_nodes.add_node()

@@ -9,13 +9,11 @@ import os
 import re
 import signal
 from pathlib import Path
-from types import SimpleNamespace
 
-import pytest
-from harness import Run, eventually, nothing_is_left
+from harness import eventually
 
 import raylaunch
-from raylaunch import EndKind, Timeouts
+from raylaunch import Timeouts
 from raylaunch.cli.stacks import stacks_here
 
 
@@ -63,44 +61,20 @@ def die_after_joining(_trap) -> int:
     return context.generation
 
 
-@pytest.fixture(scope="module")
-def disturbed(one_node, tmp_path_factory):
-    """A run of forks in which three generations fail. Returns its result, and the stacks while rank 1 was hanging."""
-    folder = tmp_path_factory.mktemp("forming")
-    options = {
-        "args": (Trap(disturb_joining, folder),),
-        "num_workers": 2,
-        "isolation": "process",
-        "timeouts": Timeouts(process_group=8),
-        "log_dir": folder / "runs",
-    }
-    run = Run(one_node, die_after_joining, options)
-    run.wait_until((folder / "rank 1 hangs").exists, "a hanging rank")
+def test_each_failure_while_forming_is_named_and_costs_one_restart(one_node, start, tmp_path):
+    options = {"num_workers": 2, "isolation": "process", "timeouts": Timeouts(process_group=8)}
+    run = start(die_after_joining, args=(Trap(disturb_joining, tmp_path),), **options)
+    run.wait_until((tmp_path / "rank 1 hangs").exists, "a hanging rank")
     stacks = stacks_here({1: one_node.member(run, 1).process})
+
     result = run.result()
-    nothing_is_left(folder / "runs")
-    return SimpleNamespace(result=result, stacks=stacks)
-
-
-def test_each_failure_while_forming_costs_one_restart(disturbed):
-    assert list(disturbed.result) == [4, 4]
-    assert disturbed.result.restarts == 3
-
-
-def test_a_death_while_peers_join_is_named(disturbed):
-    assert re.search("rank 1.*SIGKILL.* while forming", disturbed.result.recoveries[0].cause)
-
-
-def test_a_rank_that_never_joins_is_named(disturbed):
-    assert "rank 1 had not joined" in disturbed.result.recoveries[1].cause
-
-
-def test_the_stacks_show_why_a_rank_does_not_join(disturbed):
-    assert "in hang" in str(disturbed.stacks)
-
-
-def test_a_death_just_after_joining_is_named(disturbed):
-    assert re.search("rank 1.*SIGKILL", disturbed.result.recoveries[2].cause)
+    assert "in hang" in str(stacks), "the stacks show why the rank doesn't join"
+    assert list(result) == [4, 4]
+    assert result.restarts == 3
+    while_peers_join, never_joined, after_joining = result.recoveries
+    assert re.search("rank 1.*SIGKILL.* while forming", while_peers_join.cause)
+    assert "rank 1 had not joined" in never_joined.cause
+    assert re.search("rank 1.*SIGKILL", after_joining.cause)
 
 
 def die_in_generation_1() -> None:
@@ -108,25 +82,28 @@ def die_in_generation_1() -> None:
         die()
 
 
-def test_an_actors_death_costs_a_restart_only_after_its_promotion(one_node, start, gate, tmp_path, monkeypatch):
-    """The first actor dies while it starts, and the second before it joins."""
-    monkeypatch.syspath_prepend(str(tmp_path))
-    (tmp_path / "dies_once.py").write_text(
-        "import os, pathlib\n"
-        f"flag = pathlib.Path({str(gate('died'))!r})\n"
-        "if not flag.exists():\n"
-        "    flag.touch()\n"
-        "    os.kill(os.getpid(), 9)\n"
-    )
-    result = start(print, args=(Trap(die_in_generation_1),), preload=("dies_once", "torch")).result()
-    assert gate("died").exists()
-    assert (result.generation, result.restarts) == (2, 1)
-    assert re.search("rank 0.*SIGKILL.* while forming", result.recoveries[0].cause)
+#: A module that kills the first process that imports it, and blocks the second process.
+STARTS_BADLY = """
+import os, pathlib, time
+died, hung = (pathlib.Path(__file__).with_name(name) for name in ("died", "hung"))
+if not died.exists():
+    died.touch()
+    os.kill(os.getpid(), 9)
+if not hung.exists():
+    hung.touch()
+    time.sleep(1000)
+"""
 
 
-def test_endless_early_deaths_end_the_run(one_node, start, tmp_path, monkeypatch):
+def test_actors_that_die_or_hang_before_they_join_are_replaced(one_node, start, tmp_path, monkeypatch):
+    """The first actor dies while it starts, the second exceeds `timeouts.start`, and the third dies before it joins."""
     monkeypatch.syspath_prepend(str(tmp_path))
-    (tmp_path / "dies_always.py").write_text("import os\nos.kill(os.getpid(), 9)\n")
-    error = start(print, preload=("dies_always",)).error()
-    assert error.root_cause.ending.kind in (EndKind.SIGNALED, EndKind.KILLED)
-    assert error.root_cause.phase == "starting"
+    (tmp_path / "starts_badly.py").write_text(STARTS_BADLY)
+    options = {"preload": ("starts_badly",), "backend": None, "timeouts": Timeouts(start=15)}
+
+    result = start(print, args=(Trap(die_in_generation_1),), **options).result()
+
+    assert (tmp_path / "hung").exists()
+    assert result.generation == 2
+    assert result.restarts == 2, "the death before the promotion is free"
+    assert re.search("rank 0.*SIGKILL.* while forming", result.recoveries[-1].cause)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import ray
-from harness import actor_pids, eventually, journal_lines
+from harness import NO_GROUP, actor_pids, eventually, journal_lines, nodes_of
 from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
 from steps import step_and_save_until, steps_made, wait_for_file, wait_for_steps
 
@@ -13,14 +13,8 @@ from raylaunch import Timeouts
 
 #: One worker fills a node.
 WHOLE_NODE = {"CPU": 2}
-#: Ranks without a process group start faster.
-NO_GROUP = {"backend": None, "preload": ()}
 #: One or two ranks. The run starts with the nodes that are free, and grows without delay.
 ELASTIC = {"num_workers": (1, 2), "resources_per_worker": WHOLE_NODE, "timeouts": Timeouts(min_generation_age=0)}
-
-
-def nodes_of(status) -> set[str]:
-    return {member.node for member in status.members.values()}
 
 
 @pytest.fixture
@@ -54,7 +48,7 @@ def test_a_fixed_run_waits_for_a_node(two_nodes, start, gate):
     assert lost.node_id[:8] in recovery.cause
 
 
-def test_a_run_fails_when_no_node_replaces_a_lost_one(two_nodes, start, gate):
+def test_a_run_fails_when_no_node_replaces_a_lost_one_and_the_next_run_works(two_nodes, start, gate):
     options = {"resources_per_worker": WHOLE_NODE, "timeouts": Timeouts(placement=6), **NO_GROUP}
     run = start(wait_for_file, args=(gate("never"),), num_workers=2, **options)
     staying, lost = two_nodes.nodes
@@ -68,23 +62,13 @@ def test_a_run_fails_when_no_node_replaces_a_lost_one(two_nodes, start, gate):
     for fact in ("timeouts.placement", "2 x {CPU: 2}", staying.node_id[:8], lost.node_id[:8]):
         assert fact in str(error)
 
-
-def test_a_node_that_was_lost_earlier_is_reported_after_the_request(two_nodes, start):
-    """Storing 200 MB of arguments takes longer than the check of the nodes, whose event precedes the request."""
-    lost = two_nodes.add_node(cpus=0)
-    two_nodes.kill_node(lost)
-    eventually(
-        lambda: any(node["NodeID"] == lost.node_id and not node["Alive"] for node in ray.nodes()),
-        "Ray knows that the node is lost",
-    )
-
-    run = start(len, args=(bytes(200_000_000),), num_workers=1, **NO_GROUP)
-
-    assert list(run.result()) == [200_000_000]
-    events = [line["event"] for line in journal_lines(run.journal) if "event" in line]
+    # Storing 200 MB of arguments takes longer than the check of the nodes, which finds the lost node.
+    next_run = start(len, args=(bytes(200_000_000),), num_workers=1, **NO_GROUP)
+    assert list(next_run.result()) == [200_000_000]
+    events = [line["event"] for line in journal_lines(next_run.journal) if "event" in line]
     assert events[0] == "RunRequested"
     assert "NodeLost" in events
-    assert "InternalError" not in run.journal.read_text()
+    assert "InternalError" not in next_run.journal.read_text()
 
 
 def pending_groups() -> set[str]:
@@ -92,7 +76,10 @@ def pending_groups() -> set[str]:
 
 
 def test_growth_yields_to_other_jobs_and_an_agent_stays_only_while_it_is_useful(two_nodes, occupy, start, tmp_path):
-    """An early agent saves time, and an agent on a drained node would keep an autoscaler from removing that node."""
+    """An early agent saves time, and an agent on a drained node would keep an autoscaler from removing that node.
+
+    This story comes last, because it doesn't replace the drained node.
+    """
     node = two_nodes.nodes[1]
     enough = tmp_path / "enough"
 
@@ -127,7 +114,5 @@ def test_growth_yields_to_other_jobs_and_an_agent_stays_only_while_it_is_useful(
     eventually(lambda: not agent_pids(), "the agent leaves the drained node")
     enough.touch()
     result = run.result()
-    two_nodes.kill_node(node)
-    two_nodes.add_node()
     assert result.restarts == 0
     assert steps_made(tmp_path) == list(range(1, result[0] + 1))

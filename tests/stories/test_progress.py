@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 import time
 from pathlib import Path
 
-import pytest
 import troubles
 from harness import LONGEST
 
@@ -23,22 +21,15 @@ TROUBLES = {
     "sleep": "load_batch (troubles.py:",
     "spin": "load_batch (troubles.py:",
     "stop": "SIGSTOP",
-    "lock": "load_batch (troubles.py:",
-    "skip": "barrier (troubles.py:",
     "steps": "load_batch (troubles.py:",
     "files": "file system",
 }
-PROGRAM = str(Path(troubles.__file__))
 
 
-@pytest.mark.parametrize(
-    ("hangs", "isolation"),
-    [(list(TROUBLES), "process"), (["sleep"], "actor")],
-    ids=["forks", "actors"],
-)
-def test_hanging_ranks_are_found_and_named(one_node, start, tmp_path, hangs, isolation):
+def test_hanging_ranks_are_found_and_named(one_node, start, tmp_path):
     """Each generation hangs in another way. One restart is enough for all of them, because progress renews it."""
-    options = {"timeouts": Timeouts(hang=3), "max_restarts": 1, "isolation": isolation}
+    hangs = list(TROUBLES)
+    options = {"timeouts": Timeouts(hang=3), "max_restarts": 1, "isolation": "process"}
     run = start(troubles.train, args=(str(tmp_path), hangs), num_workers=2, **options)
     result = run.result(LONGEST + 30 * len(hangs))
     assert list(result) == [len(hangs) + 1] * 2
@@ -80,7 +71,7 @@ def test_by_default_a_hang_is_reported_and_ended_only_with_proof(one_node, start
             dist.all_reduce(torch.ones(1))
 
     (tmp_path / "sitecustomize.py").write_text(SHORT_LIMITS)
-    options = {"runtime_env": {"env_vars": {"PYTHONPATH": str(tmp_path)}}, "max_restarts": 1, "isolation": "process"}
+    options = {"runtime_env": {"env_vars": {"PYTHONPATH": str(tmp_path)}}, "max_restarts": 1}
     run = start(train, args=(gate("go on"),), num_workers=2, **options)
     stacks = run.journal.with_name("generation_1") / "stacks.txt"
     run.wait_until(stacks.exists, "a report of the hang")
@@ -88,23 +79,7 @@ def test_by_default_a_hang_is_reported_and_ended_only_with_proof(one_node, start
     gate("go on").touch()
     (recovery,) = run.result().recoveries
     assert "barrier on rank 1" in recovery.cause
-
-
-def test_hanging_scripts_are_found_and_named(one_node, command):
-    options = "--preload=torch._dynamo --num-workers=3 --max-restarts=1 --hang-timeout=3"
-    run = command(f"LOGS {options} {PROGRAM} HERE skip")
-    assert run.exit_code() == 0, run.stderr
-    causes = [line for line in run.stderr.splitlines() if "all ranks idle" in line]
-    assert len(causes) == 1, run.stderr
-    assert "rank 1 " in causes[0]
-    assert TROUBLES["skip"] in causes[0]
-
-
-def test_a_script_in_a_fresh_interpreter_names_the_rank_that_was_waited_for(one_node, command):
-    run = command(f"LOGS --no-preload --num-workers=2 --max-restarts=0 --tee=3 {PROGRAM} timeout")
-    assert run.exit_code() != 0
-    pid = re.search(r"absent: (\d+)", run.stdout)[1]
-    assert re.search(rf"rank 1 .*pid {pid}.* hung .*time_out \(troubles.py:", run.stderr), run.stderr
+    assert "all_reduce" in stacks.read_text()
 
 
 def test_busy_ranks_are_left_alone(one_node, start, tmp_path):

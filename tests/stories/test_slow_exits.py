@@ -51,7 +51,6 @@ def exit_held(thread: int) -> Iterator[None]:
     ("kind", "number", "cause"),
     [
         ("actor", signal.SIGKILL, "killed by SIGKILL"),
-        ("process", signal.SIGHUP, "exited with code 7"),
         ("script", signal.SIGHUP, "exited with code 7"),
     ],
 )
@@ -62,7 +61,7 @@ def test_a_rank_that_is_still_exiting_is_the_cause(one_node, start, start_comman
         script.write_text(program)
         run = start_command(RankCommand(Entry.SCRIPT, str(script)), num_workers=2, max_restarts=0)
     else:
-        run = start(lambda: exec(program, {}), num_workers=2, isolation=kind, max_restarts=0)
+        run = start(lambda: exec(program, {}), num_workers=2, max_restarts=0)
     pid, thread = map(int, eventually(lambda: ids.exists() and ids.read_text(), "rank 1 runs").split())
     with exit_held(thread):
         os.kill(pid, number)

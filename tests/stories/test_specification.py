@@ -3,7 +3,8 @@
 The cluster has two nodes on this machine, each with two CPUs and two fake GPUs. `start(train_fn, **options)` calls
 `raylaunch.run` in the background, and `command(line, script)` starts `raylaunch run` in another process. After each
 story, these fixtures check that no process, actor or placement group is left. `gate(name)` is the path of a file with
-which a story tells its ranks to finish.
+which a story tells its ranks to finish. Options that a story doesn't name have the defaults that users get, so ranks
+are actors, and each rank has a spare.
 """
 
 from __future__ import annotations
@@ -16,21 +17,17 @@ from dataclasses import dataclass, field
 import pytest
 import ray
 from command_lines import said
-from harness import eventually, runs
+from harness import eventually, nodes_of, pids_of, runs
 from jobs import Job, JobCluster
-from steps import step_and_save_until, step_until, steps_made, wait_for_steps
+from steps import step_and_save_until, steps_made, wait_for_steps
 
 import raylaunch
 from raylaunch import Timeouts
 
 pytestmark = pytest.mark.spec
 
-#: One or two ranks, each of which fills a node. The run waits for both nodes at its start, and grows without delay.
-ELASTIC = {
-    "num_workers": (1, 2),
-    "resources_per_worker": {"CPU": 2},
-    "timeouts": Timeouts(last_call=60, min_generation_age=0),
-}
+#: One or two ranks, each of which fills a node. The run waits for both nodes at its start.
+ELASTIC = {"num_workers": (1, 2), "resources_per_worker": {"CPU": 2}, "timeouts": Timeouts(last_call=60)}
 
 
 @pytest.fixture(scope="module")
@@ -38,14 +35,6 @@ def two_nodes(clusters):
     """The cluster of this module. A story that loses a node adds another."""
     yield clusters.take({"nodes": 2, "cpus": 2, "gpus": 2})
     clusters.give_back()
-
-
-def nodes_of(status) -> set[str]:
-    return {member.node for member in status.members.values()}
-
-
-def pids_of(status) -> set[int]:
-    return {member.process.pid for member in status.members.values()}
 
 
 @pytest.mark.matrix
@@ -78,14 +67,14 @@ def test_ranks_are_ray_actors_with_one_gpu_each_and_form_a_process_group(two_nod
 
 
 def test_after_a_rank_is_killed_the_group_forms_again_in_fresh_processes(two_nodes, start, gate):
-    run = start(step_until, args=(gate("enough"),), num_workers=2, spares="auto")
-    before = run.running(spares=2)
-    started_before_the_kill = {event["pid"] for event in run.events("WorkerStarted")}
+    run = start(step_and_save_until, args=(gate("enough"),), num_workers=2)
+    before = run.running()
+    spares = run.wait_for_spares(2)
 
     two_nodes.kill_worker(run, rank=1)
 
     after = run.running(generation=2)
-    assert pids_of(after) == started_before_the_kill - pids_of(before), "the spares have taken over"
+    assert pids_of(after) == spares, "the spares have taken over"
     eventually(lambda: not any(runs(pid) for pid in pids_of(before)), "the surviving rank has ended too")
     gate("enough").touch()
     result = run.result()
@@ -112,24 +101,32 @@ def test_an_exception_reaches_the_caller_when_no_restart_is_left(two_nodes, star
     assert "in train" in str(error), "the message has the rank's traceback"
 
 
-def test_a_run_shrinks_when_a_node_is_lost_and_grows_when_a_node_joins(two_nodes, start, gate):
-    run = start(step_until, args=(gate("enough"),), **ELASTIC)
+def test_a_run_shrinks_when_a_node_is_lost_and_grows_when_a_node_joins(two_nodes, start, tmp_path):
+    enough = tmp_path / "enough"
+    run = start(step_and_save_until, args=(enough,), **ELASTIC)
     staying, lost = two_nodes.nodes
     assert nodes_of(run.running()) == {staying.node_id, lost.node_id}
+    spares = run.wait_for_spares(2)
 
     two_nodes.kill_node(lost)
-    assert nodes_of(run.running(generation=2)) == {staying.node_id}
+    shrunk = run.running(generation=2)
+    assert nodes_of(shrunk) == {staying.node_id}
+    assert pids_of(shrunk) < spares, "the remaining node's spare has taken over"
+    (spare,) = run.wait_for_spares(1)
 
     added = two_nodes.add_node()
-    assert nodes_of(run.running(generation=3)) == {staying.node_id, added.node_id}
+    grown = wait_for_steps(run, tmp_path, ranks=2)
+    assert nodes_of(grown) == {staying.node_id, added.node_id}
+    assert spare in pids_of(grown)
 
-    gate("enough").touch()
+    enough.touch()
     result = run.result()
     assert result.world_size == 2
     assert result.restarts == 1, "the lost node is a failure, but growth is not"
     (recovery,) = result.recoveries
     assert recovery.world_size == 1
     assert lost.node_id[:8] in recovery.cause
+    assert steps_made(tmp_path, since_generation=2) == list(range(1, result[0] + 1)), "growth has lost no step"
 
 
 def test_a_run_leaves_a_drained_node_without_losing_a_step(two_nodes, start, tmp_path):
@@ -137,10 +134,13 @@ def test_a_run_leaves_a_drained_node_without_losing_a_step(two_nodes, start, tmp
     run = start(step_and_save_until, args=(enough,), max_restarts=0, **ELASTIC)
     staying, drained = two_nodes.nodes
     wait_for_steps(run, tmp_path, ranks=2)
+    spares = run.wait_for_spares(2)
 
     two_nodes.drain_node(drained, seconds=600)
 
-    assert nodes_of(wait_for_steps(run, tmp_path, ranks=1)) == {staying.node_id}
+    shrunk = wait_for_steps(run, tmp_path, ranks=1)
+    assert nodes_of(shrunk) == {staying.node_id}
+    assert pids_of(shrunk) < spares, "the remaining node's spare has taken over"
     two_nodes.kill_node(drained)
     enough.touch()
     result = run.result()
@@ -166,7 +166,7 @@ dist.destroy_process_group()
 
 
 def test_a_torchrun_script_survives_a_killed_rank(two_nodes, command):
-    run = command("LOGS --nnodes=2 --nproc-per-node=1 --max-restarts=1 train.py", TORCHRUN_SCRIPT)
+    run = command("--log-dir=HERE/runs --nnodes=2 --nproc-per-node=1 --max-restarts=1 train.py", TORCHRUN_SCRIPT)
     run.wait_for("pid-0")
 
     os.kill(int(run.wait_for("pid-1")), signal.SIGKILL)
@@ -180,7 +180,7 @@ def test_a_torchrun_script_survives_a_killed_rank(two_nodes, command):
 JOB_SCRIPT = """
 import model
 
-result = raylaunch.run(model.train, num_workers=2, spares=0)
+result = raylaunch.run(model.train, num_workers=2)
 print("the ranks have returned", list(result))
 """
 

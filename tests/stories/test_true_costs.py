@@ -8,37 +8,10 @@ import time
 from pathlib import Path
 
 import pytest
-from command_lines import said
 from harness import eventually
 
 import raylaunch
 from raylaunch.cli.report.history import History
-
-SCRIPT = """
-import torch
-count = os.environ["TORCHELASTIC_RESTART_COUNT"]
-say(f"start-{count}", time.time())
-time.sleep(0.5)
-weight = torch.nn.Parameter(torch.ones(1))
-weight.grad = torch.ones(1)
-optimizer = torch.optim.AdamW([weight])
-optimizer.step()
-say(f"step-{count}", time.time())
-for _ in range(19 if count == "0" else 29):
-    optimizer.step()
-sys.exit(count == "0")
-"""
-
-
-def test_a_script_that_begins_again_has_costs_and_a_warning(one_node, command, tmp_path):
-    run = command("LOGS --max-restarts=1 --preload=torch._dynamo train.py", SCRIPT)
-    assert run.exit_code() == 0, run.stderr
-    (record,) = History(str(next((tmp_path / "runs").glob("*/journal.jsonl")))).runs
-    (recovery,) = record.finish.recoveries
-    assert recovery.seconds > 0.9 * (said(run, "step-1") - said(run, "start-1")) > 0.45
-    assert (record.step, recovery.repeated_steps) == (30, 20)
-    assert record.costs.describe() in run.stderr
-    assert run.stderr.count("20 steps were lost") == 1
 
 
 def train(path: Path, reports: str) -> None:

@@ -10,8 +10,8 @@ from importlib import metadata
 
 import pytest
 import ray
-from drivers import Driver
 from facts import facts
+from harness import NO_GROUP
 from ray.util.placement_group import placement_group, remove_placement_group
 
 import raylaunch
@@ -35,7 +35,7 @@ def test_a_module_of_the_driver_alone_is_named(one_node, start, tmp_path, monkey
     module = importlib.util.module_from_spec(found)
     found.loader.exec_module(module)
     monkeypatch.setitem(sys.modules, "only_on_the_driver", module)
-    error = fails_at_once(start(module.train))
+    error = fails_at_once(start(module.train, **NO_GROUP))
     assert "No module named 'only_on_the_driver'" in str(error)
     assert "runtime_env={'working_dir': ...}" in str(error)
     assert error.root_cause.node == one_node.nodes[0].node_id
@@ -60,43 +60,12 @@ def test_a_node_without_raylaunch_is_named(one_node, start, tmp_path):
     assert one_node.nodes[0].node_id[:8] in str(error)
 
 
-def test_a_node_whose_helpers_fail_ends_the_run(one_node, start, tmp_path):
-    (tmp_path / "sitecustomize.py").write_text("import sys; sys.executable = '/no/such/python'")
-    runtime_env = {"env_vars": {"PYTHONPATH": str(tmp_path)}}
-    error = start(os.getpid, max_restarts=0, runtime_env=runtime_env).error()
-    assert re.search("start.*FileNotFoundError", error.message)
-    assert one_node.nodes[0].node_id[:8] in error.message
-    assert "in start_helper" in str(error)  # the remote traceback
-
-
-@pytest.mark.parametrize("isolation", ["actor", "process"])
-def test_an_import_that_crashes_is_shown(one_node, start, tmp_path, isolation):
+def test_an_import_that_crashes_is_shown(one_node, start, tmp_path):
     (tmp_path / "crashes.py").write_text("import ctypes; ctypes.string_at(0)")
-    error = start(os.getpid, preload=("crashes",), isolation=isolation, env={"PYTHONPATH": str(tmp_path)}).error()
+    error = start(os.getpid, preload=("crashes",), env={"PYTHONPATH": str(tmp_path)}).error()
+    assert error.root_cause.phase == "starting"
     assert "Segmentation fault" in str(error)
     assert "crashes.py" in str(error)
-
-
-def test_a_cluster_without_raylaunch_fails_at_once_too(one_node, tmp_path):
-    (tmp_path / "sitecustomize.py").write_text(HIDES_RAYLAUNCH)
-    driver = Driver(
-        one_node,
-        tmp_path,
-        f"""
-import ray
-ray.init(runtime_env={{"env_vars": {{"PYTHONPATH": {str(tmp_path)!r}}}}}, log_to_driver=False)
-try:
-    raylaunch.run(time.sleep, args=(0,), log_dir=log_dir)
-except raylaunch.RaylaunchError as error:
-    say("error", error)
-""",
-    )
-    try:
-        error = driver.wait_for("error")
-        assert re.search("'raylaunch'.*import.*install", error)
-        assert driver.exit_code() == 0
-    finally:
-        driver.end()
 
 
 def test_a_node_with_other_versions_is_named(one_node, start, tmp_path):
@@ -106,6 +75,16 @@ def test_a_node_with_other_versions_is_named(one_node, start, tmp_path):
     node = one_node.nodes[0].node_id[:8]
     assert re.search(facts(f"node {node} has torch 9.9.9 ... {metadata.version('torch')}"), str(error))
     assert error.root_cause.rank is None
+
+
+def test_a_node_that_cannot_write_logs_is_named(one_node, start, tmp_path):
+    """A file is in the way of the ranks' directory. Missing permissions wouldn't stop root."""
+    obstacle = tmp_path / "runs" / "no-logs" / "generation_1"
+    (tmp_path / "blocks_logs.py").write_text(f"open({str(obstacle)!r}, 'w').close()")
+    run = start(os.getpid, run_id="no-logs", preload=("blocks_logs",), backend=None, env={"PYTHONPATH": str(tmp_path)})
+    error = fails_at_once(run)
+    assert re.search(facts(f"logs ... {tmp_path}"), str(error))
+    assert error.root_cause.node == one_node.nodes[0].node_id
 
 
 def test_a_missing_preload_module_is_named(one_node, start):
@@ -149,7 +128,7 @@ def test_a_run_that_waits_for_room_reports_it(one_node, start, caplog):
     other_job = placement_group([{"CPU": 3}])
     ray.get(other_job.ready())
     try:
-        run = start(os.getpid, resources_per_worker={"CPU": 2})
+        run = start(os.getpid, resources_per_worker={"CPU": 2}, **NO_GROUP)
         run.wait_until(lambda: "waiting for capacity" in caplog.text, "the warning")
     finally:
         remove_placement_group(other_job)

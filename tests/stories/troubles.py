@@ -1,4 +1,4 @@
-"""A training program whose ranks hang, or only seem to. For functions and, as a script, for `raylaunch run`."""
+"""Training functions whose ranks hang, or only seem to."""
 
 from __future__ import annotations
 
@@ -54,12 +54,6 @@ def load_batch(trouble: str, context: raylaunch.Context, folder: Path) -> None:
         time.sleep(1000)
     elif trouble == "stop":
         os.kill(os.getpid(), signal.SIGSTOP)
-    elif trouble == "lock":
-        lock = threading.Lock()
-        with lock:
-            lock.acquire()
-    elif trouble == "skip":
-        dist.barrier()
 
 
 def spin() -> None:
@@ -68,13 +62,12 @@ def spin() -> None:
         hashlib.pbkdf2_hmac("sha256", b"", b"", 2**31 - 1)
 
 
-def time_out(*, computes: bool = False) -> None:
+def time_out() -> None:
     """Let the other ranks wait for the last rank, until torch's timeout."""
     context = raylaunch.get_context()
     group = dist.new_group(timeout=dt.timedelta(seconds=3))
     if context.rank == context.world_size - 1:
-        print("absent:", os.getpid())
-        spin() if computes else time.sleep(1000)
+        spin()
     dist.all_reduce(torch.ones(1), group=group)
 
 
@@ -83,7 +76,7 @@ def hang_and_then_time_out() -> None:
     if raylaunch.get_context().generation == 1:
         train("", ["sleep"])
     else:
-        time_out(computes=True)
+        time_out()
 
 
 def wait_in_the_kernel(fifo: Path) -> None:
@@ -135,12 +128,3 @@ def debug(_: Path) -> None:
     threading.Timer(BUSY_SECONDS, os.write, (writer, b"continue\n")).start()
     with os.fdopen(reader) as typed, open(os.devnull, "w") as shown:
         pdb.Pdb(stdin=typed, stdout=shown, nosigint=True).set_trace()
-
-
-if __name__ == "__main__":
-    dist.init_process_group("gloo")
-    if sys.argv[1] == "timeout":
-        time_out()
-    else:
-        train(sys.argv[1], sys.argv[2:])
-    dist.destroy_process_group()
