@@ -25,7 +25,7 @@ from raylaunch.testing.background_run import DEFAULT_TIMEOUT as LONGEST
 #: With this folder on PYTHONPATH, any Python behaves like conda's.
 CONDA = str(Path(__file__).with_name("conda"))
 
-#: The options for ranks without a process group. Such ranks start faster, because they don't import torch.
+#: The options for actors without a process group. Avoid them for forks, each of which would then import torch itself.
 NO_GROUP = {"backend": None, "preload": ()}
 
 

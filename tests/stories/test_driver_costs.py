@@ -7,8 +7,6 @@ import gc
 import os
 import time
 
-from harness import NO_GROUP
-
 import raylaunch
 from raylaunch.core.driver import coordinator_link
 from raylaunch.core.driver.nodes import Nodes
@@ -23,7 +21,7 @@ def test_a_node_gets_one_message_per_step(one_node, start, monkeypatch):
         send(nodes, node, commands, *rest)
 
     monkeypatch.setattr(Nodes, "send", record)
-    start(os.getpid, num_workers=4, isolation="process", **NO_GROUP).result()
+    start(os.getpid, num_workers=4, isolation="process").result()
     assert [one for one in messages if {StartWorker, Promote} & set(one)] == [[StartWorker] * 4, [Promote]]
 
 
@@ -36,7 +34,7 @@ def test_the_driver_keeps_nothing_of_old_generations(one_node, start, monkeypatc
         assert context.generation > 60
 
     monkeypatch.setattr(coordinator_link, "MAX_HISTORY_EVENTS", 10)
-    run = start(train, max_restarts=-1, no_progress=None, isolation="process", **NO_GROUP)
+    run = start(train, max_restarts=-1, no_progress=None, isolation="process")
     counts = []
     for generation in (10, 60):
         run.running(generation, seconds=300)
