@@ -54,3 +54,5 @@ def test_each_public_module_works(tmp_path):
     command = [folder / "bin" / "python", ROOT / "tests" / "uses_everything.py"]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+    assert "finished" in done.stderr, "a program that doesn't configure logging sees raylaunch's messages"
+    assert "ERROR" not in done.stderr

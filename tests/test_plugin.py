@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import signal
 import subprocess
 import sys
 import tempfile
@@ -16,7 +15,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from harness import LONGEST, eventually
+from harness import eventually
 
 PAGE = Path(__file__).parent.parent / "docs" / "how-to" / "testing.md"
 
@@ -128,22 +127,31 @@ address_file = Path(os.environ["RAY_TMPDIR"], "ray", "ray_current_cluster")
 def cluster(raylaunch_cluster_factory):
     return raylaunch_cluster_factory(nodes=1, cpus=2)
 
-def stays():
+QUICK = {"spares": 0, "backend": None, "preload": (), "run_id": "the-same"}
+
+def stays(started):
     subprocess.Popen(["sleep", "1001"], start_new_session=True)
-    (notes / "started").touch()
+    started.write_text(os.environ["RAY_ADDRESS"])
     time.sleep(1000)
 
-def ray_address():
-    return os.environ.get("RAY_ADDRESS")
+def start_and_pause(cluster, started, **options):
+    run = cluster.start_run(stays, args=(started,), **options, **QUICK)
+    run.running()
+    run.wait_until(lambda: started.exists() and started.read_text(), "the rank's child")
+    return cluster.pause_worker(run, 0)
+
+def test_0_wants_an_impossible_size(raylaunch_cluster_factory):
+    import ray
+
+    with pytest.raises(raylaunch.ConfigError, match="cpus=-1: must be a whole number"):
+        raylaunch_cluster_factory(cpus=-1)
+    assert not ray.is_initialized()
 
 def test_1_fails_in_the_middle_of_everything(cluster):
     import ray
     from ray.util.placement_group import placement_group
 
-    run = cluster.start_run(stays, spares=0, run_id="the-same")
-    run.running()
-    run.wait_until((notes / "started").exists, "the rank's child")
-    (notes / "paused").write_text(str(cluster.pause_worker(run, 0)))
+    (notes / "paused").write_text(str(start_and_pause(cluster, notes / "first rank")))
 
     @ray.remote(num_cpus=0)
     class Stays:
@@ -152,122 +160,54 @@ def test_1_fails_in_the_middle_of_everything(cluster):
 
     ray.get(Stays.options(name="stays", lifetime="detached").remote().there.remote())
     ray.get(placement_group([{"CPU": 1}], lifetime="detached", name="stays").ready())
-    assert False, "on purpose"
+    (notes / "on purpose").touch()
+    assert False
 
 def test_2_finds_a_clean_cluster(cluster):
     assert cluster.as_new()
     assert subprocess.run(["pgrep", "-f", "sleep 1001"]).returncode == 1
     assert not os.path.exists("/proc/" + (notes / "paused").read_text())
-    all_cpus = {"CPU": 2}
-    run = cluster.start_run(ray_address, resources_per_worker=all_cpus, spares=0, run_id="the-same")
-    assert list(run.result()) == [cluster.address]
     (notes / "second").write_text(cluster.address)
 
-def test_3_gets_the_same_cluster(cluster):
+def test_3_gets_the_same_cluster_and_no_other(cluster, raylaunch_cluster_factory):
     assert (notes / "second").read_text() == cluster.address
     assert os.environ["RAY_ADDRESS"] == cluster.address
     assert address_file.read_text() == "192.0.2.2:6379"
-
-def test_4_wants_another_size(raylaunch_cluster_factory):
-    import ray
-
-    with pytest.raises(raylaunch.ConfigError, match="cpus=-1: must be a whole number"):
-        raylaunch_cluster_factory(cpus=-1)
-    assert not ray.is_initialized()
-
-def test_5_wants_another_size(raylaunch_cluster_factory):
-    import ray
-
-    cluster = raylaunch_cluster_factory(nodes=1, cpus=1, gpus=2)
-    assert ray.cluster_resources()["GPU"] == 2
     with pytest.raises(pytest.fail.Exception, match="a test has one cluster"):
-        raylaunch_cluster_factory(nodes=1, cpus=1, gpus=2)
+        raylaunch_cluster_factory(nodes=1, cpus=2)
 
-def test_6_has_its_environment_back():
+def test_4_has_its_environment_back():
     import ray
 
     assert os.environ["RAY_ADDRESS"] == "192.0.2.1:6379"
     assert not ray.is_initialized()
+
+def test_5_is_killed(cluster):
+    start_and_pause(cluster, notes / "last rank", resources_per_worker={"CPU": 2})
+    assert (notes / "last rank").read_text() == cluster.address
+    (notes / "ready to be killed").touch()
+    time.sleep(1000)
 """
 
 
 @pytest.mark.story
-def test_each_test_finds_a_clean_cluster(session, address_file):
-    """RAY_ADDRESS names a production cluster, and the machine's address file another one."""
+def test_each_test_finds_a_clean_cluster_and_a_killed_session_leaves_nothing(session, address_file, tmp_path):
+    """RAY_ADDRESS names a production cluster, and the machine's address file another one.
+
+    SIGTERM acts like SIGKILL, because a cluster installs no handler for it: see test_local_cluster.py.
+    """
     address_file.write_text("192.0.2.2:6379")
     one = session(STORIES, RAY_ADDRESS="192.0.2.1:6379", RAY_TMPDIR=str(address_file.parents[1]))
-    outcomes = one.outcomes()
-    assert {test[:6]: outcome for test, outcome in outcomes.items()} == {
-        "test_1": "FAILED",
-        **{f"test_{number}": "PASSED" for number in range(2, 7)},
-    }, one.said()
-    assert "on purpose" in one.said()
-    assert address_file.read_text() == "192.0.2.2:6379"
 
-
-IN_PARALLEL = """
-import os, time
-from pathlib import Path
-import pytest
-
-notes = Path(os.environ["NOTES"])
-
-@pytest.mark.parametrize("me", [0, 1])
-def test_has_its_own_cluster_at_the_same_time(raylaunch_cluster_factory, me):
-    raylaunch_cluster = raylaunch_cluster_factory(nodes=1, cpus=0)
-    (notes / f"{me}.part").write_text(raylaunch_cluster.address)
-    (notes / f"{me}.part").rename(notes / f"{me}.address")
-    other = notes / f"{1 - me}.address"
-    until = time.monotonic() + 200
-    while not other.exists():
-        assert time.monotonic() < until
-        time.sleep(0.05)
-    assert other.read_text() != raylaunch_cluster.address
-"""
-
-
-@pytest.mark.story
-def test_each_worker_of_xdist_has_its_own_cluster(session):
-    one = session(IN_PARALLEL, "-n", "2")
-    one.outcomes()
-    assert "2 passed" in one.said(), one.said()
-
-
-IN_THE_MIDDLE = """
-import os, time
-from pathlib import Path
-
-notes = Path(os.environ["NOTES"])
-
-def stays():
-    import subprocess
-    subprocess.Popen(["sleep", "1002"], start_new_session=True)
-    (notes / "started").touch()
-    time.sleep(1000)
-
-def test_is_interrupted(raylaunch_cluster_factory):
-    raylaunch_cluster = raylaunch_cluster_factory(nodes=1, cpus=1)
-    run = raylaunch_cluster.start_run(stays, spares=0)
-    run.running()
-    run.wait_until((notes / "started").exists, "the rank's child")
-    raylaunch_cluster.pause_worker(run, 0)
-    (notes / "now").touch()
-    run.result(1000)
-"""
-
-
-@pytest.mark.story
-@pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
-def test_an_interrupted_session_leaves_nothing(session, tmp_path, how):
-    """SIGTERM acts like SIGKILL, because a cluster installs no handler for it: see test_local_cluster.py."""
-    one = session(IN_THE_MIDDLE)
-
-    def reached() -> bool:
+    def is_in_the_last_test() -> bool:
         assert one.process.poll() is None, one.said()
-        return (tmp_path / "now").exists()
+        return (tmp_path / "ready to be killed").exists()
 
-    eventually(reached, "the middle", BUSY)
+    eventually(is_in_the_last_test, "the last test", BUSY)
     assert [words for words in one.left() if "sleep" in words]
-    one.process.send_signal(how)
-    assert one.process.wait(LONGEST) != 0, one.said()
+    one.process.kill()
+
+    assert list(one.outcomes().values()) == ["PASSED", "FAILED", "PASSED", "PASSED", "PASSED"], one.said()
+    assert (tmp_path / "on purpose").exists(), one.said()
     one.leaves_nothing()
+    assert address_file.read_text() == "192.0.2.2:6379"

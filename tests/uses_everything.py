@@ -3,7 +3,9 @@
 test_hard_dependencies.py runs it. The modules of `raylaunch.integrations` need their frameworks, and are left out.
 """
 
+import contextlib
 import importlib.util
+import socket
 import subprocess
 import sys
 import time
@@ -62,6 +64,10 @@ def command(*arguments):
 assert not [name for name in ("numpy", "pytest", "aiohttp") if importlib.util.find_spec(name)]
 assert distutils.all_reduce(3) == 3
 Path("script.py").write_text(SCRIPT)
+
+# A LocalCluster must not need the port of Ray's dashboard, which another Ray instance may have taken already.
+with contextlib.suppress(OSError):
+    dashboard_port = socket.create_server(("127.0.0.1", 8265))
 
 with LocalCluster(nodes=1, cpus=2):
     with raylaunch.Launcher(name="held", num_workers=2, spares=0, isolation="process", log_dir=Path.cwd()) as launcher:

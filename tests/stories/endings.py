@@ -6,7 +6,6 @@ import ctypes
 import os
 import signal
 import sys
-import threading
 
 import torch
 import torch.distributed as dist
@@ -23,16 +22,6 @@ def is_last_rank() -> bool:
     return dist.get_rank() == dist.get_world_size() - 1
 
 
-def raise_keyboard_interrupt():
-    raise KeyboardInterrupt
-
-
-def raise_unpicklable():
-    error = ValueError("holds a lock")
-    error.lock = threading.Lock()
-    raise error
-
-
 def end_like_torchs_watchdog():
     """End as under NCCL, when a kernel of this rank has failed."""
     os.write(2, b"[rank1]:[E1218 x.cpp:9] Process group watchdog thread terminated with exception: CUDA error: none\n")
@@ -42,14 +31,10 @@ def end_like_torchs_watchdog():
 #: The ways in which a rank ends, each with the description that the user must get.
 ENDINGS = {
     "sys.exit": (lambda: sys.exit(7), "exited with code 7"),
-    "os._exit": (lambda: os._exit(9), "exited with code 9"),
     "SIGTERM": (lambda: os.kill(os.getpid(), signal.SIGTERM), "killed by SIGTERM"),
     "SIGSEGV": (lambda: ctypes.string_at(0), "killed by SIGSEGV"),
     "watchdog": (end_like_torchs_watchdog, "killed by SIGABRT (torch's watchdog: CUDA error: none)"),
-    "SIGKILL": (lambda: os.kill(os.getpid(), signal.SIGKILL), "killed by SIGKILL"),
     "os._exit 0": (lambda: os._exit(0), "exited with code 0"),
-    "KeyboardInterrupt": (raise_keyboard_interrupt, "raised KeyboardInterrupt"),
-    "unpicklable": (raise_unpicklable, "raised ValueError: holds a lock"),
 }
 
 

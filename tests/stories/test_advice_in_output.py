@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import signal
@@ -12,11 +11,10 @@ from pathlib import Path
 
 import pytest
 from command_lines import CommandLine
-from harness import LONGEST, eventually, nothing_is_left
+from harness import LONGEST, eventually
 
 from raylaunch import ConfigError
 from raylaunch.cli import runs
-from raylaunch.plugins.status.driver import published_statuses
 
 SCRIPT = """
 print("rank", RANK, "of restart", os.environ["TORCHELASTIC_RESTART_COUNT"], flush=True)
@@ -32,10 +30,10 @@ def shell(one_node, tmp_path):
     """Run a line in a shell, and return its output and its errors."""
     env = {**os.environ, "RAY_ADDRESS": one_node.address, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
-    def run(line: str, code: int = 0) -> str:
+    def run(line: str) -> str:
         options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "timeout": LONGEST}
         ended = subprocess.run(["sh", "-c", line], env=env, cwd=tmp_path, text=True, **options)
-        assert ended.returncode == code, ended.stdout
+        assert ended.returncode == 0, ended.stdout
         return ended.stdout
 
     return run
@@ -66,31 +64,8 @@ def test_the_advised_commands_work(one_node, command, shell, monkeypatch):
     stacks, logs = re.findall(r"more +(.*), (.*)", shell("raylaunch status advised"))[0]
     assert "wait_for" in shell(stacks)
     assert "rank 0 of restart 1" in shell(logs)
-    shell(suspended(line, "advised", monkeypatch)["CONT"])
+    advised = suspended(line, "advised", monkeypatch)
+    assert advised["KILL"] == f"kill -KILL {line.process.pid}"
+    shell(advised["CONT"])
     assert line.exit_code() == 130
     assert "advised.html" in shell(re.findall(r"more +(.*),", shell("raylaunch status advised"))[0])
-
-
-#: Every rank ignores SIGTERM, and has children of all kinds, some in sessions of their own.
-DEAF = """
-import subprocess
-signal.signal(signal.SIGTERM, signal.SIG_IGN)
-fork = os.fork()
-if not fork:
-    os.setsid()
-    time.sleep(1000)
-programs = [subprocess.Popen(["sleep", "1000"], start_new_session=new).pid for new in (False, True)]
-say(f"up-{RANK}", [os.getpid(), fork, *programs])
-time.sleep(1000)
-"""
-
-
-def test_the_advised_signal_kills_a_suspended_driver_and_leaves_nothing(
-    one_node, command, shell, monkeypatch, tmp_path
-):
-    line = command("LOGS --rdzv-id suspended --nproc-per-node 2 --shutdown-timeout=600 train.py", DEAF)
-    pids = json.loads(line.wait_for("up-0")) + json.loads(line.wait_for("up-1"))
-    eventually(lambda: "suspended" in [status.run for status in published_statuses()], "the run is published")
-    shell(suspended(line, "suspended", monkeypatch)["KILL"])
-    assert line.exit_code() == -signal.SIGKILL
-    nothing_is_left(tmp_path / "runs", LONGEST, pids=pids)

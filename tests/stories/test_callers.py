@@ -53,40 +53,37 @@ def sleeps(mark: Path) -> None:
     time.sleep(600)
 
 
-def calls(how: str, mark: Path, log_dir: Path) -> None:
-    options = {**QUICK, "log_dir": log_dir}
-    if how == "run":
-        raylaunch.run(sleeps, args=(mark,), **options)
-    elif how == "entering":
-        mark.touch()
-        raylaunch.run(time.sleep, args=(600,), **options)
-    else:
-        with raylaunch.Launcher(**options) as launcher:
-            future = launcher.submit(sleeps, args=(mark,))
-            if how == "future":
-                future.result()
-
-
-class Caller:
-    def call(self, *arguments) -> None:
-        calls(*arguments)
-
-
-@pytest.mark.parametrize(
-    ("caller", "how"), [("task", "run"), ("task", "entering"), ("task", "closing"), ("actor", "future")]
-)
-def test_ray_cancel_stops_the_run_and_frees_everything(gpu_node, tmp_path, caller, how):
-    arguments = (how, tmp_path / "mark", tmp_path / "runs")
-    if caller == "actor":
-        actor = ray.remote(Caller).remote()
-        task = actor.call.remote(*arguments)
-    else:
-        task = ray.remote(num_cpus=0)(calls).remote(*arguments)
-    eventually(lambda: (tmp_path / "mark").exists() or ray.wait([task], timeout=0)[0], "the task is there")
+def cancel_when_running(task: ray.ObjectRef, mark: Path) -> None:
+    """Cancel a task as soon as its rank has created `mark`, and wait until the task has ended."""
+    eventually(lambda: mark.exists() or ray.wait([task], timeout=0)[0], "the rank runs")
     ray.cancel(task)
     with pytest.raises(ray.exceptions.TaskCancelledError):
         ray.get(task, timeout=LONGEST)
-    nothing_is_left(tmp_path / "runs")
+
+
+def test_ray_cancel_stops_the_run_of_a_task(gpu_node, gate, tmp_path):
+    mark = gate("running")
+
+    @ray.remote(num_cpus=0)
+    def caller():
+        raylaunch.run(sleeps, args=(mark,), log_dir=tmp_path, **QUICK)
+
+    cancel_when_running(caller.remote(), mark)
+    nothing_is_left(tmp_path)
+
+
+def test_ray_cancel_releases_the_launcher_of_an_actor(gpu_node, gate, tmp_path):
+    mark = gate("running")
+
+    @ray.remote
+    class Caller:
+        def call(self):
+            with raylaunch.Launcher(log_dir=tmp_path, **QUICK) as launcher:
+                launcher.submit(sleeps, args=(mark,)).result()
+
+    actor = Caller.remote()
+    cancel_when_running(actor.call.remote(), mark)
+    nothing_is_left(tmp_path)
 
 
 def place(crash: bool = False) -> tuple[str, str]:
@@ -130,20 +127,20 @@ def test_two_runs_at_once_get_different_bundles(in_group, tmp_path):
     assert in_group(trial, [{"CPU": 1}] + [{"CPU": 1, "GPU": 1}] * 2) == ["0", "1"]
 
 
-@pytest.mark.parametrize(("bundles", "capture"), [(1, True), (2, False)])
-def test_without_bundles_for_workers_a_run_reserves_its_own(in_group, bundles, capture):
+def test_a_run_reserves_its_own_bundles_if_the_callers_are_not_for_child_tasks(in_group):
     def trial():
         return ray.util.get_current_placement_group().id.hex(), raylaunch.run(place, **QUICK)[0][0]
 
-    callers, workers = in_group(trial, [{"CPU": 1}] * bundles, capture=capture)
+    callers, workers = in_group(trial, [{"CPU": 1}] * 2, capture=False)
     assert callers != workers
 
 
 def test_the_message_says_what_the_caller_holds(in_group):
+    """The caller's bundles are too few for the run, which then finds no room for its own bundles."""
+
     def waits():
         with pytest.raises(raylaunch.PlacementTimeout) as caught:
             raylaunch.run(place, num_workers=4, timeouts=raylaunch.Timeouts(placement=0), **QUICK)
         return str(caught.value)
 
-    assert "itself holds {CPU: 1}" in ray.get(ray.remote(num_cpus=1)(waits).remote())
     assert "placement group holds {CPU: 2}" in in_group(waits, [{"CPU": 1}] * 2)

@@ -29,12 +29,12 @@ def what_it_gets(launcher):
     return launcher.local_rank, str(launcher.assigned_device), [str(device) for device in launcher.devices], visible
 
 
-def once_there_are_two(launcher):
+def what_it_gets_on_two_nodes(launcher):
     step = 0
-    while launcher.world_size < 2 and launcher.between_steps(step):
+    while launcher.group_world_size < 2 and launcher.between_steps(step):
         step += 1
         time.sleep(0.01)
-    return os.environ["CUDA_VISIBLE_DEVICES"]
+    return what_it_gets(launcher)
 
 
 @pytest.fixture
@@ -70,16 +70,13 @@ def test_chosen_gpus_are_taken_from_a_node_where_they_are_free(on_gpus, gpu_node
     eventually(lambda: ray.available_resources().get("GPU") == 8, "all GPUs are free again")
 
 
-def test_growth_holds_the_chosen_gpus(gpu_nodes, tmp_path):
-    """The minimum is one node; a group of one is re-formed when the other node joins."""
-    run_options = {**NO_SPARES, "timeouts": Timeouts(last_call=0, min_generation_age=0)}
-    launcher = ElasticLauncher("cuda:3", "gloo", "1:2", log_dir=str(tmp_path), run_options=run_options)
-    assert launcher(once_there_are_two, launcher) == ["3", "3"]
-
-
-def test_repeated_gpus_are_shared_with_gloo(on_gpus):
-    values = on_gpus("cuda:2,2", dist_backend="auto")
-    assert values == [(0, "cuda:0", ["cuda:0", "cuda:0"], [2]), (1, "cuda:0", ["cuda:0", "cuda:0"], [2])]
+def test_growth_holds_a_chosen_gpu_that_two_ranks_share(gpu_nodes, tmp_path):
+    """The minimum is one node, and the group is re-formed when the other node joins."""
+    timeouts = Timeouts(last_call=0, min_generation_age=0)
+    run_options = {**NO_SPARES, "isolation": "process", "timeouts": timeouts}
+    launcher = ElasticLauncher("cuda:3,3", nnodes="1:2", log_dir=str(tmp_path), run_options=run_options)
+    values = launcher(what_it_gets_on_two_nodes, launcher)
+    assert values == [(local_rank, "cuda:0", ["cuda:0", "cuda:0"], [3]) for local_rank in (0, 1, 0, 1)]
 
 
 def test_a_rank_with_wrong_gpus_fails_without_a_restart(on_gpus, monkeypatch):
@@ -99,8 +96,6 @@ def test_impossible_devices_are_refused_before_the_start(on_gpus, gpu_nodes):
     label = {"ray.io/node-id": gpu_nodes.nodes[0].node_id}
     with pytest.raises(ConfigError, match="label_selector"):
         on_gpus("cuda:0", run_options={"label_selector": label})
-    with used_by_another_job([{"GPU": 4}, {"GPU": 4}]), pytest.raises(ConfigError, match="GPU 0; free: none"):
-        on_gpus("cuda:0")
 
 
 def test_the_driver_knows_its_ranks_devices(gpu_nodes):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import shutil
 import signal
 import sys
 import threading
@@ -23,7 +22,7 @@ def config(one_node, tmp_path):
     from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 
     def made(**changes) -> LaunchConfig:
-        usual = {"min_nodes": 1, "max_nodes": 1, "nproc_per_node": 2, "max_restarts": 0, "spares": 0}
+        usual = {"min_nodes": 1, "max_nodes": 1, "nproc_per_node": 2, "max_restarts": 0, "spares": 0, "preload": ()}
         logs = DefaultLogsSpecs(str(tmp_path / "runs"))
         return LaunchConfig(**{**usual, "logs_specs": logs, **changes})
 
@@ -75,12 +74,6 @@ def test_torchs_own_config_restarts_a_function_and_gives_its_values(one_node, tm
     nothing_is_left(tmp_path / "runs")
 
 
-def raises_on_rank_1():
-    if os.environ["RANK"] == "1":
-        raise ValueError("no such column")
-    threading.Event().wait()
-
-
 class Told(logging.Handler):
     """Collects the events that torch's event handler gets."""
 
@@ -94,6 +87,11 @@ class Told(logging.Handler):
 
 def test_a_failing_function_raises_torchs_error(config, monkeypatch):
     from torch.distributed.elastic.events import handlers
+
+    def raises_on_rank_1():
+        if os.environ["RANK"] == "1":
+            raise ValueError("no such column")
+        threading.Event().wait()
 
     told = Told()
     monkeypatch.setitem(handlers._log_handlers, "mine", told)
@@ -110,16 +108,6 @@ def test_a_failing_function_raises_torchs_error(config, monkeypatch):
     assert states == [("WORKER", "FAILED", 1), ("AGENT", "SUCCEEDED", None)]  # torch's agent has done its work
 
 
-def test_a_command_has_its_own_exit_code(config, tmp_path):
-    script = tmp_path / "train.py"
-    script.write_text("import os, sys; sys.exit(int(sys.argv[1]) if os.environ['RANK'] == '1' else 0)")
-    with pytest.raises(ChildFailedError) as raised:
-        elastic_launch(config(), shutil.which("sh"))("-c", f"{sys.executable} {script} 7")
-    rank, first = raised.value.get_first_failure()
-    assert (rank, first.exitcode) == (1, 7)
-    assert raised.value.name == shutil.which("sh")
-
-
 REMOVES_ITS_DIRECTORY = """
 import json, os, pathlib, sys
 generation = os.environ["RAYLAUNCH_GENERATION"]
@@ -127,12 +115,11 @@ pathlib.Path(sys.argv[1], f"seen-{generation}").write_text(json.dumps([os.getcwd
 if generation == "1":
     os.rmdir(os.getcwd())
     sys.exit(1)
+sys.exit(7)
 """
 
 
-def test_a_script_that_lacks_the_launchers_directory_runs_elsewhere_with_a_warning(
-    config, tmp_path, monkeypatch, caplog
-):
+def test_a_script_restarts_without_its_directory_and_has_its_own_exit_code(config, tmp_path, monkeypatch, caplog):
     """While the directory exists, PWD keeps the shell's path through a symbolic link, as under torchrun."""
     script = tmp_path / "train.py"
     script.write_text(REMOVES_ITS_DIRECTORY)
@@ -143,8 +130,11 @@ def test_a_script_that_lacks_the_launchers_directory_runs_elsewhere_with_a_warni
     monkeypatch.chdir(link)
     monkeypatch.setenv("PWD", str(link))
 
-    elastic_launch(config(nproc_per_node=1, max_restarts=1), sys.executable)(str(script), str(tmp_path))
+    with pytest.raises(ChildFailedError) as raised:
+        elastic_launch(config(nproc_per_node=1, max_restarts=1), sys.executable)(str(script), str(tmp_path))
 
+    rank, first = raised.value.get_first_failure()
+    assert (rank, first.exitcode) == (0, 7)
     assert json.loads((tmp_path / "seen-1").read_text()) == [str(project), str(link)]
     directory, pwd = json.loads((tmp_path / "seen-2").read_text())
     assert pwd == directory
@@ -159,23 +149,22 @@ def test_no_room_is_torchs_timeout(config):
         elastic_launch(config(nproc_per_node=99, rdzv_configs={"timeout": 1}), int)()
 
 
-def wait(marker: str):
-    open(f"{marker}-{os.environ['RANK']}", "w").close()
-    threading.Event().wait()
-
-
 def test_a_signal_becomes_torchs_exception(config, tmp_path):
-    marker = str(tmp_path / "up")
+    marker = tmp_path / "up"
+
+    def wait():
+        marker.touch()
+        threading.Event().wait()
 
     def interrupt() -> None:
-        eventually(lambda: all(os.path.exists(f"{marker}-{rank}") for rank in (0, 1)), "both ranks are up")
+        eventually(marker.exists, "the rank is up")
         os.kill(os.getpid(), signal.SIGTERM)
 
     sender = threading.Thread(target=interrupt)
     before = signal.getsignal(signal.SIGTERM)
     sender.start()
     with pytest.raises(SignalException) as raised:
-        elastic_launch(config(shutdown_timeout=5), wait)(marker)
+        elastic_launch(config(nproc_per_node=1, shutdown_timeout=5), wait)()
     sender.join()
     assert raised.value.sigval == signal.SIGTERM
     assert signal.getsignal(signal.SIGTERM) == before

@@ -23,6 +23,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 import raylaunch
 from raylaunch.core.driver.session import program_arguments
 from raylaunch.core.protocol.rank_command import Entry, RankCommand
+from raylaunch.core.system.user_env import DEFAULT_COPY_ENV
 
 #: A node with 4 CPUs and 4 GPUs, and one with 2 CPUs and 2 GPUs; lives until its stdin is closed.
 CLUSTER = """
@@ -56,6 +57,7 @@ DRIVER_ENV = {
     "HF_HOME": "/data/hf",
     "OMP_NUM_THREADS": "2",
     "MY_FLAG": "on",
+    "OTHER_FLAG": "on",
     "RANK": "7",
     "MASTER_ADDR": "elsewhere",
     "SLURM_PROCID": "7",
@@ -140,6 +142,8 @@ def other_jobs_gpu(two_nodes):
 def ranks(other_jobs_gpu, tmp_path_factory):
     """The result of a run with two ranks on the bigger node, and one on the smaller node."""
     options = {"use_gpu": True, "resources_per_worker": {"CPU": 2}, "max_restarts": 5}
+    options["copy_env"] = (*DEFAULT_COPY_ENV, "MY_*", "*RANK", "SLURM_*", "RAY_*")
+    options["env"] = {"HF_HOME": "/mine"}
     return run_with_driver_env(tmp_path_factory.mktemp("runs"), num_workers=3, **options)
 
 
@@ -188,10 +192,12 @@ def test_ranks_have_torchruns_variables(ranks):
     assert all(column(ranks, "GLOO_SOCKET_IFNAME"))
 
 
-def test_ranks_have_the_drivers_variables_that_libraries_read(ranks):
-    others = {"MY_FLAG", "SLURM_PROCID", "PMI_RANK", "RAY_OF_THE_DRIVER", "ACCELERATE_USE_CPU"}
+def test_copy_env_and_env_choose_the_variables_of_the_ranks(ranks):
+    """The variables of other launchers and of Ray are not copied, although patterns match them."""
+    chosen = {"NCCL_DEBUG": "INFO", "OMP_NUM_THREADS": "2", "MY_FLAG": "on", "HF_HOME": "/mine"}
+    others = {"OTHER_FLAG", "SLURM_PROCID", "PMI_RANK", "RAY_OF_THE_DRIVER", "ACCELERATE_USE_CPU"}
     for rank in ranks:
-        assert {"NCCL_DEBUG": "INFO", "HF_HOME": "/data/hf", "OMP_NUM_THREADS": "2"}.items() <= rank.env.items()
+        assert chosen.items() <= rank.env.items()
         assert rank.threads == 2  # the variable was set before torch was imported
         assert others.isdisjoint(rank.env)
 
@@ -244,17 +250,7 @@ def test_a_preload_initialises_no_cuda(ranks):
     assert [rank.preload_found for rank in ranks] == [[None, "1"]] * 3
 
 
-# -- without GPUs ----------------------------------------------------------------------------------------------------
-
-
-def test_copy_env_and_env_choose_the_variables_of_a_rank_on_cpus(two_nodes, tmp_path):
-    patterns = ("MY_*", "HF_*", "*RANK", "SLURM_*", "RAY_*")
-    (rank,) = run_with_driver_env(tmp_path, copy_env=patterns, env={"HF_HOME": "/mine"})
-    assert {"MY_FLAG": "on", "HF_HOME": "/mine", "RANK": "0", "OMP_NUM_THREADS": "1"}.items() <= rank.env.items()
-    assert {"NCCL_DEBUG", "SLURM_PROCID", "PMI_RANK", "RAY_OF_THE_DRIVER"}.isdisjoint(rank.env)
-    assert rank.threads == 1
-    assert rank.context.device == "cpu"
-    assert rank.preload_found == ["", None]
+# -- a script --------------------------------------------------------------------------------------------------------
 
 
 def test_machine_variables_differ_by_node(two_nodes, start_command, tmp_path, monkeypatch):

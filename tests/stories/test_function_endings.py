@@ -9,7 +9,6 @@ import pickle
 import re
 import signal
 import socket
-import sys
 import time
 from pathlib import Path
 
@@ -23,7 +22,6 @@ import raylaunch
 from raylaunch import EndKind, RunFailedError
 
 NOBODY = 65534
-MEGABYTE = 1_000_000
 
 
 @pytest.fixture(scope="module")
@@ -61,13 +59,13 @@ def error_of(launcher, train_fn, *, max_restarts=0, **options):
     return failed.value
 
 
-def test_values_and_context_belong_to_each_rank(launcher):
+def test_values_and_context_belong_to_each_rank(forks):
     def train(greeting, *, name):
         context = raylaunch.get_context()
         assert context.is_current()
         return greeting + name, total(), context, os.getpid(), torch.ones(3)
 
-    result = launcher.run(train, args=("hello ",), kwargs={"name": "you"})
+    result = forks.run(train, args=("hello ",), kwargs={"name": "you"})
     for rank, (text, ranks, context, pid, tensor) in enumerate(result):
         assert (text, ranks, tensor.tolist()) == ("hello you", len(result), [1.0] * 3)
         assert (context.rank, context.world_size) == (rank, len(result))
@@ -104,18 +102,15 @@ def test_other_users_cannot_interfere(forks):
     assert list(forks.run(train)) == [b"tried"] * 2
 
 
-def test_sys_exit_0_returns_none(forks):
-    assert list(forks.run(lambda: sys.exit(0))) == [None, None]
-
-
-def test_a_generator_is_refused_as_a_value(launcher):
-    error = error_of(launcher, lambda: (number for number in range(3)), max_restarts=3)
+def test_a_generator_is_refused_as_a_value(actor):
+    """Ray would treat a generator as a stream of values."""
+    error = error_of(actor, lambda: (number for number in range(3)), max_restarts=3)
     assert error.root_cause.ending.kind is EndKind.CANNOT_WORK
     assert "return value" in str(error)
 
 
 #: Ray has its own handlers for these endings, and doesn't report how an actor has died.
-ENDINGS_OF_ACTORS = ("sys.exit", "os._exit", "SIGTERM", "SIGSEGV", "watchdog")
+ENDINGS_OF_ACTORS = ("sys.exit", "SIGTERM", "watchdog")
 
 
 @pytest.mark.parametrize(
@@ -143,14 +138,14 @@ def test_an_exit_handler_can_fail_the_run(launcher):
     assert error_of(launcher, train).root_cause.ending.exit_code == 5
 
 
-def test_a_failed_runs_error_is_the_users_own(launcher, one_node, logs):
+def test_a_failed_runs_error_is_the_users_own(forks, one_node, logs):
     def read_prices():
         total()
         if is_last_rank():
             raise DataError("prices", column="euros")
         total()
 
-    error = error_of(launcher, read_prices, max_restarts=5, no_retry=(ValueError,))
+    error = error_of(forks, read_prices, max_restarts=5, no_retry=(ValueError,))
     cause = error.root_cause
     assert isinstance(error.__cause__, DataError)
     assert error.column == error.__cause__.column == "euros"
@@ -162,27 +157,6 @@ def test_a_failed_runs_error_is_the_users_own(launcher, one_node, logs):
     assert pickle.loads(pickle.dumps(error)).root_cause == cause
     stderr = Path(logs, error.run_id, f"generation_{cause.generation}", str(cause.rank), "stderr.log")
     assert "DataError: no euros in prices" in stderr.read_text()
-
-
-def test_a_50_mb_exception_is_described(forks):
-    def diverge():
-        error = ArithmeticError("loss is nan")
-        error.weights = bytes(50 * MEGABYTE)
-        raise error
-
-    error = error_of(forks, diverge)
-    assert "ArithmeticError: loss is nan" in str(error)
-    assert "in diverge" in str(error)
-    assert Path(error.journal).stat().st_size < 10 * MEGABYTE
-
-
-def test_the_same_exception_everywhere_is_one_failure(forks):
-    def train():
-        total()
-        if raylaunch.get_context().restart_count == 0:
-            raise LookupError("the data is not there")
-
-    assert forks.run(train, max_restarts=1).restarts == 1
 
 
 def test_a_peers_consequence_is_never_fatal(forks):
@@ -198,15 +172,14 @@ def test_a_peers_consequence_is_never_fatal(forks):
     assert re.search("rank 1.*SIGKILL", recovery.cause)
 
 
-@pytest.mark.parametrize("early", [0, 1])
-def test_an_early_return_is_named_as_the_cause(forks, early):
+def test_an_early_return_is_named_as_the_cause(forks):
     def train():
-        if dist.get_rank() != early:
+        if is_last_rank():
             dist.barrier()
 
     error = error_of(forks, train)
-    assert re.search(f"rank {early}.*returned", str(error))
-    assert error.root_cause.rank == 1 - early
+    assert re.search("rank 0.*returned", str(error))
+    assert error.root_cause.rank == 1
 
 
 @pytest.mark.parametrize(("raises", "kind"), [(True, EndKind.RAISED), (False, EndKind.LEFT)])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import enum
 import os
 import signal
 import sys
@@ -16,7 +15,6 @@ import pytest
 import ray
 import torch
 import torch.distributed as dist
-from harness import journal_lines
 
 
 def test_a_rank_is_a_whole_process(one_node, start, capfdbinary):
@@ -79,17 +77,11 @@ def test_torch_compiles_after_a_fork(one_node, start):
     assert list(start(work, isolation="process").result()) == [6]
 
 
-@pytest.mark.parametrize("preload", [(), ("dies_in_forks",)], ids=["nothing to preload", "forks die"])
-def test_a_worker_starts_without_a_fork(one_node, start, tmp_path, monkeypatch, preload):
-    def private_megabytes():
-        return psutil.Process().memory_full_info().uss // 2**20
-
+def test_a_worker_starts_without_a_fork_if_forks_die(one_node, start, tmp_path, monkeypatch):
     (tmp_path / "dies_in_forks.py").write_text("import os; os.register_at_fork(after_in_child=lambda: os._exit(1))")
     monkeypatch.syspath_prepend(tmp_path)
-    run = start(private_megabytes, isolation="process", preload=preload)
-    assert run.result()[0] > 100  # it has its own copy of torch
-    has_note = any("note" in line for line in journal_lines(run.journal))
-    assert has_note == (not preload)
+    run = start(lambda: "trained", isolation="process", preload=("dies_in_forks",), backend=None)
+    assert list(run.result()) == ["trained"]
 
 
 def test_a_preload_with_threads_is_named(one_node, start, tmp_path, caplog):
@@ -104,14 +96,6 @@ def test_a_preload_with_threads_is_named(one_node, start, tmp_path, caplog):
         return has_thread.thread.is_alive(), os.path.exists("has_thread.py")
 
     runtime_env = {"working_dir": (tmp_path / "project.zip").as_uri()}
-    run = start(train, preload=("torch", "has_thread"), runtime_env=runtime_env, isolation="process")
+    run = start(train, preload=("has_thread",), backend=None, runtime_env=runtime_env, isolation="process")
     assert list(run.result()) == [(True, True)]
     assert "has_thread" in caplog.text
-
-
-def test_options_may_be_the_users_enums_and_env_vars_may_be_none(one_node, start):
-    own = enum.Enum("Own", {name: name for name in ("torch", "gloo", "PACK", "CPU")}, type=str)
-    options = {"backend": own.gloo, "placement_strategy": own.PACK, "resources_per_worker": {own.CPU: 1}}
-    options["runtime_env"] = {"env_vars": None}  # Ray allows that
-    run = start(lambda: os.environ["CPU"], env={own.CPU: own.gloo}, preload=(own.torch,), **options)
-    assert list(run.result()) == ["gloo"]

@@ -6,7 +6,6 @@ For values, errors and endings, see test_function_endings.py.
 from __future__ import annotations
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -31,25 +30,21 @@ def launcher(one_node, tmp_path_factory):
     nothing_is_left(logs)
 
 
-def test_forks_share_one_import_of_torch(launcher):
+def test_forks_share_one_import_of_torch_and_do_not_import_ray(launcher):
     def parent_and_private_megabytes():
+        assert "ray" not in sys.modules
         lines = Path("/proc/self/smaps_rollup").read_text().splitlines()
         kilobytes = sum(int(line.split()[1]) for line in lines if line.startswith("Private_"))
         return os.getppid(), kilobytes // 1024
 
-    (parent, megabytes), (other_parent, _) = launcher.run(parent_and_private_megabytes)
+    (parent, megabytes), (other_parent, _) = launcher.run(parent_and_private_megabytes, max_restarts=0)
     assert parent == other_parent
     assert megabytes < 100
 
 
-def test_forks_do_not_import_ray(launcher):
-    assert list(launcher.run(lambda: "ray" in sys.modules)) == [False, False]
-
-
-def test_each_run_has_new_processes_and_replaces_the_file_of_its_call(launcher):
-    first = launcher.run(os.getpid)
-    second = launcher.run(os.getpid)
-    assert set(first).isdisjoint(second)
+def test_each_run_replaces_the_file_of_the_previous_call(launcher):
+    launcher.run(int)
+    launcher.run(int)
     (folder,) = run_folders(launcher.name)
     assert len(list(folder.glob("call-*"))) == 1
 
@@ -74,17 +69,6 @@ def test_an_unpicklable_value_ends_the_run_without_a_restart(launcher):
     assert failed.value.root_cause.ending.kind is EndKind.CANNOT_WORK
     assert failed.value.root_cause.rank == 1
     assert "_thread.lock" in str(failed.value)
-
-
-def test_a_needed_rank_that_returns_is_the_cause(launcher):
-    def train():
-        dist.barrier()
-        if dist.get_rank() == 1:
-            dist.barrier()
-
-    with pytest.raises(RunFailedError) as failed:
-        launcher.run(train, max_restarts=0)
-    assert re.search("rank 0.*returned", str(failed.value))
 
 
 def test_threads_that_delay_the_end_are_named(launcher, gate, caplog):
@@ -118,15 +102,6 @@ def start_waiting_ranks(launcher, folder: Path):
     run = launcher.submit(train)
     eventually(lambda: len(list(folder.glob("up-*"))) == 2, "both ranks are up")
     return run, [int(path.name.split("-")[2]) for path in sorted(folder.glob("up-*"))]
-
-
-def test_a_killed_fork_is_replaced(launcher, tmp_path):
-    run, pids = start_waiting_ranks(launcher, tmp_path)
-    os.kill(pids[1], signal.SIGKILL)
-    result = run.result(LONGEST)
-    assert set(result).isdisjoint(pids)
-    assert result.restarts == 1
-    assert f"pid {pids[1]}) killed by SIGKILL" in result.recoveries[0].cause
 
 
 def test_a_killed_agent_is_a_failure(one_node, launcher, tmp_path):

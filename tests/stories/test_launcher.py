@@ -16,7 +16,6 @@ import pytest
 from drivers import Driver
 from harness import eventually, journal_lines, leftovers, nothing_is_left, runs
 from ray.util.placement_group import placement_group_table
-from steps import step_until
 
 import raylaunch
 from raylaunch import LauncherClosedError, ray_private
@@ -32,8 +31,8 @@ from raylaunch.plugins.status.driver import published_statuses
 
 @pytest.fixture
 def launcher(tmp_path):
-    """Create a launcher of one worker on the module's cluster; afterwards nothing of it may be left."""
-    yield functools.partial(raylaunch.Launcher, spares=0, log_dir=tmp_path / "runs")
+    """Create a launcher of one actor without torch on the module's cluster; afterwards nothing of it may be left."""
+    yield functools.partial(raylaunch.Launcher, spares=0, backend=None, preload=(), log_dir=tmp_path / "runs")
     nothing_is_left(tmp_path / "runs")
 
 
@@ -74,11 +73,17 @@ def test_two_runs_share_groups_and_journal(one_node, launcher, tmp_path):
     assert ray_private.get(b"status:twice", NAMESPACE) is None
 
 
-def test_an_exception_in_the_block_stops_all_runs(one_node, launcher, gate, tmp_path):
+def test_an_exception_in_the_block_stops_all_runs(one_node, launcher, gate):
+    up = gate("up")
+
+    def train():
+        up.touch()
+        signal.pause()
+
     with contextlib.suppress(ZeroDivisionError), launcher() as held:
-        running = held.submit(step_until, args=(gate("never"), tmp_path))
+        running = held.submit(train)
         waiting = held.submit(os.getpid)
-        eventually((tmp_path / "1-0").exists, "the first run's rank is up")
+        eventually(up.exists, "the first run's rank is up")
         _ = 1 / 0
     assert "was stopped" in str(running.exception(0))
     assert isinstance(waiting.exception(0), LauncherClosedError)
@@ -145,7 +150,8 @@ def ignore_sigterm():
     say("deaf")
     wait_for("never")
 
-with raylaunch.Launcher(name=run_id, spares=0, log_dir=log_dir, timeouts=raylaunch.Timeouts(stop=600)) as launcher:
+options = {"spares": 0, "backend": None, "preload": (), "timeouts": raylaunch.Timeouts(stop=600)}
+with raylaunch.Launcher(name=run_id, log_dir=log_dir, **options) as launcher:
     try:
         launcher.run(train)
     except KeyboardInterrupt:

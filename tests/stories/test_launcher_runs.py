@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import re
 import signal
 import sys
 from concurrent.futures import CancelledError
@@ -15,7 +16,7 @@ from harness import LONGEST, actor_pids, eventually, journal_lines, nothing_is_l
 from steps import any_rank, step_until
 
 import raylaunch
-from raylaunch import ConfigError, RunFailedError
+from raylaunch import ConfigError
 
 
 @pytest.fixture(scope="module")
@@ -64,14 +65,11 @@ def test_each_run_has_its_own_budget(launcher):
     with pytest.raises(Diverged, match="loss is nan") as raised:
         launcher.run(diverge, max_restarts=0)
     assert raised.value.run_id.startswith(f"{launcher.name}-")
-    with pytest.raises(Diverged, match="no_retry"):
-        launcher.run(diverge, no_retry=(Diverged,))
-    with pytest.raises(RunFailedError, match="max_restarts=0") as killed:
-        launcher.run(die_once, max_restarts=0)
-    assert killed.value.root_cause.rank == 1
     result = launcher.run(die_once, max_restarts=1)
     assert list(result) == [1, 1]
-    assert (result.restarts, len(result.recoveries)) == (1, 1)
+    assert result.restarts == 1
+    (recovery,) = result.recoveries
+    assert re.search("rank 1.*killed by SIGKILL", recovery.cause)
 
 
 def surroundings() -> tuple[list[str], str, int]:

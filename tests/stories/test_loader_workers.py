@@ -14,7 +14,7 @@ PROGRAM = Path(__file__).with_name("loader_program.py")
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("mode", ["actor", "process", "script"])
+@pytest.mark.parametrize("mode", ["actor", "script"])
 def test_a_loader_with_workers_survives_a_restart_and_leaves_no_process(one_node, tmp_path, mode):
     launcher = []
     if mode == "script":

@@ -9,11 +9,13 @@ import threading
 
 import pytest
 import ray
-from steps import step_until
+from steps import wait_for_file
 
 import raylaunch
 from raylaunch import ConfigError
 from raylaunch.testing import LocalCluster
+
+WITHOUT_TORCH = {"backend": None, "preload": ()}
 
 
 def test_a_second_cluster_is_refused(one_node):
@@ -45,7 +47,7 @@ def test_harm_to_a_missing_target_is_refused(one_node, start, gate):
         one_node.add_node(num_gpus=1)
     with pytest.raises(ConfigError, match="run='missing':"):
         one_node.kill_worker("missing", 0)
-    run = start(step_until, args=(gate("enough"),), num_workers=1)
+    run = start(wait_for_file, args=(gate("enough"),), **WITHOUT_TORCH)
     run.running()
     with pytest.raises(ConfigError, match=r"rank=1:.*\[0\]"):
         one_node.pause_worker(run, 1)
@@ -55,7 +57,7 @@ def test_harm_to_a_missing_target_is_refused(one_node, start, gate):
         run.result(0.1)
     assert not run.done()
     gate("enough").touch()
-    assert list(run.result()) == [(0, 1, 1)]
+    assert list(run.result()) == [None]
     assert run.done()
     with pytest.raises(AssertionError, match="generation 2"):
         run.running(generation=2)
@@ -76,7 +78,7 @@ def test_a_background_runs_error_reaches_the_test(one_node):
 
 def test_disconnecting_ends_the_runs_before_the_connection(one_node, start, gate):
     """Ray ends a process in which a run still uses Ray during `ray.shutdown()`. Here, that process would be pytest."""
-    run = start(step_until, args=(gate("never"),))
+    run = start(wait_for_file, args=(gate("never"),), **WITHOUT_TORCH)
     run.running()
     one_node.disconnect()
     try:
@@ -105,24 +107,3 @@ def test_a_test_can_leave_and_rejoin_the_cluster(one_node):
     assert ray.is_initialized()
     assert ray.get(ray.put(7)) == 7
     assert signal.getsignal(signal.SIGTERM) is handler
-
-
-def test_a_program_without_logging_can_use_it(python):
-    """raylaunch shows its messages by a thread that outlives the cluster. Ray's dashboard port is taken."""
-    program = """if True:
-        import contextlib, socket
-        import raylaunch
-        from raylaunch.testing import LocalCluster
-        from raylaunch.testing.cluster import _run_threads
-
-        with contextlib.suppress(OSError):  # another Ray's dashboard has the port already
-            server = socket.create_server(("127.0.0.1", 8265))
-        with LocalCluster(nodes=1, cpus=1):
-            raylaunch.run(print, num_workers=1, spares=0)
-            assert not any("messages" in str(thread) for thread in _run_threads()), "the cluster would wait for it"
-    """
-    process = python(program)
-    _, errors = process.communicate()
-    assert process.returncode == 0, errors
-    assert "finished" in errors
-    assert "ERROR" not in errors

@@ -17,9 +17,6 @@ def test_a_script_has_a_group_for_each_fold_also_after_a_restart(one_node, comma
     assert f"sizes: {COUNTED}" in run.stdout
 
 
-@pytest.mark.parametrize(("isolation", "backend"), [("actor", "gloo"), ("process", None)])
-def test_a_function_has_a_group_for_each_fold(one_node, start, isolation, backend):
-    options = {"isolation": isolation, "backend": backend, "max_restarts": 1}
-    result = start(folds.train, kwargs={"fails_once": isolation == "process"}, num_workers=3, **options).result()
-    assert list(result) == [COUNTED, COUNTED, [3, 3, 3, 3]]
-    assert result.restarts == (isolation == "process")
+def test_a_function_has_a_group_for_each_fold(one_node, start):
+    run = start(folds.train, kwargs={"fails_once": False}, num_workers=3, isolation="process", max_restarts=0)
+    assert list(run.result()) == [COUNTED, COUNTED, [3, 3, 3, 3]]

@@ -19,6 +19,8 @@ from raylaunch.cli.report.history import History
 from raylaunch.cli.status import format_details
 from raylaunch.plugins.status.driver import published_statuses
 
+WITHOUT_TORCH = {"backend": None, "preload": ()}
+
 
 def count(steps: int, ending: str = "return") -> None:
     context = raylaunch.get_context()
@@ -50,7 +52,7 @@ def test_all_reports_arrive_in_the_callers_thread_although_it_is_slow(one_node, 
         threads.add(threading.current_thread())
         reports.append(report)
 
-    options = {"num_workers": 2, "spares": 0, "log_dir": tmp_path, "run_id": "counts"}
+    options = {"num_workers": 2, "spares": 0, "log_dir": tmp_path, "run_id": "counts", **WITHOUT_TORCH}
     result = raylaunch.run(count, args=(500,), on_report=on_report, **options)
     assert threads == {threading.current_thread()}
     for rank in (0, 1):
@@ -63,7 +65,7 @@ def test_all_reports_arrive_in_the_callers_thread_although_it_is_slow(one_node, 
 
 
 def test_the_last_reports_arrive_and_a_callback_can_stop_the_run(one_node, tmp_path):
-    with raylaunch.Launcher(name="reports", log_dir=tmp_path, isolation="process") as launcher:
+    with raylaunch.Launcher(name="reports", log_dir=tmp_path, isolation="process", **WITHOUT_TORCH) as launcher:
         reports = []
         with pytest.raises(ValueError, match="diverged"):
             launcher.run(count, args=(3, "raise"), max_restarts=0, on_report=reports.append)

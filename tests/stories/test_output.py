@@ -1,6 +1,6 @@
 """The output of functions: in files, and on the driver's console.
 
-For the output of commands, see test_commands.
+For the output of actors, see test_function_processes.py. For the output of commands, see test_commands.py.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import contextlib
 import os
 import sys
 
-import psutil
 import ray
 import torch.distributed as dist
 
@@ -23,8 +22,8 @@ from raylaunch.core.protocol.rank_command import Logs
 LINE = b"x" * 100
 
 
-def talk() -> str:
-    """Write in several ways. Rank 1 fails in the first generation. Return the title that `ps` shows."""
+def talk() -> None:
+    """Write in several ways. Rank 1 fails in the first generation."""
     from torch.distributed.elastic.multiprocessing.errors import record
 
     generation = raylaunch.get_context().generation
@@ -41,7 +40,6 @@ def talk() -> str:
     dist.barrier()
     with contextlib.suppress(LookupError):
         record(fail)()
-    return " ".join(psutil.Process().cmdline()).strip()
 
 
 def fail() -> None:
@@ -49,8 +47,8 @@ def fail() -> None:
 
 
 def test_all_output_reaches_the_console_and_the_files_of_its_generation(one_node, start, capfdbinary):
-    run = start(talk, num_workers=2)
-    assert list(run.result()) == [f"ray::{run.id} rank {rank} of 2" for rank in (0, 1)]
+    run = start(talk, num_workers=2, isolation="process")
+    assert run.result().restarts == 1
     for generation in (1, 2):
         printed = b"".join(b"%d %d %s\n" % (generation, number, LINE) for number in range(5000))
         for rank in (0, 1):

@@ -11,7 +11,6 @@ import psutil
 import pytest
 import ray
 from harness import LONGEST, eventually
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylaunch import ray_private
 from raylaunch.core.driver import discovery
@@ -49,16 +48,23 @@ def test_the_key_value_store_returns_what_was_written(one_node):
     assert ray_private.keys(b"raylaunch-t", "raylaunch") == []
 
 
-#: Starts a cluster, kills its control store, and then writes to the store.
+#: Starts a cluster, drains its node, kills its control store, and then writes to the store.
 OWN_CLUSTER = """
-import contextlib, os, psutil, ray
+import contextlib, os, time, psutil, ray
 from raylaunch import ray_private
 with ray_private.start_ray_in_new_sessions():
-    ray.init(address="local", num_cpus=0, include_dashboard=False)
+    context = ray.init(address="local", num_cpus=1, include_dashboard=False)
 children = {child.name(): child for child in psutil.Process().children()}
 assert "raylet" in children
 assert all(os.getsid(child.pid) == child.pid for child in children.values()), children
 assert ray_private.has_private_ray()
+
+node = ray.get_runtime_context().get_node_id()
+ray.get(ray.util.placement_group([{"CPU": 1}]).ready())  # An idle node would end as soon as it is drained.
+assert ray_private.draining_nodes() == {}
+ray_private.drain_node(context.address_info["gcs_address"], node, 60.0)
+while list(ray_private.draining_nodes()) != [node]:
+    time.sleep(0.05)
 
 ray_private.STORE_SECONDS = 1.0
 children["gcs_server"].kill()
@@ -72,7 +78,7 @@ except ray.exceptions.RpcError:
 """
 
 
-def test_rays_own_processes_are_found_and_a_write_to_an_ended_cluster_fails():
+def test_a_private_cluster_is_found_and_drained_and_a_write_fails_after_its_end():
     assert subprocess.run([sys.executable, "-c", OWN_CLUSTER], timeout=LONGEST, check=False).returncode == 7
 
 
@@ -92,29 +98,20 @@ def test_a_run_survives_without_any_private_function(one_node, start, monkeypatc
     monkeypatch.setattr(ray_private, "_gcs_client", SimpleNamespace)
     ray_private.hidden_workers.cache_clear()
     try:
-        assert list(start(lambda: 7).result()) == [7]
+        assert list(start(lambda: 7, backend=None, preload=()).result()) == [7]
     finally:
         ray_private.hidden_workers.cache_clear()
     assert caplog.text.count("drained nodes") == 1
 
 
-def test_waiting_requests_and_the_resources_of_actors_are_known(one_node):
-    cpus, node = ray.cluster_resources()["CPU"], ray.get_runtime_context().get_node_id()
+def test_free_resources_waiting_requests_and_the_resources_of_actors_are_known(one_node):
+    cpus = ray.cluster_resources()["CPU"] - 1
+    node = ray.get_runtime_context().get_node_id()
     actor = start_actor(num_cpus=cpus)
     ray.get(actor.in_worker.remote())
     assert [one for one in ray_private.actors_outside_of_groups() if one[1].get("CPU")] == [(node, {"CPU": cpus})]
+    eventually(lambda: ray_private.free_resources()[node].get("CPU") == 1.0, "one CPU is free")
     task = ray.remote(num_cpus=2)(lambda: None).remote()
     eventually(lambda: {"CPU": 2} in ray_private.pending_requests(), "the task waits")
     ray.kill(actor)
     ray.get(task)
-
-
-def test_free_resources_and_draining_nodes_are_found(one_node):
-    """This test comes last, because it changes the cluster."""
-    node = one_node.add_node(cpus=2).node_id
-    assert ray_private.draining_nodes() == {}
-    actor = start_actor(num_cpus=1, scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False))
-    ray.get(actor.in_worker.remote())  # an idle node would end at once
-    eventually(lambda: ray_private.free_resources()[node]["CPU"] == 1.0, "one of two CPUs is free")
-    ray_private.drain_node(one_node.address, node, 60.0)
-    eventually(lambda: list(ray_private.draining_nodes()) == [node], "the node drains")

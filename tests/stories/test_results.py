@@ -13,6 +13,7 @@ import raylaunch
 from raylaunch.core.coordinator import journal
 
 MEGABYTE = 1_000_000
+QUICK = {"spares": 0, "backend": None, "preload": ()}
 
 
 def a_lot():
@@ -28,7 +29,7 @@ def result(one_node, tmp_path_factory):
     run_id = f"again-{os.getpid()}"
     (logs / run_id).mkdir()
     (logs / run_id / "journal.jsonl").write_text('{"note":"an earlier run"}\n')
-    result = raylaunch.run(a_lot, spares=0, run_id=run_id, log_dir=str(logs))
+    result = raylaunch.run(a_lot, run_id=run_id, log_dir=str(logs), **QUICK)
     nothing_is_left(logs)
     return result
 
@@ -62,7 +63,7 @@ def tiny_disk(tmp_path):
 
 def test_a_full_disk_does_not_stop_training(one_node, tiny_disk, caplog):
     caplog.set_level(logging.INFO, "raylaunch")
-    result = raylaunch.run(lambda: "trained", num_workers=2, spares=0, log_dir=str(tiny_disk))
+    result = raylaunch.run(lambda: "trained", num_workers=2, log_dir=str(tiny_disk), **QUICK)
     assert (list(result), result.generation) == (["trained"] * 2, 1)
     warnings = [message for message in caplog.messages if result.journal in message and "No space left" in message]
     assert len(warnings) == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import os
 import signal
 import subprocess
@@ -22,6 +23,8 @@ from harness import eventually, nothing_is_left, runs
 import raylaunch
 from raylaunch.core.driver.nodes import Nodes
 from raylaunch.core.system.paths import log_root
+
+WITHOUT_TORCH = {"backend": None, "preload": ()}
 
 
 @pytest.fixture(scope="module")
@@ -84,7 +87,8 @@ def test_ranks_and_spares_are_actors(gpu_node, start, gate, capfd):
 
 
 def test_variables_take_effect_and_secrets_stay_hidden(gpu_node, start):
-    """Python and numpy read these variables before any code of an actor runs."""
+    """Python and numpy read these variables before any code of an actor runs. Options may be the user's enums."""
+    own = enum.Enum("Own", {name: name for name in ("torch", "gloo", "PACK", "CPU", "KEY", "secret")}, type=str)
 
     def train():
         import threadpoolctl
@@ -92,16 +96,19 @@ def test_variables_take_effect_and_secrets_stay_hidden(gpu_node, start):
         threads = {pool["num_threads"] for pool in threadpoolctl.threadpool_info()}
         return sys.flags.hash_randomization, threads, os.environ["KEY"], str(ray.get_runtime_context().runtime_env)
 
-    env = {"PYTHONHASHSEED": "0", "KEY": "secret"}
-    run = start(train, env=env, resources_per_worker={"CPU": 2}, spares="auto")  # with spares, actors take one CPU
+    run = start(
+        train,
+        env={"PYTHONHASHSEED": "0", own.KEY: own.secret},
+        runtime_env={"env_vars": None},  # Ray allows None here.
+        resources_per_worker={own.CPU: 2},
+        spares="auto",  # With spares, each actor takes one CPU.
+        backend=own.gloo,
+        preload=(own.torch,),
+        placement_strategy=own.PACK,
+    )
     ((randomized, threads, key, shown),) = run.result()
     assert (randomized, threads, key) == (0, {2}, "secret")
     assert "secret" not in shown
-
-
-def gpus_of_the_rank() -> tuple[list[int], int, str]:
-    """Return the GPUs that Ray names, the local rank, and the GPUs that torch sees."""
-    return sorted(ray.get_gpu_ids()), raylaunch.get_context().local_rank, os.environ["CUDA_VISIBLE_DEVICES"]
 
 
 @pytest.mark.parametrize(
@@ -113,19 +120,22 @@ def gpus_of_the_rank() -> tuple[list[int], int, str]:
     ids=["two each", "shared"],
 )
 def test_ray_names_the_gpus_that_torch_uses(gpu_node, start, options, expected):
-    assert list(start(gpus_of_the_rank, num_workers=2, use_gpu=True, backend="gloo", **options).result()) == expected
+    def train():
+        return sorted(ray.get_gpu_ids()), raylaunch.get_context().local_rank, os.environ["CUDA_VISIBLE_DEVICES"]
+
+    assert list(start(train, num_workers=2, use_gpu=True, **options, **WITHOUT_TORCH).result()) == expected
 
 
 def test_ranks_of_one_bundle_have_their_gpus_after_ray_kill(gpu_node, start):
     def train():
-        dist.barrier()
-        if raylaunch.get_context().generation == 1 and dist.get_rank() == 1:
-            ray.kill(ray.get_runtime_context().current_actor)
+        context = raylaunch.get_context()
+        if context.generation == 1:
+            if context.rank == 1:
+                ray.kill(ray.get_runtime_context().current_actor)
             signal.pause()
-        dist.barrier()
-        return gpus_of_the_rank()
+        return ray.get_gpu_ids(), context.local_rank, os.environ["CUDA_VISIBLE_DEVICES"]
 
-    result = start(train, num_workers=2, workers_per_node=2, use_gpu=True, backend="gloo").result()
+    result = start(train, num_workers=2, workers_per_node=2, use_gpu=True, **WITHOUT_TORCH).result()
     assert result.restarts == 1
     assert result.recoveries[0].cause.startswith("rank 1")
     assert list(result) == [([0], 0, "0,1"), ([1], 1, "0,1")]
@@ -140,7 +150,7 @@ def test_a_ranks_shared_memory_is_freed(gpu_node, start, tmp_path):
         os.environ["PYTHONPATH"] = str(tmp_path)
         return SharedMemory(create=True, size=4096).name, subprocess.Popen(["/bin/sleep", "1000"], env={}).pid
 
-    ((name, child),) = start(train).result()
+    ((name, child),) = start(train, **WITHOUT_TORCH).result()
     segment = Path("/dev/shm", name)
     try:
         eventually(lambda: not segment.exists(), "the segment is unlinked")
@@ -157,7 +167,7 @@ def test_a_rank_that_outlives_sigkill_is_replaced(gpu_node, start):
         if raylaunch.get_context().generation == 1:
             signal.pause()
 
-    run = start(train, num_workers=2)
+    run = start(train, num_workers=2, **WITHOUT_TORCH)
     stuck = run.running(1).members[0].process.pid
     program = f"""
 import ctypes, sys
@@ -174,24 +184,12 @@ sys.stdin.read()
     assert run.result().restarts == 1
 
 
-#: By the reason that the error must give: a sitecustomize.py that breaks the actor's constructor, or the agent's pidfd.
-FAULTS = {
-    "its actor died during startup": "import os; os.setpgid = lambda *_: os._exit(1)",
-    "Too many open files": """
-from raylaunch.core.node import deaths
-def watch(process):
-    raise OSError(24, "Too many open files")
-deaths.ProcessHandle = watch
-""",
-}
-
-
-@pytest.mark.parametrize("reason", FAULTS)
-def test_an_actor_that_cannot_start_is_explained(gpu_node, start, tmp_path, reason):
-    """A failed start frees the bundle for the next attempt."""
-    (tmp_path / "sitecustomize.py").write_text(FAULTS[reason])
+def test_an_actor_that_cannot_start_is_explained(gpu_node, start, tmp_path):
+    """The actor dies in its constructor. A failed start frees the bundle for the next attempt."""
+    (tmp_path / "sitecustomize.py").write_text("import os; os.setpgid = lambda *_: os._exit(1)")
     runtime_env = {"env_vars": {"PYTHONPATH": str(tmp_path)}}
-    assert reason in start(os.getpid, runtime_env=runtime_env).error().message
+    run = start(os.getpid, runtime_env=runtime_env, **WITHOUT_TORCH)
+    assert "its actor died during startup" in run.error().message
 
 
 def test_an_agent_that_cannot_report_is_killed(gpu_node):
@@ -234,7 +232,8 @@ ray.init(
     runtime_env=dict(worker_process_setup_hook=hook),
     logging_config=ray.LoggingConfig(log_level="ERROR"),
 )
-result = raylaunch.run(lambda: (os.environ["SET_BY_HOOK"], logging.getLogger().level), spares=0)
+options = dict(spares=0, backend=None, preload=())
+result = raylaunch.run(lambda: (os.environ["SET_BY_HOOK"], logging.getLogger().level), **options)
 assert result[0] == ("yes", logging.ERROR)
 """
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -33,4 +33,4 @@ def test_a_caller_is_named_only_if_it_holds_what_is_missing():
     spec = make_spec(num_workers=2, use_gpu=True)
     assert not Caller().describe(spec, {})
     assert not Caller(CPU).describe(spec, {"CPU": 8.0})
-    assert "GPU: 1" in Caller(GPU).describe(spec, {"CPU": 8.0, "GPU": 1.0})
+    assert "itself holds {CPU: 1, GPU: 1}" in Caller(GPU).describe(spec, {"CPU": 8.0, "GPU": 1.0})
