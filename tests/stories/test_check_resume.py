@@ -35,8 +35,9 @@ def test_a_correct_training_passes_and_its_path_is_not_touched(tmp_path):
 
 @pytest.mark.usefixtures("one_node")
 def test_a_variable_that_state_cannot_see_is_found_at_the_first_wrong_step():
+    fault = {"fault": "prefetched batch"}
     with pytest.raises(AssertionError, match=r"(?s)model\.weight .* after 4 steps.*prefetched"):
-        check_resume(train, args=(None,), kwargs={"fault": "prefetched batch"}, kill_at=3, isolation="process")
+        check_resume(train, args=(None,), kwargs=fault, num_workers=1, kill_at=3, isolation="process")
 
 
 @pytest.mark.usefixtures("one_node")

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import textwrap
 from pathlib import Path
 
 import psutil
 import pytest
-from facts import facts
 from harness import eventually, runs
 
 from raylaunch import Timeouts
@@ -119,38 +117,6 @@ def test_a_command_survives_the_death_of_each_of_its_processes(one_node, start_c
         stdout = logs(run, 2)[rank][0]
         assert "found: saved-1-0\n" in stdout  # The surviving rank has saved before the next generation began.
         assert logs(run, 4)[rank][0].endswith(f"rank {rank} of 2\n")
-
-
-#: Rank 1 fails in another way in each generation.
-FAILS = """
-import atexit, os, subprocess, sys, time
-from torch.distributed.elastic.multiprocessing.errors import record
-
-def work(error):
-    raise error
-
-generation = os.environ["RAYLAUNCH_GENERATION"]
-if os.environ["RANK"] == "0":
-    time.sleep(1000)
-elif generation == "1":
-    print("the data is not there", file=sys.stderr)
-    sys.exit(3)
-elif generation == "2":
-    record(work)(LookupError("no such column"))
-else:
-    atexit.register(subprocess.run, [sys.executable, "-c", "raise KeyError('later')"])
-    work(ValueError("no such row"))
-"""
-
-
-def test_a_scripts_failures_reach_the_driver(one_node, start_command, script, caplog):
-    error = start_command(RankCommand(Entry.SCRIPT, script(FAILS)), num_workers=2, max_restarts=2).error()
-    assert re.search(facts("rank 1 ... code 3 ... the data is not there"), caplog.text)
-    assert re.search(facts("rank 1 ... LookupError: no such column"), caplog.text)
-    assert (error.root_cause.rank, error.root_cause.ending.error_type) == (1, "ValueError")
-    assert "no such row" in error.root_cause.describe()
-    assert "in work" in str(error)
-    assert "KeyError" not in error.root_cause.ending.traceback  # A child has raised it while the rank exited.
 
 
 TALKS = """

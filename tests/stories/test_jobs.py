@@ -16,7 +16,7 @@ from jobs import Job, JobCluster
 @pytest.fixture(scope="module")
 def cluster():
     # By default, Ray's nodes wait 60 s for a lost head.
-    cluster = JobCluster(token=True, RAY_gcs_rpc_server_reconnect_timeout_s="15")
+    cluster = JobCluster(token=True, RAY_gcs_rpc_server_reconnect_timeout_s="10")
     try:
         assert cluster.refuses_strangers()
         yield cluster
@@ -33,16 +33,13 @@ def nothing_is_left(job: Job, *, port: int | None = None) -> None:
 
 #: A module that the workers can get only from the job's working directory.
 MODEL = """
-import os, raylaunch
+import os
 
-def train(say, wait_for):
+def train(say):
     import columns
-    rank = raylaunch.get_context().rank
     assert os.path.exists("columns.py")  # although the driver has left the working_dir
-    say(f"module-{rank}", columns.__file__)
-    wait_for("module-0")
-    if rank == 1:
-        load(12)
+    say("module", columns.__file__)
+    load(12)
 
 def load(depth):
     if depth == 0:
@@ -56,18 +53,18 @@ def parse(depth):
 
 def test_a_failed_job_ends_with_its_cause(cluster, tmp_path):
     script = "import model, os\nos.chdir('/')\n"
-    script += "raylaunch.run(model.train, args=(say, wait_for), num_workers=2, spares=0, max_restarts=0)\n"
+    script += "raylaunch.run(model.train, args=(say,), num_workers=1, spares=0, max_restarts=0)\n"
     job = Job(cluster, tmp_path, script, model=MODEL, columns="")
     submitted = job.submit_by_cli()
     assert submitted.returncode == 1, submitted
     info = job.info()
     assert info["status"] == "FAILED"
     assert info["driver_exit_code"] == 1
-    for rank in (0, 1):  # Ray's copy, not the folder that was submitted
-        assert (job.gates / f"module-{rank}").read_text().startswith(f"{cluster.folder}/ray/session_")
+    module = (job.gates / "module").read_text()
+    assert module.startswith(f"{cluster.folder}/ray/session_")  # Ray's copy, not the folder that was submitted
 
     (node,) = cluster.rows("nodes")
-    cause = f"rank 1 (node {node['node_id'][:8]}, pid "
+    cause = f"rank 0 (node {node['node_id'][:8]}, pid "
     what = "raised ValueError: no such column: price while running"
     log = job.log()
     # The journal's path follows, and sometimes Ray's own messages about killed workers.
@@ -127,7 +124,7 @@ def stop(job: Job) -> None:
 def test_job_stop_lets_ranks_save_and_leaves_nothing(cluster, tmp_path):
     """Rank 0 saves in time. The run still waits for rank 1 when Ray kills the driver."""
     job = Job(cluster, tmp_path, f"options = dict()\n{TRAIN}")
-    job.runtime_env["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"] = "15"
+    job.runtime_env["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"] = "10"
     port = start_training(job)
     stop(job)
     nothing_is_left(job, port=port)

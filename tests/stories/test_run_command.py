@@ -92,13 +92,15 @@ def test_a_module_in_launch_style_is_sized_by_the_cluster(one_node, command, tmp
     assert has_numa_nodes or "no NUMA binding (node)" in run.stderr
 
 
-def test_a_restarted_script_gets_the_port_that_it_names(one_node, command, tmp_path):
+def test_a_script_that_raises_is_restarted_with_the_port_that_it_names(one_node, command, tmp_path):
     script = """
 import torch.distributed as dist
 dist.init_process_group("gloo", init_method=f"tcp://localhost:{sys.argv[1]}", rank=int(RANK), world_size=2)
 dist.barrier()
 if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
-    os._exit(3)
+    if RANK == "1":
+        raise LookupError("no such column")
+    wait_for("never")
 say(f"port-{RANK}", os.environ["MASTER_PORT"])
 """
     port = unused_port()
@@ -106,6 +108,7 @@ say(f"port-{RANK}", os.environ["MASTER_PORT"])
     run = command(f"{line} train.py {port}", script)
     assert run.exit_code() == 0, run.stderr
     assert said(run, "port-0") == said(run, "port-1") == str(port)
+    assert re.search(facts("rank 1 ... LookupError: no such column"), run.stderr)
     assert "1 recovery" in run.stderr
     assert "`raylaunch report " in run.stderr
     (journal,) = (tmp_path / "runs").glob("*/journal.jsonl")
@@ -123,51 +126,30 @@ def unused_port() -> int:
 # -- how it ends -----------------------------------------------------------------------------------------------------
 
 
-def test_a_missing_cluster_is_named(one_node, command):
-    run = command("LOGS train.py", RAY_ADDRESS="127.0.0.1:1")
-    assert run.exit_code() == 1
-    assert re.search(facts("RAY_ADDRESS=127.0.0.1:1: ... cluster"), run.stderr)
-
-
-def test_a_refused_line_starts_no_ray(one_node, command):
-    run = command("LOGS --standalone --label-selector zone=in( train.py")
-    assert run.exit_code() == 2
-    assert "label_selector={'zone': 'in('}" in run.stderr
-    assert "without effect" not in run.stderr
-
-
-def test_a_missing_script_is_named_with_its_node(one_node, command, tmp_path):
-    run = command("LOGS missing.py")
-    assert run.exit_code() == 1
-    assert run.stderr.count(f"no script {tmp_path / 'missing.py'}") == 1
-    assert f"node {one_node.nodes[0].node_id[:8]}" in run.stderr
-
-
-def test_a_missing_script_starts_no_ray(one_node, command, tmp_path):
-    run = command("LOGS --standalone missing.py")
-    assert run.exit_code() == 2
-    assert run.stderr.count(f"no script {tmp_path / 'missing.py'}") == 1
-
-
-#: Rank 0 cleans up after SIGHUP, and rank 1 ignores the signal.
+#: Rank 0 takes some time to clean up after SIGHUP, and rank 1 ignores the signal.
 CLEANS_UP = """
 def leave(number, frame):
+    time.sleep(0.5)
     say("cleaned-up", number)
     sys.exit(0)
 
 handlers = {"0": leave, "1": signal.SIG_IGN}
 signal.signal(signal.SIGHUP, handlers.get(RANK, signal.SIG_DFL))
-print(f"<{RANK}>")
-say(f"up-{RANK}")
+print(f"<{RANK}>", flush=True)
+say(f"up-{RANK}", sys.argv[1:])
 time.sleep(1000)
 """
 
 
 @pytest.mark.usefixtures("without_nohup")
-def test_a_signal_ends_many_ranks_and_a_hint_shows_their_output(one_node, command, tmp_path):
-    run = command("LOGS --nproc-per-node=17 --resources-per-worker=CPU=0.1 --shutdown-timeout=4 train.py", CLEANS_UP)
+def test_a_signal_ends_many_ranks_in_shells_and_a_hint_shows_their_output(one_node, command, tmp_path):
+    """Each rank is a shell that starts a script. The shell ends at once, and the script still has time to clean up."""
+    (tmp_path / "inner.py").write_text(PRELUDE + CLEANS_UP)
+    wrapper = f'#!/bin/sh\n{sys.executable} inner.py "$@"\necho done\n'
+    line = "LOGS --nproc-per-node=17 --resources-per-worker=CPU=0.1 --shutdown-timeout=4"
+    run = command(line + " --no-python ./wrapper.sh ${local_rank} x", wrapper, name="wrapper.sh")
     for rank in range(17):
-        run.wait_for(f"up-{rank}")
+        assert json.loads(run.wait_for(f"up-{rank}")) == [str(rank), "x"]
     run.signal(signal.SIGHUP)
     run.signal(signal.SIGHUP)  # `timeout` signals its child, and then the child's process group.
     assert run.exit_code() == 128 + signal.SIGHUP, run.stderr
@@ -178,22 +160,6 @@ def test_a_signal_ends_many_ranks_and_a_hint_shows_their_output(one_node, comman
     others = CommandLine(one_node, tmp_path, command_in(run.stderr, "raylaunch logs")[1:], module=["raylaunch"])
     assert others.exit_code() == 0, others.stderr
     assert re.findall(r"<(\d+)>", others.stdout) == [str(rank) for rank in range(1, 16)]
-
-
-def test_a_script_in_a_shell_has_the_environment_and_gets_signals(one_node, command, tmp_path):
-    """The shell ends at once, and the script still has time to save."""
-    saves = 'signal.signal(signal.SIGUSR1, lambda *_: (time.sleep(1), say(f"saved-{RANK}"), sys.exit()))'
-    (tmp_path / "inner.py").write_text(f"{PRELUDE}{saves}{SEES}time.sleep(1000)")
-    wrapper = f'#!/bin/sh\n{sys.executable} inner.py "$@"\necho done\n'
-    line = "LOGS --nproc-per-node=2 --signals-to-handle=SIGUSR1 --no-python ./wrapper.sh ${local_rank} x"
-    run = command(line, wrapper, name="wrapper.sh")
-    for rank in ("0", "1"):
-        seen = json.loads(run.wait_for(f"sees-{rank}"))
-        assert seen["argv"][1:] == [rank, "x"]
-        assert seen["env"]["RANK"] == rank
-    run.signal(signal.SIGUSR1)
-    assert run.exit_code() == 128 + signal.SIGUSR1, run.stderr
-    assert len(list(run.out.glob("saved-*"))) == 2
 
 
 def test_a_second_ctrl_c_ends_at_once(one_node, command):

@@ -13,23 +13,25 @@ from command_lines import SEES, said
 import raylaunch
 from raylaunch.testing.cluster import environment
 
+MASK = "GPU-f1,GPU-0a"
+
 
 @pytest.fixture(scope="module")
 def gpu_node(clusters):
-    """A cluster of one node with two fake GPUs, for the module."""
-    yield clusters.take({"nodes": 1, "cpus": 4, "gpus": 2})
+    """A cluster for the module, whose second node has two fake GPUs. That node's mask names the GPUs by UUID."""
+    cluster = clusters.take({"nodes": 1, "cpus": 4})
+    with environment({"CUDA_VISIBLE_DEVICES": MASK}):
+        cluster.add_node(gpus=2)
+    yield cluster
     clusters.give_back()
 
 
-def seen(run) -> list[tuple[str, str, str]]:
+def test_each_gpu_gets_a_virtual_local_rank_and_the_launchers_mask_is_ignored(gpu_node, command):
+    run = command("LOGS --nproc-per-node=gpu --virtual-local-rank train.py", SEES, CUDA_VISIBLE_DEVICES="6,7")
     assert run.exit_code() == 0, run.stderr
     envs = [said(run, f"sees-{rank}")["env"] for rank in (0, 1)]
-    return [(env["WORLD_SIZE"], env["LOCAL_RANK"], env["CUDA_VISIBLE_DEVICES"]) for env in envs]
-
-
-def test_each_gpu_gets_a_worker_and_an_ignored_mask_is_reported(gpu_node, command):
-    run = command("LOGS --nproc-per-node=gpu train.py", SEES, CUDA_VISIBLE_DEVICES="6,7")
-    assert seen(run) == [("2", "0", "0,1"), ("2", "1", "0,1")]
+    seen = [(env["WORLD_SIZE"], env["LOCAL_RANK"], env["CUDA_VISIBLE_DEVICES"]) for env in envs]
+    assert seen == [("2", "0", "GPU-f1"), ("2", "0", "GPU-0a")]
     assert run.stderr.count("CUDA_VISIBLE_DEVICES=6,7") == 1
 
 
@@ -38,14 +40,4 @@ def test_forked_functions_see_their_gpus(gpu_node, start):
         return raylaunch.get_context().device, os.environ["CUDA_VISIBLE_DEVICES"]
 
     run = start(devices, num_workers=2, use_gpu=True, backend="gloo", isolation="process")
-    assert list(run.result()) == [("cuda:0", "0,1"), ("cuda:1", "0,1")]
-
-
-def test_virtual_local_ranks_follow_the_mask_of_their_node(gpu_node, command):
-    """GPUs are used where the cluster has them, also without an option for them."""
-    mask = {"CUDA_VISIBLE_DEVICES": "GPU-f1,GPU-0a"}
-    with environment(mask):
-        gpu_node.add_node(labels={"mask": "uuids"})
-    run = command("LOGS --nproc-per-node=2 --virtual-local-rank --label-selector mask=uuids train.py", SEES, **mask)
-    assert seen(run) == [("2", "0", "GPU-f1"), ("2", "0", "GPU-0a")]
-    assert "CUDA_VISIBLE_DEVICES" not in run.stderr
+    assert list(run.result()) == [("cuda:0", MASK), ("cuda:1", MASK)]

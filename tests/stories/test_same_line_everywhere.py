@@ -6,7 +6,7 @@ import re
 import signal
 
 from drivers import Driver
-from harness import cli, eventually, nothing_is_left, runs
+from harness import eventually, nothing_is_left, runs
 
 #: A sitecustomize.py for the launchers of another machine: its clock is ten minutes ahead, and one of them is slow.
 ELSEWHERE = """
@@ -60,11 +60,11 @@ def test_every_launcher_reports_the_failure(one_node, command, tmp_path):
     assert late.exit_code() == 5, late.stderr
     assert "already been run" in late.stderr
 
-    output, about = cli(one_node, "logs", "same-a").communicate()  # By default it shows the rank that has failed.
-    assert "hello from 1" in output
-    assert "rank 1" in about
-    new_job = command("LOGS --rdzv-id=same-a --no-python true")  # It was started after the run's end.
-    assert new_job.exit_code() == 0, new_job.stderr
+    # A launcher that is started after the run's end begins a new job. The node reports that its script is missing.
+    new_job = command("LOGS --rdzv-id=same-a missing.py")
+    assert new_job.exit_code() == 1, new_job.stderr
+    assert new_job.stderr.count(f"no script {tmp_path / 'missing.py'}") == 1
+    assert f"node {one_node.nodes[0].node_id[:8]}" in new_job.stderr
 
 
 def test_elastic_launch_on_every_node_has_one_result(one_node, tmp_path):

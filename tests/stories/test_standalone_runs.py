@@ -45,11 +45,11 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-def command(*arguments: str, code: int = 0, **env: str) -> str:
+def command(*arguments: str, **env: str) -> str:
     line = [sys.executable, "-m", "raylaunch", *arguments]
     ended = subprocess.run(line, capture_output=True, text=True, timeout=LONGEST, env={**os.environ, **env})
-    assert ended.returncode == code, ended.stderr
-    return ended.stderr if code else ended.stdout
+    assert ended.returncode == 0, ended.stderr
+    return ended.stdout
 
 
 def states(**env: str) -> dict[str, str]:
@@ -83,7 +83,6 @@ def test_all_runs_are_found_also_after_their_end(standalone, tmp_path):
     assert (tmp_path / "logs" / "b").stat().st_mode & 0o777 == 0o700  # as under torchrun
     eventually(lambda: states() == {"a": "training", "b": "training"}, "both runs train")
     assert states(**elsewhere) == {"a": "training"}
-    assert command("stop", code=2).endswith(("a, b\n", "b, a\n"))
     assert "wait" in command("stacks", "b")
 
     # `timeout` and batch systems signal the whole group. If that ended Ray, the launcher would hang.

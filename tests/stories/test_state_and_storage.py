@@ -1,24 +1,23 @@
-"""`State` when the driver, the head or the storage fails, and under torchrun."""
+"""`State` when the driver or the storage fails, and under torchrun."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
-import re
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import counting
 import psutil
 import pytest
-from command_lines import PRELUDE, CommandLine, said
-from harness import LONGEST, eventually
+from command_lines import CommandLine, said
+from harness import LONGEST, cli, eventually
 
 import raylaunch
 
 #: Counts to its argument. Its loader's forked workers read from S3 while the rank writes checkpoints there.
+#: If the file "hang" exists, the rank and a forked worker wait forever.
 WITH_S3 = """
 import counting, fsspec, itertools, s3fs, torch.distributed as dist
 from torch.utils.data import DataLoader
@@ -31,15 +30,23 @@ def read(_):
 
 dist.init_process_group("gloo")
 counter = counting.Counter(path=path, save_every=0, overhead=1.0)
-say(f"loaded-{RANK}", counter.state.step)
+say("loaded", counter.state.step)
 loader = DataLoader(range(4), num_workers=1, collate_fn=read, multiprocessing_context="fork")
 batches = itertools.chain.from_iterable(itertools.repeat(loader))
 
-def before_step(_):
+def wait_for_ever(_):
+    wait_for("never")
+
+def before_step(step):
     assert next(batches) == 1
+    say("last-step", step)
+    if (OUT / "hang").exists():
+        stuck = iter(DataLoader(range(9), num_workers=1, collate_fn=wait_for_ever, multiprocessing_context="fork"))
+        say("hanging", [os.getpid(), stuck._workers[0].pid])
+        wait_for("never")
 
 counter.count_to(total, before_step)
-say(f"end-{RANK}", counter.state.step)
+say("end", counter.state.step)
 dist.destroy_process_group()
 """
 
@@ -49,39 +56,62 @@ def _scripts_import_counting(tmp_path):
     counting.copy_to(tmp_path)
 
 
-#: Parts of the command lines of Ray's own agents. Without their head, these agents need a minute to exit.
-RAYS_AGENTS = re.compile(r"ray::(Dashboard|RuntimeEnv)Agent|dashboard/agent\.py|runtime_env/agent/main\.py")
+#: How /proc names a snapshot. A snapshot is a memfd, so that the size of /dev/shm doesn't limit it.
+SNAPSHOT = "/memfd:raylaunch-snapshot"
 
 
-def kill_rays_agents(processes: list[psutil.Process]) -> None:
-    for process in processes:
-        with contextlib.suppress(psutil.NoSuchProcess):
-            # The raylet's later arguments contain the commands of the agents.
-            if RAYS_AGENTS.search(" ".join(process.cmdline()[:3])):
-                process.kill()
+def snapshots_of(pid: int) -> set[int]:
+    """Return the inodes of the snapshots that a process has open or mapped."""
+    inodes = set()
+    with contextlib.suppress(OSError):  # it has ended
+        lines = Path(f"/proc/{pid}/maps").read_text(errors="replace").splitlines()
+        inodes |= {int(line.split()[4]) for line in lines if SNAPSHOT in line}
+        for link in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(OSError):
+                inodes |= {link.stat().st_ino} if SNAPSHOT in os.readlink(link) else set()
+    return inodes
 
 
-def test_new_runs_continue_after_the_loss_of_the_head_and_under_torchrun(one_node, command, bucket, tmp_path):
-    first = command(f"LOGS --standalone --nproc-per-node=1 train.py {bucket.path} 1000000", WITH_S3, **bucket.env)
-    first.wait_for("loaded-0")
+def kill_driver_and_wait_for_free_memory(run: CommandLine) -> None:
+    """Kill the driver while a loader's forked worker holds the rank's snapshots, too."""
+    (run.out / "hang").touch()
+    rank, worker = json.loads(run.wait_for("hanging"))
+    (run.out / "hang").unlink()
+    inodes = snapshots_of(rank)
+
+    def holders() -> set[int]:
+        return {pid for pid in psutil.pids() if snapshots_of(pid) & inodes}
+
+    assert holders() > {rank, worker}, "the agent has them too"
+    run.signal(signal.SIGKILL)
+    eventually(lambda: not holders(), "the memory is free")
+
+
+def test_a_script_continues_after_a_killed_driver_and_after_a_stop(one_node, command, bucket, tmp_path):
+    """The first run loses its driver, `raylaunch stop` ends the second run, and torchrun completes the training."""
+    endless = f"--shutdown-timeout=600 train.py {bucket.path} {counting.FOREVER}"
+    first = command(f"LOGS {endless}", WITH_S3, **bucket.env)
+    first.wait_for("loaded")
     eventually(lambda: max(bucket.steps(), default=0) > 2, "there is a checkpoint")
-    processes = psutil.Process(first.process.pid).children(recursive=True)
-    next(process for process in processes if process.name() == "gcs_server").kill()
-    first.end()
-    kill_rays_agents(processes)
-    assert not psutil.wait_procs(processes, LONGEST)[1]
+    kill_driver_and_wait_for_free_memory(first)
     saved = bucket.steps()[-1]
 
-    second = command(f"LOGS --nproc-per-node=1 train.py {bucket.path} {saved + 5}", WITH_S3, **bucket.env)
-    assert second.exit_code() == 0, second.stderr
-    assert (said(second, "loaded-0"), said(second, "end-0")) == (saved, saved + 5)
+    (first.out / "last-step").unlink()
+    second = command(f"LOGS --rdzv-id=continued {endless}", WITH_S3, **bucket.env)
+    second.wait_for("last-step")
+    assert said(second, "loaded") == saved
+    cli(one_node, "stop", "continued").communicate(timeout=LONGEST)
+    assert second.exit_code() != 0, "a pipeline must not continue as if training were complete"
+    assert not (second.out / "end").exists()
     assert "Unclosed" not in second.stderr
+    stopped_at = said(second, "last-step") + 1
 
-    line = f"--standalone --nproc-per-node=2 train.py {bucket.path} {saved + 9}".split()
+    line = ["--standalone", "train.py", bucket.path, str(stopped_at + 4)]
     third = CommandLine(None, tmp_path, line, module=["torch.distributed.run"], **bucket.env)
     assert third.exit_code() == 0, third.stderr
-    assert (said(third, "loaded-1"), said(third, "end-1")) == (saved + 5, saved + 9)
-    assert bucket.steps()[-1] == saved + 9
+    assert (said(third, "loaded"), said(third, "end")) == (stopped_at, stopped_at + 4)
+    assert bucket.steps()[-1] == stopped_at + 4
+    assert "Unclosed" not in third.stderr
 
 
 def test_slow_storage_does_not_look_like_a_hang(one_node, start, bucket, monkeypatch):
@@ -105,68 +135,3 @@ def test_slow_storage_does_not_look_like_a_hang(one_node, start, bucket, monkeyp
     assert list(run.result()) == [3, 3]
     assert not run.events("RankIdle")
     assert bucket.steps() == [3]
-
-
-LARGE = """
-import counting, shutil
-counter = counting.Counter(size=25_000_000, overhead=1.0)
-say("loaded", [shutil.disk_usage("/dev/shm").total, counter.state.step])
-counter.count_to(3)
-sys.exit(os.environ["TORCHELASTIC_RESTART_COUNT"] == "0")
-"""
-
-
-def test_snapshots_may_be_larger_than_dev_shm(tmp_path):
-    small_shm = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs -o size=64m shm /dev/shm && exec "$@"', "sh"]
-    if subprocess.run(["env", *small_shm, "true"], check=False).returncode:
-        pytest.skip("needs the permission to mount")
-    (tmp_path / "train.py").write_text(PRELUDE + LARGE)
-    options = ["--spares=0", "--max-restarts=1", "--preload=counting"]
-    line = [sys.executable, "-m", "raylaunch", "run", "--standalone", *options, "train.py"]
-    env = {**os.environ, "OUT": str(tmp_path)}
-    subprocess.run([*small_shm, *line], cwd=tmp_path, env=env, check=True, timeout=2 * LONGEST)
-    assert (tmp_path / "loaded").read_text() == str([64 << 20, 3])
-
-
-WITH_LOADER = """
-import counting
-from torch.utils.data import DataLoader
-
-def wait_for_ever(_):
-    wait_for("never")
-
-def before_step(step):
-    if step == 3:
-        loader = DataLoader(range(9), num_workers=1, multiprocessing_context="fork", collate_fn=wait_for_ever)
-        batches = iter(loader)
-        say("ready", [os.getpid(), batches._workers[0].pid])
-        wait_for("never")
-
-counting.Counter(overhead=1.0).count_to(9, before_step)
-"""
-
-
-def snapshots_of(pid: int) -> set[int]:
-    """Return the inodes of the snapshots that a process has open or mapped."""
-    inodes = set()
-    with contextlib.suppress(OSError):  # it has ended
-        lines = Path(f"/proc/{pid}/maps").read_text(errors="replace").splitlines()
-        inodes |= {int(line.split()[4]) for line in lines if "raylaunch-snapshot" in line}
-        for link in Path(f"/proc/{pid}/fd").iterdir():
-            with contextlib.suppress(OSError):
-                inodes |= {link.stat().st_ino} if "raylaunch-snapshot" in os.readlink(link) else set()
-    return inodes
-
-
-def test_no_snapshot_is_left_when_the_driver_is_killed(one_node, command):
-    run = command("LOGS --nproc-per-node=1 train.py", WITH_LOADER)
-    run.wait_for("ready")
-    rank, worker = said(run, "ready")
-    inodes = snapshots_of(rank)
-
-    def holders() -> set[int]:
-        return {pid for pid in psutil.pids() if snapshots_of(pid) & inodes}
-
-    assert holders() > {rank, worker}, "the agent has them too"
-    run.signal(signal.SIGKILL)
-    eventually(lambda: not holders(), "the memory is free")

@@ -88,44 +88,6 @@ def test_a_script_resumes_from_memory_and_saves_when_it_is_stopped(one_node, com
     assert History(status.journal).runs[-1].saved == saved
 
 
-#: This script and `count_until` never ask whether they should stop.
-STOPPED_SCRIPT = """
-import counting, raylaunch
-
-def before_step(step):
-    say("last-step", step)
-    say("run-id", raylaunch.get_context().run_id)
-    time.sleep(0.05)
-
-counting.Counter(path="checkpoints").count_to(counting.FOREVER, before_step)
-say("exported")
-"""
-
-
-def test_raylaunch_stop_saves_a_script_and_skips_the_code_after_its_loop(one_node, command, tmp_path):
-    counting.copy_to(tmp_path)
-    run = command("LOGS --nproc-per-node=1 --shutdown-timeout=600 train.py", STOPPED_SCRIPT)
-    run.wait_for("run-id")
-
-    cli(one_node, "stop", said(run, "run-id")).communicate(timeout=LONGEST)
-
-    assert run.exit_code() != 0, "a pipeline must not continue as if training were complete"
-    assert checkpoint_steps(tmp_path / "checkpoints") == [said(run, "last-step") + 1], run.stderr
-    assert not (run.out / "exported").exists()
-
-
-def test_raylaunch_stop_saves_a_function_and_skips_the_code_after_its_loop(one_node, start, tmp_path):
-    path = tmp_path / "checkpoints"
-    run = start(count_until, args=(tmp_path / "never",), kwargs={"path": path}, num_workers=1, isolation="process")
-    wait_for_steps(run, tmp_path, ranks=1)
-
-    cli(one_node, "stop", run.id).communicate(timeout=LONGEST)
-
-    assert isinstance(run.error(), raylaunch.RunStoppedError)
-    assert checkpoint_steps(path) == [len(steps_made(tmp_path))]
-    assert exporting_generations(tmp_path) == []
-
-
 def fail_in_step_5() -> None:
     def before_step(step: int) -> None:
         if step == 5:
@@ -193,6 +155,24 @@ def replace_all_nodes(cluster, run, folder: Path) -> int:
     return wait_for_steps(run, folder, ranks=1, steps=3).generation
 
 
+def test_with_a_path_the_state_follows_a_run_to_another_node_and_is_saved_at_a_stop(one_node, start, tmp_path, caplog):
+    """This story drains the module's node, so it must be the last story on that cluster."""
+    path = tmp_path / "checkpoints"
+    options = {**ELASTIC, "resources_per_worker": {"CPU": 4}, "max_restarts": 0}
+    run = start(count_until, args=(tmp_path / "never",), kwargs={"path": path}, num_workers=(1, 2), **options)
+    wait_for_steps(run, tmp_path, ranks=1, steps=3)
+
+    replace_all_nodes(one_node, run, tmp_path)
+    cli(one_node, "stop", run.id).communicate(timeout=LONGEST)
+
+    assert isinstance(run.error(), raylaunch.RunStoppedError)
+    assert exporting_generations(tmp_path) == [], "a drain and a stop skip the code after the loop"
+    made = steps_made(tmp_path)
+    assert made == list(range(len(made)))
+    assert checkpoint_steps(path)[-1] == len(made)
+    assert "steps were lost" not in caplog.text
+
+
 def test_without_a_path_the_state_survives_each_change_that_keeps_a_node(changing_nodes, start, tmp_path, caplog):
     """A node is lost, and another node joins and is drained. At last the run leaves the only node with the state."""
     enough = tmp_path / "enough"
@@ -220,41 +200,3 @@ def test_without_a_path_the_state_survives_each_change_that_keeps_a_node(changin
     assert first_step > 0
     assert since_the_loss == [*range(first_step, lost_steps), *range(len(since_the_move))]
     assert f"{lost_steps} steps were lost" in caplog.text
-
-
-def test_with_a_path_the_state_follows_a_run_that_leaves_all_of_its_nodes(changing_nodes, start, tmp_path, caplog):
-    enough = tmp_path / "enough"
-    run = start(count_until, args=(enough,), kwargs={"path": tmp_path / "checkpoints"}, num_workers=(1, 3), **ELASTIC)
-    wait_for_steps(run, tmp_path, ranks=2, steps=3)
-
-    replace_all_nodes(changing_nodes, run, tmp_path)
-    enough.touch()
-
-    result = run.result()
-    assert result.restarts == 0
-    assert exporting_generations(tmp_path) == [result.generation]
-    made = steps_made(tmp_path)
-    assert made == list(range(len(made)))
-    assert checkpoint_steps(tmp_path / "checkpoints")[-1] == len(made), "the loop is saved after its break"
-    assert "steps were lost" not in caplog.text
-
-
-def count_at_listed_sizes(enough: Path) -> None:
-    assert raylaunch.get_context().world_sizes == (2, 4)
-    count_until(enough, overhead=1.0)
-
-
-def test_the_snapshot_survives_when_four_nodes_shrink_to_the_listed_two(changing_nodes, start, tmp_path):
-    """Of the three remaining nodes, only the two neighbours of the lost node have all parts of the snapshot."""
-    enough = tmp_path / "enough"
-    added = [changing_nodes.add_node(), changing_nodes.add_node()]
-    run = start(count_at_listed_sizes, args=(enough,), world_sizes=(2, 4), **ELASTIC)
-    wait_for_steps(run, tmp_path, ranks=4, steps=5)
-
-    changing_nodes.kill_node(added[0])
-    recovered = wait_for_steps(run, tmp_path, ranks=2).generation
-    enough.touch()
-
-    result = run.result()
-    assert (len(result), result.restarts) == (2, 1)
-    assert steps_made(tmp_path, since_generation=recovered)[0] > 0

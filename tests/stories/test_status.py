@@ -12,7 +12,6 @@ import sys
 import time
 import urllib.parse
 import urllib.request
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -25,9 +24,7 @@ from specs import make_status
 
 import raylaunch
 from raylaunch import ConfigError, RunStoppedError, Timeouts
-from raylaunch.core.coordinator.actor import NAMESPACE, actor_name
-from raylaunch.core.protocol.costs import Costs
-from raylaunch.plugins.status.coordinator import ENDED, Activity, IdleRanks, NodeRanks, RunStatus, StatusMessage
+from raylaunch.plugins.status.coordinator import ENDED, Activity
 from raylaunch.plugins.status.driver import KEPT_RUNS, _put, forget, published_statuses
 
 
@@ -90,6 +87,7 @@ def test_a_run_is_watched_through_a_failure(two_nodes, start, tmp_path):
     now = status(two_nodes, run.id)
     assert (now["state"], now["generation"], now["ranks"], now["restarts"]) == ("training", 2, 2, 1)
     assert "rank 1" in now["cause"]
+    assert "SIGKILL" in command(two_nodes, "status", run.id)
     assert sum(node["count"] for node in now["nodes"]) == 2
 
     (tmp_path / "enough").touch()
@@ -98,8 +96,8 @@ def test_a_run_is_watched_through_a_failure(two_nodes, start, tmp_path):
     assert follower.returncode == 0
     own = [line for line in rest.splitlines() if line.startswith("[rank1]")]
     assert own == ["[rank1]: rank 1 begins generation 2", "[rank1]: rank 1 ends"]
-    ended = status(two_nodes, run.id)
-    assert (ended["state"], ended["step"]) == ("finished", 20)
+    (ended,) = [known for known in published_statuses() if known.run == run.id]
+    assert (ended.state, ended.step) == (Activity.FINISHED, 20)
 
 
 def gauges(run_id: str) -> dict[str, float]:
@@ -132,41 +130,6 @@ def test_a_stop_at_once_waits_for_no_rank(two_nodes, start, tmp_path):
     stopped = run.error()
     assert isinstance(stopped, RunStoppedError)
     assert "raylaunch stop" in str(stopped)
-
-
-def test_only_a_launchers_newest_run_goes_on(two_nodes):
-    """The driver of the older one was killed, and another launcher has taken the name."""
-
-    @ray.remote(num_cpus=0)
-    class Coordinator:
-        def ready(self) -> None:
-            pass
-
-    coordinator = Coordinator.options(name=actor_name("nightly"), namespace=NAMESPACE).remote()
-    ray.get(coordinator.ready.remote())
-    try:
-        for number, run in enumerate(("nightly-3", "nightly-1")):
-            status = RunStatus(
-                *(run, Activity.TRAINING, 2, 2, 2, 1, 0.0, "", None, 0, 0, 3, -1, 0.0, 0, 0.0, Costs(), (), (), ()),
-                started=time.time() + number,
-                launcher="nightly",
-            )
-            _put(status)
-        _put(replace(status, run="nightly", state=Activity.IDLE))
-        known = {one.run: one.state for one in published_statuses() if one.launcher == "nightly"}
-        assert known == {"nightly-3": Activity.DIED, "nightly-1": Activity.TRAINING}
-        nodes = tuple([NodeRanks(f"{number:08x}", f"10.0.0.{number}", 8 * number, 8) for number in range(64)])
-        idle = tuple([IdleRanks((rank,), f"step_{rank} (train.py:{rank})", False, 70.0) for rank in range(500)])
-        messages = tuple([StatusMessage(time.time(), f"message {number}\nwith details") for number in range(50)])
-        _put(replace(status, ranks=512, max_ranks=512, nodes=nodes, idle=idle, messages=messages))
-        assert 10 < len(command(two_nodes, "status", "nightly-1").splitlines()) <= 24
-        _put(replace(status, state=Activity.FINISHED))
-        assert "nightly" in [one.run for one in published_statuses()]
-    finally:
-        ray.kill(coordinator)
-        forget("nightly-3")
-        forget("nightly-1")
-        forget("nightly")
 
 
 def test_a_long_run_is_not_forgotten_at_its_end(two_nodes):

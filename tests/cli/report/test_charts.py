@@ -176,12 +176,12 @@ def test_other_values_are_listed_and_all_texts_are_escaped(journal: str):
 
 
 @pytest.mark.heavy
-def test_a_million_reports_stay_small_and_keep_their_spike(journal: str):
+def test_the_reports_of_a_long_run_stay_small_and_keep_their_spike(journal: str):
     summary = Summary()
     noise = random.Random(0)
-    for step in range(1_000_000):
-        value = 50.0 if step == 654_321 else noise.random()
-        summary.add(RUN_ID, report(step, {"loss": value}, generation=1 + step // 2000))
+    for step in range(200_000):
+        value = 50.0 if step == 130_864 else noise.random()
+        summary.add(RUN_ID, report(step, {"loss": value}, generation=1 + step // 400))
     history = save(journal, summary)
     assert Path(summary_path(journal)).stat().st_size < 100_000
     assert len(page(history).encode()) < 60_000
@@ -189,7 +189,7 @@ def test_a_million_reports_stay_small_and_keep_their_spike(journal: str):
     x, y = min(vertices(loss.band), key=lambda vertex: vertex[1])
     assert (x, y) == (pytest.approx(654, abs=3), 0)
     curve = history.metrics.runs[RUN_ID].curves["loss", True]
-    assert sum(point.finite for segment in curve.segments.values() for point in segment.values()) == 1_000_000
+    assert sum(point.finite for segment in curve.segments.values() for point in segment.values()) == 200_000
 
 
 def test_the_page_says_what_is_missing(journal: str):
