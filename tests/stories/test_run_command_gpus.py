@@ -18,12 +18,13 @@ MASK = "GPU-f1,GPU-0a"
 
 @pytest.fixture(scope="module")
 def gpu_node(clusters):
-    """A cluster for the module, whose second node has two fake GPUs. That node's mask names the GPUs by UUID."""
-    cluster = clusters.take({"nodes": 1, "cpus": 4})
+    """A cluster of one node with two fake GPUs, for the module. The node's mask names the GPUs by UUID."""
+    # The keeper doesn't know about the mask, so this cluster must not be shared with other modules.
+    clusters.close()
     with environment({"CUDA_VISIBLE_DEVICES": MASK}):
-        cluster.add_node(gpus=2)
+        cluster = clusters.take({"nodes": 1, "cpus": 4, "gpus": 2})
     yield cluster
-    clusters.give_back()
+    clusters.close()
 
 
 def test_each_gpu_gets_a_virtual_local_rank_and_the_launchers_mask_is_ignored(gpu_node, command):
