@@ -254,9 +254,9 @@ def find_definition(module: str, qualname: str, known: Definitions | None = None
         return known[module, qualname]
     try:
         return functools.reduce(getattr, qualname.split("."), importlib.import_module(module))
-    except (ImportError, AttributeError):
+    except (ImportError, AttributeError) as error:
         raise StateError(
-            f"the saved state refers to {module}.{qualname}, which must be defined before the State is created"
+            f"the saved state refers to {module}.{qualname}, which must be defined before the State is created: {error}"
         ) from None
 
 

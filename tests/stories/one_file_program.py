@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import os
-import pickle
 import sys
 from pathlib import Path
 from typing import NamedTuple
@@ -14,6 +12,7 @@ import torch
 import torch.distributed as dist
 
 import raylaunch
+from raylaunch.state import tree
 
 
 class Sample(NamedTuple):
@@ -29,9 +28,8 @@ class OnlyInArgs:
     mode: Mode
 
 
-class NotSent:
-    class Inner:
-        pass
+class Unmentioned:
+    pass
 
 
 class Net(torch.nn.Linear):
@@ -56,32 +54,38 @@ class Data(torch.utils.data.Dataset):
         return Sample(index)
 
 
-def worker(path, config, inner):  # Ray's own `__main__` has this name too
-    if not path.exists():
-        dist.barrier()
-        if dist.get_rank() == 0:
-            torch.save(Net(), path)
-            os._exit(1)
-        dist.barrier()
+def load_error(load, *args, **kwargs):
+    try:
+        load(*args, **kwargs)
+    except (ImportError, raylaunch.StateError) as error:
+        return str(error)
+
+
+def worker(folder, config, saved_state):  # Ray's own `__main__` has this name too
+    path = folder / "model.pt"
+    if dist.get_rank() == 0:
+        torch.save(Net(), path)
+    dist.barrier()
     model = torch.load(path, weights_only=False)
     assert (type(model), type(model.head), model.activation) == (Net, Net.Head, double)
     gathered = [None, None]
     dist.all_gather_object(gathered, config)
     assert gathered == [config, config]
-    assert type(pickle.loads(pickle.dumps(inner, protocol=2))) is type(inner)
+    assert tree.loads(tree.dumps(config, {}), {}) == config
+    assert "_ = Unmentioned" in load_error(torch.load, folder / "other.pt", weights_only=False)
+    assert "_ = Unmentioned" in load_error(tree.loads, saved_state, {})
     method = ("fork", "spawn")[dist.get_rank()]
     loader = torch.utils.data.DataLoader(Data(), None, num_workers=1, timeout=100, multiprocessing_context=method)
-    return list(loader), config, inner
+    return list(loader), config
 
 
 if __name__ == "__main__":
-    saved = Path(sys.argv[1], "model.pt")
-    arguments = saved, OnlyInArgs(Mode.FAST), NotSent.Inner()
-    options = {"num_workers": 2, "spares": 0, "max_restarts": 1, "log_dir": sys.argv[1]}
-    result = raylaunch.run(worker, args=arguments, **options)
-    assert result.restarts == 1
-    for samples, returned, nested in result:
+    folder = Path(sys.argv[1])
+    config = OnlyInArgs(Mode.FAST)
+    torch.save(Unmentioned(), folder / "other.pt")
+    arguments = folder, config, tree.dumps(Unmentioned(), {})
+    result = raylaunch.run(worker, args=arguments, num_workers=2, spares=0, max_restarts=0, log_dir=folder)
+    for samples, returned in result:
         assert [(type(sample), sample.x) for sample in samples] == [(Sample, 0), (Sample, 1)]
-        assert returned == arguments[1]
-        assert type(nested) is NotSent.Inner
-    assert type(torch.load(saved, weights_only=False).head) is Net.Head
+        assert returned == config
+    assert type(torch.load(folder / "model.pt", weights_only=False).head) is Net.Head

@@ -45,68 +45,73 @@ def import_from(path: Path, name: str, monkeypatch):
     return sys.modules[name]
 
 
-@pytest.mark.matrix
-@pytest.mark.usefixtures("one_node")
-@pytest.mark.parametrize("isolation", ["actor", "process"])
-def test_local_folders_are_uploaded_and_actors_share_large_arrays(start, tmp_path, monkeypatch, caplog, isolation):
-    """`working_dir` and `py_modules` are the advice for a module that only the driver has."""
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    """Return a function from modules that only the driver has, and the `runtime_env` that we advise for them."""
     for folder in ("project", "package", "old"):
         (tmp_path / folder).mkdir()
-    (tmp_path / "package/__init__.py").write_text(f"NAME = {isolation!r}")
+    (tmp_path / "package/__init__.py").write_text("NAME = 'uploaded'")
     (tmp_path / "project/left_out").touch()
-    (tmp_path / "project/only_here.py").write_text("import os, package\ndef look(): return package.NAME, os.listdir()")
+    (tmp_path / "project/only_here.py").write_text(
+        "import os, package\ndef look(): return package.NAME, set(os.listdir()) - {'__pycache__'}"
+    )
     package = import_from(tmp_path / "package/__init__.py", "package", monkeypatch)
     look = import_from(tmp_path / "project/only_here.py", "only_here", monkeypatch).look
     (tmp_path / "old/only_here.py").touch()
     monkeypatch.syspath_prepend(tmp_path / "old")  # The uploaded module must take precedence over this version.
+    return look, {"working_dir": tmp_path / "project", "py_modules": [package], "excludes": ["left_out"]}
+
+
+@pytest.mark.matrix
+@pytest.mark.usefixtures("one_node")
+def test_an_actor_gets_local_folders_shared_arrays_and_references(project, tmp_path):
+    """Only the run refers to the helpers, to one of them through an object. Ray ends them when it releases them."""
+    look, runtime_env = project
     in_closure = np.arange(2**18)
-
-    def train(first, small, tensor, *, nested):
-        small += 1  # small arrays and tensors are writable
-        tensor += 1
-        assert nested["again"] is first
-        found = look()
-        if isolation == "process":
-            raylaunch.State({"best": 0}, path="checkpoints").close()
-        return found, [describe(array) for array in (first, in_closure, nested["columns"][0])]
-
-    ones = np.ones(2**18)
-    columns = np.asfortranarray(np.arange(2**18).reshape(-1, 2))
-    run = start(
-        train,
-        args=(ones, np.ones(999), torch.ones(2**19)),
-        kwargs={"nested": {"columns": [columns], "again": ones}},
-        runtime_env={"working_dir": tmp_path / "project", "py_modules": [package], "excludes": ["left_out"]},
-        isolation=isolation,
-        **QUICK,
-    )
-    (name, files), arrays = run.result()[0]
-    assert (name, set(files) - {"__pycache__"}) == (isolation, {"only_here.py"})
-    assert ("copy of the working_dir" in caplog.text) == (isolation == "process")
-    shared = isolation == "actor"
-    assert arrays == [(shared, not shared, total) for total in (1, 2**18 - 2, columns[-2].sum())]
-
-
-def test_references_live_as_long_as_the_run(one_node, tmp_path):
-    """Only the run refers to these actors, one of them through an object. Ray ends them when it releases them."""
 
     @ray.remote(num_cpus=0)
     class Helper:
         def pid(self):
             return os.getpid()
 
-    def closure(helper):
-        def train(nested):
-            if not raylaunch.get_context().restart_count:
-                os._exit(1)
-            return ray.get([actor.pid.remote() for actor in (helper, ray.get(nested["reference"])[0])])
+    def make_train(helper):
+        def train(first, small, tensor, *, nested):
+            small += 1  # small arrays and tensors are writable
+            tensor += 1
+            assert nested["again"] is first
+            arrays = [describe(array) for array in (first, in_closure, nested["columns"][0])]
+            pids = ray.get([actor.pid.remote() for actor in (helper, ray.get(nested["reference"])[0])])
+            return look(), arrays, pids
 
         return train
 
-    with raylaunch.Launcher(log_dir=tmp_path, **QUICK) as launcher:
-        future = launcher.submit(closure(Helper.remote()), args=({"reference": ray.put([Helper.remote()])},))
-        pids = future.result()[0]
-        eventually(lambda: not any(map(runs, pids)), "the actors have ended")
+    ones = np.ones(2**18)
+    columns = np.asfortranarray(np.arange(2**18).reshape(-1, 2))
+    with raylaunch.Launcher(log_dir=tmp_path / "logs", runtime_env=runtime_env, **QUICK) as launcher:
+        future = launcher.submit(
+            make_train(Helper.remote()),
+            args=(ones, np.ones(999), torch.ones(2**19)),
+            kwargs={"nested": {"columns": [columns], "again": ones, "reference": ray.put([Helper.remote()])}},
+        )
+        found, arrays, pids = future.result()[0]
+        assert found == ("uploaded", {"only_here.py"})
+        assert arrays == [(True, False, total) for total in (1, 2**18 - 2, columns[-2].sum())]
+        eventually(lambda: not any(map(runs, pids)), "the helpers have ended")
+
+
+@pytest.mark.matrix
+@pytest.mark.usefixtures("one_node")
+def test_a_fork_gets_local_folders_and_its_own_arrays(start, project, caplog):
+    look, runtime_env = project
+
+    def train(array):
+        found = look()
+        raylaunch.State({"best": 0}, path="checkpoints").close()
+        return found, describe(array)
+
+    run = start(train, args=(np.ones(2**18),), runtime_env=runtime_env, isolation="process", **QUICK)
+    assert run.result()[0] == (("uploaded", {"only_here.py"}), (False, True, 1))
+    assert "copy of the working_dir" in caplog.text
 
 
 def test_an_upload_is_kept_for_late_nodes_and_then_deleted(one_node, tmp_path, monkeypatch):
@@ -128,20 +133,18 @@ def test_an_upload_is_kept_for_late_nodes_and_then_deleted(one_node, tmp_path, m
 
 
 def test_tasks_that_wait_for_the_cpus_of_the_run_are_reported(one_node, start, caplog, tmp_path, monkeypatch):
-    """As Ray Data's do if `train_fn` creates the dataset. The advice, fewer CPUs for the worker, works."""
+    """As Ray Data's do if `train_fn` creates the dataset. A task that fits beside the worker runs, as we advise."""
 
     def train():
-        task = ray.remote(num_cpus=2)(lambda: 7).remote()
+        result = ray.get(ray.remote(num_cpus=1)(lambda: 7).remote())
+        waiting_task = ray.remote(num_cpus=2)(lambda: 8).remote()
         while not (tmp_path / "enough").exists():
-            if ray.wait([task], timeout=0.1)[0]:
-                return ray.get(task)
-        return None
+            assert not ray.wait([waiting_task], timeout=0.1)[0]
+        return result
 
     monkeypatch.setattr(starvation, "POLL_INTERVAL", 0.5)
     cpus = ray.cluster_resources()["CPU"]
-    run = start(train, num_workers=1, resources_per_worker={"CPU": cpus - 1}, spares=0)
+    run = start(train, num_workers=1, resources_per_worker={"CPU": cpus - 1}, **QUICK)
     run.wait_until(lambda: "{CPU: 2}" in caplog.text, "the warning")
     (tmp_path / "enough").touch()
-    assert run.result().values == (None,)
-    (tmp_path / "enough").unlink()
-    assert start(train, num_workers=1, resources_per_worker={"CPU": cpus - 2}, spares=0).result().values == (7,)
+    assert run.result().values == (7,)

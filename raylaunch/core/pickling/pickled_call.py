@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import IO, Any
 
+from raylaunch.core.pickling import child_processes
 from raylaunch.errors import ConfigError, RaylaunchError
 
 Dumps = Callable[[Any], bytes]
@@ -33,8 +34,8 @@ class PickledCall:
     references: tuple[Any, ...] = ()
     #: The pickle's out-of-band buffers: the memory of large arrays, which a rank maps from the object store.
     buffers: tuple[Any, ...] = ()
-    #: The objects that were pickled by value, by token (see `main_module.py`). This field is not sent. It keeps the
-    #: driver's classes and functions alive, because the ranks' return values may refer to them.
+    #: The classes that were pickled by value, by key (see `main_module.py`). This field is not sent. It keeps the
+    #: driver's classes alive, because the ranks' return values may refer to them.
     definitions: dict[str, Any] = field(default_factory=dict)
 
 
@@ -82,6 +83,7 @@ def load(
         ) from error
     except (Exception, SystemExit) as error:  # loading imports the user's modules, which may raise anything
         raise PayloadError(f"train_fn can't be loaded: {type(error).__name__}: {_safe_str(error)}") from error
+    child_processes.register_reducers()
     # A partial has no frame of its own, so tracebacks begin with the user's function.
     return functools.partial(fn, *args, **kwargs), no_retry
 

@@ -18,8 +18,7 @@ import ray.actor
 import ray.cloudpickle
 import ray.util
 
-from raylaunch.core.pickling.definitions import ManifestMixin
-from raylaunch.core.pickling.main_module import dump_with_script
+from raylaunch.core.pickling.main_module import ScriptMixin
 from raylaunch.core.pickling.pickled_call import PickledCall, dump
 from raylaunch.errors import ConfigError
 from raylaunch.options import RunOptions
@@ -51,7 +50,6 @@ def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> Pick
         )
 
     pickler_class = _ActorPickler if uses_actors else _ForkPickler
-    pickle_module = ray.cloudpickle if uses_actors else cloudpickle
     references: list[Any] = []
     buffers: list[memoryview] = []
     definitions: dict[str, Any] = {}
@@ -70,7 +68,8 @@ def pack(call: RunOptions, isolation: str, *, share_arrays: bool = True) -> Pick
         file = io.BytesIO()
         pickler = pickler_class(file, protocol=5, buffer_callback=in_band)
         pickler.references = references
-        definitions.update(dump_with_script(pickler, pickle_module, value))
+        pickler.dump_call(value)
+        definitions.update(pickler.classes)
         return file.getvalue()
 
     data = dump(call.train_fn, call.args, call.kwargs, dumps, tuple(call.no_retry))
@@ -95,7 +94,7 @@ def _wrap_buffers(buffers: list[memoryview]) -> tuple[Any, ...]:
     return tuple(wrappers)
 
 
-class _RayReferenceMixin(ManifestMixin):
+class _RayReferenceMixin(ScriptMixin):
     """A pickler mixin that moves ObjectRefs and actor handles into `references`, and pickles only their indices.
 
     If such a reference is pickled outside of Ray's own serialization, Ray never releases it.

@@ -17,39 +17,48 @@ import cloudpickle
 
 SPAWN = multiprocessing.get_context("spawn")
 RANK = """
-import sys, cloudpickle
-from raylaunch.core.pickling import main_module, pickled_call
+import importlib, sys
+from raylaunch.core.pickling import pickled_call
 from raylaunch.core.rank import cpu_pickler
 from raylaunch.core.rank import function_rank
-main_module.SPAWN_LIMIT = 100_000
-call, _ = pickled_call.load(sys.stdin.buffer)
-dumps = lambda value: cpu_pickler.dumps(cloudpickle, value)
-ending, value, error = function_rank.run_function(call, dumps=dumps)
+call, no_retry = pickled_call.load(sys.stdin.buffer)
+dumps = lambda value: cpu_pickler.dumps(importlib.import_module(sys.argv[1]), value)
+ending, value, error = function_rank.run_function(call, no_retry=no_retry, dumps=dumps)
 print(ending.traceback, file=sys.stderr)
-sys.stdout.buffer.write(error or dumps(value))
+sys.stdout.buffer.write(dumps("fatal") if ending.fatal else error or dumps(value))
 """
 
 
-def pack(function, *args):
+def pack(function, *args, isolation="process", no_retry=()):
     from raylaunch.core.pickling import serialization
     from raylaunch.options import RunOptions
 
-    return serialization.pack(RunOptions(function, args=args), "process")
+    return serialization.pack(RunOptions(function, args=args, no_retry=no_retry), isolation)
 
 
-def execute(packed):
-    """Return the call's value or exception."""
-    return pickle.loads(subprocess.run([sys.executable, "-c", RANK], input=packed.data, stdout=-1, check=True).stdout)
+def execute(packed, pickler="cloudpickle"):
+    """Return the call's value or exception, or "fatal" for an exception in `no_retry`."""
+    command = [sys.executable, "-c", RANK, pickler]
+    rank = subprocess.run(command, input=packed.data, stdout=subprocess.PIPE, check=True, timeout=120)
+    return pickle.loads(rank.stdout)
 
 
-def in_rank(function, *args):
-    return execute(pack(function, *args))
+def in_rank(function, *args, **options):
+    return execute(pack(function, *args, **options))
+
+
+def error_of(function, *args):
+    """Return the message of the exception that a function raises."""
+    try:
+        function(*args)
+    except Exception as error:
+        return str(error)
+    raise AssertionError("the function has returned")
 
 
 SCALE = 1
 LOCK = None
 UNSET = object()
-OPTIONS = {}
 
 
 def activation(x):
@@ -94,8 +103,64 @@ def case_returned_objects_leave_the_drivers_definitions_alone():
     net, *others = *in_rank(train, cloudpickle.dumps(BehindReference())), in_rank(fail)
     SCALE = 2
     assert [one.scale() for one in (net, *others)] == [2] * 4
-    assert net.activation is activation
-    assert in_rank(lambda old: (len(pickle.dumps((old, Net()))) > 0, Net().scale()), net) == (True, 2)
+    assert net.activation(4) == 4
+    assert [type(one) for one in (net, *others)] == [Net, Local, BehindReference, DivergedError]
+    assert in_rank(lambda old: (type(old) is Net, old.scale()), net) == (True, 2)
+
+
+def case_no_retry_matches_a_class_of_the_script():
+    def fail():
+        raise DivergedError
+
+    assert in_rank(fail, no_retry=(DivergedError,)) == "fatal"
+
+
+class Sample(typing.NamedTuple):
+    x: int
+
+
+class Outer:
+    class Mode(enum.Enum):
+        FAST = 1
+
+    class Middle:
+        @dataclasses.dataclass(frozen=True)
+        class Config:
+            sample: Sample
+
+
+def decorate(function):
+    @functools.wraps(function)
+    def wrapper(x: int):
+        return function(x) + 1
+
+    return wrapper
+
+
+@decorate
+def decorated(x: int):
+    return x
+
+
+def case_the_standard_pickle_finds_what_the_call_refers_to():
+    def train(values, saved):
+        for protocol in (2, pickle.HIGHEST_PROTOCOL):  # torch.save uses protocol 2.
+            assert pickle.loads(pickle.dumps((values, decorated), protocol)) == (values, decorated)
+        return pickle.loads(saved), decorated(1)
+
+    values = [Outer.Mode.FAST, Outer.Middle.Config(Sample(1)), Net]
+    for isolation, pickler in (("process", "cloudpickle"), ("actor", "ray.cloudpickle")):
+        returned = execute(pack(train, values, pickle.dumps(values), isolation=isolation), pickler)
+        assert returned == (values, 2), returned
+
+
+def case_an_unpicklable_global_variable_is_refused():
+    global LOCK
+    LOCK = threading.Lock()
+    try:
+        assert "args[0]" in error_of(pack, print, Net())
+    finally:
+        LOCK = None
 
 
 def case_a_returned_closure_has_the_ranks_state():
@@ -123,30 +188,6 @@ def case_a_returned_function_has_the_ranks_variables():
     assert [one(2) for one in in_rank(train)] == [6, 6]
 
 
-TOUCHED = []
-
-
-class Sized:
-    nbytes = property(lambda _: TOUCHED.append("size") or 1)
-
-
-PROXY = type("Proxy", (), {"__class__": property(lambda _: TOUCHED.append("class") or int)})()
-SIZED = Sized()
-
-
-def uses_a_proxy():
-    return PROXY
-
-
-def uses_a_size():
-    return SIZED
-
-
-def case_unused_variables_are_not_touched():
-    pack(print)
-    assert not TOUCHED
-
-
 class Redefined:
     pass
 
@@ -162,8 +203,8 @@ class LoadsOnlyInTheRank:
         return int, ("as a DDP model, which needs its process group",)
 
 
-HUGE = bytes(2_000_000)
 SEED = None
+MODEL = None
 
 
 def seed(value):
@@ -171,33 +212,69 @@ def seed(value):
     SEED = value
 
 
-def look(unset=UNSET):
-    return SEED, LOCK, unset is UNSET, MODE, Net().scale()
+def look(sample, unset=UNSET):
+    return Sample(sample.x + SEED), unset is UNSET, Net().scale()
 
 
-def use_huge():
-    return len(HUGE)
+def use_model():
+    return MODEL
 
 
-def load(pickled):
-    return type(pickle.loads(pickled)).__name__
+def case_a_spawned_pool_runs_the_scripts_functions():
+    """A function whose global variable can't be sent, or can't be loaded, fails its task instead of the worker."""
+
+    def train():
+        global MODEL, SCALE
+        SCALE = "set by the rank"
+        results = []
+        for MODEL in (threading.Lock(), LoadsOnlyInTheRank()):  # noqa: B007
+            with SPAWN.Pool(1, seed, (7,)) as pool:
+                error = error_of(pool.apply_async(use_model).get, 60)
+                results.append((pool.apply_async(look, (Sample(1),)).get(60), "use_model" in error))
+        return results
+
+    found = in_rank(train)
+    assert found == [((Sample(8), True, "set by the rank"), True)] * 2, found
 
 
-def spawn_pool(pickled):
-    global LOCK, MODEL, MODE
-    LOCK, MODEL, MODE = threading.Lock(), LoadsOnlyInTheRank(), "set by the rank"
-    DivergedError.writer = threading.Lock()
-    with SPAWN.Pool(1, seed, (7,)) as pool:
-        results = [pool.apply_async(*call) for call in ((look,), (load, (pickled,)), (use_huge,))]
-        try:
-            results[2].get(60)
-        except NameError as error:
-            return results[0].get(), results[1].get(), "HUGE" in str(error)
+def run_child(method, target, *args):
+    child = multiprocessing.get_context(method).Process(target=target, args=args)
+    child.start()
+    child.join()
+    return child.exitcode
 
 
-def case_a_spawned_process_gets_what_can_be_sent():
-    found = in_rank(spawn_pool, pickle.dumps(Unmentioned()))
-    assert found == ((7, None, True, "set by the rank", SCALE), "Unmentioned", True), found
+def exit_with_scale(net):
+    sys.exit(net.scale())
+
+
+def case_a_spawned_process_gets_only_what_it_refers_to():
+    def train():
+        global MODEL, SCALE
+        MODEL, SCALE = threading.Lock(), 5
+        exit_codes = [run_child(method, exit_with_scale, Net()) for method in ("spawn", "forkserver")]
+        assert "use_model" in error_of(run_child, "spawn", use_model)
+        return exit_codes, run_child("spawn", sys.exit, 3), run_child("fork", use_model)
+
+    found = in_rank(train)
+    assert found == ([5, 5], 3, 0), found
+
+
+def load_in_child(saved):
+    sys.exit("_ = Sample" in error_of(pickle.loads, saved) and 4)
+
+
+def load_in_child_as_advised(saved):
+    _ = Sample
+    sys.exit(pickle.loads(saved).x)
+
+
+def case_a_spawned_process_explains_a_missing_class():
+    def train():
+        saved = pickle.dumps(Sample(6))
+        return [run_child("spawn", target, saved) for target in (load_in_child, load_in_child_as_advised)]
+
+    assert in_rank(train) == [4, 6]
 
 
 class Child(SPAWN.Process):
@@ -215,63 +292,24 @@ def case_a_subclass_of_process():
     assert in_rank(train) == 5
 
 
-class Costly:
-    pickled = 0
-
-    def __reduce__(self):
-        Costly.pickled += 1
-        return Costly, ()
-
-
-COSTLY = Costly()
-DRIVERS_LOCK = threading.Lock()
+class Unmentioned:
+    class Kind(enum.Enum):
+        ONE = 1
 
 
 class Unpicklable:
     lock = threading.Lock()
 
 
-class Unmentioned(Net):
-    options = OPTIONS
+def case_a_class_that_the_call_does_not_mention():
+    def as_advised(saved):
+        _ = Unmentioned
+        return pickle.loads(saved)
 
-    class Kind(enum.Enum):
-        ONE = 1
-
-    @dataclasses.dataclass
-    class Part:
-        size: int = 1
-
-    def unused(self):
-        return HUGE, COSTLY, DRIVERS_LOCK, Unpicklable
-
-
-def unmentioned():
-    pass
-
-
-class BehindReference:
-    def size(self):
-        return len(HUGE)
-
-
-def case_definitions_that_the_call_does_not_mention():
-    def train(saved, by_value, part):
-        global SCALE
-        SCALE, OPTIONS["set"] = 9, Net
-        model, kind, function = pickle.loads(saved)
-        assert (isinstance(model, Net), model.scale(), model.options) == (True, 9, {"set": Net})
-        assert type(part) is model.Part
-        return model, kind, function, pickle.loads(pickle.dumps(by_value)).size()
-
-    def load_first(saved, by_value, part):
-        return train(saved, pickle.loads(by_value), part)
-
-    saved = pickle.dumps((Unmentioned(), Unmentioned.Kind.ONE, unmentioned))
-    packed = pack(load_first, saved, cloudpickle.dumps(BehindReference()), Unmentioned.Part())
-    assert (len(packed.data) < 1.1 * len(HUGE), Costly.pickled) == (True, 0)
-    model, *others = execute(packed)
-    assert (type(model), model.scale()) == (Unmentioned, SCALE)
-    assert others == [Unmentioned.Kind.ONE, unmentioned, len(HUGE)]
+    saved = pickle.dumps(Unmentioned())
+    assert "_ = Unmentioned" in str(in_rank(pickle.loads, saved))
+    assert "_ = Unmentioned" in str(in_rank(lambda _: pickle.loads(saved), Unmentioned.Kind.ONE))
+    assert type(in_rank(as_advised, saved)) is Unmentioned
 
 
 Count = typing.NewType("Count", int)
@@ -299,7 +337,8 @@ def case_cached_functions():
         same = one.once is one.once, one.shared() is one.shared(), pickle.loads(pickle.dumps(fibonacci)) is fibonacci
         return fibonacci(80), fibonacci.cache_info().maxsize, all(same), fibonacci
 
-    assert in_rank(train) == (fibonacci(80), 50, True, fibonacci)
+    *found, returned = in_rank(train)
+    assert (found, returned(80)) == ([fibonacci(80), 50, True], fibonacci(80))
 
 
 class Registered:
@@ -314,7 +353,8 @@ class Kind(Registered):
 
 
 def case_a_base_class_that_registers_its_subclasses():
-    assert in_rank(lambda kind: kind.kinds == {"Kind": kind}, Kind) is True
+    assert in_rank(lambda kind: (kind.kinds == {"Kind": kind}, kind), Kind) == (True, Kind)
+    assert Registered.kinds == {"Kind": Kind}
 
 
 class ByName:
@@ -394,7 +434,7 @@ def case_annotations_may_use_undefined_names():
 
 if __name__ == "__main__":
     errors = {}
-    for name in [name for name in globals() if name.startswith("case_")]:
+    for name in sys.argv[1:] or [name for name in globals() if name.startswith("case_")]:
         try:
             errors[name] = globals()[name]()
         except Exception:
